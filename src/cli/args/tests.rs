@@ -1,0 +1,159 @@
+//! Tests of the argument definitions, and of their documentation.
+
+use std::{collections::BTreeMap, ffi::OsStr};
+
+use clap::CommandFactory;
+
+use super::*;
+use crate::config::Figures;
+
+fn up(args: &[&str]) -> Layer {
+    let words = ["weft", "up"].iter().chain(args);
+    let args = Args::try_parse_from(words).unwrap();
+    let Command::Up(up) = args.command else {
+        panic!("not up");
+    };
+    up.layer(&args.global)
+}
+
+#[test]
+fn argument_definitions_are_consistent() {
+    Args::command().debug_assert();
+}
+
+#[test]
+fn every_command_and_argument_has_a_help_text() {
+    fn silent(command: &clap::Command, path: &str) -> Vec<String> {
+        let path = format!("{path} {}", command.get_name());
+        let mut found: Vec<String> = command
+            .get_subcommands()
+            .flat_map(|inner| silent(inner, &path))
+            .collect();
+        if command.get_about().is_none() {
+            found.push(path.clone());
+        }
+        let arguments = command.get_arguments();
+        found.extend(
+            arguments
+                .filter(|argument| argument.get_help().is_none())
+                .map(|argument| format!("{path} {}", argument.get_id())),
+        );
+        found
+    }
+
+    assert_eq!(silent(&Args::command(), ""), Vec::<String>::new());
+}
+
+#[test]
+fn each_setting_of_up_has_its_environment_variable() {
+    let command = Args::command();
+    let up = command.find_subcommand("up").unwrap();
+
+    let variables: BTreeMap<String, String> = up
+        .get_arguments()
+        .filter_map(|argument| {
+            let variable = argument.get_env()?.to_str()?.to_owned();
+            Some((argument.get_id().to_string(), variable))
+        })
+        .collect();
+
+    for (setting, variable) in &variables {
+        assert_eq!(*variable, format!("WEFT_{}", setting.to_uppercase()));
+    }
+    assert_eq!(variables.len(), 25, "{variables:?}");
+}
+
+#[test]
+fn docs_list_every_setting_with_its_variable() {
+    let page = include_str!("../../../docs/configuration.md");
+    let command = Args::command();
+    let up = command.find_subcommand("up").unwrap();
+    let settings = up.get_arguments().filter(|of| of.get_id() != "config");
+
+    for setting in settings.filter(|of| of.get_env().is_some()) {
+        let key = setting.get_long().unwrap();
+        let variable = setting.get_env().and_then(OsStr::to_str).unwrap();
+        let row = format!("| `{key}` | `{variable}` |");
+        assert!(page.contains(&row), "docs/configuration.md lacks {row}");
+    }
+}
+
+#[test]
+fn docs_contain_the_systemd_unit() {
+    let page = include_str!("../../../docs/installation.md");
+
+    assert!(page.contains(include_str!("../../../packaging/weft.service")));
+}
+
+#[test]
+fn docs_describe_every_command_with_its_options() {
+    fn check(command: &clap::Command, path: &str) {
+        let page = include_str!("../../../docs/cli.md");
+        for inner in command.get_subcommands() {
+            check(inner, &format!("{path} {}", inner.get_name()));
+        }
+        if command.has_subcommands() {
+            return;
+        }
+        let found = page.split_once(&format!("### `{path}`\n"));
+        let (_, rest) = found.unwrap_or_else(|| panic!("docs/cli.md lacks {path}"));
+        let section = rest.split("\n### ").next().unwrap_or_default();
+        // The options of `up` are settings; docs/configuration.md describes them.
+        let options = command.get_arguments().filter(|_| path != "weft up");
+        for option in options.filter_map(clap::Arg::get_long) {
+            let is_there = section.contains(&format!("`--{option}"));
+            assert!(is_there, "docs/cli.md lacks {path} --{option}");
+        }
+    }
+
+    check(&Args::command(), "weft");
+}
+
+#[test]
+fn flags_are_converted_to_settings() {
+    let layer = up(&[
+        "--join",
+        "a:1,b",
+        "--join",
+        "c",
+        "--token",
+        "t",
+        "--listen",
+        "127.0.0.1:0",
+        "--advertise",
+        "10.0.0.1",
+        "--name",
+        "n1",
+        "--data-dir",
+        "/d",
+        "--socket",
+        "/s",
+        "--log",
+        "debug",
+        "--log-format",
+        "json",
+        "--profile",
+        "local",
+        "--membership",
+        "probe-period=500ms,copies=2",
+        "--membership",
+        "copies=3",
+        "--label",
+        "zone=a,rack=7",
+    ]);
+
+    assert_eq!(layer.join.unwrap().len(), 3);
+    assert_eq!(layer.label.unwrap().len(), 2);
+    assert_eq!(layer.token, Some(Secret("t".to_owned())));
+    assert_eq!(layer.socket, Some("/s".into()));
+    assert_eq!(layer.log_format, Some(LogFormat::Json));
+    assert_eq!(layer.profile, Some(Profile::Local));
+    let figures = ["probe-period=500ms", "copies=3"].map(|set| set.parse::<TunableOverride>());
+    let figures: Result<Figures, _> = figures.into_iter().collect();
+    assert_eq!(layer.membership, figures.ok());
+}
+
+#[test]
+fn init_and_join_are_mutually_exclusive() {
+    assert!(Args::try_parse_from(["weft", "up", "--init", "--join", "a:1"]).is_err());
+}
