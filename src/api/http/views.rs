@@ -56,6 +56,13 @@ pub(super) fn status(
     let counters = counters::of(&view.runtime, streams)
         .into_iter()
         .map(|count| (count.key(), count.value));
+    // Only voters detect missing heartbeats. Other nodes keep the last leader until a new one is elected.
+    let is_down = |node: &NodeId| {
+        let mut down = members.iter().filter(|view| !view.member.state.is_alive());
+        down.any(|view| view.member.node == *node)
+    };
+    let is_voter = view.raft.voters.contains(&view.node);
+    let leader = view.leader.filter(|leader| is_voter || !is_down(leader));
     let uptime = view.runtime.uptime.as_millis();
     Ok(Status {
         version: view.version.to_owned(),
@@ -65,7 +72,7 @@ pub(super) fn status(
         address: ours.member.addr,
         ready: ours.name.is_some(),
         uptime_ms: u64::try_from(uptime).unwrap_or(u64::MAX),
-        leader: view.leader,
+        leader,
         raft: RaftStatus {
             role: view.raft.role.as_str().to_owned(),
             term: view.raft.term,
