@@ -2,7 +2,16 @@
 
 use std::borrow::Cow;
 
-use crate::runtime::{NodeStatus, streams::StreamStats};
+use crate::{
+    core::{model::NodeId, netdb::RejectReason},
+    runtime::{
+        NodeStatus,
+        streams::{Reason, StreamStats},
+    },
+};
+
+const REFUSED_MESSAGES: &str = "netdb_messages_refused_total";
+const REFUSED_STREAMS: &str = "streams_refused_total";
 
 /// Number of invalid messages by sender.
 const FAULTY_MESSAGES: &str = "netdb_faulty_messages_total";
@@ -101,16 +110,21 @@ pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<Count> {
     );
     counts.extend(rejected(stats));
     let refused = netdb.refused.iter();
-    counts.extend(
-        refused.map(|(why, count)| Count::of("netdb_messages_refused_total", why.as_str(), *count)),
-    );
+    counts.extend(refused.map(|(why, count)| Count::of(REFUSED_MESSAGES, why.as_str(), *count)));
     let faulty = netdb.faulty.iter();
     counts.extend(faulty.map(|(node, count)| Count::of(FAULTY_MESSAGES, node.to_string(), *count)));
     let refused = streams.refused.iter();
-    counts.extend(
-        refused.map(|(why, count)| Count::of("streams_refused_total", why.as_str(), *count)),
-    );
+    counts.extend(refused.map(|(why, count)| Count::of(REFUSED_STREAMS, why.as_str(), *count)));
     counts
+}
+
+/// Returns the counters that [`of`] omits while they are zero. Prometheus needs the zero to detect the first increase.
+pub(super) fn initial(own: NodeId) -> impl Iterator<Item = Count> {
+    let messages = RejectReason::ALL.map(|why| Count::of(REFUSED_MESSAGES, why.as_str(), 0));
+    let streams = Reason::ALL.map(|why| Count::of(REFUSED_STREAMS, why.as_str(), 0));
+    // A series for each member would be too many in a large cluster.
+    let faulty = Count::of(FAULTY_MESSAGES, own.to_string(), 0);
+    messages.into_iter().chain(streams).chain([faulty])
 }
 
 fn rejected(stats: &crate::core::node::NodeStats) -> [Count; 8] {
@@ -133,10 +147,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::{
-        core::{model::NodeId, netdb::RejectReason, node::NodeStats},
-        runtime::streams::Reason,
-    };
+    use crate::core::node::NodeStats;
 
     #[test]
     fn docs_list_every_counter_and_reason() {

@@ -7,15 +7,24 @@ use metrics::{Label, counter, gauge, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{
-    counters::Count,
+    counters::{self, Count},
     ipam::{self, Pool},
+    metric_help,
     types::Status,
 };
+
+/// Counters of release 0.1.0, and their names with the unit at the end. Both are exported.
+const RENAMED: [(&str, &str); 3] = [
+    ("datagram_bytes_sent_total", "datagram_sent_bytes_total"),
+    ("stream_bytes_sent_total", "stream_sent_bytes_total"),
+    ("stream_bytes_received_total", "stream_received_bytes_total"),
+];
 
 /// Returns the response to a scrape.
 pub(super) fn render(status: &Status, pools: &[Pool]) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     with_local_recorder(&recorder, || {
+        metric_help::describe();
         record(status);
         ipam::record(pools);
     });
@@ -27,12 +36,25 @@ pub(super) fn render(status: &Status, pools: &[Pool]) -> String {
     reason = "a gauge is a float, and counts beyond 2^53 are far away"
 )]
 fn record(status: &Status) {
-    gauge!(
-        "weft_node",
-        "version" => status.version.clone(), "node" => status.node.to_string(),
-        "name" => status.name.to_string(), "cluster" => status.cluster.to_string()
-    )
-    .set(1.0);
+    let identity = [
+        ("version", status.version.clone()),
+        ("node", status.node.to_string()),
+        ("name", status.name.to_string()),
+        ("cluster", status.cluster.to_string()),
+    ];
+    gauge!("weft_node_info", &identity).set(1.0);
+    gauge!("weft_node", &identity).set(1.0);
+    let (dataplane, docker) = (status.dataplane.as_ref(), status.docker.as_ref());
+    let problems = status.problems.len()
+        + dataplane.map_or(0, |dataplane| dataplane.problems.len())
+        + docker.map_or(0, |docker| docker.problems.len());
+    let warnings =
+        status.warnings.len() + dataplane.map_or(0, |dataplane| dataplane.warnings.len());
+    gauge!("weft_problems").set(problems as f64);
+    gauge!("weft_warnings").set(warnings as f64);
+    if let Some(certificate) = &status.certificate {
+        gauge!("weft_certificate_expiry_timestamp_seconds").set(certificate.expires as f64);
+    }
     gauge!("weft_ready").set(f64::from(u8::from(status.ready)));
     gauge!("weft_has_leader").set(f64::from(u8::from(status.leader.is_some())));
     gauge!("weft_leads").set(f64::from(u8::from(status.leader == Some(status.node))));
@@ -51,7 +73,15 @@ fn record(status: &Status) {
     gauge!("weft_networks_sync", "state" => "synced").set(status.sync.synced as f64);
     gauge!("weft_networks_sync", "state" => "degraded").set(status.sync.degraded as f64);
     gauge!("weft_endpoints").set(status.endpoints as f64);
-    for (key, value) in &status.counters {
+    let mut counts = status.counters.clone();
+    for zero in counters::initial(status.node) {
+        counts.entry(zero.key()).or_insert(zero.value);
+    }
+    for (former, name) in RENAMED {
+        let value = counts.get(former).copied().unwrap_or_default();
+        counts.insert(name.to_owned(), value);
+    }
+    for (key, value) in &counts {
         let (name, reason) = Count::split(key);
         let labels: Vec<Label> = reason
             .map(|reason| Label::new(Count::label(name), reason.to_owned()))

@@ -13,6 +13,7 @@ mod error;
 pub(super) mod extract;
 pub mod ipam;
 pub mod members;
+mod metric_help;
 mod metrics;
 pub mod pools;
 mod problems;

@@ -1,0 +1,71 @@
+//! HELP texts of the metrics.
+
+use metrics::{describe_counter, describe_gauge};
+
+/// Names without the prefix `weft_`, and their texts.
+#[rustfmt::skip]
+const HELP: &[(&str, &str)] = &[
+    ("node_info", "Identity and version of this node; always 1."),
+    ("node", "Former name of weft_node_info."),
+    ("ready", "1 if the endpoints of this node are published."),
+    ("uptime_seconds", "Time since the start of the daemon."),
+    ("disk_full", "1 if the disk of the data directory is full."),
+    ("problems", "Problems of the host, the data plane and the Docker engine that weft status reports."),
+    ("warnings", "Warnings that weft status reports."),
+    ("certificate_expiry_timestamp_seconds", "Time at which the certificate of this node expires."),
+    ("endpoints", "Endpoints of this node."),
+    ("members", "Members by state."),
+    ("has_leader", "1 if this node knows a leader."),
+    ("leads", "1 if this node is the leader."),
+    ("raft_term", "Current Raft term."),
+    ("raft_applied", "Index of the last applied Raft log entry."),
+    ("raft_voters", "Number of voters."),
+    ("networks", "Networks by the state of their setup on this node."),
+    ("networks_sync", "Networks by the sync state of their entries."),
+    ("ipam_addresses", "Addresses of a subnet: capacity, leased and in use."),
+    ("ipam_low", "1 if 80 % or more of the subnet is in use."),
+    ("entries", "Entries and tombstones on this node."),
+    ("dots_applied_total", "Log entries that were new to this node."),
+    ("dots_duplicate_total", "Received log entries that this node already had."),
+    ("syncs_total", "Requests to other nodes for missing entries."),
+    ("netdb_overflows_total", "Send queues that reached their limit."),
+    ("netdb_messages_refused_total", "Rejected messages of the network database."),
+    ("netdb_faulty_messages_total", "Invalid messages by sender, for the nodes that sent most."),
+    ("datagrams_sent_total", "Sent datagrams."),
+    ("datagram_sent_bytes_total", "Size of the sent datagrams."),
+    ("datagram_bytes_sent_total", "Former name of weft_datagram_sent_bytes_total."),
+    ("datagrams_opened_total", "Received and decrypted datagrams."),
+    ("datagrams_rejected_total", "Rejected datagrams."),
+    ("datagrams_of_removed_total", "Datagrams from nodes that were removed."),
+    ("unknown_records_total", "Skipped records of a newer version."),
+    ("former_start_records_total", "Skipped records for an earlier start of this node."),
+    ("wire_peers", "Nodes by wire protocol version."),
+    ("stream_connections", "Open connections from other nodes."),
+    ("stream_connections_accepted_total", "Incoming connections."),
+    ("stream_connections_dialed_total", "Outgoing connections."),
+    ("stream_calls_answered_total", "Answered requests of other nodes."),
+    ("stream_sent_bytes_total", "Bytes sent on streams, including TLS."),
+    ("stream_received_bytes_total", "Bytes received on streams, including TLS."),
+    ("stream_bytes_sent_total", "Former name of weft_stream_sent_bytes_total."),
+    ("stream_bytes_received_total", "Former name of weft_stream_received_bytes_total."),
+    ("streams_refused_total", "Refused connections and requests."),
+    ("swim_packets_total", "Processed membership messages."),
+    ("swim_suspected_total", "Members that this node began to suspect."),
+    ("swim_refuted_total", "Suspicions that were refuted."),
+    ("swim_hearings_total", "Reports that a member is down, which it could still refute."),
+    ("swim_stream_pings_total", "Pings on a stream after a missed probe."),
+    ("swim_stream_pongs_total", "Responses to pings on a stream."),
+    ("swim_stalls_total", "Delays of this node, for example by a busy processor."),
+    ("swim_overflows_total", "Membership messages dropped because the send queue was full."),
+];
+
+/// Passes all texts to the current recorder.
+pub(super) fn describe() {
+    for &(name, text) in HELP {
+        if name.ends_with("_total") {
+            describe_counter!(format!("weft_{name}"), text);
+        } else {
+            describe_gauge!(format!("weft_{name}"), text);
+        }
+    }
+}
