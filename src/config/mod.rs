@@ -3,6 +3,7 @@
 //! Precedence: flags, then environment, then file, then defaults. The command line reads flags and environment into one
 //! [`Layer`], a TOML file into another.
 
+mod api;
 mod docker;
 mod figures;
 mod setting;
@@ -16,11 +17,12 @@ use std::{
 
 use serde::{Deserialize, de::IgnoredAny};
 
+pub use api::TlsApi;
 pub use docker::{Docker, DockerMode};
 pub use figures::Figures;
 pub use setting::{
-    Advertise, Carrier, CertificateLife, DnsListen, DnsTtl, KeyRotation, Listen, LogFormat,
-    Profile, Resolver, Secret, Seed, SettingError, WireVersion,
+    Advertise, Carrier, CertificateLife, DnsListen, DnsTtl, HttpListen, KeyRotation, Listen,
+    LogFormat, Profile, Resolver, Secret, Seed, SettingError, WireVersion,
 };
 pub use text::read_text;
 
@@ -59,6 +61,9 @@ pub enum ConfigError {
         /// The cause.
         what: String,
     },
+    /// The control API has a TCP address, but a file for TLS is not set.
+    #[error("--api requires mutual TLS: set {0}")]
+    ApiWithoutTls(&'static str),
     /// There are too many labels.
     #[error(transparent)]
     Labels(#[from] LabelError),
@@ -97,6 +102,21 @@ pub struct Layer {
     /// Socket of the control API.
     #[serde(default)]
     pub socket: Option<PathBuf>,
+    /// Address at which Prometheus can scrape /metrics, without authentication.
+    #[serde(default, deserialize_with = "setting::one")]
+    pub metrics: Option<HttpListen>,
+    /// Address of the control API on TCP, with mutual TLS.
+    #[serde(default, deserialize_with = "setting::one")]
+    pub api: Option<HttpListen>,
+    /// PEM file with the server certificate of the control API.
+    #[serde(default)]
+    pub api_cert: Option<PathBuf>,
+    /// PEM file with the private key of that certificate.
+    #[serde(default)]
+    pub api_key: Option<PathBuf>,
+    /// PEM file with the CAs whose clients get full access to the control API.
+    #[serde(default)]
+    pub api_client_ca: Option<PathBuf>,
     /// Members to join through.
     #[serde(default, deserialize_with = "setting::list")]
     pub join: Option<Vec<Seed>>,
@@ -207,6 +227,11 @@ impl Layer {
             advertise: self.advertise.or(lower.advertise),
             data_dir: self.data_dir.or(lower.data_dir),
             socket: self.socket.or(lower.socket),
+            metrics: self.metrics.or(lower.metrics),
+            api: self.api.or(lower.api),
+            api_cert: self.api_cert.or(lower.api_cert),
+            api_key: self.api_key.or(lower.api_key),
+            api_client_ca: self.api_client_ca.or(lower.api_client_ca),
             join: self.join.or(lower.join),
             replace: self.replace.or(lower.replace),
             token,
@@ -263,6 +288,10 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Socket of the control API.
     pub socket: PathBuf,
+    /// Address of the metrics server; `None` disables it.
+    pub metrics: Option<SocketAddr>,
+    /// The control API on TCP; `None` disables it.
+    pub api: Option<TlsApi>,
     /// Members to join through.
     pub join: Vec<Seed>,
     /// Whether this node replaces the node with the same name, if that is down.
@@ -303,6 +332,7 @@ impl Config {
     /// Adds the defaults and validates the combination.
     pub fn resolve(layer: Layer, host: &Host) -> Result<Self, ConfigError> {
         let docker = Docker::resolve(&layer, host);
+        let api = TlsApi::resolve(&layer)?;
         let upstream = layer.dns_upstream;
         let profile = layer.profile.unwrap_or_default();
         let is_name_chosen = layer.name.is_some();
@@ -321,6 +351,8 @@ impl Config {
             advertise: layer.advertise,
             data_dir: layer.data_dir.unwrap_or_else(|| host.data_dir()),
             socket: layer.socket.unwrap_or_else(|| host.socket()),
+            metrics: layer.metrics.map(|listen| listen.0),
+            api,
             join: layer.join.unwrap_or_default(),
             replace: layer.replace.unwrap_or_default(),
             token: layer.token,

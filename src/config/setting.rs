@@ -60,6 +60,9 @@ pub enum SettingError {
     /// Not an address to listen on.
     #[error("invalid address {0:?}: expected IP:PORT, IP or :PORT")]
     Listen(String),
+    /// Not an address with a port.
+    #[error("invalid address {0:?}: expected IP:PORT or :PORT")]
+    HttpListen(String),
     /// Not a host with an optional port.
     #[error("invalid address {0:?}: expected HOST or HOST:PORT")]
     Seed(String),
@@ -155,6 +158,21 @@ impl FromStr for DnsListen {
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
         listen(text, (Ipv4Addr::UNSPECIFIED, DNS_PORT).into()).map(Self)
+    }
+}
+
+/// Address of an HTTP server. Without an address: all of the host. There is no default port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HttpListen(pub SocketAddr);
+
+impl FromStr for HttpListen {
+    type Err = SettingError;
+
+    fn from_str(text: &str) -> Result<Self, SettingError> {
+        match listen(text, (Ipv6Addr::UNSPECIFIED, 0).into()) {
+            Ok(address) if text.parse::<IpAddr>().is_err() => Ok(Self(address)),
+            Ok(_) | Err(_) => Err(SettingError::HttpListen(text.to_owned())),
+        }
     }
 }
 
@@ -480,6 +498,14 @@ mod tests {
         let dns = |text: &str| text.parse::<DnsListen>().map(|dns| dns.0.to_string());
         assert_eq!(dns("10.0.0.1").as_deref(), Ok("10.0.0.1:53"));
         assert_eq!(dns(":53").as_deref(), Ok("0.0.0.0:53"));
+    }
+
+    #[test]
+    fn http_address_needs_a_port() {
+        assert_eq!(":1".parse(), Ok(HttpListen("[::]:1".parse().unwrap())));
+        for text in ["", "10.0.0.1", "::1", "9339", "http://10.0.0.1:1"] {
+            assert!(text.parse::<HttpListen>().is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CertificateView, Faults};
@@ -48,7 +49,7 @@ pub struct IpamRequest {
 }
 
 /// Request for a subnet.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct SubnetRequest {
     /// The prefix; `None` for the next free subnet of the default pools.
@@ -80,7 +81,7 @@ pub struct PoolView {
 }
 
 /// Setup state of a network on this node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Setup {
     /// The driver is being called. Failures are retried.
@@ -106,7 +107,7 @@ impl Setup {
 }
 
 /// A network in a list, with its state on this node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ListedNetwork {
     /// The record that the cluster committed.
     #[serde(flatten)]
@@ -146,7 +147,7 @@ pub struct NetworkView {
 }
 
 /// State of an endpoint.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointState {
     /// It has an address, but no connection.
@@ -179,7 +180,7 @@ pub struct EndpointView {
 }
 
 /// Network configuration of a sandbox for a joined endpoint.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Sandbox {
     /// The interface's name in the sandbox; `None` if the caller must move the interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]

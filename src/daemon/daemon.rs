@@ -21,7 +21,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     DaemonError, StartedNode,
     address::{self, Advertised, Follower},
-    disk_space, drivers,
+    api_tls, disk_space, drivers,
     founding::{self, VOTERS},
     known_members,
     listeners::{Listeners, Plugin},
@@ -192,7 +192,21 @@ impl Daemon {
 
     fn open(&mut self, doors: Listeners, tls: Tls, config: &Config) {
         let stop = self.stop_services.clone();
+        if let Some(server) = doors.metrics {
+            tracing::info!(url = %format_args!("http://{}/metrics", server.address()), "serving metrics");
+            let routes = http::metrics_routes(self.controller.clone(), tls.clone());
+            self.serve(
+                "the metrics server",
+                server.serve_public(routes, stop.clone()),
+            );
+        }
         let routes = http::routes(self.controller.clone(), tls, self.dns, stop.clone());
+        if let Some((server, api)) = doors.api {
+            tracing::info!(url = %format_args!("https://{}", server.address()), "serving the control API");
+            let handshake = move |stream| api_tls::accept(api.clone(), stream);
+            let served = server.serve_tls(routes.clone(), handshake, stop.clone());
+            self.serve("the control API on TCP", served);
+        }
         let served = http::serve(doors.control, routes, stop.clone());
         self.serve("the control API", served);
         let clients = dns::Clients::default();

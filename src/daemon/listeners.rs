@@ -1,12 +1,12 @@
-//! Sockets of the servers: control API, Docker plugin and DNS.
+//! Sockets of the servers: control API, metrics, Docker plugin and DNS.
 
 use crate::{
     api::http::{
-        Purpose, UnixServer,
+        Purpose, TcpServer, UnixServer,
         types::{Code, Failure},
     },
-    config::{Config, Docker},
-    daemon::DaemonError,
+    config::{Config, Docker, TlsApi},
+    daemon::{DaemonError, api_tls},
     docker::engine,
     runtime::{BindError, Sockets},
 };
@@ -21,6 +21,10 @@ pub(super) struct Plugin {
 pub(super) struct Listeners {
     /// The control API.
     pub(super) control: UnixServer,
+    /// The control API on TCP.
+    pub(super) api: Option<(TcpServer, TlsApi)>,
+    /// The metrics server.
+    pub(super) metrics: Option<TcpServer>,
     /// The Docker engine's plugin socket.
     pub(super) docker: Option<Plugin>,
     /// The DNS server, UDP and TCP.
@@ -36,11 +40,16 @@ impl Listeners {
             None => None,
         };
         let dns = match config.dns {
-            Some(listen) => Some(Sockets::bind(listen).map_err(dns_refused)?),
+            Some(listen) => {
+                Some(Sockets::bind(listen).map_err(|error| bind_error(error, "--dns"))?)
+            }
             None => None,
         };
+        let metrics = config.metrics.map(TcpServer::open).transpose();
         Ok(Self {
             control,
+            api: config.api.as_ref().map(tls_api).transpose()?,
+            metrics: metrics.map_err(|error| bind_error(error, "--metrics"))?,
             docker,
             dns,
         })
@@ -63,11 +72,17 @@ async fn plugin(docker: &Docker) -> Result<Option<Plugin>, DaemonError> {
     }
 }
 
-fn dns_refused(refused: BindError) -> DaemonError {
+fn tls_api(api: &TlsApi) -> Result<(TcpServer, TlsApi), DaemonError> {
+    api_tls::load(api).map_err(|error| DaemonError::Usage(error.to_string()))?;
+    let server = TcpServer::open(api.listen).map_err(|error| bind_error(error, "--api"))?;
+    Ok((server, api.clone()))
+}
+
+fn bind_error(refused: BindError, option: &str) -> DaemonError {
     match refused {
         BindError::InUse { addr, protocol } => {
             let message = format!(
-                "{addr} ({protocol}) is in use: stop the program that uses it, or choose another address with --dns"
+                "{addr} ({protocol}) is in use: stop the program that uses it, or choose another address with {option}"
             );
             Failure::new(Code::InUse, message).into()
         }

@@ -1,6 +1,7 @@
 //! Start and stop of the daemon: the identity of the node, its sockets, and its parts in the order of their dependencies.
 
 mod address;
+mod api_tls;
 #[expect(clippy::module_inception, reason = "the type is the daemon")]
 mod daemon;
 mod disk_space;

@@ -11,6 +11,7 @@ use std::{
 };
 
 use futures_util::future::{self, BoxFuture};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -148,7 +149,7 @@ pub struct Decoded {
 }
 
 /// How to create the interface in a sandbox: the driver's link is moved there and named `prefix` plus a number.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct InterfaceName {
     /// The name of the link that the driver created.
     pub source: String,
@@ -157,7 +158,7 @@ pub struct InterfaceName {
 }
 
 /// A route for the sandbox.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Route {
     /// The destination.
     pub destination: Prefix,

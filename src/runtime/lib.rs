@@ -22,7 +22,7 @@ pub use backoff::Backoff;
 pub use handle::{Handle, NodeStatus, PutError, Stopped, SyncStates};
 pub use members::{MemberView, MembershipView, TransitionView};
 pub use retry_log::RetryLog;
-pub use sockets::{BindError, Sockets};
+pub use sockets::{BindError, Sockets, listen_tcp};
 pub use watcher::{WatchEvent, Watcher};
 
 use tokio::{net::UdpSocket, task::JoinHandle};

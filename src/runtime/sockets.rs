@@ -74,27 +74,14 @@ impl Sockets {
     ///
     /// At boot, the host may not have the address yet. The sockets work as soon as it exists.
     pub fn bind(listen: SocketAddr) -> Result<Self, BindError> {
-        let ip = listen.ip();
-        if !ip.is_unspecified() && !is_own(ip) {
-            tracing::warn!(address = %ip, "no interface of this host has this address yet; the node is reachable once it exists");
-        }
-        match Self::bind_to(listen) {
-            Err(BindError::Refused { source, .. }) if listen.ip() == ANY && lacks_ipv6(&source) => {
-                Self::bind_to((Ipv4Addr::UNSPECIFIED, listen.port()).into())
-            }
-            bound => bound,
-        }
+        bind_with(listen, Self::bind_to)
     }
 
     fn bind_to(listen: SocketAddr) -> Result<Self, BindError> {
         let mut tries = if listen.port() == 0 { TRIES } else { 1 };
         loop {
             tries -= 1;
-            let tcp = bind_tcp(listen);
-            let tcp = tcp.map_err(|source| BindError::new(listen, "TCP", source))?;
-            let addr = tcp
-                .local_addr()
-                .map_err(|source| BindError::new(listen, "TCP", source))?;
+            let (tcp, addr) = tcp_with_address(listen)?;
             match bind_udp(addr) {
                 Ok(udp) => return Ok(Self { udp, tcp, addr }),
                 Err(_taken) if tries > 0 => {}
@@ -102,6 +89,36 @@ impl Sockets {
             }
         }
     }
+}
+
+/// As [`Sockets::bind`], for TCP only. Also returns the address with the actual port.
+pub fn listen_tcp(listen: SocketAddr) -> Result<(TcpListener, SocketAddr), BindError> {
+    bind_with(listen, tcp_with_address)
+}
+
+fn bind_with<T>(
+    listen: SocketAddr,
+    bind: fn(SocketAddr) -> Result<T, BindError>,
+) -> Result<T, BindError> {
+    let ip = listen.ip();
+    if !ip.is_unspecified() && !is_own(ip) {
+        tracing::warn!(address = %ip, "no interface of this host has this address yet; the node is reachable once it exists");
+    }
+    match bind(listen) {
+        Err(BindError::Refused { source, .. }) if listen.ip() == ANY && lacks_ipv6(&source) => {
+            bind((Ipv4Addr::UNSPECIFIED, listen.port()).into())
+        }
+        bound => bound,
+    }
+}
+
+fn tcp_with_address(listen: SocketAddr) -> Result<(TcpListener, SocketAddr), BindError> {
+    let tcp = bind_tcp(listen);
+    let tcp = tcp.map_err(|source| BindError::new(listen, "TCP", source))?;
+    let addr = tcp
+        .local_addr()
+        .map_err(|source| BindError::new(listen, "TCP", source))?;
+    Ok((tcp, addr))
 }
 
 fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {

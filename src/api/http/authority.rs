@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use axum::{
-    Json, Router,
-    extract::State,
-    routing::{get, post},
-};
+use axum::{Json, extract::State};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{error::Failure, extract::Body, trust::hex};
+use super::{error::Failure, extract::Body, route_table::Routes, trust::hex};
 use crate::{
     controller::{AuthorityChange, Controller},
     core::model::Name,
@@ -17,7 +14,7 @@ use crate::{
 };
 
 /// `GET /v1/cluster/authority`: the CAs, and the progress of a rotation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Authority {
     /// SHA-256 of the active CA's certificate. Join tokens contain it.
     pub signs: String,
@@ -35,7 +32,7 @@ pub struct Authority {
 }
 
 /// `POST /v1/cluster/authority/rotate`: starts a rotation, or continues the current one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RotateAuthority {
     /// Whether to remove the previous CA immediately. Members that do not respond must join again.
@@ -57,10 +54,10 @@ impl From<AuthorityChange> for Authority {
     }
 }
 
-pub(super) fn routes() -> Router<Controller> {
-    Router::new()
-        .route("/cluster/authority", get(authority))
-        .route("/cluster/authority/rotate", post(rotate))
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .get("/cluster/authority", authority, "Get authority")
+        .post("/cluster/authority/rotate", rotate, "Rotate authority")
 }
 
 async fn authority(State(controller): State<Controller>) -> Result<Json<Authority>, Failure> {

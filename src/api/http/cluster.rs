@@ -2,14 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use axum::{
-    Json, Router,
-    extract::State,
-    routing::{get, post},
-};
+use axum::{Json, extract::State};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{error::Failure, extract::Ask, routes::limit, types::WaitQuery};
+use super::{error::Failure, extract::Ask, route_table::Routes, routes::limit, types::WaitQuery};
 use crate::{
     controller::{self, Controller, VoterReason, VoterReport, VotersReport, VotersWait},
     core::model::{Name, NodeId},
@@ -19,7 +16,7 @@ use crate::{
 const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
 
 /// `GET /v1/cluster/voters`: the Raft voters and the reason for each role, as the leader reports them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Voters {
     /// The leader. `null` if there is none; then the other fields show what this node knows.
     pub leader: Option<NodeId>,
@@ -34,7 +31,7 @@ pub struct Voters {
 }
 
 /// A condition, and the node that it concerns.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Waits {
     /// The condition.
     #[serde(rename = "for")]
@@ -48,7 +45,7 @@ pub struct Waits {
 }
 
 /// Conditions that a change of the voters can wait for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WaitsFor {
     /// None: the number of voters is the target number.
@@ -75,7 +72,7 @@ pub enum WaitsFor {
 }
 
 /// Role of a node in Raft.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum VoterRole {
     /// Leader.
@@ -90,8 +87,9 @@ pub enum VoterRole {
 }
 
 /// Reason for the role of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "VoterReason")]
 pub enum Why {
     /// Leader.
     Leads,
@@ -123,7 +121,7 @@ pub enum Why {
 }
 
 /// A node with its role in Raft.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Voter {
     /// The node.
     pub node: NodeId,
@@ -148,7 +146,7 @@ pub struct Voter {
 
 /// `POST /v1/cluster/confirm`: waits until this node has applied all changes that were committed before the request, or until
 /// `wait_ms` has passed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Freshness {
     /// The leader that confirmed the number; `null` if there is none.
     pub leader: Option<NodeId>,
@@ -165,10 +163,10 @@ impl Freshness {
     }
 }
 
-pub(super) fn routes() -> Router<Controller> {
-    Router::new()
-        .route("/cluster/voters", get(voters))
-        .route("/cluster/confirm", post(confirm))
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .get("/cluster/voters", voters, "Get voters")
+        .post("/cluster/confirm", confirm, "Confirm cluster state")
 }
 
 async fn confirm(

@@ -1,9 +1,10 @@
 //! `GET /v1/dataplane`, `GET /v1/networks/{network}/dataplane`: desired and actual kernel state of this node.
 
-use axum::{Json, Router, extract::State, routing::get};
+use axum::{Json, extract::State};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{error::Failure, extract::At};
+use super::{error::Failure, extract::At, route_table::Routes};
 use crate::{
     controller::Controller,
     core::{
@@ -14,7 +15,7 @@ use crate::{
 };
 
 /// State of this node's data plane, in `GET /v1/status`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DataplaneStatus {
     /// Whether the data plane works.
     pub state: DataplaneReadiness,
@@ -27,7 +28,7 @@ pub struct DataplaneStatus {
 }
 
 /// Whether a node's data plane works.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DataplaneReadiness {
     /// It works.
@@ -41,7 +42,7 @@ pub enum DataplaneReadiness {
 }
 
 /// Kernel state of one network on this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Dataplane {
     /// The network.
     pub network: NetworkId,
@@ -66,7 +67,7 @@ pub struct Dataplane {
 }
 
 /// Desired and actual state of one kernel object.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Item {
     /// Kind of the object.
     pub kind: ItemKind,
@@ -81,7 +82,7 @@ pub struct Item {
 }
 
 /// Kinds of kernel objects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ItemKind {
     /// Link: a bridge, a VXLAN tunnel, or the veth pair of an endpoint.
@@ -110,7 +111,7 @@ impl ItemKind {
 }
 
 /// Result of the last reconciliation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastReconciliation {
     /// Time since its start, in milliseconds.
     pub ago_ms: u64,
@@ -124,10 +125,10 @@ pub struct LastReconciliation {
     pub error: Option<String>,
 }
 
-pub(super) fn routes() -> Router<Controller> {
-    Router::new()
-        .route("/dataplane", get(all))
-        .route("/networks/{network}/dataplane", get(one))
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .get("/dataplane", all, "List data planes")
+        .get("/networks/{network}/dataplane", one, "Inspect data plane")
 }
 
 async fn all(State(controller): State<Controller>) -> Result<Json<Vec<Dataplane>>, Failure> {

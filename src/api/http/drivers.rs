@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -17,7 +18,7 @@ use crate::{
 };
 
 /// Extent of a driver's resources or connectivity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
     /// One node.
@@ -37,7 +38,7 @@ impl Scope {
 }
 
 /// Kind of a driver.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DriverKind {
     /// Network driver: connects endpoints.
@@ -60,7 +61,7 @@ impl DriverKind {
 }
 
 /// A driver, in `GET /v1/drivers` and `GET /v1/drivers/{driver}`. The latter returns one of each kind with that name.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Driver {
     /// Its name.
     pub name: Name,
@@ -86,7 +87,7 @@ pub struct Driver {
 }
 
 /// The IPAM driver of a new network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateIpam {
     /// Its name.
@@ -97,7 +98,7 @@ pub struct CreateIpam {
 }
 
 /// State of a plugin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum PluginState {
     /// It can be called.
@@ -112,7 +113,7 @@ pub enum PluginState {
 }
 
 /// A plugin of this host, one of `GET /v1/plugins`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Plugin {
     /// Name of the plugin.
     pub name: String,
@@ -131,7 +132,7 @@ pub struct Plugin {
 }
 
 /// `GET /v1/networks/{network}/endpoints/{endpoint}`: an endpoint, its table entries, and the members that may lack them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EndpointDetail {
     /// The endpoint.
     #[serde(flatten)]
@@ -148,7 +149,7 @@ pub struct EndpointDetail {
 }
 
 /// An entry with its interpretation by the driver.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ExplainedEntry {
     /// The entry.
     #[serde(flatten)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use metrics::gauge;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
 };
 
 /// Addresses of one subnet. Numbers above 2⁶⁴ - 1 are reported as 2⁶⁴ - 1.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Pool {
     /// Id of the network.
     pub network: NetworkId,
@@ -41,7 +42,7 @@ pub struct Pool {
 }
 
 /// A block of addresses that is leased to a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeasedBlock {
     /// The block.
     pub prefix: Prefix,

@@ -2,12 +2,14 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use axum::{Json, Router, extract::State, routing::get};
+use axum::{Json, extract::State};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     error::Failure,
     extract::{At, Body},
+    route_table::Routes,
     transitions::{self, Transition},
 };
 use crate::{
@@ -19,7 +21,7 @@ use crate::{
 };
 
 /// Number of members by state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct MemberCounts {
     /// Alive, including this node.
     pub alive: u64,
@@ -33,7 +35,7 @@ pub struct MemberCounts {
 }
 
 /// State of a member in this node's member list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
     /// It responds to probes.
@@ -70,7 +72,7 @@ impl From<CoreState> for MemberState {
 }
 
 /// One member of `GET /v1/members`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     /// The node.
     pub node: NodeId,
@@ -118,7 +120,7 @@ pub struct Member {
 }
 
 /// Results of the last probes of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Health {
     /// Percentage of probes that were acknowledged directly; `null` before the first probe.
     pub percent: Option<u8>,
@@ -137,7 +139,7 @@ pub struct Health {
 }
 
 /// `GET /v1/members/{member}`: a member with its history.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MemberDetail {
     /// The member.
     #[serde(flatten)]
@@ -149,7 +151,7 @@ pub struct MemberDetail {
 }
 
 /// `GET /v1/membership`: settings of failure detection and gossip.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Membership {
     /// The profile, which provides the values of settings that are not explicit.
     pub profile: Profile,
@@ -162,7 +164,7 @@ pub struct Membership {
 }
 
 /// A setting of failure detection. Values have the format of `weft up --membership`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Figure {
     /// Its name.
     pub name: String,
@@ -179,19 +181,20 @@ pub struct Figure {
 }
 
 /// `PATCH /v1/labels`: changes labels of this node, all or none.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangeLabels {
     /// Each `KEY=VALUE`, which sets a label, or `KEY-`, which removes one.
     pub changes: Vec<LabelChange>,
 }
 
-pub(super) fn routes() -> Router<Controller> {
-    Router::new()
-        .route("/members", get(members))
-        .route("/members/{member}", get(inspect))
-        .route("/membership", get(figures))
-        .route("/labels", get(labels).patch(change_labels))
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .get("/members", members, "List members")
+        .get("/members/{member}", inspect, "Inspect member")
+        .get("/membership", figures, "Get membership settings")
+        .get("/labels", labels, "Get labels")
+        .patch("/labels", change_labels, "Change labels")
 }
 
 async fn members(State(controller): State<Controller>) -> Result<Json<Vec<Member>>, Failure> {

@@ -1,4 +1,4 @@
-//! The control API: HTTP and JSON on a Unix socket, for root and the group `weft`.
+//! The control API: HTTP and JSON on a Unix socket, for root and the group `weft`, and optionally on TCP with mutual TLS.
 //!
 //! **Invariant:** connections, body lengths, watches, and the time for which a client may leave a response unread are limited.
 
@@ -9,19 +9,24 @@ pub mod cluster;
 mod counters;
 pub mod dataplane;
 mod drivers;
+mod endpoints;
 mod error;
 pub(super) mod extract;
 pub mod ipam;
 pub mod members;
 mod metric_help;
 mod metrics;
+mod openapi;
 pub mod pools;
 mod problems;
 mod progress;
 mod refusal;
+mod responses;
+mod route_table;
 mod routes;
 pub mod sse;
 mod stream;
+mod tcp_server;
 pub mod transitions;
 pub mod trust;
 pub mod types;
@@ -30,6 +35,7 @@ mod views;
 
 pub use blob::NotBase64;
 pub use error::Exit;
-pub use routes::routes;
+pub use routes::{metrics_routes, routes};
+pub(crate) use tcp_server::TcpServer;
 pub(crate) use unix_server::serve_as_is;
 pub use unix_server::{Purpose, UnixServer, UnixServerError, serve};

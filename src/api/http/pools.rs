@@ -2,10 +2,11 @@
 
 use std::str::FromStr;
 
-use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
+use axum::{Json, extract::State, response::NoContent};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{error::Failure, extract::Body};
+use super::{error::Failure, extract::Body, route_table::Routes};
 use crate::{
     controller::{Controller, DefaultPoolView},
     core::{
@@ -15,7 +16,7 @@ use crate::{
 };
 
 /// A default pool. On the command line `base=10.10.0.0/16,size=24`, optionally with `space=local`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DefaultPool {
     /// Prefix that is divided into subnets.
@@ -28,7 +29,7 @@ pub struct DefaultPool {
 }
 
 /// `PUT /v1/ipam/pools`: replaces all configured default pools. An address space and family without a pool uses the built-in ones.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetPools {
     /// The pools, in the order in which they are used.
@@ -36,7 +37,7 @@ pub struct SetPools {
 }
 
 /// `GET /v1/ipam/pools`: one default pool in use.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PoolInUse {
     /// Prefix that is divided into subnets.
     pub base: Prefix,
@@ -108,8 +109,10 @@ pub fn agreed(pools: &[DefaultPool]) -> DefaultPools {
     agreed
 }
 
-pub(super) fn routes() -> Router<Controller> {
-    Router::new().route("/ipam/pools", get(pools).put(set))
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .get("/ipam/pools", pools, "List default pools")
+        .put("/ipam/pools", set, "Set default pools")
 }
 
 async fn pools(State(controller): State<Controller>) -> Result<Json<Vec<PoolInUse>>, Failure> {
@@ -120,12 +123,12 @@ async fn pools(State(controller): State<Controller>) -> Result<Json<Vec<PoolInUs
 async fn set(
     State(controller): State<Controller>,
     Body(wish): Body<SetPools>,
-) -> Result<StatusCode, Failure> {
+) -> Result<NoContent, Failure> {
     controller
         .networks
         .set_default_pools(agreed(&wish.pools))
         .await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(NoContent)
 }
 
 fn show(view: DefaultPoolView) -> PoolInUse {

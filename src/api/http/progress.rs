@@ -1,5 +1,6 @@
 //! JSON types of progress: synchronisation of a network on a node, and replication of changes to the members.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::types::Endpoint;
@@ -8,7 +9,7 @@ use crate::core::model::{Generation, Name, NetworkId, NodeId};
 pub use crate::{controller::ListedNetwork, core::netdb::SyncState};
 
 /// Number of attached networks by progress.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SyncCounts {
     /// Syncing.
     pub syncing: u64,
@@ -19,7 +20,7 @@ pub struct SyncCounts {
 }
 
 /// Query of requests that can wait: `?wait_ms=10000`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WaitQuery {
     /// Maximum waiting time in milliseconds.
@@ -28,7 +29,7 @@ pub struct WaitQuery {
 }
 
 /// `POST /v1/networks/{network}/applied`: whether all live members have applied the changes that this node had written.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Applied {
     /// The network.
     pub network: NetworkId,
@@ -41,7 +42,9 @@ pub struct Applied {
 }
 
 /// Position in the log of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 pub struct Version {
     /// Generation: one start of the node's process.
     pub generation: Generation,
@@ -52,7 +55,7 @@ pub struct Version {
 }
 
 /// A member that may lack a change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Lacking {
     /// The node.
     pub node: NodeId,
@@ -61,7 +64,7 @@ pub struct Lacking {
 }
 
 /// `POST …/endpoints/{endpoint}/leave`: the endpoint, and the result of the wait if one was requested.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeftEndpoint {
     /// The endpoint.
     #[serde(flatten)]

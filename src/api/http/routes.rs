@@ -4,10 +4,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
-    extract::State,
-    http::{HeaderMap, StatusCode, header},
-    response::{IntoResponse, Response, Sse, sse::KeepAlive},
-    routing::{get, post, put},
+    extract::{FromRef, State},
+    http::HeaderMap,
+    response::NoContent,
+    routing::get,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -17,21 +17,21 @@ use super::{
     error::{Code, Failure},
     extract::{Ask, At, Body},
     ipam::{self, Pool},
-    metrics, stream,
-    transitions::{self, MemberWatchQuery},
+    metrics,
+    responses::{Created, Events, Exposition},
+    route_table::Routes,
+    stream,
+    transitions::{self, MemberEvent, MemberWatchQuery},
     types::{
-        Applied, Blob, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
-        JoinQuery, KeyQuery, Leave, Left, LeftEndpoint, ListedNetwork, Network, NetworkDetail,
-        Plugin, PutEntry, RotateToken, Status, Table, Token, WaitQuery, WatchQuery,
+        Applied, Blob, CreateNetwork, Driver, Endpoint, Entry, KeyQuery, Leave, Left,
+        ListedNetwork, Network, NetworkDetail, Plugin, PutEntry, RotateToken, Status, Table, Token,
+        WaitQuery, WatchEvent, WatchQuery,
     },
     views::{self, Names},
 };
 use crate::{
-    controller::{
-        Controller, EndpointRequest, EndpointView, IpamRequest, NetworkRequest, SandboxRequest,
-    },
+    controller::{Controller, EndpointView, IpamRequest, NetworkRequest},
     core::model::{Key, LimitError, Name, TableEntry, TableName, Value},
-    driver::SandboxPlace,
     runtime::streams::Tls,
 };
 
@@ -40,15 +40,13 @@ const WATCHERS_MAX: usize = 256;
 /// Default and maximum waiting time of requests that wait for other nodes.
 const WAIT: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(10));
 
-/// Maximum number of aliases of an endpoint, as for containers of an engine.
-const ALIASES_MAX: usize = 63;
-/// Maximum length of an interface name (`IFNAMSIZ` in Linux, without the final zero).
-const INTERFACE_MAX: usize = 15;
+/// Path of an entry. Its key is in the query.
+const ENTRY: &str = "/networks/{network}/tables/{table}/entries";
 
 /// State of the handlers.
 #[derive(Clone)]
 pub(super) struct Api {
-    controller: Controller,
+    pub(super) controller: Controller,
     tls: Tls,
     dns: Option<SocketAddr>,
     watchers: Arc<Semaphore>,
@@ -62,63 +60,82 @@ pub fn routes(
     dns: Option<SocketAddr>,
     stop: CancellationToken,
 ) -> Router {
-    let api = Api {
-        controller,
-        tls,
-        dns,
-        watchers: Arc::new(Semaphore::new(WATCHERS_MAX)),
-        stop,
-    };
-    let network = Router::new()
-        .route("/", get(network_inspect).delete(network_remove))
-        .route("/applied", post(applied))
-        .route("/endpoints", get(network_endpoints).post(endpoint_create))
-        .route(
-            "/endpoints/{endpoint}",
-            get(endpoint_inspect).delete(endpoint_remove),
-        )
-        .route("/endpoints/{endpoint}/join", post(endpoint_join))
-        .route("/endpoints/{endpoint}/leave", post(endpoint_leave))
-        .route("/tables", get(tables))
-        .route("/tables/{table}", get(entries))
-        .route(
-            "/tables/{table}/entries",
-            put(entry_put).get(entry_get).delete(entry_remove),
-        );
-    let v1 = Router::new()
-        .route("/status", get(status))
-        .route("/networks", get(networks).post(network_create))
-        .nest("/networks/{network}", network)
-        .route("/endpoints", get(endpoints))
-        .route("/drivers", get(drivers))
-        .route("/drivers/{driver}", get(driver_inspect))
-        .route("/plugins", get(plugins))
-        .route("/plugins/{plugin}", get(plugin_inspect))
-        .route("/ipam", get(addresses))
-        .route("/watch", get(watch))
-        .route("/watch/members", get(watch_members))
-        .route("/token", get(token).post(token_rotate))
-        .route("/leave", post(leave))
-        .route("/metrics", get(measure))
-        .route("/healthz", get(healthz));
-    let trust = super::trust::routes().with_state(api.controller.clone());
-    let cluster = cluster::routes()
-        .merge(super::authority::routes())
-        .with_state(api.controller.clone());
-    let members = super::members::routes().with_state(api.controller.clone());
-    let dataplane = super::dataplane::routes().with_state(api.controller.clone());
-    let pools = super::pools::routes().with_state(api.controller.clone());
-    let parts = trust.merge(members).merge(cluster).merge(dataplane);
-    let parts = parts.merge(pools);
-    Router::new()
-        .nest("/v1", v1.with_state(api))
-        .nest("/v1", parts)
+    let api = Api::new(controller, tls, dns, stop);
+    table().into_router().with_state(api)
 }
 
-type Answer<T> = Result<Json<T>, Failure>;
+/// Returns the only route of the metrics server, `GET /metrics`.
+pub fn metrics_routes(controller: Controller, tls: Tls) -> Router {
+    let api = Api::new(controller, tls, None, CancellationToken::new());
+    Router::new()
+        .route("/metrics", get(measure))
+        .with_state(api)
+}
+
+pub(super) fn table() -> Routes {
+    Routes::default()
+        .get("/status", status, "Get status")
+        .get("/drivers", drivers, "List drivers")
+        .get("/drivers/{driver}", driver_inspect, "Inspect driver")
+        .get("/plugins", plugins, "List plugins")
+        .get("/plugins/{plugin}", plugin_inspect, "Inspect plugin")
+        .get("/ipam", addresses, "List subnets")
+        .get("/watch", watch, "Watch entries")
+        .get("/watch/members", watch_members, "Watch members")
+        .get("/token", token, "Get token")
+        .post("/token", token_rotate, "Rotate token")
+        .post("/leave", leave, "Leave cluster")
+        .get("/metrics", measure, "Get metrics")
+        .get("/healthz", healthz, "Check health")
+        .get("/openapi.json", openapi, "Get OpenAPI document")
+        .get("/networks", networks, "List networks")
+        .post("/networks", network_create, "Create network")
+        .get("/networks/{network}", network_inspect, "Inspect network")
+        .delete("/networks/{network}", network_remove, "Remove network")
+        .post("/networks/{network}/applied", applied, "Wait until applied")
+        .get("/networks/{network}/tables", tables, "List tables")
+        .get(
+            "/networks/{network}/tables/{table}",
+            entries,
+            "List entries",
+        )
+        .get(ENTRY, entry_get, "Get entry")
+        .put(ENTRY, entry_put, "Put entry")
+        .delete(ENTRY, entry_remove, "Remove entry")
+        .merge(super::endpoints::routes())
+        .merge(super::trust::routes())
+        .merge(cluster::routes())
+        .merge(super::authority::routes())
+        .merge(super::members::routes())
+        .merge(super::dataplane::routes())
+        .merge(super::pools::routes())
+}
+
+impl FromRef<Api> for Controller {
+    fn from_ref(api: &Api) -> Self {
+        api.controller.clone()
+    }
+}
+
+pub(super) type Answer<T> = Result<Json<T>, Failure>;
 
 impl Api {
-    async fn names(&self) -> Result<Names, Failure> {
+    fn new(
+        controller: Controller,
+        tls: Tls,
+        dns: Option<SocketAddr>,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            controller,
+            tls,
+            dns,
+            watchers: Arc::new(Semaphore::new(WATCHERS_MAX)),
+            stop,
+        }
+    }
+
+    pub(super) async fn names(&self) -> Result<Names, Failure> {
         let members = self.controller.members.list().await?;
         Ok(Names::of(
             &members,
@@ -126,7 +143,7 @@ impl Api {
         ))
     }
 
-    async fn show_endpoint(&self, view: EndpointView) -> Answer<Endpoint> {
+    pub(super) async fn show_endpoint(&self, view: EndpointView) -> Answer<Endpoint> {
         Ok(Json(views::endpoint(view, &self.names().await?)))
     }
 
@@ -157,7 +174,7 @@ async fn networks(State(api): State<Api>) -> Answer<Vec<ListedNetwork>> {
 async fn network_create(
     State(api): State<Api>,
     Body(wish): Body<CreateNetwork>,
-) -> Result<(StatusCode, Json<Network>), Failure> {
+) -> Result<Created<Network>, Failure> {
     let request = NetworkRequest {
         name: wish.name,
         driver: wish.driver,
@@ -170,7 +187,7 @@ async fn network_create(
         options: ipam.options,
     });
     let record = api.controller.networks.create_with(request, ipam).await?;
-    Ok((StatusCode::CREATED, Json(record)))
+    Ok(Created(record))
 }
 
 async fn network_inspect(
@@ -214,139 +231,9 @@ pub(super) fn limit(query: WaitQuery) -> Result<Option<Duration>, Failure> {
 async fn network_remove(
     State(api): State<Api>,
     At(network): At<String>,
-) -> Result<StatusCode, Failure> {
+) -> Result<NoContent, Failure> {
     api.controller.networks.remove(&network).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-async fn endpoints(State(api): State<Api>) -> Answer<Vec<Endpoint>> {
-    list_endpoints(&api, None).await
-}
-
-async fn network_endpoints(
-    State(api): State<Api>,
-    At(network): At<String>,
-) -> Answer<Vec<Endpoint>> {
-    list_endpoints(&api, Some(&network)).await
-}
-
-async fn list_endpoints(api: &Api, network: Option<&str>) -> Answer<Vec<Endpoint>> {
-    let listed = api.controller.endpoints.list(network).await?;
-    let names = api.names().await?;
-    let shown = listed.into_iter().map(|view| views::endpoint(view, &names));
-    Ok(Json(shown.collect()))
-}
-
-async fn endpoint_create(
-    State(api): State<Api>,
-    At(network): At<String>,
-    Body(wish): Body<CreateEndpoint>,
-) -> Result<(StatusCode, Json<Endpoint>), Failure> {
-    if wish.aliases.len() > ALIASES_MAX {
-        let message = format!("an endpoint has at most {ALIASES_MAX} aliases");
-        return Err(Failure::new(Code::Invalid, message));
-    }
-    let wanted = wish.address.into_iter().chain(wish.second_address);
-    let request = EndpointRequest {
-        name: wish.name,
-        aliases: wish.aliases,
-        addresses: wanted.collect(),
-        mac: wish.mac,
-        id: wish.id,
-    };
-    let controller = &api.controller;
-    let created = controller.endpoints.create_with(&network, request).await?;
-    Ok((StatusCode::CREATED, api.show_endpoint(created).await?))
-}
-
-async fn endpoint_join(
-    State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
-    Ask(query): Ask<JoinQuery>,
-) -> Answer<Endpoint> {
-    let controller = &api.controller;
-    let joined = match sandbox(query)? {
-        Some(sandbox) => {
-            controller
-                .endpoints
-                .enter(&network, &endpoint, sandbox)
-                .await?
-        }
-        None => controller.endpoints.join(&network, &endpoint).await?,
-    };
-    api.show_endpoint(joined).await
-}
-
-/// Validates the network namespace and the interface name.
-fn sandbox(query: JoinQuery) -> Result<Option<SandboxRequest>, Failure> {
-    let invalid = |what: &str| Err(Failure::new(Code::Invalid, what));
-    let JoinQuery {
-        netns,
-        interface,
-        no_default_route,
-    } = query;
-    let fits = |name: &String| {
-        let is_plain = |c: char| c.is_ascii_graphic() && c != '/' && c != ':' && c != '%';
-        (1..=INTERFACE_MAX).contains(&name.len()) && name.chars().all(is_plain)
-    };
-    match (netns, interface) {
-        (_, Some(name)) if !fits(&name) => invalid(
-            "an interface name must have 1 to 15 characters, without spaces, `/`, `:` and `%`",
-        ),
-        (None, Some(_)) => invalid("`interface` requires `netns`"),
-        (Some(path), _) if !path.starts_with('/') => invalid("`netns` must be an absolute path"),
-        (Some(path), name) => Ok(Some(SandboxRequest {
-            place: SandboxPlace {
-                path: path.into(),
-                name,
-            },
-            has_default_route: !no_default_route,
-        })),
-        (None, None) => Ok(None),
-    }
-}
-
-async fn endpoint_leave(
-    State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
-    Ask(query): Ask<WaitQuery>,
-) -> Answer<LeftEndpoint> {
-    let controller = &api.controller;
-    let (left, applied) = match limit(query)? {
-        Some(limit) => {
-            let left = controller
-                .endpoints
-                .leave_applied(&network, &endpoint, limit);
-            let (left, applied) = left.await?;
-            (left, Some(applied))
-        }
-        None => (controller.endpoints.leave(&network, &endpoint).await?, None),
-    };
-    let Json(endpoint) = api.show_endpoint(left).await?;
-    Ok(Json(LeftEndpoint {
-        endpoint,
-        applied: applied.map(views::applied),
-    }))
-}
-
-async fn endpoint_remove(
-    State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
-) -> Result<StatusCode, Failure> {
-    api.controller.endpoints.remove(&network, &endpoint).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-async fn endpoint_inspect(
-    State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
-) -> Answer<EndpointDetail> {
-    let detail = api
-        .controller
-        .endpoints
-        .inspect(&network, &endpoint)
-        .await?;
-    Ok(Json(show::endpoint_detail(detail, &api.names().await?)))
+    Ok(NoContent)
 }
 
 async fn drivers(State(api): State<Api>) -> Answer<Vec<Driver>> {
@@ -405,7 +292,7 @@ async fn entry_put(
     At((network, table)): At<(String, TableName)>,
     Ask(query): Ask<KeyQuery>,
     Body(wish): Body<PutEntry>,
-) -> Result<StatusCode, Failure> {
+) -> Result<NoContent, Failure> {
     let entry = TableEntry {
         table,
         key: key(&query)?,
@@ -415,17 +302,17 @@ async fn entry_put(
         .tables
         .put(&network, entry, wish.mode)
         .await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(NoContent)
 }
 
 async fn entry_remove(
     State(api): State<Api>,
     At((network, table)): At<(String, TableName)>,
     Ask(query): Ask<KeyQuery>,
-) -> Result<StatusCode, Failure> {
+) -> Result<NoContent, Failure> {
     let key = key(&query)?;
     api.controller.tables.remove(&network, table, key).await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(NoContent)
 }
 
 fn key(query: &KeyQuery) -> Result<Key, Failure> {
@@ -454,7 +341,7 @@ async fn watch(
     State(api): State<Api>,
     headers: HeaderMap,
     Ask(query): Ask<WatchQuery>,
-) -> Result<Response, Failure> {
+) -> Result<Events<WatchEvent>, Failure> {
     let slot = slot(&api)?;
     let prefix = bytes(query.prefix.as_deref().unwrap_or_default(), query.encoding)?;
     let from = last_seen(&headers).or(query.from);
@@ -464,23 +351,19 @@ async fn watch(
         .watch(&query.network, query.table, prefix.0.to_vec(), from)
         .await?;
     let events = stream::events(watcher, from, (slot, api.stop));
-    Ok(Sse::new(events)
-        .keep_alive(KeepAlive::default())
-        .into_response())
+    Ok(Events::new(events))
 }
 
 async fn watch_members(
     State(api): State<Api>,
     headers: HeaderMap,
     Ask(query): Ask<MemberWatchQuery>,
-) -> Result<Response, Failure> {
+) -> Result<Events<MemberEvent>, Failure> {
     let slot = slot(&api)?;
     let from = last_seen(&headers).or(query.from);
     let watch = api.controller.members.watch(from);
     let events = transitions::events(watch, from, (slot, api.stop));
-    Ok(Sse::new(events)
-        .keep_alive(KeepAlive::default())
-        .into_response())
+    Ok(Events::new(events))
 }
 
 /// Reserves one of the watches until the permit is dropped.
@@ -545,14 +428,17 @@ async fn addresses(State(api): State<Api>) -> Answer<Vec<Pool>> {
     Ok(Json(api.show_pools().await?))
 }
 
-async fn measure(State(api): State<Api>) -> Result<Response, Failure> {
+async fn measure(State(api): State<Api>) -> Result<Exposition, Failure> {
     let pools = api.show_pools().await?;
     let text = metrics::render(&api.show_status().await?, &pools);
-    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
-    Ok((kind, text).into_response())
+    Ok(Exposition(text))
 }
 
-async fn healthz(State(api): State<Api>) -> Result<StatusCode, Failure> {
+async fn openapi() -> Json<serde_json::Value> {
+    Json(table().document())
+}
+
+async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure> {
     let status = api.show_status().await?;
     if !status.ready {
         return Err(Failure::new(Code::NotReady, "the node is starting"));
@@ -560,5 +446,5 @@ async fn healthz(State(api): State<Api>) -> Result<StatusCode, Failure> {
     if status.leader.is_none() {
         return Err(Failure::new(Code::NoLeader, "the cluster has no leader"));
     }
-    Ok(StatusCode::NO_CONTENT)
+    Ok(NoContent)
 }

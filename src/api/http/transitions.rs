@@ -4,6 +4,7 @@ use std::{convert::Infallible, net::SocketAddr, vec};
 
 use axum::response::sse::Event;
 use futures_util::{Stream, stream};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
@@ -18,8 +19,9 @@ use crate::{
 };
 
 /// Kind of a state change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "TransitionKind")]
 pub enum What {
     /// A new member is alive.
     Joined,
@@ -56,8 +58,9 @@ impl What {
 }
 
 /// Cause of a state change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "TransitionCause")]
 pub enum Why {
     /// The member is this node, which has started.
     Started,
@@ -84,7 +87,7 @@ pub enum Why {
 }
 
 /// A state change of a member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Transition {
     /// Revision after which a watch can resume. Present only in watches, and not comparable between nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,7 +121,7 @@ pub struct Transition {
 }
 
 /// An event of `GET /v1/watch/members`: first all members, then `synced`, then state changes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum MemberEvent {
     /// A member that existed when the watch began.
@@ -135,7 +138,7 @@ pub enum MemberEvent {
 }
 
 /// Query of `GET /v1/watch/members`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberWatchQuery {
     /// Resume after this revision instead of listing the members, if the history still contains it.

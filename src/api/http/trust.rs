@@ -1,15 +1,13 @@
 //! `/v1/keys` and `DELETE /v1/members/{member}`: datagram keys, and removal of members.
 
-use axum::{
-    Json, Router,
-    extract::State,
-    routing::{delete, get, post},
-};
+use axum::{Json, extract::State};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     error::Failure,
     extract::{Ask, At, Body},
+    route_table::Routes,
 };
 use crate::{
     controller::{CertificateView, Controller},
@@ -18,7 +16,7 @@ use crate::{
 };
 
 /// A node's certificate.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Certificate {
     /// Expiry time in seconds since 1970. The node renews the certificate after two thirds of its lifetime.
     pub expires: u64,
@@ -44,7 +42,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 /// `GET /v1/keys`: ids of the datagram keys on this node. The keys themselves are never returned.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Keys {
     /// Version of the keyring; equal on nodes with the same keys.
     pub version: u64,
@@ -58,7 +56,7 @@ pub struct Keys {
 }
 
 /// `POST /v1/keys/rotate`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RotateKeys {
     /// Whether to reject the previous keys once all nodes have the new one.
@@ -67,7 +65,7 @@ pub struct RotateKeys {
 }
 
 /// Result of a key rotation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Rotated {
     /// Id of the new active key.
     pub primary: u8,
@@ -78,7 +76,7 @@ pub struct Rotated {
 }
 
 /// `DELETE /v1/members/{member}`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveMember {
     /// Whether to keep the join token. The removed node may know it, and could join again.
@@ -87,7 +85,7 @@ pub struct RemoveMember {
 }
 
 /// A node that was removed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RemovedMember {
     /// Its id, which is rejected from now on.
     pub node: NodeId,
@@ -99,11 +97,11 @@ pub struct RemovedMember {
     pub token_rotated: bool,
 }
 
-pub(super) fn routes() -> Router<Controller> {
-    Router::new()
-        .route("/keys", get(keys))
-        .route("/keys/rotate", post(rotate))
-        .route("/members/{member}", delete(remove))
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .get("/keys", keys, "Get keys")
+        .post("/keys/rotate", rotate, "Rotate keys")
+        .delete("/members/{member}", remove, "Remove member")
 }
 
 async fn keys(State(controller): State<Controller>) -> Result<Json<Keys>, Failure> {

@@ -8,6 +8,7 @@ use std::{
     path::PathBuf,
 };
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::core::model::{
@@ -32,7 +33,7 @@ pub use crate::{
 };
 
 /// `GET /v1/status`: state of this node and its view of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     /// The version of the program.
     pub version: String,
@@ -94,7 +95,7 @@ pub struct Status {
 }
 
 /// Comparison of a node's clock with those of other members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Clock {
     /// How far the clock is ahead of the time on which a majority of the compared nodes agrees, in milliseconds; `null` without
     /// a majority.
@@ -104,7 +105,7 @@ pub struct Clock {
 }
 
 /// The disk with a node's data file.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Disk {
     /// The file.
     pub file: PathBuf,
@@ -113,7 +114,7 @@ pub struct Disk {
 }
 
 /// The Docker engine of a node's host.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DockerEngine {
     /// Its version; `null` while it does not respond.
     pub version: Option<String>,
@@ -126,7 +127,7 @@ pub struct DockerEngine {
 }
 
 /// State of a node in Raft.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RaftStatus {
     /// `leader`, `follower`, `candidate` or `learner`; `disk_full` while the node does not participate because its disk is full;
     /// `stopped` after Raft has ended.
@@ -147,7 +148,7 @@ pub struct RaftStatus {
 }
 
 /// Number of networks by the state of their setup on this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkCounts {
     /// Set up: endpoints can join.
     pub ready: u64,
@@ -158,7 +159,7 @@ pub struct NetworkCounts {
 }
 
 /// `POST /v1/networks`: the network to create.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
     /// Its name, unique in the cluster.
@@ -199,7 +200,7 @@ fn overlay() -> Name {
 }
 
 /// `GET /v1/networks/{network}`: a network, its endpoints, and its state on this node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkDetail {
     /// The network.
     #[serde(flatten)]
@@ -219,7 +220,7 @@ pub struct NetworkDetail {
 }
 
 /// `POST /v1/networks/{network}/endpoints`: the endpoint to create on this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateEndpoint {
     /// Its name, unique among the network's endpoints of this node.
@@ -257,7 +258,7 @@ impl CreateEndpoint {
 }
 
 /// An endpoint.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Endpoint {
     /// The endpoint.
     pub id: EndpointId,
@@ -286,7 +287,7 @@ pub struct Endpoint {
 }
 
 /// Query of `POST …/join`: the sandbox to move the interface into.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JoinQuery {
     /// Path of the network namespace in the daemon's file system; `null` if the caller moves the interface.
@@ -301,7 +302,7 @@ pub struct JoinQuery {
 }
 
 /// One table of `GET /v1/networks/{network}/tables`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Table {
     /// The table.
     pub name: TableName,
@@ -310,7 +311,7 @@ pub struct Table {
 }
 
 /// An entry of a table.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Entry {
     /// The network.
     pub network: NetworkId,
@@ -329,7 +330,7 @@ pub struct Entry {
 }
 
 /// `PUT …/entries?key=`: the value to write.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutEntry {
     /// The value.
@@ -340,7 +341,7 @@ pub struct PutEntry {
 }
 
 /// Encoding of a key or prefix in a query.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub enum Encoding {
     /// Text.
     #[default]
@@ -352,7 +353,7 @@ pub enum Encoding {
 }
 
 /// Query for one key: `?key=…&encoding=utf-8|base64`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeyQuery {
     /// The key.
     pub key: String,
@@ -362,7 +363,7 @@ pub struct KeyQuery {
 }
 
 /// The query of `GET /v1/watch`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WatchQuery {
     /// The network, by name or id.
@@ -382,7 +383,7 @@ pub struct WatchQuery {
 }
 
 /// An event of `GET /v1/watch`: first the existing entries, then `synced`, then changes and sync states.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum WatchEvent {
     /// An entry that existed when the watch began.
@@ -407,7 +408,7 @@ pub enum WatchEvent {
 }
 
 /// Kind of a change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
     /// The entry is new.
@@ -447,7 +448,7 @@ impl ChangeKind {
 }
 
 /// A change of an entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Change {
     /// Position in this node's history. A later watch can resume after it.
     pub revision: u64,
@@ -472,14 +473,14 @@ pub struct Change {
 }
 
 /// Response to `GET` and `POST /v1/token`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Token {
     /// The join token.
     pub token: String,
 }
 
 /// `POST /v1/token`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RotateToken {
     /// Whether to replace the token. The old one is rejected from then on.
@@ -488,7 +489,7 @@ pub struct RotateToken {
 }
 
 /// `POST /v1/leave`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Leave {
     /// Leave even if this is the last member, or the cluster cannot confirm the removal now.
@@ -497,7 +498,7 @@ pub struct Leave {
 }
 
 /// Response to `POST /v1/leave`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Left {
     /// The cluster that was left.
     pub cluster: ClusterId,

@@ -29,7 +29,7 @@ pub(super) const BODY_MAX: usize = 1024 * 1024;
 /// Maximum time for which a client may leave a response unread; then its connection is closed.
 pub(super) const UNREAD_MAX: Duration = Duration::from_secs(30);
 /// Time for open requests to finish when the daemon stops.
-const DRAIN: Duration = Duration::from_secs(2);
+pub(super) const DRAIN: Duration = Duration::from_secs(2);
 /// Maximum length of a socket path (`sun_path` of unix(7), without the final zero).
 const PATH_MAX: usize = 107;
 
@@ -218,9 +218,7 @@ pub async fn serve(door: UnixServer, routes: Router, stop: CancellationToken) {
 
 /// Serves routes without the fallbacks of the control API.
 pub(crate) async fn serve_as_is(door: UnixServer, routes: Router, stop: CancellationToken) {
-    let routes = routes
-        .layer(middleware::from_fn(body::read_first))
-        .layer(DefaultBodyLimit::max(BODY_MAX));
+    let routes = with_body_limit(routes);
     let socket = door.path.display().to_string();
     // axum does not close open connections at the end; this token does.
     let cut = CancellationToken::new();
@@ -247,6 +245,13 @@ pub(crate) async fn serve_as_is(door: UnixServer, routes: Router, stop: Cancella
         }
         () = drained => tracing::debug!(socket, "closed connections with open requests"),
     }
+}
+
+/// Reads the body of each request, up to [`BODY_MAX`], before its handler runs.
+pub(super) fn with_body_limit(routes: Router) -> Router {
+    routes
+        .layer(middleware::from_fn(body::read_first))
+        .layer(DefaultBodyLimit::max(BODY_MAX))
 }
 
 /// A listener with a limited number of connections.
@@ -276,15 +281,15 @@ impl Listener for Bounded {
 }
 
 /// A connection that is closed at the end of the server, or if the client reads no data for [`UNREAD_MAX`].
-struct WriteTimeoutStream {
-    stream: UnixStream,
+pub(super) struct WriteTimeoutStream<S = UnixStream> {
+    stream: S,
     waiting: Option<Pin<Box<Sleep>>>,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     _slot: OwnedSemaphorePermit,
 }
 
-impl WriteTimeoutStream {
-    fn new(stream: UnixStream, cut: CancellationToken, slot: OwnedSemaphorePermit) -> Self {
+impl<S> WriteTimeoutStream<S> {
+    pub(super) fn new(stream: S, cut: CancellationToken, slot: OwnedSemaphorePermit) -> Self {
         Self {
             stream,
             waiting: None,
@@ -310,7 +315,7 @@ impl WriteTimeoutStream {
     }
 }
 
-impl AsyncRead for WriteTimeoutStream {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -324,7 +329,7 @@ impl AsyncRead for WriteTimeoutStream {
     }
 }
 
-impl AsyncWrite for WriteTimeoutStream {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -35,8 +35,8 @@ pub(super) use wait::Wait;
 use crate::{
     api::http::pools::DefaultPool,
     config::{
-        Advertise, Carrier, CertificateLife, DnsListen, DnsTtl, DockerMode, KeyRotation, Layer,
-        Listen, LogFormat, Profile, Resolver, Secret, Seed, WireVersion,
+        Advertise, Carrier, CertificateLife, DnsListen, DnsTtl, DockerMode, HttpListen,
+        KeyRotation, Layer, Listen, LogFormat, Profile, Resolver, Secret, Seed, WireVersion,
     },
     core::{
         membership::TunableOverride,
@@ -434,6 +434,21 @@ pub(super) struct UpArgs {
     /// (repeatable). `weft debug membership` shows all, with their limits
     #[arg(long, env = "WEFT_MEMBERSHIP", hide_env_values = true, value_name = "NAME=VALUE", value_delimiter = ',', action = ArgAction::Append, value_parser = trimmed::<TunableOverride>)]
     pub(super) membership: Vec<TunableOverride>,
+    /// Address at which Prometheus can scrape /metrics, without authentication [default: off]
+    #[arg(long, env = "WEFT_METRICS", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<HttpListen>)]
+    pub(super) metrics: Option<HttpListen>,
+    /// Address of the control API on TCP, with mutual TLS [default: off]
+    #[arg(long, env = "WEFT_API", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<HttpListen>)]
+    pub(super) api: Option<HttpListen>,
+    /// PEM file with the server certificate of the control API
+    #[arg(long, env = "WEFT_API_CERT", hide_env_values = true, value_name = "FILE", value_parser = trimmed::<PathBuf>)]
+    pub(super) api_cert: Option<PathBuf>,
+    /// PEM file with the private key of that certificate
+    #[arg(long, env = "WEFT_API_KEY", hide_env_values = true, value_name = "FILE", value_parser = trimmed::<PathBuf>)]
+    pub(super) api_key: Option<PathBuf>,
+    /// PEM file with the CAs whose clients get full access to the control API
+    #[arg(long, env = "WEFT_API_CLIENT_CA", hide_env_values = true, value_name = "FILE", value_parser = trimmed::<PathBuf>)]
+    pub(super) api_client_ca: Option<PathBuf>,
     /// Log filter: a level, or `target=level` pairs separated by commas [default: info]
     #[arg(long, env = "WEFT_LOG", hide_env_values = true, value_name = "FILTER")]
     pub(super) log: Option<String>,
@@ -495,6 +510,11 @@ impl UpArgs {
             join: Some(self.join).filter(|join| !join.is_empty()),
             replace: Some(self.replace).filter(|replace| *replace),
             token: self.token,
+            metrics: self.metrics,
+            api: self.api,
+            api_cert: self.api_cert,
+            api_key: self.api_key,
+            api_client_ca: self.api_client_ca,
             log: self.log,
             log_format: self.log_format,
             profile: self.profile,

@@ -8,6 +8,7 @@ use std::{
 
 use bincode::{Decode, Encode};
 use ipnet::IpNet;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{AddressSpace, Overlap, Pool, PoolError, checked};
@@ -72,6 +73,7 @@ pub fn check_range(prefix: Prefix) -> Result<(), ReservedRange> {
     Decode,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum AddressSpaceName {

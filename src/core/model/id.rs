@@ -4,6 +4,7 @@ use std::{fmt, str::FromStr};
 
 use bincode::{Decode, Encode};
 use rand::Rng;
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Error of parsing an id.
@@ -85,7 +86,19 @@ impl NodeId {
 
 /// The id that the allocator assigned to a network; never reused. 0 is the cluster scope, which every node has.
 #[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, Serialize, Deserialize,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Debug,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+    JsonSchema,
 )]
 #[serde(transparent)]
 pub struct NetworkId(pub u32);
@@ -117,6 +130,7 @@ impl fmt::Display for NetworkId {
     Decode,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 #[serde(transparent)]
 pub struct Generation(pub u32);

@@ -7,6 +7,7 @@ use bincode::{
     de::{BorrowDecoder, Decoder},
     error::DecodeError,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Maximum length of a key and a value in bytes, and maximum number of labels per node.
@@ -134,7 +135,7 @@ impl<'de> Deserialize<'de> for LabelChange {
 }
 
 /// The labels of a node by key; at most [`Self::MAX`].
-#[derive(Clone, PartialEq, Eq, Default, Debug, Encode, Serialize)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Encode, Serialize, JsonSchema)]
 #[serde(transparent)]
 pub struct Labels(BTreeMap<String, String>);
 

@@ -10,6 +10,7 @@ mod net;
 mod record;
 mod revisions;
 mod scatter;
+mod schema;
 mod time;
 
 pub use id::{Boot, ClusterId, EndpointId, Generation, IdError, NetworkId, NodeId};

@@ -8,6 +8,7 @@ use bincode::{
     enc::Encoder,
     error::{DecodeError, EncodeError},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
 };
 
 /// One subnet of a network, as the leader allocated it.
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize, JsonSchema)]
 pub struct Subnet {
     /// The addresses of the subnet.
     pub prefix: Prefix,
@@ -27,7 +28,7 @@ pub struct Subnet {
 }
 
 /// A network, as the leader allocated it. Cluster scope, table `networks`, key: the network id, 4 bytes big endian.
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkRecord {
     /// The id that the allocator assigned.
     pub id: NetworkId,

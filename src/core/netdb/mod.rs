@@ -59,6 +59,7 @@ mod republish;
 mod sync;
 mod write;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -242,7 +243,7 @@ pub struct WriteId {
 }
 
 /// Progress of the initial sync of a network since this node attached to it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SyncState {
     /// No member has answered yet.

@@ -1,6 +1,7 @@
 //! This node's own writes: put, delete, attach, detach and ready; and the cluster log, which every voter writes
 //! identically.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -14,7 +15,7 @@ use crate::{
 };
 
 /// The visible entry that a put requires.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PutMode {
     /// No visible entry (N2).

@@ -1,0 +1,166 @@
+//! Routes of endpoints and their handlers.
+
+use axum::{Json, extract::State, response::NoContent};
+
+use super::{
+    drivers as show,
+    error::{Code, Failure},
+    extract::{Ask, At, Body},
+    responses::Created,
+    route_table::Routes,
+    routes::{Answer, Api, limit},
+    types::{CreateEndpoint, Endpoint, EndpointDetail, JoinQuery, LeftEndpoint, WaitQuery},
+    views,
+};
+use crate::{
+    controller::{EndpointRequest, SandboxRequest},
+    driver::SandboxPlace,
+};
+
+/// Maximum number of aliases of an endpoint, as for containers of an engine.
+const ALIASES_MAX: usize = 63;
+/// Maximum length of an interface name (`IFNAMSIZ` in Linux, without the final zero).
+const INTERFACE_MAX: usize = 15;
+
+pub(super) fn routes() -> Routes {
+    let all = "/networks/{network}/endpoints";
+    let one = format!("{all}/{{endpoint}}");
+    Routes::default()
+        .get("/endpoints", endpoints, "List all endpoints")
+        .get(all, network_endpoints, "List endpoints")
+        .post(all, endpoint_create, "Create endpoint")
+        .get(&one, endpoint_inspect, "Inspect endpoint")
+        .delete(&one, endpoint_remove, "Remove endpoint")
+        .post(&format!("{one}/join"), endpoint_join, "Join endpoint")
+        .post(&format!("{one}/leave"), endpoint_leave, "Leave endpoint")
+}
+
+async fn endpoints(State(api): State<Api>) -> Answer<Vec<Endpoint>> {
+    list_endpoints(&api, None).await
+}
+
+async fn network_endpoints(
+    State(api): State<Api>,
+    At(network): At<String>,
+) -> Answer<Vec<Endpoint>> {
+    list_endpoints(&api, Some(&network)).await
+}
+
+async fn list_endpoints(api: &Api, network: Option<&str>) -> Answer<Vec<Endpoint>> {
+    let listed = api.controller.endpoints.list(network).await?;
+    let names = api.names().await?;
+    let shown = listed.into_iter().map(|view| views::endpoint(view, &names));
+    Ok(Json(shown.collect()))
+}
+
+async fn endpoint_create(
+    State(api): State<Api>,
+    At(network): At<String>,
+    Body(wish): Body<CreateEndpoint>,
+) -> Result<Created<Endpoint>, Failure> {
+    if wish.aliases.len() > ALIASES_MAX {
+        let message = format!("an endpoint has at most {ALIASES_MAX} aliases");
+        return Err(Failure::new(Code::Invalid, message));
+    }
+    let wanted = wish.address.into_iter().chain(wish.second_address);
+    let request = EndpointRequest {
+        name: wish.name,
+        aliases: wish.aliases,
+        addresses: wanted.collect(),
+        mac: wish.mac,
+        id: wish.id,
+    };
+    let controller = &api.controller;
+    let created = controller.endpoints.create_with(&network, request).await?;
+    Ok(Created(api.show_endpoint(created).await?.0))
+}
+
+async fn endpoint_join(
+    State(api): State<Api>,
+    At((network, endpoint)): At<(String, String)>,
+    Ask(query): Ask<JoinQuery>,
+) -> Answer<Endpoint> {
+    let controller = &api.controller;
+    let joined = match sandbox(query)? {
+        Some(sandbox) => {
+            controller
+                .endpoints
+                .enter(&network, &endpoint, sandbox)
+                .await?
+        }
+        None => controller.endpoints.join(&network, &endpoint).await?,
+    };
+    api.show_endpoint(joined).await
+}
+
+/// Validates the network namespace and the interface name.
+fn sandbox(query: JoinQuery) -> Result<Option<SandboxRequest>, Failure> {
+    let invalid = |what: &str| Err(Failure::new(Code::Invalid, what));
+    let JoinQuery {
+        netns,
+        interface,
+        no_default_route,
+    } = query;
+    let fits = |name: &String| {
+        let is_plain = |c: char| c.is_ascii_graphic() && c != '/' && c != ':' && c != '%';
+        (1..=INTERFACE_MAX).contains(&name.len()) && name.chars().all(is_plain)
+    };
+    match (netns, interface) {
+        (_, Some(name)) if !fits(&name) => invalid(
+            "an interface name must have 1 to 15 characters, without spaces, `/`, `:` and `%`",
+        ),
+        (None, Some(_)) => invalid("`interface` requires `netns`"),
+        (Some(path), _) if !path.starts_with('/') => invalid("`netns` must be an absolute path"),
+        (Some(path), name) => Ok(Some(SandboxRequest {
+            place: SandboxPlace {
+                path: path.into(),
+                name,
+            },
+            has_default_route: !no_default_route,
+        })),
+        (None, None) => Ok(None),
+    }
+}
+
+async fn endpoint_leave(
+    State(api): State<Api>,
+    At((network, endpoint)): At<(String, String)>,
+    Ask(query): Ask<WaitQuery>,
+) -> Answer<LeftEndpoint> {
+    let controller = &api.controller;
+    let (left, applied) = match limit(query)? {
+        Some(limit) => {
+            let left = controller
+                .endpoints
+                .leave_applied(&network, &endpoint, limit);
+            let (left, applied) = left.await?;
+            (left, Some(applied))
+        }
+        None => (controller.endpoints.leave(&network, &endpoint).await?, None),
+    };
+    let Json(endpoint) = api.show_endpoint(left).await?;
+    Ok(Json(LeftEndpoint {
+        endpoint,
+        applied: applied.map(views::applied),
+    }))
+}
+
+async fn endpoint_remove(
+    State(api): State<Api>,
+    At((network, endpoint)): At<(String, String)>,
+) -> Result<NoContent, Failure> {
+    api.controller.endpoints.remove(&network, &endpoint).await?;
+    Ok(NoContent)
+}
+
+async fn endpoint_inspect(
+    State(api): State<Api>,
+    At((network, endpoint)): At<(String, String)>,
+) -> Answer<EndpointDetail> {
+    let detail = api
+        .controller
+        .endpoints
+        .inspect(&network, &endpoint)
+        .await?;
+    Ok(Json(show::endpoint_detail(detail, &api.names().await?)))
+}

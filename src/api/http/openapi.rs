@@ -1,0 +1,255 @@
+//! `GET /v1/openapi.json`: an OpenAPI 3.1 document, generated from the types of the handlers' arguments and results.
+
+use axum::{Json, extract::State, http::HeaderMap, response::NoContent};
+use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
+use serde_json::{Map, Value, json};
+
+use super::{
+    error::{ErrorBody, Failure},
+    extract::{Ask, At, Body},
+    responses::{Created, Events, Exposition},
+};
+
+/// A route with one method.
+pub(super) struct Operation {
+    pub(super) method: &'static str,
+    pub(super) path: String,
+    pub(super) summary: &'static str,
+    pub(super) describe: fn(&mut Description<'_>),
+}
+
+/// The description of an operation while it is built.
+pub(super) struct Description<'a> {
+    path: &'a str,
+    /// Schemas of requests, in which a field with a default value is optional.
+    requests: &'a mut SchemaGenerator,
+    /// Schemas of responses, in which only a field that can be omitted is optional.
+    responses: &'a mut SchemaGenerator,
+    parameters: Vec<Value>,
+    object: Value,
+}
+
+/// Returns the document for these operations.
+pub(super) fn document<'a>(operations: impl Iterator<Item = &'a Operation>) -> Value {
+    let mut settings = SchemaSettings::draft2020_12();
+    settings.definitions_path = "/components/schemas".into();
+    let mut requests = settings.clone().for_deserialize().into_generator();
+    let mut responses = settings.for_serialize().into_generator();
+    let mut paths = json!({});
+    for operation in operations {
+        let id = operation.summary.to_lowercase().replace(' ', "_");
+        let mut description = Description {
+            path: &operation.path,
+            requests: &mut requests,
+            responses: &mut responses,
+            parameters: Vec::new(),
+            object: json!({ "operationId": id, "summary": operation.summary }),
+        };
+        (operation.describe)(&mut description);
+        description.object["parameters"] = description.parameters.into();
+        paths[&operation.path][operation.method] = description.object;
+    }
+    // For a type in both, the schema of requests applies: it also accepts every response.
+    let mut schemas = responses.take_definitions(true);
+    schemas.extend(requests.take_definitions(true));
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Weft",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "The control API of a node. New versions add fields and error codes.",
+        },
+        "paths": paths,
+        "components": { "schemas": schemas },
+    })
+}
+
+impl Description<'_> {
+    fn add_response(&mut self, status: &str, text: &str, media_type: &str, schema: Value) {
+        self.object["responses"][status] =
+            json!({ "description": text, "content": { media_type: { "schema": schema } } });
+    }
+
+    fn add_json<T: JsonSchema>(&mut self, status: &str, text: &str) {
+        let schema = self.responses.subschema_for::<T>();
+        self.add_response(status, text, "application/json", schema.into());
+    }
+
+    /// Adds the parameters of the path. `schema` describes the only one, or a tuple of all.
+    fn add_path(&mut self, schema: &Schema) {
+        let segments = self.path.split('/');
+        let names = segments.filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
+        for (at, name) in names.enumerate() {
+            let tuple = schema.get("prefixItems");
+            let schema = tuple.map_or(schema.as_value(), |items| &items[at]);
+            let parameter =
+                json!({ "name": name, "in": "path", "required": true, "schema": schema });
+            self.parameters.push(parameter);
+        }
+    }
+
+    /// Adds a query parameter for each field of a struct.
+    fn add_query(&mut self, schema: &Schema) {
+        let required = schema.get("required").and_then(Value::as_array);
+        let fields = schema.get("properties").and_then(Value::as_object);
+        for (name, field) in fields.into_iter().flatten() {
+            let mut field = field.as_object().cloned().unwrap_or_default();
+            let text = field.remove("description").unwrap_or_else(|| "".into());
+            self.parameters.push(json!({
+                "name": name,
+                "in": "query",
+                "description": text,
+                "required": required.is_some_and(|all| all.iter().any(|one| one == name)),
+                "schema": without_null(field),
+            }));
+        }
+    }
+}
+
+/// Converts the schema of `Option<T>` to that of `T`: a query omits a parameter instead of sending `null`.
+fn without_null(mut schema: Map<String, Value>) -> Value {
+    if let Some(alternatives) = schema.get("anyOf") {
+        return alternatives[0].clone();
+    }
+    if let Some(types) = schema.get_mut("type").filter(|types| types.is_array()) {
+        *types = types[0].clone();
+    }
+    schema.retain(|_, value| !value.is_null());
+    schema.into()
+}
+
+/// A handler whose arguments `A` and result can be described.
+pub(super) trait Signature<A> {
+    fn describe(description: &mut Description<'_>);
+}
+
+macro_rules! signatures {
+    ($(($($argument:ident),*))*) => {$(
+        impl<F, R, $($argument: Describe),*> Signature<($($argument,)*)> for F
+        where
+            F: Fn($($argument),*) -> R,
+            R: Future<Output: Describe>,
+        {
+            fn describe(description: &mut Description<'_>) {
+                $($argument::add_to(description);)*
+                R::Output::add_to(description);
+            }
+        }
+    )*};
+}
+
+signatures! { () (A) (A, B) (A, B, C) (A, B, C, D) }
+
+/// An argument or the result of a handler.
+trait Describe {
+    fn add_to(_description: &mut Description<'_>) {}
+}
+
+impl<S> Describe for State<S> {}
+
+impl Describe for HeaderMap {}
+
+impl<T: JsonSchema> Describe for At<T> {
+    fn add_to(description: &mut Description<'_>) {
+        let schema = description.requests.subschema_for::<T>();
+        description.add_path(&schema);
+    }
+}
+
+impl<T: JsonSchema> Describe for Ask<T> {
+    fn add_to(description: &mut Description<'_>) {
+        let schema = T::json_schema(description.requests);
+        description.add_query(&schema);
+    }
+}
+
+impl<T: JsonSchema> Describe for Body<T> {
+    fn add_to(description: &mut Description<'_>) {
+        let schema = description.requests.subschema_for::<T>();
+        description.object["requestBody"] =
+            json!({ "required": true, "content": { "application/json": { "schema": schema } } });
+    }
+}
+
+impl<T: Describe> Describe for Result<T, Failure> {
+    fn add_to(description: &mut Description<'_>) {
+        T::add_to(description);
+        description.add_json::<ErrorBody>("4XX", "The request was rejected.");
+        description.add_json::<ErrorBody>("5XX", "The request failed.");
+    }
+}
+
+impl<T: JsonSchema> Describe for Json<T> {
+    fn add_to(description: &mut Description<'_>) {
+        description.add_json::<T>("200", "Success.");
+    }
+}
+
+impl<T: JsonSchema> Describe for Created<T> {
+    fn add_to(description: &mut Description<'_>) {
+        description.add_json::<T>("201", "The new object.");
+    }
+}
+
+impl Describe for NoContent {
+    fn add_to(description: &mut Description<'_>) {
+        description.object["responses"]["204"] = json!({ "description": "Success." });
+    }
+}
+
+impl Describe for Exposition {
+    fn add_to(description: &mut Description<'_>) {
+        let text = "The text format of Prometheus.";
+        description.add_response("200", text, "text/plain", json!({ "type": "string" }));
+    }
+}
+
+impl<T: JsonSchema> Describe for Events<T> {
+    fn add_to(description: &mut Description<'_>) {
+        let schema = description.responses.subschema_for::<T>();
+        let text = "Server-sent events without an end. The schema describes the data of one event.";
+        description.add_response("200", text, "text/event-stream", schema.into());
+        description.parameters.push(json!({
+            "name": "Last-Event-ID",
+            "in": "header",
+            "description": "Resume after this revision. Overrides `from`.",
+            "schema": { "type": "string" },
+        }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use crate::api::http::routes::table;
+
+    #[test]
+    fn operations_have_unique_ids_and_are_in_the_docs() {
+        let page = include_str!("../../../docs/http-api.md");
+        let mut ids = BTreeSet::new();
+
+        let document = table().document();
+
+        for (path, methods) in document["paths"].as_object().unwrap() {
+            for (method, operation) in methods.as_object().unwrap() {
+                let row = format!("| `{} {path}` |", method.to_uppercase());
+                assert!(page.contains(&row), "docs/http-api.md lacks {row}");
+                assert!(ids.insert(operation["operationId"].as_str()), "{row}");
+            }
+        }
+    }
+
+    #[test]
+    fn no_schema_is_numbered_because_of_a_duplicate_name() {
+        let document = table().document();
+
+        for name in document["components"]["schemas"]
+            .as_object()
+            .unwrap()
+            .keys()
+        {
+            assert!(!name.ends_with('2'), "{name}: add #[schemars(rename)]");
+        }
+    }
+}

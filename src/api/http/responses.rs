@@ -1,0 +1,51 @@
+//! Response types that state their status and content, so that the OpenAPI document follows from the signature of a handler.
+
+use std::{convert::Infallible, marker::PhantomData};
+
+use axum::{
+    Json,
+    http::{StatusCode, header},
+    response::{
+        IntoResponse, Response, Sse,
+        sse::{Event, KeepAlive},
+    },
+};
+use futures_util::Stream;
+use serde::Serialize;
+
+/// A new object in JSON, with status 201.
+pub(super) struct Created<T>(pub(super) T);
+
+impl<T: Serialize> IntoResponse for Created<T> {
+    fn into_response(self) -> Response {
+        (StatusCode::CREATED, Json(self.0)).into_response()
+    }
+}
+
+/// Server-sent events whose data is a `T` in JSON.
+pub(super) struct Events<T>(Response, PhantomData<T>);
+
+impl<T> Events<T> {
+    pub(super) fn new(
+        events: impl Stream<Item = Result<Event, Infallible>> + Send + 'static,
+    ) -> Self {
+        let events = Sse::new(events).keep_alive(KeepAlive::default());
+        Self(events.into_response(), PhantomData)
+    }
+}
+
+impl<T> IntoResponse for Events<T> {
+    fn into_response(self) -> Response {
+        self.0
+    }
+}
+
+/// Metrics in the text format of Prometheus.
+pub(super) struct Exposition(pub(super) String);
+
+impl IntoResponse for Exposition {
+    fn into_response(self) -> Response {
+        let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
+        (kind, self.0).into_response()
+    }
+}

@@ -1,0 +1,57 @@
+//! The list of routes, from which both the router and the OpenAPI document are built.
+
+use axum::{
+    Router,
+    handler::Handler,
+    routing::{self, MethodRouter},
+};
+
+use super::{
+    openapi::{self, Operation, Signature},
+    routes::Api,
+};
+
+/// Routes below `/v1`.
+#[derive(Default)]
+pub(super) struct Routes(Vec<(Operation, MethodRouter<Api>)>);
+
+macro_rules! methods {
+    ($($method:ident),*) => {$(
+        /// Adds a route. The summary in snake case is its id, and a function name in generated clients, so it must not change.
+        pub(super) fn $method<H, T, A>(mut self, path: &str, handler: H, summary: &'static str) -> Self
+        where
+            H: Handler<T, Api> + Signature<A>,
+            T: 'static,
+        {
+            let operation = Operation {
+                method: stringify!($method),
+                path: format!("/v1{path}"),
+                summary,
+                describe: H::describe,
+            };
+            self.0.push((operation, routing::$method(handler)));
+            self
+        }
+    )*};
+}
+
+impl Routes {
+    methods!(get, post, put, patch, delete);
+
+    pub(super) fn merge(mut self, other: Self) -> Self {
+        self.0.extend(other.0);
+        self
+    }
+
+    pub(super) fn into_router(self) -> Router<Api> {
+        let routes = self.0.into_iter();
+        routes.fold(Router::new(), |router, (operation, handler)| {
+            router.route(&operation.path, handler)
+        })
+    }
+
+    /// Returns the OpenAPI document.
+    pub(super) fn document(&self) -> serde_json::Value {
+        openapi::document(self.0.iter().map(|(operation, _)| operation))
+    }
+}

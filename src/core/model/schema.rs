@@ -1,0 +1,35 @@
+//! JSON schemas of the types that are written as strings.
+
+use std::borrow::Cow;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+
+use super::{ClusterId, DnsName, EndpointId, LabelChange, Mac, Name, NodeId, Prefix, TableName};
+
+const NAME: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$";
+
+macro_rules! strings {
+    ($($name:ident: $description:literal, $pattern:expr;)*) => {$(
+        impl JsonSchema for $name {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($name).into()
+            }
+
+            fn json_schema(_generator: &mut SchemaGenerator) -> Schema {
+                json_schema!({ "type": "string", "description": $description, "pattern": $pattern })
+            }
+        }
+    )*};
+}
+
+strings! {
+    NodeId: "The id of a node.", "^[0-9a-fA-F]{16}$";
+    ClusterId: "The id of a cluster.", "^[0-9a-fA-F]{32}$";
+    EndpointId: "The id of an endpoint.", "^[0-9a-fA-F]{32}$";
+    Name: "The name of a node, a network, an endpoint or a driver.", NAME;
+    TableName: "The name of a table.", NAME;
+    DnsName: "A DNS name of at most 253 characters.", r"^[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*$";
+    Mac: "A MAC address.", "^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}$";
+    Prefix: "An IPv4 or IPv6 address with a prefix length.", "^[0-9a-fA-F.:]+/[0-9]{1,3}$";
+    LabelChange: "`KEY=VALUE` sets a label, `KEY-` removes it.", "^[A-Za-z0-9_./-]{1,63}(-|=[A-Za-z0-9_./:+@-]{0,63})$";
+}
