@@ -1,12 +1,16 @@
-//! Container runtimes that call `weft` as a plugin, or use the network namespace of an endpoint.
+//! Other programs that use Weft: container runtimes, HTTP clients and the tools of Prometheus.
 
 mod cni;
 mod containerd;
+mod http_api;
+mod metrics;
 mod namespaces;
 mod podman;
 
+use std::{path::Path, process::Command};
+
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Namespace};
+use cluster_tests::cluster::{Cluster, Namespace, Node, Ran, run};
 use weft::{
     api::http::types::{CreateEndpoint, JoinQuery},
     core::model::Name,
@@ -21,6 +25,35 @@ fn skip_without(what: &str) -> anyhow::Result<()> {
     ensure!(!must, "WEFT_REQUIRE_DOCKER=1, but {what} is missing");
     eprintln!("skipped: {what} is missing");
     Ok(())
+}
+
+/// Returns the first of these programs that is not in `PATH`.
+fn missing<'a>(programs: &[&'a str]) -> Option<&'a str> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let exists = |name: &str| std::env::split_paths(&path).any(|place| place.join(name).exists());
+    programs.iter().copied().find(|name| !exists(name))
+}
+
+/// Runs a script in a directory.
+async fn shell(directory: &Path, script: &str) -> anyhow::Result<Ran> {
+    let mut shell = Command::new("sh");
+    shell.current_dir(directory).env("no_proxy", "*");
+    shell.args(["-ec", script]);
+    run(shell.into(), b"").await
+}
+
+/// Returns the first block of code after a heading in a page of the documentation.
+fn code_block<'a>(page: &'a str, heading: &str) -> anyhow::Result<&'a str> {
+    let (_, section) = page.split_once(heading).context("no such heading")?;
+    let block = section.split("```").nth(1).context("no code")?;
+    Ok(block.trim_start_matches(char::is_alphabetic))
+}
+
+/// Returns the URL of the TCP server that a node has logged last.
+fn logged_url(node: &Node) -> anyhow::Result<String> {
+    let log = node.logged();
+    let (_, rest) = log.rsplit_once(" url=").context("no URL in the log")?;
+    Ok(rest.lines().next().unwrap_or_default().to_owned())
 }
 
 /// Attaches an endpoint of a node to network `app`. Returns its namespace and its address.
