@@ -86,6 +86,7 @@ impl Attachments {
             netns: Some(netns.to_owned()),
             interface: Some(interface.name.clone()),
             no_default_route: wanted.no_default_route,
+            tap: None,
         };
         let id = id.to_string();
         let joined = self.client.endpoint_enter(&self.network, &id, &place).await;

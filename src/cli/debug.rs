@@ -60,6 +60,7 @@ async fn clean(client: &Client, output: Output) -> Result<(), CliError> {
     let kernel = open(&place).await?;
     let cleaned = kernel.keep_only(&BTreeSet::new()).await;
     cleaned.map_err(anyhow::Error::from)?;
+    Kernel::disconnect_stale_taps().await;
     let removed = serde_json::json!({ "removed": left });
     output.answer(&removed, |_| match left.as_slice() {
         [] => "no kernel state to remove".to_owned(),

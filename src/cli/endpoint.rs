@@ -35,6 +35,9 @@ pub(super) async fn run(
             if sandbox.netns.is_some() && !join {
                 return Err(CliError::Usage("--netns needs --join".to_owned()));
             }
+            if sandbox.tap.is_some() && !join {
+                return Err(CliError::Usage("--tap needs --join".to_owned()));
+            }
             let (wish, query) = (wish(name, address)?, query(sandbox)?);
             let created = client.endpoint_create(&network, &wish).await?;
             match join {
@@ -117,6 +120,7 @@ fn query(sandbox: SandboxArgs) -> Result<JoinQuery, CliError> {
     Ok(JoinQuery {
         netns: netns.transpose().map_err(no_text)?,
         interface: sandbox.interface,
+        tap: sandbox.tap,
         ..JoinQuery::default()
     })
 }

@@ -320,6 +320,7 @@ impl Endpoints {
         match driver.move_to_sandbox(&now.record, &joined, &sandbox).await {
             Ok(name) => {
                 if before.joined {
+                    self.release_tap(before.record.id).await?;
                     self.remember_sandbox(before.record.id, &sandbox.path)
                         .await?;
                 }
@@ -386,6 +387,7 @@ impl Endpoints {
         let _lock = self.context.locks.lock(network.id).await;
         let stored = self.context.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
+        self.release_tap(stored.record.id).await?;
         if let Some(driver) = self.context.driver_if_there(network).await? {
             driver.leave(network.id, stored.record.id).await?;
         }
@@ -423,6 +425,7 @@ impl Endpoints {
             None => return Ok(self.context.view(&left, None)),
             Some(_) => {}
         }
+        self.release_tap(id).await?;
         if let Some(driver) = self.context.driver_if_there(network).await? {
             driver.leave(network.id, left.record.id).await?;
         }
@@ -466,6 +469,7 @@ impl Endpoints {
         record: &EndpointRecord,
     ) -> Result<(), ControllerError> {
         let id = record.id;
+        self.release_tap(id).await?;
         if let Some(driver) = driver {
             driver.leave(network.id, id).await?;
             driver.delete_endpoint(network.id, id).await?;

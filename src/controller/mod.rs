@@ -51,6 +51,7 @@ mod sandboxes;
 mod services;
 mod status;
 mod tables;
+mod taps;
 mod trust_client;
 mod underlays;
 mod view;

@@ -35,6 +35,7 @@ use crate::{
     config::{Config, Host, Profile},
     controller::{Controller, Dependencies, Lives, Streams},
     core::{model::Vtep, netdb, node, wire::renewal::CertificateStatus},
+    dataplane::Kernel,
     dns::{self, Upstream},
     docker::{
         engine::{self, ChangeNotifier, Starting},
@@ -415,6 +416,9 @@ impl Daemon {
                 self.controller.attachments.withdraw_from_drivers().await;
                 self.overlay.clear().await;
             }
+        }
+        if ended.is_for_good() && self.overlay.carries() {
+            Kernel::disconnect_stale_taps().await;
         }
         self.raft.shutdown().await;
         self.stop_loop.cancel();

@@ -50,6 +50,7 @@ pub(super) async fn overlay(
     let networks: BTreeSet<NetworkId> = joined.map(|endpoint| endpoint.record.network).collect();
     let kept = kernel.keep_only(&networks).await;
     kept.map_err(anyhow::Error::from)?;
+    Kernel::disconnect_stale_taps().await;
     let underlay = kernel.underlay(vtep).await.map_err(anyhow::Error::from)?;
     let underlay = underlay.unwrap_or_else(|| Underlay::assumed(vtep));
     let (address, mtu, dataplane) = (vtep.0, underlay.mtu, "kernel");
@@ -108,6 +109,7 @@ pub(super) async fn clear_if_removed(
     {
         tracing::warn!(%error, "cannot remove kernel state of earlier runs");
     }
+    Kernel::disconnect_stale_taps().await;
 }
 
 /// Returns the optional features of this node, which other nodes may lack.

@@ -255,6 +255,15 @@ impl Store {
         })
     }
 
+    /// Returns the sandbox of an endpoint.
+    pub fn sandbox(&self, id: EndpointId) -> Result<Option<StoredSandbox>, StoreError> {
+        self.read(|transaction| {
+            let found = transaction.open_table(SANDBOXES)?.get(id.0)?;
+            let found = found.map(|bytes| codec::decode(bytes.value()));
+            Ok(found.transpose()?)
+        })
+    }
+
     /// Returns the sandboxes by endpoint.
     pub fn sandboxes(&self) -> Result<BTreeMap<EndpointId, StoredSandbox>, StoreError> {
         self.read(|transaction| {

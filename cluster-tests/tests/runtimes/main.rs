@@ -1,4 +1,4 @@
-//! Other programs that use Weft: container runtimes, HTTP clients and the tools of Prometheus.
+//! Other programs that use Weft: container runtimes, QEMU, HTTP clients and the tools of Prometheus.
 
 mod cni;
 mod containerd;
@@ -6,6 +6,7 @@ mod http_api;
 mod metrics;
 mod namespaces;
 mod podman;
+mod virtual_machines;
 
 use std::{path::Path, process::Command};
 

@@ -93,6 +93,7 @@ pub(super) fn at_join(network: &str, endpoint: &str, query: &JoinQuery) -> Strin
     let parts = [
         ("netns", query.netns.as_deref()),
         ("interface", query.interface.as_deref()),
+        ("tap", query.tap.as_deref()),
         ("no_default_route", query.no_default_route.then_some("true")),
     ];
     with_query(at_endpoint(network, endpoint, "/join"), &parts)

@@ -81,34 +81,43 @@ async fn endpoint_join(
     Ask(query): Ask<JoinQuery>,
 ) -> Answer<Endpoint> {
     let controller = &api.controller;
-    let joined = match sandbox(query)? {
-        Some(sandbox) => {
+    let joined = match (query.tap.clone(), sandbox(query)?) {
+        (Some(tap), _) => {
+            controller
+                .endpoints
+                .join_tap(&network, &endpoint, tap)
+                .await?
+        }
+        (None, Some(sandbox)) => {
             controller
                 .endpoints
                 .enter(&network, &endpoint, sandbox)
                 .await?
         }
-        None => controller.endpoints.join(&network, &endpoint).await?,
+        (None, None) => controller.endpoints.join(&network, &endpoint).await?,
     };
     api.show_endpoint(joined).await
 }
 
-/// Validates the network namespace and the interface name.
+/// Validates the network namespace and the interface names.
 fn sandbox(query: JoinQuery) -> Result<Option<SandboxRequest>, Failure> {
     let invalid = |what: &str| Err(Failure::new(Code::Invalid, what));
     let JoinQuery {
         netns,
         interface,
         no_default_route,
+        tap,
     } = query;
     let fits = |name: &String| {
         let is_plain = |c: char| c.is_ascii_graphic() && c != '/' && c != ':' && c != '%';
         (1..=INTERFACE_MAX).contains(&name.len()) && name.chars().all(is_plain)
     };
+    let are_valid = interface.iter().chain(&tap).all(fits);
     match (netns, interface) {
-        (_, Some(name)) if !fits(&name) => invalid(
+        _ if !are_valid => invalid(
             "an interface name must have 1 to 15 characters, without spaces, `/`, `:` and `%`",
         ),
+        (Some(_), _) if tap.is_some() => invalid("use either `netns` or `tap`"),
         (None, Some(_)) => invalid("`interface` requires `netns`"),
         (Some(path), _) if !path.starts_with('/') => invalid("`netns` must be an absolute path"),
         (Some(path), name) => Ok(Some(SandboxRequest {

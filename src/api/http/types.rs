@@ -299,6 +299,9 @@ pub struct JoinQuery {
     /// Whether the sandbox gets no default route through this network. A network of the driver `overlay` leads nowhere else.
     #[serde(default)]
     pub no_default_route: bool,
+    /// Name of a TAP device for a virtual machine, instead of `netns`. It is created unless it exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tap: Option<String>,
 }
 
 /// One table of `GET /v1/networks/{network}/tables`.

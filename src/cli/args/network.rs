@@ -177,7 +177,8 @@ network until it leaves.
 
 Examples:
   ip netns add web && weft endpoint join app web --netns /run/netns/web
-  weft endpoint join app web --netns /proc/4711/ns/net --interface app0")]
+  weft endpoint join app web --netns /proc/4711/ns/net --interface app0
+  weft endpoint join app vm1 --tap tap-vm1")]
     Join {
         #[command(flatten)]
         at: EndpointName,
@@ -222,6 +223,9 @@ pub(in crate::cli) struct SandboxArgs {
     /// Name of the interface there [default: the first free of eth0, eth1 …]
     #[arg(long, value_name = "NAME", requires = "netns")]
     pub(in crate::cli) interface: Option<String>,
+    /// Connect this TAP device, for a virtual machine; it is created unless it exists
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["netns", "interface"])]
+    pub(in crate::cli) tap: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -22,6 +22,7 @@ mod others;
 mod probe;
 mod remembered;
 mod sandbox;
+mod tap;
 mod touched;
 mod tunnel_probes;
 mod underlay;
