@@ -13,6 +13,7 @@ mod names;
 mod podman;
 mod readme;
 mod restarts;
+mod setup;
 mod soak;
 
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, until};
