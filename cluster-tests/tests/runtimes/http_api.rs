@@ -26,10 +26,17 @@ async fn responses_conform_to_the_openapi_document() -> anyhow::Result<()> {
     fs::write(cluster.place().join("schemathesis.toml"), settings)?;
 
     let url = logged_url(&cluster[0])?;
-    let script = format!("exec schemathesis run --phases fuzzing {url}/v1/openapi.json");
-    let ran = shell(cluster.place(), &script).await?;
+    // Only each request has a time limit: the generation of the requests is slow on a busy machine.
+    let ran = tokio::process::Command::new("schemathesis")
+        .args(["run", "--phases", "fuzzing"])
+        .arg(format!("{url}/v1/openapi.json"))
+        .current_dir(cluster.place())
+        .env("no_proxy", "*")
+        .output()
+        .await?;
 
-    ran.done()?;
+    let report = [ran.stdout, ran.stderr].concat();
+    ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&report));
     cluster.end().await
 }
 
