@@ -37,6 +37,7 @@
 //! | [`store`] | the data file: endpoints, entries and identity of this node |
 //! | [`runtime`] | event loop, UDP datagrams, TLS streams, certificates, join handshake |
 //! | [`raft`] | consensus: openraft on the data file, voters, elections |
+//! | [`weft_wireguard`] | WireGuard process for kernels without WireGuard |
 //! | [`dataplane`] | reconciles links, forwarding entries and filters in the kernel |
 //! | [`plugin`] | client for Docker plugins |
 //! | [`driver`] | driver contract, registry, overlay driver, plugin drivers |

@@ -19,6 +19,7 @@ use super::{
     client::{Client, ClientError},
     http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, Network},
 };
+use crate::core::overlay::is_encrypted;
 use crate::{
     api::null_as_default,
     core::model::{DnsName, Family, LimitError, Mac, MacError, Name, Prefix, Subnet},
@@ -183,6 +184,9 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
         Err(refused) => return Err(refused.into()),
     };
     describe(&mut described, &network)?;
+    if is_encrypted(&described.options) && !is_encrypted(&network.options) {
+        client.network_encrypt(described.network()).await?;
+    }
     Ok(serde_json::to_value(described)?)
 }
 

@@ -15,7 +15,11 @@ use crate::{
         types::{Code, Failure},
     },
     config::{Config, Host, Layer, PORT},
-    core::model::{ClusterId, Name, NodeId},
+    core::{
+        allocator::Action,
+        ipam::DefaultPools,
+        model::{ClusterId, Name, NodeId},
+    },
     daemon::founding::{found, life, offer_or_clear, open},
 };
 
@@ -53,7 +57,10 @@ pub(super) async fn run(args: InitArgs, global: &Global, output: Output) -> Resu
         return Err(Failure::new(Code::Founded, message).into());
     }
     let life = life(&config);
-    let (identity, token) = found(&store, config.name, (life, pools)).await?;
+    let pools = (pools != DefaultPools::default()).then_some(Action::SetPools(pools));
+    let encryption = args.encrypted.then_some(Action::EncryptByDefault);
+    let settings = pools.into_iter().chain(encryption).collect();
+    let (identity, token) = found(&store, config.name, (life, settings)).await?;
     offer_or_clear(&store, config.token_file.as_deref(), &token)?;
     let founded = Founded {
         cluster: identity.cluster,

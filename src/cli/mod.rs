@@ -10,6 +10,7 @@ mod debug;
 mod demo;
 mod docker;
 mod driver;
+mod encryption;
 mod endpoint;
 mod error;
 mod init;
@@ -49,6 +50,10 @@ pub fn run() -> ExitCode {
     // A container runtime passes no arguments, which would print the help.
     if let Some(answered) = cni::answer_if_called() {
         return answered;
+    }
+    // Only the daemon starts this process, so it is not in the help.
+    if std::env::args_os().skip(1).eq([weft_wireguard::ARGUMENT]) {
+        return weft_wireguard::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     let args = match Args::try_parse() {
         Ok(args) => args,

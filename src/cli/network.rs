@@ -5,6 +5,7 @@ use std::{net::IpAddr, time::Duration};
 use super::{
     args::NetworkCommand,
     consistency,
+    encryption::show_encryption,
     endpoint::show_endpoints,
     error::CliError,
     output::{Listing, Output, Tone},
@@ -17,7 +18,10 @@ use crate::{
             ListedNetwork, Network, NetworkDetail, Setup, SyncState,
         },
     },
-    core::model::{Prefix, Subnet, Vni},
+    core::{
+        model::{Prefix, Subnet, Vni},
+        overlay::set_encrypted,
+    },
 };
 
 pub(super) async fn run(
@@ -34,13 +38,14 @@ pub(super) async fn run(
             ranges,
             reserved,
             ipv6,
+            encrypted,
             options: driver_options,
             ipam_driver,
             ipam_options,
         } => {
             let subnets = wished((&subnets, &gateways), &ranges, &reserved)?;
             let options = ipam_options.into_iter().collect();
-            let wish = CreateNetwork {
+            let mut wish = CreateNetwork {
                 name,
                 driver,
                 options: driver_options.into_iter().collect(),
@@ -48,6 +53,9 @@ pub(super) async fn run(
                 ipam: ipam_driver.map(|driver| CreateIpam { driver, options }),
                 ipv6,
             };
+            if encrypted {
+                request_encryption(&mut wish)?;
+            }
             let network = client.network_create(&wish).await?;
             output.answer(&network, show_network)?;
         }
@@ -85,6 +93,12 @@ pub(super) async fn run(
             }
             return told_everyone(Some(&applied), timeout);
         }
+        NetworkCommand::Encrypt { network } => {
+            let network = client.network_encrypt(&network).await?;
+            output.answer(&network, |network| {
+                format!("network {} is encrypted", network.name)
+            })?;
+        }
         NetworkCommand::Rm { network } => {
             client.network_remove(&network).await?;
             output.answer(&serde_json::json!({ "removed": network }), |_| {
@@ -92,6 +106,17 @@ pub(super) async fn run(
             })?;
         }
     }
+    Ok(())
+}
+
+/// Another driver might ignore the option and send plain text.
+fn request_encryption(wish: &mut CreateNetwork) -> Result<(), CliError> {
+    if wish.driver.as_str() != "overlay" {
+        return Err(CliError::Usage(
+            "--encrypted needs the driver overlay".to_owned(),
+        ));
+    }
+    set_encrypted(&mut wish.options);
     Ok(())
 }
 
@@ -273,12 +298,18 @@ fn show_detail(detail: &NetworkDetail) -> String {
     let driver = serde_json::to_string_pretty(&detail.driver_state)
         .expect("a JSON value can be written as JSON");
     let heading = |text: &str| Tone::Heading.paint(text);
+    let encryption = detail
+        .encryption
+        .as_ref()
+        .map_or_else(String::new, |status| {
+            format!("{} {}\n", heading("WireGuard:"), show_encryption(status))
+        });
     let engine = match &detail.engine_problem {
         Some(problem) => format!("{} {}\n", heading("Docker:"), Tone::Bad.paint(problem)),
         None => String::new(),
     };
     format!(
-        "{}\n{} {setup}, {sync}\n{engine}{options}\n{}\n{}\n{driver}\n",
+        "{}\n{} {setup}, {sync}\n{engine}{encryption}{options}\n{}\n{}\n{driver}\n",
         show_network(&detail.network).trim_end(),
         heading("on this node:"),
         show_endpoints(&detail.endpoints).trim_end(),

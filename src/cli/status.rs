@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{
     cluster::waits,
     daemon_process::DaemonProcess,
+    encryption::show_encryption,
     error::CliError,
     output::{Output, Tone},
 };
@@ -128,6 +129,7 @@ fn show_status(status: &Status, names: &Names, voters: Option<&Voters>) -> Strin
     let docker = docker.map(|docker| ("docker", docker));
     let dataplane = status.dataplane.as_ref().map(show_dataplane);
     let dataplane = dataplane.map(|dataplane| ("dataplane", dataplane));
+    let encryption = status.encryption.as_ref().map(show_encryption);
     let full = status.disk.full.then(|| {
         let file = status.disk.file.display();
         let text = format!("no space left for {file}: free some space");
@@ -181,6 +183,7 @@ fn show_status(status: &Status, names: &Names, voters: Option<&Voters>) -> Strin
         .iter()
         .chain(&clock)
         .chain(&dataplane)
+        .chain(&encryption.map(|text| ("wireguard", text)))
         .chain(&full)
         .chain(&docker)
         .chain(&problems)

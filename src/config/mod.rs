@@ -8,10 +8,12 @@ mod docker;
 mod figures;
 mod setting;
 mod text;
+mod wireguard;
 
 use std::{
     collections::BTreeMap,
     net::{Ipv6Addr, SocketAddr},
+    num::NonZeroU16,
     path::{Path, PathBuf},
 };
 
@@ -25,6 +27,7 @@ pub use setting::{
     LogFormat, Profile, Resolver, Secret, Seed, SettingError, WireVersion,
 };
 pub use text::read_text;
+pub use wireguard::{WIREGUARD_PORT, WireguardMode};
 
 use crate::core::{
     membership::{MembershipConfig, TunableError},
@@ -165,6 +168,12 @@ pub struct Layer {
     /// Data plane of overlay networks.
     #[serde(default, deserialize_with = "setting::one")]
     pub dataplane: Option<Carrier>,
+    /// Implementation of WireGuard.
+    #[serde(default, deserialize_with = "setting::one")]
+    pub wireguard: Option<WireguardMode>,
+    /// UDP port of WireGuard.
+    #[serde(default)]
+    pub wireguard_port: Option<NonZeroU16>,
     /// Lifetime of certificates.
     #[serde(default, deserialize_with = "setting::one")]
     pub certificate_life: Option<CertificateLife>,
@@ -251,6 +260,8 @@ impl Layer {
             docker_engine: self.docker_engine.or(lower.docker_engine),
             plugin_dir: self.plugin_dir.or(lower.plugin_dir),
             dataplane: self.dataplane.or(lower.dataplane),
+            wireguard: self.wireguard.or(lower.wireguard),
+            wireguard_port: self.wireguard_port.or(lower.wireguard_port),
             certificate_life: self.certificate_life.or(lower.certificate_life),
             key_rotation: self.key_rotation.or(lower.key_rotation),
             wire_version: self.wire_version.or(lower.wire_version),
@@ -320,6 +331,10 @@ pub struct Config {
     pub plugin_dir: Option<PathBuf>,
     /// Data plane of overlay networks; `None` uses the kernel if possible.
     pub dataplane: Option<Carrier>,
+    /// Implementation of WireGuard.
+    pub wireguard: WireguardMode,
+    /// UDP port of WireGuard.
+    pub wireguard_port: u16,
     /// Lifetime of certificates that this node issues; `None` uses the default.
     pub certificate_life: Option<CertificateLife>,
     /// Interval at which this node rotates the datagram keys while it is leader; `None` uses the default.
@@ -367,6 +382,8 @@ impl Config {
             docker,
             plugin_dir: layer.plugin_dir,
             dataplane: layer.dataplane,
+            wireguard: layer.wireguard.unwrap_or_default(),
+            wireguard_port: layer.wireguard_port.map_or(WIREGUARD_PORT, NonZeroU16::get),
             certificate_life: layer.certificate_life,
             key_rotation: layer.key_rotation,
             wire_version: layer.wire_version.map_or(NEWEST, |version| version.0),

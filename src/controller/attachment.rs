@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Context, ControllerError, Endpoints, EngineEndpoints, EntryPublisher, IpamDrivers,
-    NetworkAllocators, NetworkTables, Setup,
+    NetworkAllocators, NetworkTables, Setup, encryption,
     feed::{Fed, Feed},
     ipam::{Ipam, for_driver},
     ipam_journal::ReleaseScope,
@@ -44,11 +44,16 @@ pub struct NetworkAttachments {
 
 impl NetworkAttachments {
     /// Sets up a network and keeps it until `removed`, then removes it. Both steps are retried until they succeed.
-    pub(super) async fn serve_network(self, network: NetworkRecord, removed: CancellationToken) {
+    pub(super) async fn serve_network(
+        self,
+        record: watch::Receiver<NetworkRecord>,
+        removed: CancellationToken,
+    ) {
+        let network = record.borrow().clone();
         let id = network.id;
         let mut used = Used::default();
         tokio::select! {
-            () = self.serve(&network, &mut used) => {}
+            () = self.serve(record, &mut used) => {}
             () = removed.cancelled() => {}
         }
         self.context.show(id, Setup::Removing);
@@ -67,14 +72,17 @@ impl NetworkAttachments {
         tracing::info!(network = %network.name, "network removed from this node");
     }
 
-    /// Sets up the network and feeds its driver. Repeats this whenever the driver has lost its state. Ends only with the removal.
-    async fn serve(&self, network: &NetworkRecord, used: &mut Used) {
+    /// Sets up the network and feeds its driver. Repeats this whenever the driver has lost its state or the record has changed.
+    /// Ends only with the removal.
+    async fn serve(&self, mut record: watch::Receiver<NetworkRecord>, used: &mut Used) {
         let mut feed = Feed::new(
             self.context.parts.handle.clone(),
-            network.id,
+            record.borrow().id,
             self.fed.clone(),
         );
         loop {
+            let network = &record.borrow_and_update().clone();
+            let mut has_changed = false;
             let ready = self.set_up_at_last(network).await;
             used.acquire(&self.context.parts.registry, network).await;
             let tables = ready
@@ -100,6 +108,10 @@ impl NetworkAttachments {
                     () = fed => {}
                     () = ready.session.cancelled() => {}
                     () = ready.driver.watch_over() => {}
+                    Ok(()) = record.changed() => {
+                        has_changed = true;
+                        ready.session.cancel();
+                    }
                     // Ends with the node.
                     _stopped = self.tell_nodes(&*ready.driver) => std::future::pending().await,
                 }
@@ -112,6 +124,10 @@ impl NetworkAttachments {
                 }
             };
             tokio::join!(fed, settled, sandboxes);
+            if has_changed {
+                tracing::info!(network = %network.name, "turning on the encryption of the network");
+                continue;
+            }
             let reason = Some("its driver was restarted or has stopped".to_owned());
             self.context.show(network.id, Setup::Pending { reason });
             tracing::info!(network = %network.name, "setting up network again: its driver has lost its state");
@@ -140,14 +156,15 @@ impl NetworkAttachments {
         self.context.parts.handle.attach(network.id).await?;
         let driver = self.context.driver(network).await?;
         // Read the session before the first call, so that a later loss of the driver's state is detected.
-        let session = driver.session();
+        let session = driver.session().child_token();
         if driver.outlives_daemon() {
             let (id, name) = (network.id, network.driver.clone());
             self.context
                 .disk(move |store| store.put_network_intent((NetworkIntent::SetUp, id), &name))
                 .await?;
         }
-        let interests = driver.create_network(&for_driver(network.clone())).await?;
+        let record = encryption::pin(&self.context, network.clone()).await?;
+        let interests = driver.create_network(&for_driver(record)).await?;
         let interests = match driver.capability().connectivity_scope {
             Scope::Global => interests,
             Scope::Local => Vec::new(),
@@ -344,7 +361,10 @@ impl NetworkAttachments {
         }
         let id = network.id;
         self.context
-            .disk(move |store| store.remove_network_intent(NetworkIntent::SetUp, id))
+            .disk(move |store| {
+                store.remove_network_intent(NetworkIntent::Encrypt, id)?;
+                store.remove_network_intent(NetworkIntent::SetUp, id)
+            })
             .await?;
         self.allocators.free_allocation(network.id).await?;
         self.detach(network.id).await?;

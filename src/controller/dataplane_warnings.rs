@@ -11,6 +11,7 @@ use crate::{
         model::{Name, NetworkId, NodeId},
         overlay::{Tunnel, TunnelFault},
     },
+    dataplane::WIREGUARD_INTERFACE,
     driver::{DataplaneHealth, DataplaneWarning},
     runtime::Stopped,
 };
@@ -72,7 +73,14 @@ struct Names {
 
 impl Names {
     fn describe(&self, warning: &DataplaneWarning) -> String {
-        let (Tunnel { node, port }, fault) = match warning {
+        let (
+            Tunnel {
+                node,
+                port,
+                wireguard_port,
+            },
+            fault,
+        ) = match warning {
             DataplaneWarning::NotRouted(id) => {
                 let network = self.networks.get(id);
                 let network = network.map_or_else(|| id.to_string(), Name::to_string);
@@ -86,6 +94,12 @@ impl Names {
         let own = &self.own;
         let peer = self.nodes.get(node);
         let peer = peer.map_or_else(|| node.to_string(), Name::to_string);
+        let port = match wireguard_port {
+            Some(outer) => {
+                format!("{outer} (and {port} for IPv6 on the interface {WIREGUARD_INTERFACE})")
+            }
+            None => port.to_string(),
+        };
         match fault {
             TunnelFault::NotDelivered => format!(
                 "{own} → {peer}: tunnel packets do not arrive, open UDP port {port} on {peer}"

@@ -152,6 +152,16 @@ pub enum ControllerError {
     /// The node must be upgraded first. No state was changed.
     #[error("node {0} runs an older version of weft that does not support this: upgrade it first")]
     Older(Owner),
+    /// A node prevents the encryption of an existing network. No state was changed.
+    #[error("cannot encrypt network {network}: node {node} {reason}")]
+    CannotEncrypt {
+        /// The network.
+        network: Name,
+        /// The node.
+        node: Name,
+        /// Its state, and the remedy.
+        reason: &'static str,
+    },
     /// This node has no free address, and no leader can lease it another block. Resolved by a leader or by the end of a cool-down.
     #[error("no free address in network {network}: {reason}, and there is no leader to lease more")]
     NoAddressAlone {

@@ -19,6 +19,7 @@ mod context;
 mod dataplane_warnings;
 mod decode;
 mod default_pools;
+mod encryption;
 mod endpoint;
 mod endpoint_names;
 mod engine;
@@ -39,6 +40,7 @@ mod members;
 mod network;
 mod network_locks;
 mod network_tasks;
+mod node_records;
 mod node_removal;
 mod pending_removals;
 mod pools;
@@ -247,17 +249,14 @@ impl Controller {
             publisher: publisher.clone(),
             labels: Arc::default(),
         };
-        let reachability = PeerReachability {
-            context: clone(),
-            faults: Arc::default(),
-            callers: Arc::default(),
-        };
+        let reachability = PeerReachability::new(clone());
         let ipam = IpamDrivers {
             context: clone(),
             unreturned: Arc::default(),
         };
         let allocators = NetworkAllocators { context: clone() };
         let networks = Networks {
+            members: members.clone(),
             context: clone(),
             ipam: ipam.clone(),
             allocators: allocators.clone(),

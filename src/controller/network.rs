@@ -6,7 +6,8 @@ use tokio::sync::watch;
 
 use super::{
     Context, ControllerError, EndpointView, IpamDrivers, IpamRequest, ListedNetwork,
-    NetworkAllocators, NetworkRequest, NetworkView, Setup, SubnetRequest, allocation,
+    MemberDirectory, NetworkAllocators, NetworkRequest, NetworkView, Setup, SubnetRequest,
+    allocation, encryption,
     ipam::{Ipam, check_options},
 };
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
         ipam::check_range,
         model::{Name, NetworkId, NetworkRecord, Prefix, TableName},
         netdb::SyncState,
+        overlay::is_encrypted,
     },
     driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Scope},
 };
@@ -28,6 +30,7 @@ const NAMED_MAX: usize = 8;
 #[derive(Clone)]
 pub struct Networks {
     pub(super) context: Context,
+    pub(super) members: MemberDirectory,
     pub(super) ipam: IpamDrivers,
     pub(super) allocators: NetworkAllocators,
     /// Subnets of networks that overlap a route of this host.
@@ -56,6 +59,7 @@ impl Networks {
         let driver = registry.get(&request.driver, self.context.now()).await?;
         check_options(&request.options)?;
         driver.check_options(&request.options)?;
+        encryption::apply_default(&self.context, &mut request).await?;
         let allocator = registry
             .get_allocator(&request.driver, self.context.now())
             .await?;
@@ -109,6 +113,11 @@ impl Networks {
             .until(record.id, COURTESY, |setup| setup == Some(&Setup::Ready))
             .await;
         Ok(record)
+    }
+
+    /// Turns on the encryption of a network. Succeeds if it is already encrypted.
+    pub async fn encrypt(&self, network: &str) -> Result<NetworkRecord, ControllerError> {
+        encryption::turn_on(&self.members, self.context.network(network).await?).await
     }
 
     /// Waits for the network's allocator. If it fails, removes the network.
@@ -185,7 +194,12 @@ impl Networks {
         };
         let carried = self.context.parts.handle.networks().await?;
         let id = record.id;
+        let encryption = match is_encrypted(&record.options) {
+            true => encryption::view(&self.context, &record.driver).await,
+            false => None,
+        };
         Ok(NetworkView {
+            encryption,
             setup: self.context.setup(record.id),
             sync: state_of(&carried, record.id),
             record,

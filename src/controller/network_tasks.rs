@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::{NetworkAttachments, allocation, network::networks_table, run::cluster_table};
@@ -10,6 +10,7 @@ use crate::{
     core::{
         model::{NetworkId, NetworkRecord, Value},
         netdb::EntryView,
+        overlay::is_encrypted,
         watch::RevisedChange,
         wire::codec,
     },
@@ -67,6 +68,8 @@ struct Known {
     waits: bool,
     /// Stops the task.
     over: CancellationToken,
+    /// The current record.
+    record: watch::Sender<NetworkRecord>,
 }
 
 impl NetworkTasks {
@@ -105,13 +108,19 @@ impl NetworkTasks {
     fn add(&mut self, record: NetworkRecord) {
         match self.known.get(&record.id) {
             Some(known) if known.waits => known.over.cancel(),
-            // The record does not change after the setup.
-            Some(_) => return,
+            // After the setup, the only possible change is the encryption.
+            Some(known) => {
+                if is_encrypted(&record.options) && !is_encrypted(&known.record.borrow().options) {
+                    known.record.send_replace(record);
+                }
+                return;
+            }
             None => {}
         }
         let known = Known {
             waits: allocation::is_wanted(&record),
             over: CancellationToken::new(),
+            record: watch::Sender::new(record.clone()),
         };
         let (attachments, over) = (self.attachments.clone(), known.over.clone());
         match known.waits {
@@ -122,7 +131,7 @@ impl NetworkTasks {
             ),
             false => self
                 .tasks
-                .spawn(attachments.serve_network(record.clone(), over)),
+                .spawn(attachments.serve_network(known.record.subscribe(), over)),
         };
         self.known.insert(record.id, known);
     }

@@ -113,6 +113,14 @@ pub struct PeerReachability {
 }
 
 impl PeerReachability {
+    pub(super) fn new(context: Context) -> Self {
+        Self {
+            context,
+            faults: Arc::default(),
+            callers: Arc::default(),
+        }
+    }
+
     pub(super) fn record_caller(&self, caller: Caller) {
         if let Some(node) = caller.node {
             self.callers.record(node, caller.addr.ip());

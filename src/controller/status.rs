@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Controller, ControllerError, DiskView, StatusView};
+use super::{Controller, ControllerError, DiskView, StatusView, encryption};
 use crate::core::{
     allocator::Action,
     model::{Name, NetworkId, TableName},
@@ -30,6 +30,16 @@ impl Controller {
             .filter_map(|(id, name)| Some((name.clone(), problems.get(id)?.clone())));
         let engine_problems = engine_problems.collect();
         let overlay = Name::new(OVERLAY).expect("letters are a name");
+        let encryption = encryption::view(&self.context, &overlay).await;
+        let mut faults = self.reachability.faults.all();
+        if encryption
+            .as_ref()
+            .is_some_and(|view| view.is_needed && view.implementation.is_err())
+        {
+            faults
+                .problems
+                .push("WireGuard fails: encrypted networks have no connectivity".to_owned());
+        }
         let overlay = self.context.parts.registry.driver(&overlay);
         let dataplane_warnings = self.drivers.dataplane_warnings().await?;
         Ok(StatusView {
@@ -53,7 +63,8 @@ impl Controller {
             dataplane: overlay.and_then(|driver| driver.dataplane_health()),
             dataplane_warnings,
             network_names: names,
-            faults: self.reachability.faults.all(),
+            faults,
+            encryption,
         })
     }
 

@@ -17,8 +17,8 @@ use crate::{
         netdb::{EntryView, SyncState, WriteId},
     },
     driver::{
-        Allocation, Capability, DataplaneHealth, DataplaneView, Decoded, InterfaceName,
-        IpamCapability, Route, SandboxPlace,
+        Allocation, Capability, DataplaneHealth, DataplaneView, Decoded, EncryptionView,
+        InterfaceName, IpamCapability, Route, SandboxPlace,
     },
     raft::RaftStatus,
     runtime::NodeStatus,
@@ -144,6 +144,8 @@ pub struct NetworkView {
     pub driver_state: serde_json::Value,
     /// Why this host's container engine does not have the network.
     pub engine_problem: Option<String>,
+    /// The encryption on this node, if the network is encrypted.
+    pub encryption: Option<EncryptionView>,
 }
 
 /// State of an endpoint.
@@ -280,6 +282,8 @@ pub struct StatusView {
     pub certificate: CertificateView,
     /// The data plane of overlay networks; `None` without the overlay driver.
     pub dataplane: Option<DataplaneHealth>,
+    /// The encryption of container traffic.
+    pub encryption: Option<EncryptionView>,
     /// Faults that affect some containers, although the data plane works.
     pub dataplane_warnings: Vec<String>,
     /// The networks' names.

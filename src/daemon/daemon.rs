@@ -142,7 +142,7 @@ impl Daemon {
         let (raft, cluster_log) =
             start_raft(&member, &store, streams, timings(config.profile)).await?;
         let vtep = Vtep(advertised.address.ip());
-        let overlay = Arc::new(drivers::overlay(config, &store, vtep).await?);
+        let overlay = Arc::new(drivers::overlay(config, &store, member.identity.node, vtep).await?);
         let own = config.plugin_dir.as_deref();
         let plugins = drivers::plugins(&Host::here(), own, config.docker.as_ref());
         let controller = Controller::new(Dependencies {

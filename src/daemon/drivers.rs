@@ -18,14 +18,15 @@ use crate::{
     config::{Carrier, Config, Docker, Host},
     controller::reads_actions,
     core::{
-        model::{Name, NetworkId, Vtep},
-        overlay::Underlay,
+        model::{Name, NetworkId, NodeId, Vtep},
+        overlay::{Underlay, WireguardKeys},
     },
     daemon::DaemonError,
     dataplane::{Dataplane, Kernel, Memory},
     docker::{engine, plugin as docker},
-    driver::{Overlay, Plugins, Registry},
+    driver::{Encryption, Overlay, Plugins, Registry},
     plugin::{self, Directories, Getter},
+    runtime::clock,
     store::Store,
 };
 
@@ -36,6 +37,7 @@ const ENGINE: &str = "/var/run/docker.sock";
 pub(super) async fn overlay(
     config: &Config,
     store: &Store,
+    node: NodeId,
     vtep: Vtep,
 ) -> Result<Overlay, DaemonError> {
     let kernel = match kernel(config).await? {
@@ -55,8 +57,16 @@ pub(super) async fn overlay(
     let underlay = underlay.unwrap_or_else(|| Underlay::assumed(vtep));
     let (address, mtu, dataplane) = (vtep.0, underlay.mtu, "kernel");
     tracing::info!(%address, mtu, dataplane, "data plane ready");
+    let keys = WireguardKeys::random(&mut clock::entropy());
+    let encryption = match kernel
+        .wireguard(config.wireguard.0, config.wireguard_port)
+        .await
+    {
+        Ok(interface) => Ok(Encryption::new(node, underlay, interface, keys).await),
+        Err(reason) => Err(reason.to_string()),
+    };
     let kernel: Arc<dyn Dataplane> = Arc::new(kernel);
-    Ok(Overlay::new(underlay, kernel))
+    Ok(Overlay::new(underlay, kernel).with_encryption(node, encryption))
 }
 
 /// Opens the kernel data plane, or returns the missing features. The list is empty if the configuration disables it.

@@ -10,7 +10,6 @@ use crate::{
     config::Config,
     core::{
         allocator::{Action, Secret, TokenSecret},
-        ipam::DefaultPools,
         model::{ClusterId, Name, NodeId},
         wire::keyring::{AgreedRing, ClusterKey, KeyId, Keyring},
     },
@@ -44,7 +43,7 @@ pub(crate) async fn open(directory: &Path) -> Result<Store, DaemonError> {
 pub(crate) async fn found(
     store: &Store,
     name: Name,
-    (life, pools): (Duration, DefaultPools),
+    (life, settings): (Duration, Vec<Action>),
 ) -> Result<(NodeIdentity, Token), DaemonError> {
     store.clear()?;
     let mut rng = clock::entropy();
@@ -67,7 +66,7 @@ pub(crate) async fn found(
         founder: node,
         name: name.clone(),
     };
-    agree(store, node, genesis, pools).await?;
+    agree(store, node, genesis, settings).await?;
     let credentials = key.certified(ca.cert_der, cert).map_err(failed)?;
     let identity = NodeIdentity {
         node,
@@ -83,12 +82,12 @@ pub(crate) async fn found(
     Ok((identity, token))
 }
 
-/// Commits the genesis and the default pools, with this node as the only voter.
+/// Commits the genesis and the settings of the cluster, with this node as the only voter.
 async fn agree(
     store: &Store,
     node: NodeId,
     genesis: Action,
-    pools: DefaultPools,
+    settings: Vec<Action>,
 ) -> Result<(), DaemonError> {
     let config = RaftConfig {
         node,
@@ -102,8 +101,8 @@ async fn agree(
     let (raft, _cluster_log) = Raft::start(config).await.map_err(anyhow::Error::from)?;
     let agreed = async {
         raft.bootstrap(genesis).await?;
-        if pools != DefaultPools::default() {
-            raft.propose(Action::SetPools(pools)).await?;
+        for setting in settings {
+            raft.propose(setting).await?;
         }
         Ok::<(), ProposeError>(())
     };
@@ -173,13 +172,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path()).await.unwrap();
 
-        let (identity, token) = found(
-            &store,
-            Name::new("n1").unwrap(),
-            (VALID_FOR, DefaultPools::default()),
-        )
-        .await
-        .unwrap();
+        let (identity, token) = found(&store, Name::new("n1").unwrap(), (VALID_FOR, Vec::new()))
+            .await
+            .unwrap();
 
         assert_eq!(store.identity().unwrap(), Some(identity.clone()));
         let credentials = Credentials::from_bytes(&identity.credentials).unwrap();
@@ -197,10 +192,13 @@ mod tests {
         let store = open(directory.path()).await.unwrap();
         let pools = agreed(&["base=10.10.0.0/16,size=24".parse().unwrap()]);
 
-        let (identity, _token) =
-            found(&store, Name::new("n1").unwrap(), (VALID_FOR, pools.clone()))
-                .await
-                .unwrap();
+        let (identity, _token) = found(
+            &store,
+            Name::new("n1").unwrap(),
+            (VALID_FOR, vec![Action::SetPools(pools.clone())]),
+        )
+        .await
+        .unwrap();
 
         let found = Recovery::look(&store, identity.node).unwrap();
         assert_eq!(found.state().pools(), &pools);
@@ -210,7 +208,7 @@ mod tests {
     async fn token_that_cannot_be_written_leaves_no_cluster() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path()).await.unwrap();
-        let terms = (VALID_FOR, DefaultPools::default());
+        let terms = (VALID_FOR, Vec::new());
         let founded = found(&store, Name::new("n1").unwrap(), terms).await;
         let path = directory.path().join("no/such/directory");
 

@@ -18,7 +18,6 @@ use crate::{
     api::http::types::{Code, Failure},
     config::{Config, Seed, read_text},
     core::{
-        ipam::DefaultPools,
         model::NodeId,
         wire::{codec, keyring::AgreedRing, renewal::CertificateStatus},
     },
@@ -70,7 +69,7 @@ impl Member {
                 }
             }
             None if may_found => {
-                let terms = (founding::life(config), DefaultPools::default());
+                let terms = (founding::life(config), Vec::new());
                 let (identity, token) = founding::found(store, config.name.clone(), terms).await?;
                 tracing::info!(cluster = %identity.cluster, "initialised a new cluster");
                 founding::offer_or_clear(store, config.token_file.as_deref(), &token)?;

@@ -18,7 +18,10 @@ use std::{
 use futures_util::future::{self, BoxFuture};
 use serde::{Deserialize, Serialize};
 
-pub use linux::{HostRoute, Kernel, Missing, VirtualHost, host_routes, run_in_namespace};
+pub use linux::{
+    HostRoute, Kernel, Missing, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface,
+    WireguardKind, host_routes, run_in_namespace,
+};
 pub use memory::Memory;
 pub use steps::{Step, steps};
 

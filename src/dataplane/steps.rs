@@ -250,6 +250,7 @@ mod tests {
         let allowlist = VtepAllowlist {
             port: 4789,
             members: [vtep(2)].into(),
+            is_encrypted: false,
         };
         guarded.allowlists.insert(vni(), allowlist.clone());
 

@@ -107,6 +107,7 @@ fn plane() -> impl Strategy<Value = DataplaneState> {
             let allowlist = VtepAllowlist {
                 port: 4789,
                 members: [vtep(member)].into(),
+                is_encrypted: false,
             };
             plane.allowlists.insert(vni(n), allowlist);
         }
@@ -152,6 +153,7 @@ fn large(peers: u32) -> DataplaneState {
     let mut allowlist = VtepAllowlist {
         port: 4789,
         members: Default::default(),
+        is_encrypted: false,
     };
     for n in 0..peers {
         let [_, a, b, c] = n.to_be_bytes();

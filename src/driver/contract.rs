@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{DataplaneHealth, DataplaneView};
+use super::{DataplaneHealth, DataplaneView, EncryptionView};
 use crate::{
     core::model::{
         EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, Prefix, Subnet,
@@ -439,6 +439,11 @@ pub trait Driver: Send + Sync {
     /// Returns the state of the driver's data plane on this node; `None` for a driver that has none.
     fn dataplane_health(&self) -> Option<DataplaneHealth> {
         None
+    }
+
+    /// Returns the state of the driver's encryption on this node; `None` for a driver that has none.
+    fn encryption_view(&self) -> BoxFuture<'_, Option<EncryptionView>> {
+        Box::pin(future::ready(None))
     }
 
     /// Returns general information about the driver, for users.

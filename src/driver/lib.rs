@@ -30,12 +30,12 @@ pub use ipam::{
     AddressRequest, IpamCapability, IpamDriver, IpamError, Pool, PoolRequest, Spaces, pick_pool,
 };
 pub use null::Null;
-pub use overlay::Overlay;
+pub use overlay::{Encryption, Overlay};
 pub use registry::{
     DEFAULT_IPAM, DriverSource, Found, Kind, NOT_FOUND_FOR, NULL_IPAM, Notify, Origin, Registry,
     RegistryError, SOURCE_DEADLINE, SourceError, Veto,
 };
 pub use remote::{Plugins, Remote, RemoteIpam};
-pub use view::{DataplaneHealth, DataplaneView, DataplaneWarning, Reconciled, Why};
+pub use view::{DataplaneHealth, DataplaneView, DataplaneWarning, EncryptionView, Reconciled, Why};
 
 pub use crate::plugin::{Health as PluginHealth, Listed as PluginListed, Origin as PluginOrigin};

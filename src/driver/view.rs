@@ -4,8 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::core::{
     model::NetworkId,
-    overlay::{ComparedItem, Tunnel, TunnelFault},
+    overlay::{ComparedItem, PeerStatus, Tunnel, TunnelFault},
 };
+use crate::dataplane::WireguardKind;
 
 /// Whether a driver's data plane carries the packets of this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,6 +36,17 @@ pub enum DataplaneWarning {
     NotRouted(NetworkId),
     /// A fault of the tunnels to another node.
     Tunnel(Tunnel, TunnelFault),
+}
+
+/// The encryption of container traffic on this node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct EncryptionView {
+    /// The implementation of WireGuard, or why this node cannot encrypt.
+    pub implementation: Result<WireguardKind, String>,
+    /// Whether the interface should exist: the host supports it, and the cluster has an encrypted network.
+    pub is_needed: bool,
+    /// The peers of the interface.
+    pub peers: Vec<PeerStatus>,
 }
 
 /// The data plane of one network on this node.

@@ -60,6 +60,8 @@ pub enum NetworkIntent {
     SetUp = 1,
     /// Allocate the network's resources, for the complete cluster.
     Allocate = 2,
+    /// Encrypt the network on this node.
+    Encrypt = 3,
 }
 
 /// Creates the tables if they do not exist.
@@ -101,6 +103,17 @@ impl Store {
         self.change(|transaction| {
             transaction.open_table(ENDPOINTS)?.remove(id.0)?;
             Ok(())
+        })
+    }
+
+    /// Returns whether a driver was called for a network.
+    pub fn has_network_intent(
+        &self,
+        (intent, network): (NetworkIntent, NetworkId),
+    ) -> Result<bool, StoreError> {
+        self.read(|transaction| {
+            let table = transaction.open_table(NETWORKS)?;
+            Ok(table.get((intent as u8, network.0))?.is_some())
         })
     }
 

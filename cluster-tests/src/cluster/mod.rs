@@ -6,6 +6,7 @@
 //! ports: the nodes of each cluster have their own loopback addresses or network namespaces ([`Underlay`]).
 
 mod build;
+mod capture;
 mod command;
 mod compose;
 mod eavesdrop;
@@ -25,6 +26,7 @@ mod underlay;
 mod until;
 
 pub use build::build_daemon;
+pub use capture::Capture;
 pub use command::{Ran, interrupted, run};
 pub use compose::{Compose, Docker, Service, TableWatch};
 pub use eavesdrop::Eavesdrop;

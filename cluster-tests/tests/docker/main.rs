@@ -3,6 +3,7 @@
 //! Skipped if no engine can be started, unless `WEFT_REQUIRE_DOCKER=1`.
 
 mod aliases;
+mod encrypted;
 mod families;
 mod gone;
 mod killed;
@@ -48,6 +49,7 @@ async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Res
     ))
     .await?;
     step(restarted_engine_releases_addresses(&engines)).await?;
+    step(encrypted::option_of_docker_encrypts_a_network(&engines)).await?;
     step(aliases::shared_alias_resolves_to_each_container_in_turn(
         &engines,
     ))

@@ -105,6 +105,12 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
         endpoints.push((others, endpoint.id));
     }
 
+    let encrypt = ["network", "encrypt", "net2"];
+    cluster[1]
+        .run(&encrypt)
+        .await?
+        .refused(6, &["older version", "plain text"])?;
+
     // An upgrade, one node at a time, keeps everything.
     for at in [0, 2] {
         cluster[at].stop().await?;

@@ -174,6 +174,12 @@ impl Client {
             .await
     }
 
+    /// Turns on the encryption of a network.
+    pub async fn network_encrypt(&self, network: &str) -> Result<Network, ClientError> {
+        self.send(Method::POST, &at_network(network, "/encrypt"), NOTHING)
+            .await
+    }
+
     /// Requests the endpoints of one network, or of all.
     pub async fn endpoints(&self, network: Option<&str>) -> Result<Vec<Endpoint>, ClientError> {
         match network {

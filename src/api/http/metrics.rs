@@ -8,6 +8,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{
     counters::{self, Count},
+    encryption,
     ipam::{self, Pool},
     metric_help,
     types::Status,
@@ -27,6 +28,7 @@ pub(super) fn render(status: &Status, pools: &[Pool]) -> String {
         metric_help::describe();
         record(status);
         ipam::record(pools);
+        status.encryption.iter().for_each(encryption::record);
     });
     recorder.handle().render()
 }
@@ -134,6 +136,7 @@ mod tests {
                 ..Disk::default()
             },
             dataplane: None,
+            encryption: None,
             docker: None,
             dns: None,
             certificate: None,

@@ -9,6 +9,7 @@ pub mod cluster;
 mod counters;
 pub mod dataplane;
 mod drivers;
+pub mod encryption;
 mod endpoints;
 mod error;
 pub(super) mod extract;

@@ -36,6 +36,7 @@ fn code(refused: &ControllerError) -> Code {
         ControllerError::NetworkInUse { .. } => Code::NetworkInUse,
         ControllerError::NetworkNotReady { .. }
         | ControllerError::NotAttached(_)
+        | ControllerError::CannotEncrypt { .. }
         | ControllerError::Older(_) => Code::NotReady,
         ControllerError::NoSuchEndpoint { .. } => Code::NoSuchEndpoint,
         ControllerError::EndpointExists { .. } => Code::EndpointExists,

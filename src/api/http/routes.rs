@@ -92,6 +92,11 @@ pub(super) fn table() -> Routes {
         .post("/networks", network_create, "Create network")
         .get("/networks/{network}", network_inspect, "Inspect network")
         .delete("/networks/{network}", network_remove, "Remove network")
+        .post(
+            "/networks/{network}/encrypt",
+            network_encrypt,
+            "Encrypt network",
+        )
         .post("/networks/{network}/applied", applied, "Wait until applied")
         .get("/networks/{network}/tables", tables, "List tables")
         .get(
@@ -226,6 +231,10 @@ pub(super) fn limit(query: WaitQuery) -> Result<Option<Duration>, Failure> {
         }
         limit => Ok(limit),
     }
+}
+
+async fn network_encrypt(State(api): State<Api>, At(network): At<String>) -> Answer<Network> {
+    Ok(Json(api.controller.networks.encrypt(&network).await?))
 }
 
 async fn network_remove(

@@ -11,6 +11,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::encryption::EncryptionStatus;
 use crate::core::model::{
     ClusterId, DnsName, EndpointId, Mac, Name, NetworkId, NodeId, Prefix, TableName,
 };
@@ -80,6 +81,9 @@ pub struct Status {
     /// The data plane of overlay networks; missing in responses of release 0.1.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dataplane: Option<DataplaneStatus>,
+    /// The encryption of container traffic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionStatus>,
     /// The Docker engine of its host, if the integration is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub docker: Option<DockerEngine>,
@@ -217,6 +221,9 @@ pub struct NetworkDetail {
     /// Reason why the network is missing in the Docker engine of this host; `null` if it exists there or there is no engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine_problem: Option<String>,
+    /// The encryption on this node, if the network is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionStatus>,
 }
 
 /// `POST /v1/networks/{network}/endpoints`: the endpoint to create on this node.

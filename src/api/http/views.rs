@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    counters,
+    counters, encryption,
     error::{Code, Failure},
     members, problems,
     types::{
@@ -107,6 +107,9 @@ pub(super) fn status(
                 members,
             ))
             .collect(),
+        encryption: view
+            .encryption
+            .map(|view| encryption::show(view, &Names::of(members, &[]).nodes)),
         dataplane: view
             .dataplane
             .map(|state| dataplane(state, &view.network_names))
@@ -220,6 +223,9 @@ pub(super) fn network_detail(view: NetworkView, names: &Names) -> NetworkDetail 
         endpoints: endpoints.map(|view| endpoint(view, names)).collect(),
         driver_state: view.driver_state,
         engine_problem: view.engine_problem,
+        encryption: view
+            .encryption
+            .map(|view| encryption::show(view, &names.nodes)),
     }
 }
 

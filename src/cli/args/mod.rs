@@ -11,7 +11,7 @@ mod table;
 mod trust;
 mod wait;
 
-use std::{path::PathBuf, str::FromStr};
+use std::{num::NonZeroU16, path::PathBuf, str::FromStr};
 
 use clap::{
     ArgAction, Parser, Subcommand,
@@ -37,6 +37,7 @@ use crate::{
     config::{
         Advertise, Carrier, CertificateLife, DnsListen, DnsTtl, DockerMode, HttpListen,
         KeyRotation, Layer, Listen, LogFormat, Profile, Resolver, Secret, Seed, WireVersion,
+        WireguardMode,
     },
     core::{
         membership::TunableOverride,
@@ -303,6 +304,9 @@ pub(super) struct InitArgs {
     /// Default address pool of the cluster and the prefix length of its subnets (repeatable). See `weft ipam pools`
     #[arg(long, value_name = "base=PREFIX,size=LENGTH[,space=local]")]
     pub(super) default_address_pool: Vec<DefaultPool>,
+    /// Encrypt all overlay networks, except those that are created with -o encrypted=false
+    #[arg(long)]
+    pub(super) encrypted: bool,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -389,6 +393,12 @@ pub(super) struct UpArgs {
     /// [default: kernel if possible, else none, and the log gives the reason]
     #[arg(long, env = "WEFT_DATAPLANE", hide_env_values = true, value_parser = carrier(), ignore_case = true)]
     pub(super) dataplane: Option<Carrier>,
+    /// Implementation of WireGuard for encrypted networks: auto, kernel or userspace [default: auto, which prefers the kernel]
+    #[arg(long, env = "WEFT_WIREGUARD", hide_env_values = true, value_name = "KIND", value_parser = trimmed::<WireguardMode>)]
+    pub(super) wireguard: Option<WireguardMode>,
+    /// UDP port of WireGuard [default: 9339]
+    #[arg(long, env = "WEFT_WIREGUARD_PORT", hide_env_values = true, value_name = "PORT", value_parser = trimmed::<NonZeroU16>)]
+    pub(super) wireguard_port: Option<NonZeroU16>,
     /// Lifetime of node certificates issued while this node is leader, 5s to 3650d; nodes renew them after two thirds of it
     /// [default: 21d]
     #[arg(
@@ -408,8 +418,8 @@ pub(super) struct UpArgs {
         value_parser = trimmed::<KeyRotation>
     )]
     pub(super) key_rotation: Option<KeyRotation>,
-    /// Newest wire protocol version that this node uses, 1 or 2; two nodes use the highest that both support. Only needed for a
-    /// downgrade [default: 2]
+    /// Newest wire protocol version that this node uses, 1 to 3; two nodes use the highest that both support. Only needed for a
+    /// downgrade [default: 3]
     #[arg(
         long,
         env = "WEFT_WIRE_VERSION",
@@ -528,6 +538,8 @@ impl UpArgs {
             docker_plugin: self.docker_plugin,
             docker_engine: self.docker_engine,
             dataplane: self.dataplane,
+            wireguard: self.wireguard,
+            wireguard_port: self.wireguard_port,
             certificate_life: self.certificate_life,
             key_rotation: self.key_rotation,
             wire_version: self.wire_version,

@@ -20,6 +20,7 @@ Examples:
   weft network create app --subnet 10.7.0.0/16 --subnet fd00:7::/64
   weft network create app --subnet 10.7.0.0/16 --ip-range 10.7.8.0/21 --aux-address router=10.7.8.1
   weft network create app --ipv6
+  weft network create app --encrypted
   weft network create lab --driver null
   weft network create app --driver wire -o color=blue
   weft network create app --ipam-driver pools --ipam-opt site=7")]
@@ -44,6 +45,9 @@ Examples:
         /// Also allocate an IPv6 subnet [default: a /64 from the cluster's own prefix, unless --subnet names one]
         #[arg(long)]
         ipv6: bool,
+        /// Encrypt the traffic between hosts with WireGuard [default: as set by `weft init`]
+        #[arg(long)]
+        encrypted: bool,
         /// Option for the driver (repeatable)
         #[arg(long = "option", short, value_name = "NAME=VALUE", value_parser = pair)]
         options: Vec<(String, String)>,
@@ -98,6 +102,16 @@ Examples:
         /// Maximum waiting time: 500ms, 10s, 2m
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = span)]
         timeout: Duration,
+    },
+    /// Turn on the encryption of a network, also while containers run. This cannot be undone
+    #[command(after_help = "\
+All members must be up. Open UDP port 9339 between the hosts first.
+
+Examples:
+  weft network encrypt app")]
+    Encrypt {
+        /// Name or id of the network
+        network: String,
     },
     /// Remove a network that has no endpoints
     Rm {

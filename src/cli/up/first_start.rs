@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use crate::{
     api::{client::Client, http::types::Status},
     cli::{
+        encryption::show_encryption,
         output::Output,
         status::{show_dataplane, show_docker},
     },
@@ -43,6 +44,9 @@ fn text(status: &Status, firewall: Option<&str>, is_founder: bool) -> String {
     if let Some(dataplane) = &status.dataplane {
         lines.push(("dataplane", show_dataplane(dataplane)));
     }
+    if let Some(encryption) = &status.encryption {
+        lines.push(("wireguard", show_encryption(encryption)));
+    }
     let docker = status.docker.as_ref();
     let docker = docker.map_or_else(
         || "no engine, or disabled by --docker off".to_owned(),
@@ -70,10 +74,10 @@ fn text(status: &Status, firewall: Option<&str>, is_founder: bool) -> String {
 fn firewall(root: &Path) -> Option<&'static str> {
     let ufw = fs::read_to_string(root.join("etc/ufw/ufw.conf")).unwrap_or_default();
     if ufw.lines().any(|line| line.trim() == "ENABLED=yes") {
-        return Some("ufw is active: ufw allow 9338 && ufw allow 4789/udp");
+        return Some("ufw is active: ufw allow 9338 && ufw allow 4789,9339/udp");
     }
     root.join("run/firewalld.pid").exists().then_some(
-        "firewalld is active: firewall-cmd --permanent --add-port={9338/tcp,9338/udp,4789/udp} && firewall-cmd --reload",
+        "firewalld is active: firewall-cmd --permanent --add-port={9338/tcp,9338/udp,9339/udp,4789/udp} && firewall-cmd --reload",
     )
 }
 

@@ -224,7 +224,7 @@ async fn network_removed_before_the_attachment_is_detached() {
             .controller
             .attachments
             .clone()
-            .serve_network(record, removed);
+            .serve_network(tokio::sync::watch::channel(record).1, removed);
         tokio::time::timeout(LONG, attend).await.unwrap();
     }
 

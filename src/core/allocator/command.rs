@@ -231,15 +231,21 @@ pub enum Action {
         /// The other node.
         to: NodeId,
     },
+    /// Makes encryption the default for new overlay networks.
+    EncryptByDefault,
 }
 
 /// The newest version of actions. Version 4 adds the CA rotation, [`Action::ReportLeases`], [`Action::AllocateLocalScope`] and
-/// [`Action::AdmitNodes`]; version 5 adds [`Action::LeaseIdleBlock`] and [`Action::SplitLease`].
-pub const ACTIONS_VERSION: u8 = 5;
+/// [`Action::AdmitNodes`]; version 5 adds [`Action::LeaseIdleBlock`] and [`Action::SplitLease`]; version 6 adds
+/// [`Action::EncryptByDefault`].
+pub const ACTIONS_VERSION: u8 = 6;
 
 impl Action {
     /// Returns the version of actions that a voter needs to decode this one. Versions up to 3 are not distinguished.
     pub fn version(&self) -> u8 {
+        if matches!(self, Self::EncryptByDefault) {
+            return 6;
+        }
         let is_of_4 = matches!(
             self,
             Self::AnnounceAuthority { .. }

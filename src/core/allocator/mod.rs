@@ -86,6 +86,9 @@ pub const CLAIMS_TABLE: &str = "claims";
 /// Cluster log table with the configured [`DefaultPools`] under the key `default`; no entry before the first change.
 pub const POOLS_TABLE: &str = "pools";
 
+/// Cluster log table with an empty value under the key `default`, if new overlay networks are encrypted by default.
+pub const ENCRYPTION_TABLE: &str = "encryption";
+
 /// The replicated state of every voter.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Allocator {
@@ -126,6 +129,7 @@ impl Allocator {
             Action::AllocateNetwork(spec) => self.allocate_network(*at, spec, false),
             Action::AllocateLocalScope(spec) => self.allocate_network(*at, spec, true),
             Action::SetPools(pools) => self.networks.set_pools(log, pools),
+            Action::EncryptByDefault => Ok(network::encrypt_by_default(log)),
             Action::RemoveNetwork { id } => {
                 self.networks.remove(*at, *id)?;
                 self.leases.remove_network(log, *id);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    AVOIDED_PREFIXES_MAX, AllocatorError, NetworkSpec, Outcome, SubnetSpec,
+    AVOIDED_PREFIXES_MAX, AllocatorError, ENCRYPTION_TABLE, NetworkSpec, Outcome, SubnetSpec,
     log::LogWriter,
     networks_table,
     overlay::{network_allocate, network_free},
@@ -18,7 +18,7 @@ use crate::{
         self, AddressSpace, AddressSpaceName, DefaultPools, Pool, PoolError, PrefixSearchError,
         Quarantine, checked,
     },
-    model::{Hlc, Key, Name, NetworkId, NetworkRecord, Prefix, Subnet, Value, Vni},
+    model::{Hlc, Key, Name, NetworkId, NetworkRecord, Prefix, Subnet, TableName, Value, Vni},
     wire::codec,
 };
 
@@ -179,6 +179,18 @@ impl NetworkRegistry {
 /// Publishes the removal of a network.
 pub(super) fn publish_removal(log: &mut LogWriter<'_>, id: NetworkId) {
     log.delete(networks_table(), network_key(id));
+}
+
+/// Publishes the default. The node that creates a network adds the option, so that the allocation stays the same in all versions.
+pub(super) fn encrypt_by_default(log: &mut LogWriter<'_>) -> Outcome {
+    let valid = "a constant within the limits";
+    let table = TableName::new(ENCRYPTION_TABLE).expect(valid);
+    log.put(
+        table,
+        Key::new(b"default").expect(valid),
+        Value::new(Vec::new()).expect(valid),
+    );
+    Outcome::Done
 }
 
 fn check_sizes(spec: &NetworkSpec, specs: &[SubnetSpec]) -> Result<(), AllocatorError> {

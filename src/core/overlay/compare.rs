@@ -100,13 +100,26 @@ fn describe(plane: &DataplaneState) -> BTreeMap<(StateItemKind, String), String>
         let name = format!("vxlan {vni} {address}");
         all.insert((StateItemKind::Neighbour, name), mac.to_string());
     }
-    for (vni, VtepAllowlist { port, members }) in &plane.allowlists {
+    for (
+        vni,
+        VtepAllowlist {
+            port,
+            members,
+            is_encrypted,
+        },
+    ) in &plane.allowlists
+    {
         let members: Vec<String> = members.iter().map(|vtep| vtep.0.to_string()).collect();
         let from = match members.is_empty() {
             true => "no node".to_owned(),
             false => members.join(", "),
         };
-        let words = format!("UDP port {port} from {from}");
+        let through = if *is_encrypted {
+            " through WireGuard"
+        } else {
+            ""
+        };
+        let words = format!("UDP port {port} from {from}{through}");
         all.insert(
             (StateItemKind::VtepAllowlist, format!("vxlan {vni}")),
             words,
@@ -164,6 +177,7 @@ mod tests {
             VtepAllowlist {
                 port: 4789,
                 members: BTreeSet::new(),
+                is_encrypted: false,
             },
         );
         actual.degraded.insert(LinkId::Bridge(vni));
@@ -255,6 +269,7 @@ mod tests {
             VtepAllowlist {
                 port: 4789,
                 members,
+                is_encrypted: false,
             },
         );
         plane

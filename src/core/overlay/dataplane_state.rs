@@ -112,6 +112,8 @@ pub struct VtepAllowlist {
     pub port: u16,
     /// The VTEPs of nodes with endpoints in the network.
     pub members: BTreeSet<Vtep>,
+    /// Whether the packets may only arrive and leave through WireGuard.
+    pub is_encrypted: bool,
 }
 
 /// The data plane state of one network on one node.

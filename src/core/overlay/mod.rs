@@ -11,6 +11,7 @@
 mod changes;
 mod compare;
 mod dataplane_state;
+mod encryption;
 mod probe_message;
 mod tunnel_probes;
 
@@ -21,6 +22,11 @@ use std::ops::RangeInclusive;
 pub use changes::StateChange;
 pub use compare::{ComparedItem, StateItemKind, compare};
 pub use dataplane_state::{DataplaneState, Link, LinkId, VtepAllowlist};
+pub use encryption::{
+    ENCRYPTED_OPTION, PeerChange, PeerConfig, PeerStatus, WIREGUARD_PREFIX, WireguardKeys,
+    WireguardPeers, WireguardPublicKey, WireguardRecord, WireguardSecret, is_encrypted,
+    set_encrypted, wireguard_address, wireguard_node,
+};
 pub use probe_message::{ProbeKey, ProbeKind, ProbeMessage, UnderlayRecord};
 pub use tunnel_probes::{PacketSize, Probe, Tunnel, TunnelFault, TunnelProbes};
 
@@ -201,12 +207,19 @@ impl OverlayState {
         self.change_everything();
         self.adopted = left;
         self.adopted.degraded.clear();
+        self.drop_unreachable_adopted();
         for endpoint in self.locals.keys() {
             self.adopted.links.remove(&LinkId::Endpoint(*endpoint));
         }
         for peer in self.peers.values().cloned().collect::<Vec<_>>() {
             self.drop_adopted_peer(&peer);
         }
+    }
+
+    /// Removes adopted forwarding entries from before the encryption of the network: they lead past WireGuard.
+    fn drop_unreachable_adopted(&mut self) {
+        let own = self.vtep;
+        self.adopted.fdb.retain(|_, vtep| can_tunnel(own, *vtep));
     }
 
     /// Called when the initial synchronisation is complete: adopted state without a matching event is stale and is removed.
@@ -251,6 +264,25 @@ impl OverlayState {
     pub fn set_settings(&mut self, settings: TunnelSettings) {
         self.settings = settings;
         self.change_everything();
+    }
+
+    /// Replaces the tunnel endpoint of this node, when the network becomes encrypted.
+    pub fn set_vtep(&mut self, vtep: Vtep) {
+        self.change_everything();
+        let peers = self.peers.clone();
+        for endpoint in peers.keys() {
+            self.replace_peer(*endpoint, None);
+        }
+        self.vtep = vtep;
+        for (endpoint, peer) in peers {
+            self.replace_peer(endpoint, Some(peer));
+        }
+        self.drop_unreachable_adopted();
+    }
+
+    /// Returns whether the tunnels lead through WireGuard.
+    pub fn is_encrypted(&self) -> bool {
+        wireguard_node(self.vtep).is_some()
     }
 
     /// Sets the smallest MTU that the underlays of other nodes permit: all links of a network have the same MTU, because no router
@@ -381,7 +413,14 @@ impl OverlayState {
             });
         let allowlists = tunnels.map(|(vni, port)| {
             let members = members.clone();
-            (vni, VtepAllowlist { port, members })
+            (
+                vni,
+                VtepAllowlist {
+                    port,
+                    members,
+                    is_encrypted: self.is_encrypted(),
+                },
+            )
         });
         allowlists.collect()
     }
@@ -431,15 +470,20 @@ impl OverlayState {
             .filter_map(|(_, peer)| Some((self.vni_of(peer.address.0.addr())?, peer)))
     }
 
-    /// Returns whether a peer is on another node to which a tunnel is possible. Both VTEPs of a tunnel must have the same address
-    /// family.
+    /// Returns whether a peer is on another node to which a tunnel is possible.
     fn is_reachable(&self, peer: &PeerRecord) -> bool {
-        peer.vtep != self.vtep && peer.vtep.0.is_ipv4() == self.vtep.0.is_ipv4()
+        peer.vtep != self.vtep && can_tunnel(self.vtep, peer.vtep)
     }
 
     fn vni_of(&self, address: IpAddr) -> Option<Vni> {
         self.subnet_of(address)?.vni
     }
+}
+
+/// Returns whether two VTEPs have the same address family, and either both or none are WireGuard addresses.
+fn can_tunnel(one: Vtep, other: Vtep) -> bool {
+    let kind = |vtep: Vtep| (vtep.0.is_ipv4(), wireguard_node(vtep).is_some());
+    kind(one) == kind(other)
 }
 
 fn gateway_of(subnet: &Subnet) -> Prefix {

@@ -35,6 +35,8 @@ pub struct Tunnel {
     pub node: NodeId,
     /// The UDP port on the underlay.
     pub port: u16,
+    /// The port of WireGuard, if the tunnels are encrypted.
+    pub wireguard_port: Option<u16>,
 }
 
 /// Sizes of packets in a tunnel.
@@ -364,6 +366,7 @@ mod tests {
     const TUNNEL: Tunnel = Tunnel {
         node: NodeId(3),
         port: 4_789,
+        wireguard_port: None,
     };
     const SIZE: PacketSize = PacketSize {
         mtu: 1_450,

@@ -9,6 +9,7 @@ mod address;
 mod announce;
 mod expected;
 mod fdb;
+mod filter_rules;
 mod host_limits;
 mod host_routes;
 mod link;
@@ -28,6 +29,7 @@ mod tunnel_probes;
 mod underlay;
 mod virtual_hosts;
 mod vtep_allowlist;
+mod wireguard;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,6 +49,7 @@ pub use host_routes::{HostRoute, host_routes};
 pub use namespace::inside as run_in_namespace;
 pub use probe::Missing;
 pub use virtual_hosts::VirtualHost;
+pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 
 use self::{
     announce::UnusualMacs,
@@ -152,6 +155,15 @@ impl Kernel {
         namespace::list(directory).unwrap_or_default()
     }
 
+    /// Returns the WireGuard interface of this host, or why it cannot have one. `None` prefers the kernel's implementation.
+    pub async fn wireguard(
+        &self,
+        kind: Option<WireguardKind>,
+        port: u16,
+    ) -> std::io::Result<WireguardInterface> {
+        WireguardInterface::open(&self.directory, self.allowlists.clone(), kind, port).await
+    }
+
     async fn keep_only_now(&self, networks: &BTreeSet<NetworkId>) -> Result<(), DataplaneError> {
         let found = namespace::list(&self.directory).map_err(refused("list network namespaces"))?;
         for network in found {
@@ -164,7 +176,8 @@ impl Kernel {
             }
         }
         self.remembered.keep_only(networks);
-        self.allowlists.keep_only(networks).await
+        self.allowlists.keep_only(networks).await?;
+        wireguard::remove_if_unused(&self.host, &self.directory, &self.allowlists).await
     }
 
     /// Removes all links of a network and its namespace.

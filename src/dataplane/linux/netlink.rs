@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use rtnetlink::{
     packet_core::{
         NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
-        NetlinkBuffer, NetlinkMessage, NetlinkPayload,
+        NetlinkBuffer, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
     },
     packet_route::RouteNetlinkMessage,
     sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE},
@@ -272,10 +272,10 @@ impl Connection {
 }
 
 /// Decodes messages. Skips unknown types, and messages for which `is_relevant` returns false.
-pub(super) fn messages(
+pub(super) fn messages<M: NetlinkDeserializable>(
     mut bytes: &[u8],
     is_relevant: impl Fn(&[u8]) -> bool,
-) -> impl Iterator<Item = NetlinkMessage<RouteNetlinkMessage>> {
+) -> impl Iterator<Item = NetlinkMessage<M>> {
     let each = std::iter::from_fn(move || {
         let length = NetlinkBuffer::new_checked(bytes).ok()?.length();
         let (message, rest) = bytes.split_at_checked(length.try_into().ok()?)?;

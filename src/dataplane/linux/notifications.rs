@@ -29,8 +29,17 @@ pub(super) fn listen(
     is_relevant: impl Fn(u32) -> bool + Send + 'static,
     handle: impl Fn(Option<&RouteNetlinkMessage>) + Send + 'static,
 ) -> io::Result<JoinSet<()>> {
+    listen_to(&GROUPS, is_relevant, handle)
+}
+
+/// As [`listen`], for other kinds of objects.
+pub(super) fn listen_to(
+    groups: &[MulticastGroup],
+    is_relevant: impl Fn(u32) -> bool + Send + 'static,
+    handle: impl Fn(Option<&RouteNetlinkMessage>) + Send + 'static,
+) -> io::Result<JoinSet<()>> {
     let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-    let groups = GROUPS
+    let groups = groups
         .iter()
         .fold(0, |all, group| all | 1 << (*group as u32 - 1));
     socket.socket_mut().bind(&SocketAddr::new(0, groups))?;

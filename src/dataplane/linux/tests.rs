@@ -587,6 +587,7 @@ fn plane(peers: u32, mtu: u32) -> DataplaneState {
         VtepAllowlist {
             port: 4789,
             members,
+            is_encrypted: false,
         },
     )]);
     plane
@@ -600,6 +601,7 @@ fn elsewhere() -> DataplaneState {
         VtepAllowlist {
             port: 4789,
             members,
+            is_encrypted: false,
         },
     )]);
     plane

@@ -1,5 +1,5 @@
 //! Source filters of VXLAN tunnels: an nftables table in the host's namespace. It drops tunnelled packets from nodes
-//! that are not members of the network.
+//! that are not members of the network, and those of encrypted networks that do not pass the WireGuard interface.
 //!
 //! The table is replaced in one transaction. The name of each set contains the network, VNI and port, so that a
 //! restarted daemon can read the filters from the kernel.
@@ -15,6 +15,7 @@ use std::{
 use tokio::sync::{Mutex, Notify};
 
 use super::{
+    filter_rules::{self, Direction, list, value},
     nftables::{self, Attributes, Kind, TABLE as IN_TABLE, attribute, attributes, text},
     refused,
 };
@@ -27,7 +28,11 @@ use crate::{
 };
 
 const TABLE: &str = "weft";
-const CHAIN: &str = "input";
+/// The chains with their hooks: packets to this host, and packets from it after all routing decisions.
+const INPUT: (&str, u32) = ("input", 1);
+const OUTPUT: (&str, u32) = ("output", 4);
+/// The end of the set names of an encrypted network.
+const ENCRYPTED: &str = "-encrypted";
 /// Maximum number of set elements in a message, because a message is limited to 64 KiB.
 const NAMED: usize = 1_000;
 /// Minimum time between two reads of the table. Our own changes cause notifications too.
@@ -52,6 +57,7 @@ impl VtepAllowlists {
         let allowlist = VtepAllowlist {
             port: 4789,
             members: BTreeSet::new(),
+            is_encrypted: true,
         };
         let sample = Held::from([((NetworkId(1), Vni::MAX), allowlist)]);
         let works = nftables::check(&table(&sample)).await;
@@ -61,6 +67,17 @@ impl VtepAllowlists {
             held: Mutex::new(works.is_err().then(Held::new)),
         };
         (Arc::new(allowlists), works)
+    }
+
+    /// Returns whether the kernel applies the filters.
+    pub(super) fn is_enforced(&self) -> bool {
+        self.is_enforced
+    }
+
+    /// Returns whether an encrypted network has tunnels.
+    pub(super) async fn has_encrypted(&self) -> Result<bool, DataplaneError> {
+        let mut held = self.held.lock().await;
+        Ok(encrypted(self.known(&mut held).await?).next().is_some())
     }
 
     /// Returns the filters of a network by VNI.
@@ -152,6 +169,10 @@ impl VtepAllowlists {
             // Unknown until the transaction has succeeded.
             *held = None;
             put(&wanted).await?;
+        } else if encrypted(&wanted).next().is_some() {
+            return Err(refused("reject plain text without nftables")(
+                io::ErrorKind::Unsupported.into(),
+            ));
         }
         *held = Some(wanted);
         Ok(())
@@ -184,12 +205,24 @@ fn table(held: &Held) -> Vec<(Kind, Attributes)> {
         return changes;
     }
     changes.push((Kind::NewTable, in_table.clone()));
-    changes.push((Kind::NewChain, chain(in_table.clone())));
+    changes.push((Kind::NewChain, chain(in_table.clone(), INPUT)));
+    if encrypted(held).next().is_some() {
+        changes.push((Kind::NewChain, chain(in_table.clone(), OUTPUT)));
+    }
+    for tunnel in encrypted(held) {
+        for ((chain, _), direction) in [(INPUT, Direction::In), (OUTPUT, Direction::Out)] {
+            let rule = filter_rules::drop_plain_text(tunnel, direction);
+            changes.push((
+                Kind::NewRule,
+                in_table.clone().text(2, chain).nested(4, &rule),
+            ));
+        }
+    }
     let allowlists = held.iter();
     let sets = allowlists.flat_map(|(place, allowlist)| {
         Family::BOTH.map(|family| {
             (
-                set_name(*place, allowlist.port, family),
+                set_name(*place, allowlist, family),
                 allowlist,
                 place.1,
                 family,
@@ -212,32 +245,42 @@ fn table(held: &Held) -> Vec<(Kind, Attributes)> {
             let elements = elements.nested(3, &list(members.iter().map(element)));
             changes.push((Kind::NewElements, elements));
         }
-        let rule = in_table.clone().text(2, CHAIN);
-        let rule = rule.nested(4, &drops((vni, allowlist.port), family, &name));
+        let rule = in_table.clone().text(2, INPUT.0);
+        let rule = rule.nested(
+            4,
+            &filter_rules::drop_other_sources((vni, allowlist.port), family, &name),
+        );
         changes.push((Kind::NewRule, rule));
     }
     changes
 }
 
-fn set_name((network, vni): (NetworkId, Vni), port: u16, family: Family) -> String {
+/// Returns the VNIs and ports of the encrypted tunnels.
+fn encrypted(held: &Held) -> impl Iterator<Item = (Vni, u16)> {
+    let encrypted = held.iter().filter(|(_, allowlist)| allowlist.is_encrypted);
+    encrypted.map(|((_, vni), allowlist)| (*vni, allowlist.port))
+}
+
+fn set_name((network, vni): (NetworkId, Vni), allowlist: &VtepAllowlist, family: Family) -> String {
     let family = match family {
         Family::V4 => 4,
         Family::V6 => 6,
     };
-    format!("n{network}-vni{vni}-port{port}-ip{family}")
+    let port = allowlist.port;
+    let end = if allowlist.is_encrypted {
+        ENCRYPTED
+    } else {
+        ""
+    };
+    format!("n{network}-vni{vni}-port{port}-ip{family}{end}")
 }
 
-/// Returns the chain. It handles packets to this host, shortly before the default priority of filter chains.
-fn chain(in_table: Attributes) -> Attributes {
-    const LOCAL_IN: u32 = 1;
+/// Returns a chain that runs shortly before the default priority of filter chains.
+fn chain(in_table: Attributes, (name, hook): (&str, u32)) -> Attributes {
     const PRIORITY: i32 = -10;
-    let hook = Attributes::default().number(1, LOCAL_IN);
+    let hook = Attributes::default().number(1, hook);
     let hook = hook.bytes(2, &PRIORITY.to_be_bytes());
-    in_table.text(3, CHAIN).nested(4, &hook).text(7, "filter")
-}
-
-fn list(elements: impl Iterator<Item = Attributes>) -> Attributes {
-    elements.fold(Attributes::default(), |all, one| all.nested(1, &one))
+    in_table.text(3, name).nested(4, &hook).text(7, "filter")
 }
 
 fn element(ip: &IpAddr) -> Attributes {
@@ -246,62 +289,6 @@ fn element(ip: &IpAddr) -> Attributes {
         IpAddr::V6(ip) => value(&ip.octets()),
     };
     Attributes::default().nested(1, &value)
-}
-
-fn value(bytes: &[u8]) -> Attributes {
-    Attributes::default().bytes(1, bytes)
-}
-
-/// Returns the expressions of a rule that drops the packets of a tunnel whose source is not in the set. All use the
-/// same register.
-fn drops((vni, port): (Vni, u16), family: Family, set: &str) -> Attributes {
-    const REGISTER: u32 = 1;
-    const VERDICT: u32 = 0;
-    const DROP: u32 = 0;
-    const FAMILY: u32 = 15;
-    const PROTOCOL: u32 = 16;
-    const UDP: u8 = 17;
-    const NETWORK: u32 = 1;
-    const TRANSPORT: u32 = 2;
-    let named = |name: &str| Attributes::default().text(1, name);
-    let expression = |name, of: Attributes| named(name).nested(2, &of);
-    let meta = |key| {
-        let into = Attributes::default().number(1, REGISTER);
-        expression("meta", into.number(2, key))
-    };
-    let payload = |(base, offset, length)| {
-        let from = Attributes::default().number(1, REGISTER).number(2, base);
-        expression("payload", from.number(3, offset).number(4, length))
-    };
-    let is = |bytes: &[u8]| {
-        let with = Attributes::default().number(1, REGISTER).number(2, 0);
-        expression("cmp", with.nested(3, &value(bytes)))
-    };
-    let (number, source) = match family {
-        Family::V4 => (2, (NETWORK, 12, 4)),
-        Family::V6 => (10, (NETWORK, 8, 16)),
-    };
-    let [_, high, middle, low] = vni.get().to_be_bytes();
-    let not_in = named(set).number(2, REGISTER).number(5, 1);
-    let code = Attributes::default().number(1, DROP);
-    let verdict = Attributes::default().nested(2, &code);
-    let drop = Attributes::default().number(1, VERDICT).nested(2, &verdict);
-    let expressions = [
-        meta(PROTOCOL),
-        is(&[UDP]),
-        payload((TRANSPORT, 2, 2)),
-        is(&port.to_be_bytes()),
-        // The VNI is 12 bytes after the start of the UDP header (RFC 7348 §5).
-        payload((TRANSPORT, 12, 3)),
-        is(&[high, middle, low]),
-        meta(FAMILY),
-        is(&[number]),
-        payload(source),
-        expression("lookup", not_in),
-        expression("counter", Attributes::default()),
-        expression("immediate", drop),
-    ];
-    list(expressions.into_iter())
 }
 
 /// Reads the filters from the kernel. An incomplete or modified table is treated as missing, so it is created again.
@@ -333,12 +320,13 @@ async fn read() -> io::Result<Held> {
         let allowlist = held.entry(place).or_insert_with(|| VtepAllowlist {
             port,
             members: BTreeSet::new(),
+            is_encrypted: name.ends_with(ENCRYPTED),
         });
         allowlist.members.extend(members);
     }
     let rules = nftables::list(Kind::GetRules, &in_table).await?;
     let rules = rules.iter().filter(|rule| is_ours(rule)).count();
-    let is_whole = rules == count && count == 2 * held.len();
+    let is_whole = rules == count + 2 * encrypted(&held).count() && count == 2 * held.len();
     Ok(if is_whole { held } else { Held::new() })
 }
 

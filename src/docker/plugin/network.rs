@@ -11,6 +11,7 @@ use super::{
     call::{Answer, Empty, PluginCallError, address, read},
     pool::{ADDRESS_SPACE, network_by_options, subnet_of},
 };
+use crate::core::overlay::is_encrypted;
 use crate::{
     api::null_as_default,
     controller::{HeldEndpoint, Sandbox},
@@ -222,12 +223,20 @@ async fn create_network(
     if request.ipv4.is_empty() || pools.any(|pool| pool.address_space != ADDRESS_SPACE) {
         return Err(PluginCallError::OtherIpam);
     }
-    let network = network_by_options(&state.controller, &user_options(&request.options)).await?;
+    let options = user_options(&request.options);
+    let network = network_by_options(&state.controller, &options).await?;
     for (family, pools) in [(Family::V4, &request.ipv4), (Family::V6, &request.ipv6)] {
         for pool in pools {
             // The engine may have requested the pool with the name of another network.
             subnet_of(&network, family, &pool.pool)?;
         }
+    }
+    if is_encrypted(&options) {
+        state
+            .controller
+            .networks
+            .encrypt(network.name.as_str())
+            .await?;
     }
     state
         .controller

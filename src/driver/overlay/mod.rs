@@ -2,6 +2,7 @@
 //!
 //! VNIs, subnets and gateways come with the network; the leader's allocator assigns them.
 
+mod encryption;
 mod network;
 mod options;
 mod records;
@@ -11,36 +12,33 @@ mod tunnels;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     path::Path,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 
+pub use self::encryption::Encryption;
 use self::{
     network::Network,
-    options::{check_names, parse},
-    records::{
-        TABLE, addresses_of, check_subnets, endpoint_key, endpoint_of, handle_event, interest,
-        table,
-    },
+    options::{check_names, settings},
+    records::{TABLE, addresses_of, check_subnets, endpoint_of, handle_event, interest, joined},
     tunnels::{Probing, Underlays},
 };
 use super::{
     Capability, DataplaneHealth, DataplaneView, DataplaneWarning, Driver, DriverError,
-    InterfaceName, Joined, Route, SandboxPlace, Scope, TableEvent, TableInterest, Why, sandbox,
+    EncryptionView, Joined, SandboxPlace, Scope, TableEvent, TableInterest, Why, sandbox,
 };
 use crate::{
     core::{
         model::{
-            EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, PeerRecord, Prefix, Subnet,
-            TableEntry, TableName, Value,
+            EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, PeerRecord, Prefix,
+            TableName, Value,
         },
-        overlay::{self, DataplaneState, LocalEndpoint, Underlay},
+        overlay::{self, DataplaneState, LocalEndpoint, Underlay, is_encrypted, set_encrypted},
         wire::codec,
     },
     dataplane::{Dataplane, DataplaneError, reconcile, steps},
@@ -67,6 +65,10 @@ pub struct Overlay {
     /// configuration.
     missing: Vec<String>,
     networks: Mutex<BTreeMap<NetworkId, Arc<Network>>>,
+    /// This node, which determines its address in encrypted networks.
+    node: NodeId,
+    /// The encryption, or why this node cannot encrypt.
+    encryption: Result<Encryption, String>,
 }
 
 impl Overlay {
@@ -80,6 +82,8 @@ impl Overlay {
             dataplane,
             missing: Vec::new(),
             networks: Mutex::default(),
+            node: NodeId::CLUSTER,
+            encryption: Err("it has no data plane".to_owned()),
         }
     }
 
@@ -89,6 +93,20 @@ impl Overlay {
         self
     }
 
+    /// Sets the encryption of this node, or the reason why it cannot encrypt.
+    pub fn with_encryption(self, node: NodeId, encryption: Result<Encryption, String>) -> Self {
+        Self {
+            node,
+            encryption,
+            ..self
+        }
+    }
+
+    /// Returns the encryption; `None` if this node cannot encrypt.
+    pub fn encryption(&self) -> Option<&Encryption> {
+        self.encryption.as_ref().ok()
+    }
+
     /// Returns whether the kernel forwards packets of overlay networks.
     pub fn carries(&self) -> bool {
         self.dataplane.has_links()
@@ -96,7 +114,8 @@ impl Overlay {
 
     /// Repairs the kernel state after changes by other programs, and probes the tunnels. Runs until it is dropped.
     pub async fn keep(&self) {
-        tokio::join!(self.repair(), self.probe_tunnels());
+        let encryption = OptionFuture::from(self.encryption().map(Encryption::repair));
+        tokio::join!(self.repair(), self.probe_tunnels(), encryption);
     }
 
     async fn repair(&self) {
@@ -165,12 +184,18 @@ impl Overlay {
         }
         tracing::info!(address = %now.vtep.0, mtu = now.mtu, mtu_before = before.mtu, "underlay interface changed, updating tunnels");
         self.underlay.send_replace(now);
+        if let Some(encryption) = self.encryption() {
+            encryption.set_underlay(now).await;
+        }
         let networks: Vec<Arc<Network>> = self.networks().values().cloned().collect();
         for network in networks {
+            let mut state = network.state.lock().await;
+            let underlay = self.underlay_for(state.overlay.is_encrypted());
             // The options were valid when the network was created.
-            if let Ok(settings) = parse(&network.record.options, now.settings()) {
-                network.state.lock().await.overlay.set_settings(settings);
+            if let Ok(settings) = settings(&network.record.options, underlay) {
+                state.overlay.set_settings(settings);
             }
+            drop(state);
             network.mend(Why::Underlay).await;
         }
     }
@@ -182,6 +207,13 @@ impl Overlay {
 
     fn underlay(&self) -> Underlay {
         *self.underlay.borrow()
+    }
+
+    fn underlay_for(&self, is_encrypted: bool) -> Underlay {
+        match is_encrypted {
+            true => self.underlay().encrypted(self.node),
+            false => self.underlay(),
+        }
     }
 
     /// Returns the underlay of this node, and its later changes.
@@ -212,25 +244,53 @@ impl Overlay {
         found.ok_or(DriverError::NoNetwork(id))
     }
 
-    fn add_network(&self, record: &NetworkRecord) -> Result<Vec<TableInterest>, DriverError> {
-        let settings = parse(&record.options, self.underlay().settings())?;
+    /// Adds a network, or turns on the encryption of an existing one.
+    async fn add_network(&self, record: &NetworkRecord) -> Result<Vec<TableInterest>, DriverError> {
+        let is_encrypted = is_encrypted(&record.options);
+        let underlay = self.underlay_for(is_encrypted);
+        let settings = settings(&record.options, underlay)?;
         check_subnets(record)?;
-        let mut networks = self.networks();
-        if let Some(held) = networks.get(&record.id) {
-            if held.record != *record {
+        if is_encrypted {
+            // The status and each join report a failure. The network must stop sending plain text in any case.
+            let _ = self.prepare_encryption(record).await;
+        }
+        let create = || {
+            let overlay =
+                overlay::OverlayState::new(underlay.vtep, settings, record.subnets.clone());
+            let shared = (self.dataplane.clone(), self.underlays.clone());
+            Arc::new(Network::new(record, overlay, shared))
+        };
+        let network = self
+            .networks()
+            .entry(record.id)
+            .or_insert_with(create)
+            .clone();
+        if network.record != *record {
+            let mut encrypted = network.record.clone();
+            set_encrypted(&mut encrypted.options);
+            if encrypted != *record {
                 return Err(DriverError::NetworkExists(record.id));
             }
-            return Ok(vec![interest()]);
+            let mut state = network.state.lock().await;
+            state.overlay.set_vtep(underlay.vtep);
+            state.overlay.set_settings(settings);
+            state.apply(Why::Underlay).await?;
         }
-        let vtep = self.underlay().vtep;
-        let overlay = overlay::OverlayState::new(vtep, settings, record.subnets.clone());
-        let network = Network::new(
-            record,
-            overlay,
-            (self.dataplane.clone(), self.underlays.clone()),
-        );
-        networks.insert(record.id, Arc::new(network));
         Ok(vec![interest()])
+    }
+
+    async fn prepare_encryption(&self, network: &NetworkRecord) -> Result<(), DriverError> {
+        let prepared = match &self.encryption {
+            Ok(encryption) => encryption.add_network(network.id).await,
+            Err(reason) => Err(reason.clone()),
+        };
+        prepared.map_err(|reason| DriverError::Refused {
+            driver: network.driver.to_string(),
+            reason: format!(
+                "network {} is encrypted, and this node cannot encrypt: {reason}",
+                network.name
+            ),
+        })
     }
 
     async fn join_now(&self, endpoint: &EndpointRecord) -> Result<Joined, DriverError> {
@@ -241,6 +301,9 @@ impl Overlay {
         }
         let addresses = addresses_of(&state.overlay, endpoint)?;
         let had_joined = state.overlay.has_joined(endpoint.id);
+        if state.overlay.is_encrypted() {
+            self.prepare_encryption(&network.record).await?;
+        }
         if self.dataplane.has_links()
             && let Err(endpoints) = state.overlay.check_port(endpoint.id)
         {
@@ -260,55 +323,13 @@ impl Overlay {
             }
             return Err(refused);
         }
-        Ok(self.joined(&network.record, endpoint, &addresses))
-    }
-
-    fn joined(
-        &self,
-        network: &NetworkRecord,
-        endpoint: &EndpointRecord,
-        addresses: &[Prefix],
-    ) -> Joined {
-        let is_in = |ip: &IpAddr, subnet: &Subnet| subnet.prefix.0.contains(ip);
-        let subnet_of = |ip: IpAddr| network.subnets.iter().find(|subnet| is_in(&ip, subnet));
-        let ips = addresses.iter().map(|prefix| prefix.0.addr());
-        let own: Vec<&Subnet> = ips.filter_map(subnet_of).collect();
-        let gateways: Vec<IpAddr> = own.iter().map(|subnet| subnet.gateway).collect();
-        let via = |subnet: &Subnet| {
-            let same_family = |ip: &&IpAddr| ip.is_ipv4() == subnet.gateway.is_ipv4();
-            gateways.iter().find(same_family).copied()
-        };
-        let others = network
-            .subnets
-            .iter()
-            .filter(|subnet| !own.contains(subnet));
-        let routes = others.filter_map(|subnet| {
-            Some(Route {
-                destination: subnet.prefix,
-                via: Some(via(subnet)?),
-            })
-        });
-        let entries = addresses.split_first().map(|(first, others)| PeerRecord {
-            address: *first,
-            mac: endpoint.mac,
-            vtep: self.underlay().vtep,
-            others: others.to_vec(),
-        });
-        let entries = entries.iter().map(|peer| TableEntry {
-            table: table(),
-            key: endpoint_key(endpoint.id),
-            value: Value::new(codec::encode(peer)).expect("a peer record is far below the limit"),
-        });
-        let interface = InterfaceName {
-            source: self.dataplane.link_name(endpoint.network, endpoint.id),
-            prefix: "eth".to_owned(),
-        };
-        Joined {
-            interface: self.dataplane.has_links().then_some(interface),
-            routes: routes.collect(),
-            entries: entries.collect(),
-            gateways,
-        }
+        Ok(joined(
+            &*self.dataplane,
+            state.overlay.vtep(),
+            &network.record,
+            endpoint,
+            &addresses,
+        ))
     }
 
     async fn drop_adopted(&self, id: NetworkId) -> Result<(), DriverError> {
@@ -408,14 +429,14 @@ impl Driver for Overlay {
 
     fn check_options(&self, options: &BTreeMap<String, String>) -> Result<(), DriverError> {
         check_names(options)?;
-        parse(options, self.underlay().settings()).map(drop)
+        settings(options, self.underlay()).map(drop)
     }
 
     fn create_network<'a>(
         &'a self,
         network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<Vec<TableInterest>, DriverError>> {
-        Box::pin(std::future::ready(self.add_network(network)))
+        Box::pin(self.add_network(network))
     }
 
     fn delete_network(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {
@@ -431,6 +452,9 @@ impl Driver for Overlay {
             state.apply(Why::Removal).await?;
             state.forget_sandboxes();
             self.networks().remove(&network);
+            if let Some(encryption) = self.encryption() {
+                encryption.remove_network(network).await;
+            }
             Ok(())
         })
     }
@@ -568,6 +592,19 @@ impl Driver for Overlay {
             missing => DataplaneHealth::Unavailable {
                 missing: missing.to_vec(),
             },
+        })
+    }
+
+    fn encryption_view(&self) -> BoxFuture<'_, Option<EncryptionView>> {
+        Box::pin(async {
+            Some(match &self.encryption {
+                Ok(encryption) => encryption.view().await,
+                Err(reason) => EncryptionView {
+                    implementation: Err(reason.clone()),
+                    is_needed: false,
+                    peers: Vec::new(),
+                },
+            })
         })
     }
 

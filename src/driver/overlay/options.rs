@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::{DriverError, contract::is_foreign_option, core::overlay::TunnelSettings};
+use crate::{
+    DriverError,
+    contract::is_foreign_option,
+    core::overlay::{ENCRYPTED_OPTION, TunnelSettings, Underlay, wireguard_node},
+};
 
 /// Options of an overlay network, each with the error text for a similar, misspelt name.
 const KNOWN: [(&str, &str); 4] = [
@@ -39,15 +43,26 @@ pub(super) fn check_names(options: &BTreeMap<String, String>) -> Result<(), Driv
     })
 }
 
+/// Returns the tunnel settings of a network on this underlay.
+pub(super) fn settings(
+    options: &BTreeMap<String, String>,
+    underlay: Underlay,
+) -> Result<TunnelSettings, DriverError> {
+    let mut settings = parse(options, underlay.settings())?;
+    if wireguard_node(underlay.vtep).is_some() {
+        // The option may be from before the encryption. The WireGuard interface would drop larger packets.
+        settings.mtu = settings.mtu.min(underlay.settings().mtu);
+    }
+    Ok(settings)
+}
+
 /// Returns whether an option sets the MTU of the network.
 pub(super) fn has_mtu(options: &BTreeMap<String, String>) -> bool {
     MTU.iter().any(|name| options.contains_key(*name))
 }
 
 /// Parses the options of the overlay driver; ignores others, such as the allocator's `vxlanid_list`.
-///
-/// Rejects a request for encryption instead of sending plain text.
-pub(super) fn parse(
+fn parse(
     options: &BTreeMap<String, String>,
     mut settings: TunnelSettings,
 ) -> Result<TunnelSettings, DriverError> {
@@ -71,10 +86,8 @@ pub(super) fn parse(
                     wrong("expected a UDP port from 1024 to 49151, or 0 for the default")
                 })?;
             }
-            "encrypted" if value != "false" => {
-                return Err(wrong(
-                    "the overlay driver does not support encryption; remove the option",
-                ));
+            ENCRYPTED_OPTION if !["", "true", "false"].contains(&value.as_str()) => {
+                return Err(wrong("expected true, false or no value"));
             }
             _ => {}
         }

@@ -1,16 +1,20 @@
 //! Peer records in the table `overlay_peers`: encoding of local ones, validation of remote ones.
 
+use std::net::IpAddr;
+
 use super::network::State;
 use crate::{
-    DriverError, ObjectType, TableEvent, TableInterest,
+    DriverError, InterfaceName, Joined, ObjectType, Route, TableEvent, TableInterest,
     contract::check_subnet,
     core::{
         model::{
-            EndpointId, EndpointRecord, Key, NetworkRecord, PeerRecord, Prefix, TableName, Value,
+            EndpointId, EndpointRecord, Key, NetworkRecord, NodeId, PeerRecord, Prefix, Subnet,
+            TableEntry, TableName, Value, Vtep,
         },
-        overlay::{self, check_peer},
+        overlay::{self, check_peer, wireguard_node},
         wire::codec,
     },
+    dataplane::Dataplane,
 };
 
 /// Table with the location of each endpoint. Each node writes its own endpoints.
@@ -56,6 +60,56 @@ pub(super) fn addresses_of(
     }
 }
 
+/// Returns the result of a join: interface, routes and the peer record.
+pub(super) fn joined(
+    dataplane: &dyn Dataplane,
+    vtep: Vtep,
+    network: &NetworkRecord,
+    endpoint: &EndpointRecord,
+    addresses: &[Prefix],
+) -> Joined {
+    let is_in = |ip: &IpAddr, subnet: &Subnet| subnet.prefix.0.contains(ip);
+    let subnet_of = |ip: IpAddr| network.subnets.iter().find(|subnet| is_in(&ip, subnet));
+    let ips = addresses.iter().map(|prefix| prefix.0.addr());
+    let own: Vec<&Subnet> = ips.filter_map(subnet_of).collect();
+    let gateways: Vec<IpAddr> = own.iter().map(|subnet| subnet.gateway).collect();
+    let via = |subnet: &Subnet| {
+        let same_family = |ip: &&IpAddr| ip.is_ipv4() == subnet.gateway.is_ipv4();
+        gateways.iter().find(same_family).copied()
+    };
+    let others = network
+        .subnets
+        .iter()
+        .filter(|subnet| !own.contains(subnet));
+    let routes = others.filter_map(|subnet| {
+        Some(Route {
+            destination: subnet.prefix,
+            via: Some(via(subnet)?),
+        })
+    });
+    let entries = addresses.split_first().map(|(first, others)| PeerRecord {
+        address: *first,
+        mac: endpoint.mac,
+        vtep,
+        others: others.to_vec(),
+    });
+    let entries = entries.iter().map(|peer| TableEntry {
+        table: table(),
+        key: endpoint_key(endpoint.id),
+        value: Value::new(codec::encode(peer)).expect("a peer record is far below the limit"),
+    });
+    let interface = InterfaceName {
+        source: dataplane.link_name(endpoint.network, endpoint.id),
+        prefix: "eth".to_owned(),
+    };
+    Joined {
+        interface: dataplane.has_links().then_some(interface),
+        routes: routes.collect(),
+        entries: entries.collect(),
+        gateways,
+    }
+}
+
 pub(super) fn endpoint_key(endpoint: EndpointId) -> Key {
     Key::new(endpoint.0.to_be_bytes()).expect("16 bytes are a key")
 }
@@ -73,7 +127,7 @@ pub(super) fn handle_event(state: &mut State, event: &TableEvent) {
         return;
     };
     let peer = event.value.as_ref().and_then(|value| {
-        let peer = read_peer(value);
+        let peer = read_peer(event.owner, value);
         if let Err(reason) = &peer {
             state.refused += 1;
             tracing::warn!(network = %state.name, owner = %event.owner, %endpoint, %reason, "invalid peer record, ignored");
@@ -83,9 +137,12 @@ pub(super) fn handle_event(state: &mut State, event: &TableEvent) {
     state.overlay.handle_peer(endpoint, peer);
 }
 
-fn read_peer(value: &Value) -> Result<PeerRecord, String> {
+fn read_peer(owner: NodeId, value: &Value) -> Result<PeerRecord, String> {
     let peer: PeerRecord =
         codec::decode(value.as_bytes()).map_err(|malformed| malformed.to_string())?;
     check_peer(&peer).map_err(|unusable| unusable.to_string())?;
+    if wireguard_node(peer.vtep).is_some_and(|node| node != owner) {
+        return Err(format!("{} is the address of another node", peer.vtep.0));
+    }
     Ok(peer)
 }

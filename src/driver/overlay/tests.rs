@@ -1,10 +1,16 @@
 //! Tests of the overlay driver with an in-memory data plane.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    net::IpAddr,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use futures_util::FutureExt;
 
-use super::*;
+use super::{
+    records::{endpoint_key, table},
+    *,
+};
 use crate::{
     core::model::{Mac, Name, NodeId, Subnet, Vni, Vtep},
     core::overlay::{Link, LinkId},
@@ -28,6 +34,30 @@ async fn join_publishes_the_peer_record_and_creates_links() {
     assert_eq!((peer.vtep, peer.mac), (vtep(1), mac(1)));
     assert_eq!(joined.gateways, ["10.0.0.254".parse::<IpAddr>().unwrap()]);
     assert_eq!(memory.plane(NETWORK).links.len(), 3);
+}
+
+#[tokio::test]
+async fn encrypted_network_sends_only_to_the_wireguard_address_of_an_owner() {
+    let (plain, memory) = driver();
+    plain.create_network(&network()).await.unwrap();
+    plain.create_endpoint(&endpoint(1)).await.unwrap();
+    plain.join(&endpoint(1)).await.unwrap();
+    plain.event_notify(&[created(2)]).await.unwrap();
+    let mut encrypted = network();
+    set_encrypted(&mut encrypted.options);
+    let of_node_4 = Vtep(overlay::wireguard_address(NodeId(4)).into());
+    let events = [
+        created(3),
+        created_at(4, of_node_4),
+        created_at(5, of_node_4),
+    ];
+
+    let restarted = Overlay::new(Underlay::assumed(vtep(1)), memory.clone());
+    restarted.create_network(&encrypted).await.unwrap();
+    restarted.event_notify(&events).await.unwrap();
+
+    let entry = ((Vni::new(4096).unwrap(), mac(4)), of_node_4);
+    assert_eq!(memory.plane(NETWORK).fdb, [entry].into());
 }
 
 #[tokio::test]
@@ -382,7 +412,8 @@ fn invalid_options_and_encryption_are_rejected() {
     assert!(check("mtu", "1400"));
     assert!(!check("mtu", "70000"));
     assert!(!check("mtu", "many"));
-    assert!(!check("encrypted", ""));
+    assert!(check("encrypted", ""));
+    assert!(!check("encrypted", "no"));
     assert!(check("encrypted", "false"));
     assert!(check("vxlanid_list", "4096"));
 }
@@ -527,10 +558,14 @@ fn endpoint(n: u8) -> EndpointRecord {
 
 /// Returns the event for endpoint `n` of another node.
 fn created(n: u8) -> TableEvent {
+    created_at(n, vtep(n))
+}
+
+fn created_at(n: u8, vtep: Vtep) -> TableEvent {
     let peer = PeerRecord {
         address: endpoint(n).address.unwrap(),
         mac: mac(n),
-        vtep: vtep(n),
+        vtep,
         others: Vec::new(),
     };
     TableEvent {

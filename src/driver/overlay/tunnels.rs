@@ -9,13 +9,14 @@ use std::{
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::Overlay;
+use super::{Encryption, Overlay};
 use crate::{
     core::{
         model::{self, NetworkId, NodeId, Vni, Vtep},
         overlay::{
             DataplaneState, Link, LinkId, PacketSize, Probe, ProbeKey, ProbeKind, ProbeMessage,
             Tunnel, TunnelFault, TunnelProbes, TunnelSettings, Underlay, UnderlayRecord,
+            wireguard_address, wireguard_node,
         },
     },
     dataplane::ProbePath,
@@ -61,6 +62,10 @@ impl TunnelsOfNetwork {
         })
     }
 
+    fn is_encrypted(&self) -> bool {
+        wireguard_node(Vtep(self.source)).is_some()
+    }
+
     fn path(&self, vtep: Vtep) -> ProbePath {
         ProbePath {
             source: self.source,
@@ -81,17 +86,24 @@ struct UnderlayTable {
     nodes: BTreeMap<Vtep, NodeId>,
 }
 
+impl UnderlayTable {
+    /// Returns the node with this VTEP, if it has published its underlay.
+    fn find(&self, vtep: Vtep) -> Option<(NodeId, &UnderlayRecord)> {
+        let node = wireguard_node(vtep).or_else(|| self.nodes.get(&vtep).copied())?;
+        Some((node, self.records.get(&node)?))
+    }
+}
+
 impl Underlays {
     /// Returns the smallest MTU of a network that the underlays of these nodes permit.
     pub(super) fn mtu_limit(&self, vteps: impl Iterator<Item = Vtep>) -> u32 {
         let table = self.read();
-        let record = |vtep| table.records.get(table.nodes.get(&vtep)?);
-        let limits = vteps.filter_map(|vtep| Some(network_mtu(vtep, record(vtep)?.mtu)));
+        let limits = vteps.filter_map(|vtep| Some(network_mtu(vtep, table.find(vtep)?.1)));
         limits.min().unwrap_or(u32::MAX)
     }
 
     fn node(&self, vtep: Vtep) -> Option<NodeId> {
-        self.read().nodes.get(&vtep).copied()
+        self.read().find(vtep).map(|(node, _)| node)
     }
 
     fn record(&self, node: NodeId) -> Option<UnderlayRecord> {
@@ -120,12 +132,13 @@ impl Underlays {
     }
 }
 
-fn network_mtu(vtep: Vtep, mtu: u32) -> u32 {
+fn network_mtu(vtep: Vtep, record: &UnderlayRecord) -> u32 {
     let underlay = Underlay {
-        vtep,
+        vtep: record.vtep,
         is_own: false,
-        mtu,
+        mtu: record.mtu,
     };
+    let underlay = wireguard_node(vtep).map_or(underlay, |node| underlay.encrypted(node));
     underlay.settings().mtu
 }
 
@@ -165,7 +178,7 @@ impl Probing {
 }
 
 impl Overlay {
-    /// Starts to probe, after this node has published its underlay with this key.
+    /// Starts to probe. This node publishes the key with its underlay.
     pub fn start_probes(&self, node: NodeId, key: ProbeKey) {
         self.probing.lock().own = Some((node, key));
     }
@@ -211,17 +224,14 @@ impl Overlay {
                 let Some(node) = self.underlays.node(*vtep) else {
                     continue;
                 };
-                let tunnel = Tunnel {
-                    node,
-                    port: tunnels.port,
-                };
+                let tunnel = self.tunnel_to(node, &tunnels);
                 let overhead = match vtep.0 {
                     IpAddr::V4(_) => TunnelSettings::OVERHEAD,
                     IpAddr::V6(_) => TunnelSettings::OVERHEAD_V6,
                 };
                 let size = PacketSize {
                     mtu: tunnels.mtu,
-                    overhead,
+                    overhead: overhead + self.wireguard_overhead(tunnel),
                 };
                 sizes.entry(tunnel).or_insert(size);
                 paths.entry(tunnel).or_insert(tunnels.path(*vtep));
@@ -230,6 +240,21 @@ impl Overlay {
         let mut state = self.probing.lock();
         state.probes.set_tunnels(&sizes);
         state.paths = paths;
+    }
+
+    fn tunnel_to(&self, node: NodeId, tunnels: &TunnelsOfNetwork) -> Tunnel {
+        let encryption = self.encryption().filter(|_| tunnels.is_encrypted());
+        Tunnel {
+            node,
+            port: tunnels.port,
+            wireguard_port: encryption.map(Encryption::port),
+        }
+    }
+
+    fn wireguard_overhead(&self, tunnel: Tunnel) -> u32 {
+        tunnel
+            .wireguard_port
+            .map_or(0, |_| self.underlay().wireguard_overhead())
     }
 
     fn send_probes(&self, now: model::Instant) {
@@ -256,7 +281,10 @@ impl Overlay {
                 number: probe.number,
             };
             if let Some(path) = path {
-                self.send_message(&path, message, probe.size);
+                let size = probe
+                    .size
+                    .saturating_sub(self.wireguard_overhead(probe.tunnel));
+                self.send_message(&path, message, size);
             }
         }
     }
@@ -285,10 +313,7 @@ impl Overlay {
         let Some((tunnels, sender)) = tunnels.zip(sender) else {
             return;
         };
-        let tunnel = Tunnel {
-            node: message.from,
-            port: tunnels.port,
-        };
+        let tunnel = self.tunnel_to(message.from, &tunnels);
         state.probes.handle_request(now, tunnel, is_thorough);
         drop(state);
         let response = ProbeMessage {
@@ -297,7 +322,11 @@ impl Overlay {
             to: message.from,
             number: message.number,
         };
-        self.send_message(&tunnels.path(sender.vtep), response, 0);
+        let vtep = match tunnels.is_encrypted() {
+            true => Vtep(wireguard_address(message.from).into()),
+            false => sender.vtep,
+        };
+        self.send_message(&tunnels.path(vtep), response, 0);
     }
 
     fn send_message(&self, path: &ProbePath, message: ProbeMessage, size: u32) {

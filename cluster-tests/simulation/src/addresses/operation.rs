@@ -128,6 +128,7 @@ pub(super) fn of(action: &Action) -> Option<(NetworkId, NodeId)> {
         | Action::AddKey { .. }
         | Action::PromoteKey { .. }
         | Action::RetireKeys
+        | Action::EncryptByDefault
         | Action::ReplaceOptions { .. }
         | Action::AdmitNode { .. }
         | Action::RecordKey { .. }

@@ -21,10 +21,12 @@ const GONE_MAX: f64 = 100.0;
 const SILENT_MAX: f64 = 90.0;
 /// Maximum difference to the response time on a local bridge, in milliseconds.
 const BEHIND_LOCAL: f64 = 20.0;
-/// Maximum difference of the response time on a host with many other endpoints, in milliseconds.
+/// Maximum difference of the response time on a host with many other endpoints, or with encryption, in milliseconds.
 const BEHIND_EMPTY: f64 = 5.0;
 /// How often the other endpoints are created and removed.
 const PASSES: usize = 2;
+/// The name of the encrypted network.
+const ENCRYPTED: &str = "encrypted";
 
 /// The measured values of each container.
 const WHAT: [&str; 5] = [
@@ -122,12 +124,52 @@ pub(crate) async fn measure_among_others(
     }
     net::remove(&hosts[0], "first").await?;
     net::remove(&hosts[1], &watcher(WEFT)).await?;
+    let condition = format!("{} other endpoints", args.others);
+    compare(&among_others, &alone, &condition, report);
+    Ok(())
+}
+
+/// Measures the same in an encrypted network, and in a plain one as the reference.
+pub(crate) async fn measure_encrypted(
+    hosts: &[EngineHost],
+    rounds: usize,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    hosts[0]
+        .weft(&["network", "create", ENCRYPTED, "--encrypted"])
+        .await?
+        .done()?;
+    let mut systems = [ENCRYPTED, WEFT].map(|network| System {
+        network,
+        at: 0,
+        times: Default::default(),
+    });
+    for system in &systems {
+        net::until_run(&hosts[1], system.network, &watcher(system.network)).await?;
+    }
+    for round in 0..rounds {
+        for system in &mut systems {
+            system.round(hosts, round).await?;
+        }
+    }
+    for system in &systems {
+        net::remove(&hosts[1], &watcher(system.network)).await?;
+    }
+    compare(&systems[0], &systems[1], "encrypted", report);
+    hosts[1]
+        .weft(&["network", "rm", ENCRYPTED])
+        .await?
+        .done()
+        .map(drop)
+}
+
+fn compare(measured: &System, reference: &System, condition: &str, report: &mut Report) {
     for (at, what) in WHAT.iter().enumerate() {
         let [weft, beside] =
-            [&among_others, &alone].map(|system| Spread::of_times(&system.times[at]));
+            [measured, reference].map(|system| Spread::of_times(&system.times[at]));
         let limit = beside.as_ref().map_or(0.0, |alone| alone.median) + BEHIND_EMPTY;
         report.add(Line {
-            what: format!("{what}, {} other endpoints", args.others),
+            what: format!("{what}, {condition}"),
             unit: "ms",
             weft,
             swarm: None,
@@ -137,7 +179,6 @@ pub(crate) async fn measure_among_others(
                 .flatten(),
         });
     }
-    Ok(())
 }
 
 fn watcher(network: &str) -> String {

@@ -110,8 +110,13 @@ fn plane(peers: u32) -> anyhow::Result<DataplaneState> {
             .insert((vni, IpAddr::from([10, a + 1, b, c])), mac);
         members.insert(vtep);
     }
-    plane
-        .allowlists
-        .insert(vni, VtepAllowlist { port, members });
+    plane.allowlists.insert(
+        vni,
+        VtepAllowlist {
+            port,
+            members,
+            is_encrypted: false,
+        },
+    );
     Ok(plane)
 }

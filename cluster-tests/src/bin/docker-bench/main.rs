@@ -133,6 +133,9 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
         match row {
             Row::Appear => appear::measure(engines.hosts(), args.rounds, report).await?,
             Row::Others => appear::measure_among_others(engines.hosts(), args, report).await?,
+            Row::Encrypted => {
+                appear::measure_encrypted(engines.hosts(), args.rounds, report).await?;
+            }
             Row::Gone => gone::measure(&engines, args.cuts, report).await?,
             Row::Traffic => traffic::measure(engines.hosts(), args.flows, report).await?,
             Row::Joins => joins::measure(engines.hosts(), args, report).await?,

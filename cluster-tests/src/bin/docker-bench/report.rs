@@ -14,6 +14,8 @@ pub(crate) enum Row {
     Appear,
     /// The same on a host with many other endpoints
     Others,
+    /// The same in an encrypted network
+    Encrypted,
     /// Disconnection and recovery of a host
     Gone,
     /// Throughput and round trips between containers
@@ -27,9 +29,10 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Appear,
         Self::Others,
+        Self::Encrypted,
         Self::Gone,
         Self::Traffic,
         Self::Joins,

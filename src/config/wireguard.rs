@@ -1,0 +1,29 @@
+//! Settings of WireGuard, which carries encrypted networks.
+
+use std::str::FromStr;
+
+use super::SettingError;
+use crate::dataplane::WireguardKind;
+
+/// The default UDP port.
+pub const WIREGUARD_PORT: u16 = 9339;
+
+/// The requested implementation; `None` prefers that of the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct WireguardMode(pub Option<WireguardKind>);
+
+impl FromStr for WireguardMode {
+    type Err = SettingError;
+
+    fn from_str(text: &str) -> Result<Self, SettingError> {
+        match text.to_ascii_lowercase().as_str() {
+            "auto" => Ok(Self(None)),
+            "kernel" => Ok(Self(Some(WireguardKind::Kernel))),
+            "userspace" => Ok(Self(Some(WireguardKind::Userspace))),
+            _ => Err(SettingError::Word {
+                given: text.to_owned(),
+                words: "auto, kernel, userspace",
+            }),
+        }
+    }
+}

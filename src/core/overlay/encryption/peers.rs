@@ -1,0 +1,241 @@
+//! The desired peers of the WireGuard interface: all live nodes that have published keys.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    WireguardKeys, WireguardPublicKey, WireguardRecord, WireguardSecret, wireguard_address,
+};
+use crate::model::NodeId;
+
+/// The lifetime of a session (`Reject-After-Time` in the WireGuard paper).
+const SESSION: Duration = Duration::from_secs(180);
+
+/// The configuration of a peer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerConfig {
+    /// The key of its interface.
+    pub key: WireguardPublicKey,
+    /// The preshared key.
+    pub preshared: WireguardSecret,
+    /// Its only allowed address.
+    pub address: Ipv6Addr,
+    /// Its address on the underlay. `None` keeps the source of its last packet, which NAT may have changed.
+    pub endpoint: Option<SocketAddr>,
+}
+
+impl PeerConfig {
+    /// Interval of keep-alive packets, which keep the state of NAT and firewalls. A new peer also gets a handshake immediately.
+    pub const KEEPALIVE_SECONDS: u16 = 25;
+}
+
+/// A peer as the interface reports it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerStatus {
+    /// Its configuration.
+    pub config: PeerConfig,
+    /// Time since the last handshake; `None` if there was none.
+    pub handshake_age: Option<Duration>,
+    /// Number of bytes sent to it.
+    pub sent: u64,
+    /// Number of bytes received from it.
+    pub received: u64,
+}
+
+/// A change of the interface.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PeerChange {
+    /// Adds or updates a peer. Its sessions continue.
+    Set(PeerConfig),
+    /// Removes a peer and ends its sessions.
+    Remove(WireguardPublicKey),
+}
+
+/// The published keys of the other nodes.
+#[derive(Debug, Default)]
+pub struct WireguardPeers {
+    records: BTreeMap<NodeId, WireguardRecord>,
+    /// Index of `records` by the key of the interface.
+    nodes: BTreeMap<WireguardPublicKey, NodeId>,
+    is_synced: bool,
+}
+
+impl WireguardPeers {
+    /// Replaces the record of a node. A record with the key of another node counts as missing, because it would disconnect that
+    /// node.
+    pub fn handle_record(
+        &mut self,
+        keys: &WireguardKeys,
+        node: NodeId,
+        record: Option<WireguardRecord>,
+    ) -> Vec<PeerChange> {
+        let mut changes = Vec::new();
+        let before = self.records.remove(&node);
+        if let Some(before) = before {
+            self.nodes.remove(&before.interface);
+        }
+        let record = record.filter(|record| !self.nodes.contains_key(&record.interface));
+        let mut now = record.and_then(|record| Some((record, config(keys, node, &record)?)));
+        match (before, &mut now) {
+            (Some(before), Some((record, config))) if before.interface == record.interface => {
+                config.endpoint.take_if(|now| *now == before.endpoint);
+            }
+            (Some(before), _) => changes.push(PeerChange::Remove(before.interface)),
+            (None, _) => {}
+        }
+        if let Some((record, config)) = now {
+            self.records.insert(node, record);
+            self.nodes.insert(record.interface, node);
+            changes.push(PeerChange::Set(config));
+        }
+        changes
+    }
+
+    /// Called when the records of all nodes have arrived. Until then, a restarted daemon keeps the peers of its earlier run.
+    pub fn mark_synced(&mut self) {
+        self.is_synced = true;
+    }
+
+    /// Returns whether the records of all nodes have arrived.
+    pub fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    /// Returns the changes that turn the actual peers into the desired ones.
+    pub fn compare(&self, keys: &WireguardKeys, actual: &[PeerStatus]) -> Vec<PeerChange> {
+        let actual: BTreeMap<_, _> = actual.iter().map(|peer| (peer.config.key, peer)).collect();
+        let stale = actual.keys().copied();
+        let stale = stale.filter(|key| self.is_synced && !self.nodes.contains_key(key));
+        let differing = self.records.iter().filter_map(|(node, record)| {
+            let mut desired = config(keys, *node, record)?;
+            let Some(actual) = actual.get(&desired.key) else {
+                return Some(desired);
+            };
+            if actual.handshake_age.is_some_and(|age| age < SESSION) {
+                desired.endpoint = actual.config.endpoint;
+            }
+            (desired != actual.config).then_some(desired)
+        });
+        let stale = stale.map(PeerChange::Remove);
+        stale.chain(differing.map(PeerChange::Set)).collect()
+    }
+}
+
+fn config(keys: &WireguardKeys, node: NodeId, record: &WireguardRecord) -> Option<PeerConfig> {
+    Some(PeerConfig {
+        key: record.interface,
+        preshared: keys.preshared(record)?,
+        address: wireguard_address(node),
+        endpoint: Some(record.endpoint),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_nodes_derive_the_same_preshared_key() {
+        let shared = keys(1).preshared(&record(2)).unwrap();
+
+        assert_eq!(keys(2).preshared(&record(1)).unwrap(), shared);
+        assert_ne!(keys(3).preshared(&record(1)).unwrap(), shared);
+    }
+
+    #[test]
+    fn rotation_changes_only_the_preshared_key() {
+        let (mut peers, before) = with_peer();
+        let rotated = WireguardRecord {
+            rotating: record(3).rotating,
+            ..record(2)
+        };
+
+        let changes = peers.handle_record(&keys(1), NodeId(2), Some(rotated));
+
+        let [PeerChange::Set(now)] = &changes[..] else {
+            panic!("{changes:?}")
+        };
+        assert_ne!(now.preshared, before.config.preshared);
+        assert_eq!((now.key, now.endpoint), (before.config.key, None));
+    }
+
+    #[test]
+    fn former_key_is_removed_with_its_record() {
+        let invalid = WireguardRecord {
+            rotating: [0; 32],
+            ..record(2)
+        };
+        for next in [None, Some(record(3)), Some(invalid)] {
+            let (mut peers, before) = with_peer();
+
+            let changes = peers.handle_record(&keys(1), NodeId(2), next);
+
+            assert_eq!(changes[0], PeerChange::Remove(before.config.key));
+        }
+    }
+
+    #[test]
+    fn node_cannot_claim_the_key_of_another_node() {
+        let (mut peers, actual) = with_peer();
+
+        assert_eq!(
+            peers.handle_record(&keys(1), NodeId(3), Some(record(2))),
+            []
+        );
+        assert_eq!(peers.handle_record(&keys(1), NodeId(3), None), []);
+        assert_eq!(peers.compare(&keys(1), &[actual]), []);
+    }
+
+    #[test]
+    fn peers_of_an_earlier_run_stay_until_the_records_are_synced() {
+        let (mut peers, actual) = (WireguardPeers::default(), [with_peer().1]);
+        assert_eq!(peers.compare(&keys(1), &actual), []);
+
+        peers.mark_synced();
+
+        let removed = PeerChange::Remove(record(2).interface);
+        assert_eq!(peers.compare(&keys(1), &actual), [removed]);
+    }
+
+    #[test]
+    fn endpoint_behind_nat_is_kept_while_it_works() {
+        let (peers, mut actual) = with_peer();
+        let published = PeerChange::Set(actual.config.clone());
+        actual.config.endpoint = Some("192.0.2.2:40000".parse().unwrap());
+        assert_eq!(peers.compare(&keys(1), &[actual.clone()]), []);
+
+        actual.handshake_age = Some(SESSION);
+
+        assert_eq!(peers.compare(&keys(1), &[actual]), [published]);
+    }
+
+    /// Returns the peers of node 1, which is connected to node 2.
+    fn with_peer() -> (WireguardPeers, PeerStatus) {
+        let mut peers = WireguardPeers::default();
+        peers.handle_record(&keys(1), NodeId(2), Some(record(2)));
+        peers.mark_synced();
+        let status = PeerStatus {
+            config: config(&keys(1), NodeId(2), &record(2)).unwrap(),
+            handshake_age: Some(Duration::ZERO),
+            sent: 0,
+            received: 0,
+        };
+        (peers, status)
+    }
+
+    fn keys(node: u8) -> WireguardKeys {
+        WireguardKeys {
+            interface: WireguardSecret([node; 32]),
+            rotating: WireguardSecret([100 + node; 32]),
+        }
+    }
+
+    fn record(node: u8) -> WireguardRecord {
+        keys(node).record(([192, 0, 2, node], 9339).into())
+    }
+}

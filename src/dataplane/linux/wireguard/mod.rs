@@ -1,0 +1,287 @@
+//! The WireGuard interface that carries the VXLAN packets of all encrypted networks.
+//!
+//! The interface outlives the daemon. Its keys are in a file beside the network namespaces, and are only used again while the
+//! interface exists.
+
+mod kernel;
+mod routes;
+mod userspace;
+
+use std::{
+    fs::{self, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use rtnetlink::{LinkUnspec, LinkWireguard, MulticastGroup};
+use tokio::{sync::Notify, task::JoinSet};
+use weft_wireguard::control::{DeviceStatus, Start};
+
+use super::{
+    address, link, namespace, netlink::Netlink, notifications, refused,
+    vtep_allowlist::VtepAllowlists,
+};
+use crate::{
+    DataplaneError,
+    core::{
+        model::Prefix,
+        overlay::{PeerChange, PeerStatus, Underlay, WireguardKeys, WireguardPeers},
+    },
+};
+
+/// The name of the interface.
+pub const WIREGUARD_INTERFACE: &str = "weft-wg";
+
+/// The names of the files beside the directory of the namespaces.
+const KEYS_FILE: &str = "wireguard.keys";
+const SOCKET_FILE: &str = "wireguard.sock";
+
+/// An implementation of WireGuard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WireguardKind {
+    /// That of the kernel.
+    Kernel,
+    /// A process of this program.
+    Userspace,
+}
+
+/// The WireGuard interface of this host. It is created by [`Self::reconcile`].
+pub struct WireguardInterface {
+    kind: WireguardKind,
+    port: u16,
+    namespaces: PathBuf,
+    host: Netlink,
+    allowlists: Arc<VtepAllowlists>,
+    /// Receives the notifications about routes while the interface is in use.
+    listener: Option<JoinSet<()>>,
+}
+
+impl WireguardInterface {
+    /// Selects the implementation: the requested one, or else the kernel's if it exists. Returns why this host cannot encrypt.
+    pub(super) async fn open(
+        namespaces: &Path,
+        allowlists: Arc<VtepAllowlists>,
+        requested: Option<WireguardKind>,
+        port: u16,
+    ) -> io::Result<Self> {
+        if !allowlists.is_enforced() {
+            return Err(io::Error::other(
+                "the kernel lacks nftables, which rejects plain text",
+            ));
+        }
+        if !Path::new("/proc/sys/net/ipv6").exists() {
+            return Err(io::Error::other(
+                "the kernel lacks IPv6, which is used inside the tunnels: boot without ipv6.disable=1",
+            ));
+        }
+        Ok(Self {
+            kind: select(requested).await?,
+            port,
+            namespaces: std::path::absolute(namespaces)?,
+            host: Netlink::open()?,
+            allowlists,
+            listener: None,
+        })
+    }
+
+    /// Returns the implementation.
+    pub fn kind(&self) -> WireguardKind {
+        self.kind
+    }
+
+    /// Returns the UDP port.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns the keys of the interface that an earlier run has left.
+    pub async fn stored_keys(&self) -> Option<WireguardKeys> {
+        let stored = fs::read(self.namespaces.with_file_name(KEYS_FILE)).ok()?;
+        link::find(&self.host, WIREGUARD_INTERFACE).await.ok()??;
+        serde_json::from_slice(&stored).ok()
+    }
+
+    /// Creates or corrects the interface, its peers and its routes. `damaged` is notified when this must be repeated.
+    pub async fn reconcile(
+        &mut self,
+        desired: Underlay,
+        (keys, peers): (&WireguardKeys, &WireguardPeers),
+        damaged: &Arc<Notify>,
+    ) -> Result<(), DataplaneError> {
+        let failed = || {
+            refused(format!(
+                "set up {WIREGUARD_INTERFACE} on UDP port {}",
+                self.port
+            ))
+        };
+        if self.listener.is_none() {
+            self.listener = Some(listen(damaged.clone()).map_err(failed())?);
+        }
+        self.store_keys(keys)
+            .map_err(refused("store the WireGuard keys"))?;
+        routes::add_unreachable(&self.host)
+            .await
+            .map_err(failed())?;
+        let is_ours = |actual: &DeviceStatus| {
+            (actual.key, actual.port) == (keys.interface.public(), self.port)
+        };
+        if !self.status().await.is_ok_and(|actual| is_ours(&actual)) {
+            remove_link(&self.host).await?;
+            self.create(keys).await.map_err(failed())?;
+        }
+        let found = link::find(&self.host, WIREGUARD_INTERFACE).await?;
+        let found = found.ok_or_else(|| failed()(io::ErrorKind::NotFound.into()))?;
+        self.set_up(found.index, desired).await.map_err(failed())?;
+        // Peers come last: after the handshake they send their queued packets, which need the address.
+        self.apply(&peers.compare(keys, &self.peers().await?)).await
+    }
+
+    /// Changes peers of the existing interface.
+    pub async fn apply(&self, changes: &[PeerChange]) -> Result<(), DataplaneError> {
+        let applied = match self.kind {
+            _ if changes.is_empty() => Ok(()),
+            WireguardKind::Kernel => kernel::apply(changes),
+            WireguardKind::Userspace => userspace::request(&self.socket(), changes).await.map(drop),
+        };
+        applied.map_err(refused("change WireGuard peers"))
+    }
+
+    /// Returns the peers of the existing interface.
+    pub async fn peers(&self) -> Result<Vec<PeerStatus>, DataplaneError> {
+        Ok(self
+            .status()
+            .await
+            .map_err(refused("list WireGuard peers"))?
+            .peers)
+    }
+
+    /// Removes the interface, unless the kernel has tunnels of an encrypted network.
+    pub async fn remove_if_unused(&mut self) -> Result<(), DataplaneError> {
+        self.listener = None;
+        remove_if_unused(&self.host, &self.namespaces, &self.allowlists).await
+    }
+
+    async fn status(&self) -> io::Result<DeviceStatus> {
+        match self.kind {
+            WireguardKind::Kernel => kernel::status(),
+            WireguardKind::Userspace => {
+                let status = userspace::request(&self.socket(), &[]).await?;
+                Ok(status.ok_or(io::ErrorKind::InvalidData)?)
+            }
+        }
+    }
+
+    async fn create(&self, keys: &WireguardKeys) -> io::Result<()> {
+        match self.kind {
+            WireguardKind::Kernel => {
+                link::add(&self.host, LinkWireguard::new(WIREGUARD_INTERFACE).build()).await?;
+                kernel::configure(&keys.interface, self.port)
+            }
+            WireguardKind::Userspace => {
+                let start = Start {
+                    interface: WIREGUARD_INTERFACE.to_owned(),
+                    socket: self.socket(),
+                    port: self.port,
+                    key: keys.interface.clone(),
+                };
+                userspace::start(&start).await
+            }
+        }
+    }
+
+    async fn set_up(&self, index: u32, desired: Underlay) -> io::Result<()> {
+        // Many hosts disable IPv6 for new interfaces. If that cannot be changed, adding the address fails.
+        let _ = fs::write(
+            format!("/proc/sys/net/ipv6/conf/{WIREGUARD_INTERFACE}/disable_ipv6"),
+            "0",
+        );
+        let link = LinkUnspec::new_with_index(index).mtu(desired.mtu).up();
+        link::set(&self.host, link.build()).await?;
+        address::add(&self.host, index, Prefix(desired.vtep.0.into())).await?;
+        routes::add(&self.host, index).await
+    }
+
+    fn store_keys(&self, keys: &WireguardKeys) -> io::Result<()> {
+        let path = self.namespaces.with_file_name(KEYS_FILE);
+        let new = path.with_extension("new");
+        if new.exists() {
+            fs::remove_file(&new)?;
+        }
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&new)?;
+        file.write_all(&serde_json::to_vec(keys)?)?;
+        fs::rename(new, path)
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.namespaces.with_file_name(SOCKET_FILE)
+    }
+}
+
+/// Removes the interface with its routes and files, unless the kernel has tunnels of an encrypted network.
+pub(super) async fn remove_if_unused(
+    host: &Netlink,
+    namespaces: &Path,
+    allowlists: &VtepAllowlists,
+) -> Result<(), DataplaneError> {
+    let keys = namespaces.with_file_name(KEYS_FILE);
+    if !keys.exists() || allowlists.has_encrypted().await? {
+        return Ok(());
+    }
+    remove_link(host).await?;
+    routes::remove_unreachable(host)
+        .await
+        .map_err(refused("remove the route of WireGuard"))?;
+    // Only the userspace implementation has a socket.
+    let _ = fs::remove_file(namespaces.with_file_name(SOCKET_FILE));
+    fs::remove_file(keys).map_err(refused("remove the WireGuard keys"))
+}
+
+async fn remove_link(host: &Netlink) -> Result<(), DataplaneError> {
+    let Some(found) = link::find(host, WIREGUARD_INTERFACE).await? else {
+        return Ok(());
+    };
+    link::remove(host, found.index)
+        .await
+        .map_err(refused(format!("remove link {WIREGUARD_INTERFACE}")))
+}
+
+fn listen(damaged: Arc<Notify>) -> io::Result<JoinSet<()>> {
+    notifications::listen_to(
+        &[MulticastGroup::Ipv6Route],
+        |_| false,
+        move |message| {
+            if message.is_none_or(routes::is_removal) {
+                damaged.notify_one();
+            }
+        },
+    )
+}
+
+/// Returns the first implementation that works. The kernel's is tried in a temporary namespace.
+async fn select(requested: Option<WireguardKind>) -> io::Result<WireguardKind> {
+    let mut reasons = Vec::new();
+    if requested != Some(WireguardKind::Userspace) {
+        let netlink = namespace::inside_a_new_one(Netlink::open).await?;
+        match link::add(&netlink, LinkWireguard::new(WIREGUARD_INTERFACE).build()).await {
+            Ok(()) => return Ok(WireguardKind::Kernel),
+            Err(error) => reasons.push(format!("the kernel lacks WireGuard ({})", error.kind())),
+        }
+    }
+    if requested != Some(WireguardKind::Kernel) {
+        match OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open("/dev/net/tun")
+        {
+            Ok(_) => return Ok(WireguardKind::Userspace),
+            Err(error) => reasons.push(format!("/dev/net/tun cannot be opened ({})", error.kind())),
+        }
+    }
+    Err(io::Error::other(reasons.join(", and ")))
+}

@@ -1,0 +1,59 @@
+//! Starts and configures the WireGuard process.
+
+use std::{io, path::Path, process::Stdio};
+
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::UnixStream,
+    process::Command,
+    time::timeout,
+};
+use weft_wireguard::control::{DeviceStatus, MESSAGE_MAX, Start, TIMEOUT};
+
+use crate::core::overlay::PeerChange;
+
+/// Starts the process, and waits until it has created its interface.
+pub(super) async fn start(start: &Start) -> io::Result<()> {
+    // This path also works after an upgrade has replaced the program's file.
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg0("weft")
+        .arg(weft_wireguard::ARGUMENT)
+        .env_clear()
+        .current_dir("/");
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let mut child = command.spawn()?;
+    let pipes = child.stdin.take().zip(child.stdout.take());
+    let (mut input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+    let mut line = String::new();
+    let started = async {
+        input.write_all(&serde_json::to_vec(start)?).await?;
+        drop(input);
+        BufReader::new(output).read_line(&mut line).await
+    };
+    timeout(TIMEOUT, started).await??;
+    match line.as_str() {
+        "\n" => Ok(()),
+        "" => Err(io::Error::other("the WireGuard process has ended")),
+        error => Err(io::Error::other(error.trim())),
+    }
+}
+
+/// Changes peers. Without changes, returns the state of the interface.
+pub(super) async fn request(
+    socket: &Path,
+    changes: &[PeerChange],
+) -> io::Result<Option<DeviceStatus>> {
+    let exchange = async {
+        let mut stream = UnixStream::connect(socket).await?;
+        stream.write_all(&serde_json::to_vec(changes)?).await?;
+        stream.shutdown().await?;
+        let mut response = Vec::new();
+        stream.take(MESSAGE_MAX).read_to_end(&mut response).await?;
+        Ok(serde_json::from_slice(&response)?)
+    };
+    timeout(TIMEOUT, exchange).await?
+}

@@ -1,0 +1,181 @@
+//! The encryption of this node: its keys, the keys of the other nodes, and the WireGuard interface.
+//!
+//! The interface exists while the cluster has an encrypted network. So the handshakes are complete before a container starts.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{Mutex, Notify, watch},
+    time::{sleep, timeout},
+};
+
+use super::CALM;
+use crate::{
+    EncryptionView,
+    core::{
+        model::{NetworkId, NodeId},
+        overlay::{Underlay, WireguardKeys, WireguardPeers, WireguardRecord, WireguardSecret},
+    },
+    dataplane::WireguardInterface,
+};
+
+/// Interval at which the interface is reconciled without a notification, and the delay after a failure.
+const EVERY: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The encryption of a node that supports it.
+pub struct Encryption {
+    node: NodeId,
+    port: u16,
+    state: Mutex<EncryptionState>,
+    /// Notified when the interface must be reconciled.
+    damaged: Arc<Notify>,
+    record: watch::Sender<WireguardRecord>,
+}
+
+struct EncryptionState {
+    interface: WireguardInterface,
+    underlay: Underlay,
+    keys: WireguardKeys,
+    peers: WireguardPeers,
+    /// The encrypted networks.
+    networks: BTreeSet<NetworkId>,
+    /// Why the last reconciliation failed.
+    failure: Option<String>,
+}
+
+impl Encryption {
+    /// Continues with the keys of an existing interface, or else uses the new ones.
+    pub async fn new(
+        node: NodeId,
+        underlay: Underlay,
+        interface: WireguardInterface,
+        new_keys: WireguardKeys,
+    ) -> Self {
+        let keys = interface.stored_keys().await.unwrap_or(new_keys);
+        let port = interface.port();
+        Self {
+            node,
+            port,
+            record: watch::Sender::new(keys.record(SocketAddr::new(underlay.vtep.0, port))),
+            damaged: Arc::default(),
+            state: Mutex::new(EncryptionState {
+                interface,
+                underlay,
+                keys,
+                peers: WireguardPeers::default(),
+                networks: BTreeSet::new(),
+                failure: None,
+            }),
+        }
+    }
+
+    /// Returns the record to publish, and its later changes.
+    pub fn own_record(&self) -> watch::Receiver<WireguardRecord> {
+        self.record.subscribe()
+    }
+
+    /// Sets the published record of another node; `None` when it is removed.
+    pub async fn set_record_of(&self, node: NodeId, record: Option<WireguardRecord>) {
+        let state = &mut *self.state.lock().await;
+        let changes = state.peers.handle_record(&state.keys, node, record);
+        // Before the initial sync, the interface may have this peer from an earlier run, so the changes are not known.
+        if !state.networks.is_empty()
+            && (!state.peers.is_synced() || state.interface.apply(&changes).await.is_err())
+        {
+            self.damaged.notify_one();
+        }
+    }
+
+    /// Called when the records of all nodes have arrived.
+    pub async fn mark_synced(&self) {
+        self.state.lock().await.peers.mark_synced();
+        self.damaged.notify_one();
+    }
+
+    /// Replaces the rotating key. Sessions continue until their next handshake.
+    pub async fn rotate(&self, key: WireguardSecret) {
+        let mut state = self.state.lock().await;
+        self.record
+            .send_modify(|record| record.rotating = key.public());
+        state.keys.rotating = key;
+        self.reconcile(&mut state).await;
+    }
+
+    pub(super) fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Sets up the interface for a network. Returns why that failed.
+    pub(super) async fn add_network(&self, network: NetworkId) -> Result<(), String> {
+        let mut state = self.state.lock().await;
+        let is_first = state.networks.is_empty();
+        state.networks.insert(network);
+        if is_first || state.failure.is_some() {
+            self.reconcile(&mut state).await;
+        }
+        state.failure.clone().map_or(Ok(()), Err)
+    }
+
+    pub(super) async fn remove_network(&self, network: NetworkId) {
+        let mut state = self.state.lock().await;
+        if state.networks.remove(&network) && state.networks.is_empty() {
+            self.reconcile(&mut state).await;
+        }
+    }
+
+    pub(super) async fn set_underlay(&self, underlay: Underlay) {
+        let mut state = self.state.lock().await;
+        state.underlay = underlay;
+        self.reconcile(&mut state).await;
+    }
+
+    pub(super) async fn view(&self) -> EncryptionView {
+        let state = self.state.lock().await;
+        let peers = match state.networks.is_empty() {
+            true => Vec::new(),
+            false => state.interface.peers().await.unwrap_or_default(),
+        };
+        EncryptionView {
+            implementation: state
+                .failure
+                .clone()
+                .map_or(Ok(state.interface.kind()), Err),
+            is_needed: !state.networks.is_empty(),
+            peers,
+        }
+    }
+
+    /// Repairs the interface after changes by other programs. Runs until it is dropped.
+    pub(super) async fn repair(&self) {
+        loop {
+            let _periodic = timeout(EVERY, self.damaged.notified()).await;
+            let has_failed = self.state.lock().await.failure.is_some();
+            sleep(if has_failed { RETRY } else { CALM }).await;
+            self.reconcile(&mut *self.state.lock().await).await;
+        }
+    }
+
+    async fn reconcile(&self, state: &mut EncryptionState) {
+        let outcome = if state.networks.is_empty() {
+            state.interface.remove_if_unused().await
+        } else {
+            let (desired, keys) = (
+                state.underlay.encrypted(self.node),
+                (&state.keys, &state.peers),
+            );
+            state
+                .interface
+                .reconcile(desired, keys, &self.damaged)
+                .await
+        };
+        let failure = outcome.err().map(|error| error.to_string());
+        if let Some(error) = &failure {
+            if failure != state.failure {
+                tracing::warn!(%error, "WireGuard reconciliation failed, retrying");
+            }
+            self.damaged.notify_one();
+        }
+        state.failure = failure;
+    }
+}

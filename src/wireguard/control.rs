@@ -1,0 +1,99 @@
+//! The control socket. A client writes a list of [`PeerChange`]s as JSON and closes its side. The response is `null`, or the
+//! [`DeviceStatus`] if the list was empty.
+//!
+//! The process outlives upgrades of the daemon, so later versions may only add optional fields.
+
+use std::{
+    convert::Infallible,
+    fs::{self, Permissions},
+    io::{self, BufReader, Read, Write},
+    os::unix::{
+        fs::PermissionsExt,
+        net::{UnixListener, UnixStream},
+    },
+    path::PathBuf,
+    time::Duration,
+};
+
+use nix::{
+    sys::socket::{getsockopt, sockopt::PeerCredentials},
+    unistd::geteuid,
+};
+use serde::{Deserialize, Serialize};
+use weft_core::overlay::{PeerChange, PeerStatus, WireguardPublicKey, WireguardSecret};
+
+use crate::Device;
+
+/// Maximum length of a message in bytes, enough for 30,000 peers. A longer one is rejected.
+pub const MESSAGE_MAX: u64 = 16 << 20;
+/// Time limit for a request.
+pub const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The initial configuration.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Start {
+    /// The name of the interface.
+    pub interface: String,
+    /// The path of the control socket.
+    pub socket: PathBuf,
+    /// The UDP port.
+    pub port: u16,
+    /// The private key.
+    pub key: WireguardSecret,
+}
+
+/// The state of a WireGuard interface.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct DeviceStatus {
+    /// Its public key.
+    pub key: WireguardPublicKey,
+    /// Its UDP port.
+    pub port: u16,
+    /// Its peers.
+    pub peers: Vec<PeerStatus>,
+}
+
+pub(crate) struct Listener {
+    socket: UnixListener,
+    path: PathBuf,
+}
+
+impl Listener {
+    pub(crate) fn bind(path: PathBuf) -> io::Result<Self> {
+        if path.exists() {
+            fs::remove_file(&path)?;
+        }
+        let socket = UnixListener::bind(&path)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+        Ok(Self { socket, path })
+    }
+
+    /// Fails if the socket was removed: then no daemon could remove a peer.
+    pub(crate) fn check_exists(&self) -> io::Result<()> {
+        fs::metadata(&self.path).map(drop)
+    }
+}
+
+pub(crate) fn serve(device: &Device) -> io::Result<Infallible> {
+    loop {
+        let (stream, _address) = device.control.socket.accept()?;
+        // The client detects the missing response.
+        let _ = respond(device, stream);
+    }
+}
+
+fn respond(device: &Device, mut stream: UnixStream) -> io::Result<()> {
+    // A client may have connected before the permissions were set.
+    if getsockopt(&stream, PeerCredentials)?.uid() != geteuid().as_raw() {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    let request = BufReader::new((&stream).take(MESSAGE_MAX));
+    let changes: Vec<PeerChange> = serde_json::from_reader(request)?;
+    let port = device.socket.port()?;
+    let status = changes.is_empty().then(|| device.peers.status(port));
+    device.peers.apply(changes);
+    device.send_due();
+    stream.write_all(&serde_json::to_vec(&status)?)
+}
