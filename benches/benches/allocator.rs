@@ -155,7 +155,7 @@ impl State {
             .allocator
             .apply(&command)
             .expect("the command is valid");
-        self.allocator.take_dots();
+        self.allocator.take_new_entries();
         outcome
     }
 }

@@ -13,9 +13,9 @@ use criterion::{BatchSize, BenchmarkGroup, Criterion, Throughput};
 use weft::core::{model::NodeId, netdb::NetDb, node::Node};
 
 /// Number of log entries per measured run: enough to exceed the cache of a core.
-const DOTS: usize = 100_000;
+const LOG_ENTRIES: usize = 100_000;
 /// Number of entries of a reader after a run: all new ones, and the attachments of both nodes.
-const HELD: usize = DOTS + 2;
+const HELD: usize = LOG_ENTRIES + 2;
 
 fn main() {
     let mut criterion = ProcessorTime::criterion()
@@ -30,7 +30,7 @@ fn main() {
 }
 
 fn apply(criterion: &mut Criterion<ProcessorTime>) {
-    let corpus = Corpus::new(DOTS);
+    let corpus = Corpus::new(LOG_ENTRIES);
     let mut writer = db(WRITER, &[READER]);
     let created = corpus.write(&mut writer, READER);
     let updated = corpus.rewritten().write(&mut writer, READER);
@@ -40,7 +40,7 @@ fn apply(criterion: &mut Criterion<ProcessorTime>) {
         .collect();
 
     let mut group = criterion.benchmark_group("apply");
-    group.throughput(Throughput::Elements(DOTS as u64));
+    group.throughput(Throughput::Elements(LOG_ENTRIES as u64));
     apply_pushes(&mut group, "new entries", &created, || {
         db(READER, &[WRITER])
     });
@@ -93,7 +93,7 @@ fn apply_pushes(
 }
 
 fn write(criterion: &mut Criterion<ProcessorTime>) {
-    let corpus = Corpus::new(DOTS);
+    let corpus = Corpus::new(LOG_ENTRIES);
     let mut group = criterion.benchmark_group("put");
     group.sample_size(100);
     for (name, others) in [
@@ -115,18 +115,18 @@ fn write(criterion: &mut Criterion<ProcessorTime>) {
 }
 
 fn read(criterion: &mut Criterion<ProcessorTime>) {
-    let corpus = Corpus::new(DOTS);
+    let corpus = Corpus::new(LOG_ENTRIES);
     let mut writer = db(WRITER, &[]);
     corpus.write(&mut writer, READER);
     let mut group = criterion.benchmark_group("read");
-    let mut next = (0..DOTS).cycle();
+    let mut next = (0..LOG_ENTRIES).cycle();
     group.bench_function("get", |bencher| {
         bencher.iter(|| {
             let (key, _) = &corpus.entries[next.next().expect("the iterator is endless")];
             writer.get(APP, corpus.table.as_str(), key.as_bytes())
         });
     });
-    group.throughput(Throughput::Elements(DOTS as u64));
+    group.throughput(Throughput::Elements(LOG_ENTRIES as u64));
     group.bench_function("list", |bencher| {
         bencher.iter_with_large_drop(|| writer.list(APP, Some(&corpus.table)));
     });
@@ -135,11 +135,11 @@ fn read(criterion: &mut Criterion<ProcessorTime>) {
 
 fn sync(criterion: &mut Criterion<ProcessorTime>) {
     let mut writer = db(WRITER, &[READER]);
-    Corpus::new(DOTS).write(&mut writer, READER);
+    Corpus::new(LOG_ENTRIES).write(&mut writer, READER);
     settle(&mut writer);
     let snapshot = Snapshot::of(&mut writer);
     let mut group = criterion.benchmark_group("snapshot");
-    group.throughput(Throughput::Elements(DOTS as u64));
+    group.throughput(Throughput::Elements(LOG_ENTRIES as u64));
     group.bench_function("create all pages", |bencher| {
         bencher.iter(|| snapshot.send(&mut writer));
     });

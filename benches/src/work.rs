@@ -19,7 +19,7 @@ use crate::corpus::{
 };
 
 /// Number of log entries per operation.
-const DOTS: usize = 10_000;
+const LOG_ENTRIES: usize = 10_000;
 /// Number of datagrams to encrypt or decrypt, and of digests to compare.
 const DATAGRAMS: usize = 1_000;
 /// Payload sizes: about a full datagram, and a single small record.
@@ -114,16 +114,24 @@ impl Work {
     /// Returns the description in the report, and the unit and its number.
     pub fn describe(self) -> (&'static str, &'static str, usize) {
         match self {
-            Self::ApplyNew => ("apply pushes of new entries", "entry", DOTS),
-            Self::ApplyUpdates => ("apply pushes of updates", "entry", DOTS),
-            Self::ApplyKnown => ("apply pushes that are already known", "entry", DOTS),
-            Self::ApplySealed => ("decrypt datagrams and apply new entries", "entry", DOTS),
-            Self::Forward => ("apply and forward new entries, 8 nodes", "entry", DOTS),
-            Self::Put => ("put on a single node", "put", DOTS),
-            Self::PutAndPush => ("put, and push to two others", "put", DOTS),
-            Self::List => ("list", "entry", DOTS),
-            Self::SnapshotSent => ("create the pages of a snapshot", "entry", DOTS),
-            Self::SnapshotTaken => ("apply the pages of a snapshot", "entry", DOTS),
+            Self::ApplyNew => ("apply pushes of new entries", "entry", LOG_ENTRIES),
+            Self::ApplyUpdates => ("apply pushes of updates", "entry", LOG_ENTRIES),
+            Self::ApplyKnown => ("apply pushes that are already known", "entry", LOG_ENTRIES),
+            Self::ApplySealed => (
+                "decrypt datagrams and apply new entries",
+                "entry",
+                LOG_ENTRIES,
+            ),
+            Self::Forward => (
+                "apply and forward new entries, 8 nodes",
+                "entry",
+                LOG_ENTRIES,
+            ),
+            Self::Put => ("put on a single node", "put", LOG_ENTRIES),
+            Self::PutAndPush => ("put, and push to two others", "put", LOG_ENTRIES),
+            Self::List => ("list", "entry", LOG_ENTRIES),
+            Self::SnapshotSent => ("create the pages of a snapshot", "entry", LOG_ENTRIES),
+            Self::SnapshotTaken => ("apply the pages of a snapshot", "entry", LOG_ENTRIES),
             Self::Digest => ("send and compare equal digests", "digest", DATAGRAMS),
             Self::Compare => ("find and fetch one entry in 300 logs", "entry", 1),
             Self::SealSmall => ("encrypt 100 B", "datagram", DATAGRAMS),
@@ -234,7 +242,7 @@ fn but(nodes: &[NodeId], me: NodeId) -> Vec<NodeId> {
 
 /// Returns the pushes that create entries, and those that update them.
 fn pushes() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-    let corpus = Corpus::new(DOTS);
+    let corpus = Corpus::new(LOG_ENTRIES);
     let mut writer = db(WRITER, &[READER]);
     let created = corpus.write(&mut writer, READER);
     let updated = corpus.rewritten().write(&mut writer, READER);
@@ -242,7 +250,7 @@ fn pushes() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
 }
 
 fn full() -> (NetDb, Corpus) {
-    let corpus = Corpus::new(DOTS);
+    let corpus = Corpus::new(LOG_ENTRIES);
     let mut writer = db(WRITER, &[READER]);
     corpus.write(&mut writer, READER);
     settle(&mut writer);
@@ -259,7 +267,7 @@ fn applied(before: &[Vec<u8>], pushes: Vec<Vec<u8>>) -> Ready {
 }
 
 fn sealed_applied() -> Ready {
-    let sealed = datagrams(&Corpus::new(DOTS));
+    let sealed = datagrams(&Corpus::new(LOG_ENTRIES));
     let mut reader = node(READER, &[WRITER]);
     Box::new(move || {
         for datagram in &sealed {
@@ -272,13 +280,13 @@ fn sealed_applied() -> Ready {
 }
 
 fn put(others: &[NodeId]) -> Ready {
-    let corpus = Corpus::new(DOTS);
+    let corpus = Corpus::new(LOG_ENTRIES);
     let mut writer = db(WRITER, others);
     corpus.write(&mut writer, READER);
     settle(&mut writer);
     Box::new(move || {
         let mut now = now();
-        for count in 0..DOTS {
+        for count in 0..LOG_ENTRIES {
             now = put_one(&mut writer, now, &corpus, count);
         }
         Box::new(writer)

@@ -53,15 +53,15 @@ async fn containers_beside_nodes_find_each_other_by_name(
     let address = web.address.context("no address")?.0.addr().to_string();
     cluster.make_busybox().await?;
     let serve = ["httpd", "-f", "-h", "/www"];
-    cluster.start_beside(N1, &serve).await?;
+    cluster.start_in_background(N1, &serve).await?;
     let look = ["nslookup", "web.told", "127.0.0.1"];
     let fetch = ["wget", "-q", "-O", "-", &format!("http://{address}/")];
 
     until(
         "another node resolves the name and reaches the endpoint",
         async || {
-            let found = cluster.run_beside(N3, &look).await?;
-            let fetched = cluster.run_beside(N3, &fetch).await?;
+            let found = cluster.spawn_background_tasks(N3, &look).await?;
+            let fetched = cluster.spawn_background_tasks(N3, &fetch).await?;
             let is_so = found.stdout.contains(&address) && fetched.stdout == "hello from web\n";
             Ok(Seen::when(is_so, || format!("{found:?} {fetched:?}")))
         },
@@ -70,12 +70,12 @@ async fn containers_beside_nodes_find_each_other_by_name(
     let leave = ["endpoint", "rm", "told", "web"];
     cluster.weft(N1, &leave).await?.done()?;
     until("the name no longer resolves", async || {
-        let found = cluster.run_beside(N3, &look).await?;
+        let found = cluster.spawn_background_tasks(N3, &look).await?;
         Ok(Seen::when(found.code != Some(0), || format!("{found:?}")))
     })
     .await?;
 
-    cluster.stop_beside().await?;
+    cluster.stop_background().await?;
     let rest = ["endpoint", "rm", "told", "asks"];
     cluster.weft(N3, &rest).await?.done()?;
     cluster.weft(N2, &["network", "rm", "told"]).await?.done()?;

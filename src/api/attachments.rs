@@ -102,7 +102,7 @@ impl Attachments {
         let mut names = wanted.names.iter();
         // Nodes of version 0.1.0 resolve only names that fit `Name`.
         let name = names.find_map(|name| Name::new(name.as_str()).ok());
-        let wish = CreateEndpoint {
+        let requested = CreateEndpoint {
             address: addresses.next(),
             second_address: addresses.next(),
             mac: wanted.mac,
@@ -110,7 +110,7 @@ impl Attachments {
             id: Some(id),
             ..CreateEndpoint::new(name.unwrap_or_else(|| short_name(id)))
         };
-        self.client.endpoint_create(&self.network, &wish).await
+        self.client.endpoint_create(&self.network, &requested).await
     }
 
     /// Handles an endpoint that exists before its container is attached: the runtime repeats a command after

@@ -179,7 +179,9 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
     let network = match client.network(name.as_str()).await {
         Ok(found) => found.network,
         Err(refused) if is(&refused, Code::NoSuchNetwork) => {
-            client.network_create(&wish(name, &described)).await?
+            client
+                .network_create(&network_request(name, &described))
+                .await?
         }
         Err(refused) => return Err(refused.into()),
     };
@@ -191,7 +193,7 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
 }
 
 /// Returns the request for a new network. Options without a prefix are those of the network driver.
-fn wish(name: Name, described: &Description) -> CreateNetwork {
+fn network_request(name: Name, described: &Description) -> CreateNetwork {
     let subnets = described.subnets.iter().map(|subnet| CreateSubnet {
         prefix: Some(subnet.subnet),
         gateway: subnet.gateway,

@@ -42,8 +42,10 @@ impl Served {
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
-        let door = UnixServer::open(&served.socket()).await.unwrap();
-        served.tasks.spawn(serve(door, routes, served.stop.clone()));
+        let unix_server = UnixServer::open(&served.socket()).await.unwrap();
+        served
+            .tasks
+            .spawn(serve(unix_server, routes, served.stop.clone()));
         served
     }
 
@@ -82,10 +84,10 @@ fn app() -> Network {
 }
 
 async fn create(
-    super::http::extract::Body(wish): super::http::extract::Body<CreateNetwork>,
+    super::http::extract::Body(requested): super::http::extract::Body<CreateNetwork>,
 ) -> Json<Network> {
     Json(Network {
-        name: wish.name,
+        name: requested.name,
         ..app()
     })
 }
@@ -94,10 +96,10 @@ async fn create(
 async fn typed_request_gets_a_typed_response() {
     let routes = Router::new().route("/v1/networks", get(async || Json(vec![app()])).post(create));
     let served = Served::start(routes).await;
-    let wish = CreateNetwork::overlay(Name::new("lab").unwrap());
+    let requested = CreateNetwork::overlay(Name::new("lab").unwrap());
 
     let listed = served.client().networks().await.unwrap();
-    let created = served.client().network_create(&wish).await.unwrap();
+    let created = served.client().network_create(&requested).await.unwrap();
 
     assert_eq!(listed, [app()]);
     assert_eq!(created.name.as_str(), "lab");
@@ -157,10 +159,16 @@ async fn malformed_json_is_rejected_with_the_cause() {
 #[tokio::test]
 async fn too_long_body_is_rejected() {
     let served = Served::start(Router::new().route("/v1/networks", post(create))).await;
-    let mut wish = CreateNetwork::overlay(Name::new("lab").unwrap());
-    wish.options.insert("x".to_owned(), "x".repeat(1024 * 1024));
+    let mut requested = CreateNetwork::overlay(Name::new("lab").unwrap());
+    requested
+        .options
+        .insert("x".to_owned(), "x".repeat(1024 * 1024));
 
-    let refused = served.client().network_create(&wish).await.unwrap_err();
+    let refused = served
+        .client()
+        .network_create(&requested)
+        .await
+        .unwrap_err();
 
     assert_eq!(code(&refused), Code::TooLarge);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     error::CliError,
-    output::{Output, tell},
+    output::{Output, print_error},
 };
 use crate::api::{
     client::Client,
@@ -22,7 +22,7 @@ pub(super) async fn ensure(
 ) -> Result<(), CliError> {
     if !confirmed {
         if !output.is_json() && client.status().await?.leader.is_none() {
-            tell("no leader: the list may be outdated");
+            print_error("no leader: the list may be outdated");
         }
         return Ok(());
     }

@@ -6,7 +6,7 @@ use super::{
     args::{EndpointCommand, EndpointName, SandboxArgs},
     debug,
     error::CliError,
-    network::told_everyone,
+    network::check_replicated,
     output::{Listing, Output, Tone},
 };
 use crate::{
@@ -38,8 +38,8 @@ pub(super) async fn run(
             if sandbox.tap.is_some() && !join {
                 return Err(CliError::Usage("--tap needs --join".to_owned()));
             }
-            let (wish, query) = (wish(name, address)?, query(sandbox)?);
-            let created = client.endpoint_create(&network, &wish).await?;
+            let (endpoint_request, query) = (endpoint_request(name, address)?, query(sandbox)?);
+            let created = client.endpoint_create(&network, &endpoint_request).await?;
             match join {
                 true => join_or_remove(client, &network, (created, &query)).await?,
                 false => created,
@@ -66,7 +66,7 @@ pub(super) async fn run(
             output.answer(&left, |left| {
                 show_endpoints(std::slice::from_ref(&left.endpoint))
             })?;
-            return told_everyone(left.applied.as_ref(), limit);
+            return check_replicated(left.applied.as_ref(), limit);
         }
         EndpointCommand::Inspect(EndpointName { network, endpoint }) => {
             let detail = client.endpoint(&network, &endpoint).await?;
@@ -184,20 +184,21 @@ fn shown_key(key: &Blob) -> String {
     }
 }
 
-fn wish(name: Name, addresses: Vec<IpAddr>) -> Result<CreateEndpoint, CliError> {
+fn endpoint_request(name: Name, addresses: Vec<IpAddr>) -> Result<CreateEndpoint, CliError> {
     let mut wanted = addresses.into_iter();
-    let wish = CreateEndpoint {
+    let endpoint_request = CreateEndpoint {
         address: wanted.next(),
         second_address: wanted.next(),
         ..CreateEndpoint::new(name)
     };
     let family = |wanted: Option<IpAddr>| wanted.map(Family::of);
-    let is_twice = wish.address.is_some() && family(wish.address) == family(wish.second_address);
+    let is_twice = endpoint_request.address.is_some()
+        && family(endpoint_request.address) == family(endpoint_request.second_address);
     match is_twice || wanted.next().is_some() {
         true => Err(CliError::Usage(
             "--address accepts one IPv4 and one IPv6 address".to_owned(),
         )),
-        false => Ok(wish),
+        false => Ok(endpoint_request),
     }
 }
 

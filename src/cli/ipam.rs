@@ -35,9 +35,8 @@ pub(super) async fn run(
         } => {
             if reset || !set.is_empty() {
                 client.set_default_pools(&SetPools { pools: set }).await?;
-                return Ok(
-                    output.say("default pools replaced; existing networks keep their subnets")?
-                );
+                return Ok(output
+                    .print_line("default pools replaced; existing networks keep their subnets")?);
             }
             consistency::ensure(client, output, confirmed).await?;
             let pools = client.default_pools().await?;

@@ -76,7 +76,7 @@ pub fn run() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if let Some(report) = error.report(json) {
-                output::tell(&report);
+                output::print_error(&report);
             }
             ExitCode::from(match is_service {
                 true => error.service_exit(),
@@ -146,7 +146,7 @@ fn misunderstood(refused: &clap::Error) -> ExitCode {
         let rendered = refused.render().to_string();
         // The text after the first blank line is usage and hints.
         let message = rendered.split("\n\n").next().unwrap_or_default();
-        output::tell(&error::in_json(
+        output::print_error(&error::in_json(
             "usage",
             message.trim_start_matches("error: "),
         ));

@@ -43,9 +43,9 @@ pub(super) async fn run(
             ipam_driver,
             ipam_options,
         } => {
-            let subnets = wished((&subnets, &gateways), &ranges, &reserved)?;
+            let subnets = subnet_requests((&subnets, &gateways), &ranges, &reserved)?;
             let options = ipam_options.into_iter().collect();
-            let mut wish = CreateNetwork {
+            let mut requested = CreateNetwork {
                 name,
                 driver,
                 options: driver_options.into_iter().collect(),
@@ -54,9 +54,9 @@ pub(super) async fn run(
                 ipv6,
             };
             if encrypted {
-                request_encryption(&mut wish)?;
+                request_encryption(&mut requested)?;
             }
-            let network = client.network_create(&wish).await?;
+            let network = client.network_create(&requested).await?;
             output.answer(&network, show_network)?;
         }
         NetworkCommand::Ls { confirmed } => {
@@ -91,7 +91,7 @@ pub(super) async fn run(
             } else if output.is_json() {
                 output.answer(&applied, |_| String::new())?;
             }
-            return told_everyone(Some(&applied), timeout);
+            return check_replicated(Some(&applied), timeout);
         }
         NetworkCommand::Encrypt { network } => {
             let network = client.network_encrypt(&network).await?;
@@ -110,18 +110,18 @@ pub(super) async fn run(
 }
 
 /// Another driver might ignore the option and send plain text.
-fn request_encryption(wish: &mut CreateNetwork) -> Result<(), CliError> {
-    if wish.driver.as_str() != "overlay" {
+fn request_encryption(requested: &mut CreateNetwork) -> Result<(), CliError> {
+    if requested.driver.as_str() != "overlay" {
         return Err(CliError::Usage(
             "--encrypted needs the driver overlay".to_owned(),
         ));
     }
-    set_encrypted(&mut wish.options);
+    set_encrypted(&mut requested.options);
     Ok(())
 }
 
 /// Returns an error if live members may lack changes that this node has written. The changes remain valid.
-pub(super) fn told_everyone(applied: Option<&Applied>, limit: Duration) -> Result<(), CliError> {
+pub(super) fn check_replicated(applied: Option<&Applied>, limit: Duration) -> Result<(), CliError> {
     let lacking = applied.map_or(&[][..], |applied| &applied.lacking);
     if lacking.is_empty() {
         return Ok(());
@@ -153,20 +153,20 @@ fn usable(detail: &NetworkDetail, limit: Duration) -> Result<(), CliError> {
 }
 
 /// Returns the requested subnets, each with its gateway, range and reserved addresses.
-fn wished(
+fn subnet_requests(
     (subnets, gateways): (&[Prefix], &[IpAddr]),
     ranges: &[Prefix],
     reserved: &[IpAddr],
 ) -> Result<Vec<CreateSubnet>, CliError> {
-    let mut wishes = with_gateways(subnets, gateways)?;
-    add_ranges(&mut wishes, ranges)?;
-    add_reserved(&mut wishes, reserved)?;
-    Ok(wishes)
+    let mut requests = with_gateways(subnets, gateways)?;
+    add_ranges(&mut requests, ranges)?;
+    add_reserved(&mut requests, reserved)?;
+    Ok(requests)
 }
 
 /// Assigns each gateway to the subnet that contains it.
 fn with_gateways(subnets: &[Prefix], gateways: &[IpAddr]) -> Result<Vec<CreateSubnet>, CliError> {
-    let mut wishes: Vec<CreateSubnet> = subnets
+    let mut requests: Vec<CreateSubnet> = subnets
         .iter()
         .map(|prefix| CreateSubnet {
             prefix: Some(*prefix),
@@ -174,34 +174,38 @@ fn with_gateways(subnets: &[Prefix], gateways: &[IpAddr]) -> Result<Vec<CreateSu
         })
         .collect();
     for gateway in gateways {
-        let lies_in =
-            |wish: &&mut CreateSubnet| wish.prefix.is_some_and(|prefix| prefix.0.contains(gateway));
-        let Some(wish) = wishes.iter_mut().find(lies_in) else {
+        let lies_in = |requested: &&mut CreateSubnet| {
+            requested
+                .prefix
+                .is_some_and(|prefix| prefix.0.contains(gateway))
+        };
+        let Some(requested) = requests.iter_mut().find(lies_in) else {
             return Err(CliError::Usage(format!(
                 "gateway {gateway} is not in any of the subnets"
             )));
         };
-        if let Some(first) = wish.gateway.replace(*gateway) {
+        if let Some(first) = requested.gateway.replace(*gateway) {
             return Err(CliError::Usage(format!(
                 "gateways {first} and {gateway} are in the same subnet"
             )));
         }
     }
-    Ok(wishes)
+    Ok(requests)
 }
 
 fn add_ranges(subnets: &mut [CreateSubnet], ranges: &[Prefix]) -> Result<(), CliError> {
     for range in ranges {
-        let lies_in = |wish: &&mut CreateSubnet| {
-            wish.prefix
+        let lies_in = |requested: &&mut CreateSubnet| {
+            requested
+                .prefix
                 .is_some_and(|prefix| prefix.0.contains(&range.0))
         };
-        let Some(wish) = subnets.iter_mut().find(lies_in) else {
+        let Some(requested) = subnets.iter_mut().find(lies_in) else {
             return Err(CliError::Usage(format!(
                 "range {range} is not in any of the subnets"
             )));
         };
-        if let Some(first) = wish.range.replace(*range) {
+        if let Some(first) = requested.range.replace(*range) {
             return Err(CliError::Usage(format!(
                 "ranges {first} and {range} are in the same subnet"
             )));
@@ -212,14 +216,17 @@ fn add_ranges(subnets: &mut [CreateSubnet], ranges: &[Prefix]) -> Result<(), Cli
 
 fn add_reserved(subnets: &mut [CreateSubnet], reserved: &[IpAddr]) -> Result<(), CliError> {
     for address in reserved {
-        let lies_in =
-            |wish: &&mut CreateSubnet| wish.prefix.is_some_and(|prefix| prefix.0.contains(address));
-        let Some(wish) = subnets.iter_mut().find(lies_in) else {
+        let lies_in = |requested: &&mut CreateSubnet| {
+            requested
+                .prefix
+                .is_some_and(|prefix| prefix.0.contains(address))
+        };
+        let Some(requested) = subnets.iter_mut().find(lies_in) else {
             return Err(CliError::Usage(format!(
                 "auxiliary address {address} is not in any of the subnets"
             )));
         };
-        wish.reserved.push(*address);
+        requested.reserved.push(*address);
     }
     Ok(())
 }
@@ -330,10 +337,10 @@ mod tests {
         let subnets = ["10.1.0.0/16", "fd00::/64"].map(|text| Prefix(text.parse().unwrap()));
         let gateways = ["fd00::9", "10.1.0.5"].map(|text| text.parse().unwrap());
 
-        let wishes = with_gateways(&subnets, &gateways).unwrap();
+        let requests = with_gateways(&subnets, &gateways).unwrap();
 
-        assert_eq!(wishes[0].gateway, Some(gateways[1]));
-        assert_eq!(wishes[1].gateway, Some(gateways[0]));
+        assert_eq!(requests[0].gateway, Some(gateways[1]));
+        assert_eq!(requests[1].gateway, Some(gateways[0]));
     }
 
     #[test]
@@ -407,9 +414,9 @@ mod tests {
         };
         let limit = Duration::from_millis(500);
 
-        assert!(told_everyone(Some(&applied(vec![])), limit).is_ok());
+        assert!(check_replicated(Some(&applied(vec![])), limit).is_ok());
         let some = applied(vec![lacking(1, Some("n1")), lacking(2, None)]);
-        let refused = told_everyone(Some(&some), limit).unwrap_err();
+        let refused = check_replicated(Some(&some), limit).unwrap_err();
 
         assert_eq!(refused.exit() as u8, 6);
         assert_eq!(

@@ -81,7 +81,7 @@ impl Output {
     }
 
     /// Prints a line, unless the output is JSON.
-    pub(super) fn say(self, line: &str) -> io::Result<()> {
+    pub(super) fn print_line(self, line: &str) -> io::Result<()> {
         if self.json { Ok(()) } else { self.line(line) }
     }
 
@@ -109,7 +109,7 @@ fn to_json<T: Serialize>(value: &T) -> io::Result<String> {
 }
 
 /// Writes a line to standard error. Errors are ignored.
-pub(super) fn tell(line: &str) {
+pub(super) fn print_error(line: &str) {
     let _ = writeln!(anstream::stderr().lock(), "{line}");
 }
 

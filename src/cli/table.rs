@@ -5,7 +5,7 @@ use std::io::Read;
 use super::{
     args::{TableCommand, TableKey, Wait},
     error::CliError,
-    network::told_everyone,
+    network::check_replicated,
     output::{Listing, Output, Tone},
     status::Names,
 };
@@ -66,12 +66,12 @@ pub(super) async fn run(
                 .put_with(&at.network, &at.table, &at.key()?, &entry)
                 .await?;
             output.answer(&at.done("put")?, |_| format!("{} put", at.key))?;
-            return tell_everyone(client, &at.network, wait).await;
+            return wait_for_replication(client, &at.network, wait).await;
         }
         TableCommand::Rm { at, wait } => {
             client.remove(&at.network, &at.table, &at.key()?).await?;
             output.answer(&at.done("removed")?, |_| format!("{} removed", at.key))?;
-            return tell_everyone(client, &at.network, wait).await;
+            return wait_for_replication(client, &at.network, wait).await;
         }
         TableCommand::Watch {
             network,
@@ -118,12 +118,12 @@ fn encoding(base64: bool) -> Encoding {
 }
 
 /// With `--wait`, waits until all live members have applied the changes of this node.
-async fn tell_everyone(client: &Client, network: &str, wait: Wait) -> Result<(), CliError> {
+async fn wait_for_replication(client: &Client, network: &str, wait: Wait) -> Result<(), CliError> {
     let Some(limit) = wait.limit() else {
         return Ok(());
     };
     let applied = client.applied(network, limit).await?;
-    told_everyone(Some(&applied), limit)
+    check_replicated(Some(&applied), limit)
 }
 
 fn parse(text: &str, encoding: Encoding) -> Result<Blob, CliError> {

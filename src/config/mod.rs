@@ -23,7 +23,7 @@ pub use api::TlsApi;
 pub use docker::{Docker, DockerMode};
 pub use figures::Figures;
 pub use setting::{
-    Advertise, Carrier, CertificateLife, DnsListen, DnsTtl, HttpListen, KeyRotation, Listen,
+    Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, HttpListen, KeyRotation, Listen,
     LogFormat, Profile, Resolver, Secret, Seed, SettingError, WireVersion,
 };
 pub use text::read_text;
@@ -167,7 +167,7 @@ pub struct Layer {
     pub plugin_dir: Option<PathBuf>,
     /// Data plane of overlay networks.
     #[serde(default, deserialize_with = "setting::one")]
-    pub dataplane: Option<Carrier>,
+    pub dataplane: Option<DataplaneMode>,
     /// Implementation of WireGuard.
     #[serde(default, deserialize_with = "setting::one")]
     pub wireguard: Option<WireguardMode>,
@@ -330,7 +330,7 @@ pub struct Config {
     /// Directory of driver plugins, instead of Docker's.
     pub plugin_dir: Option<PathBuf>,
     /// Data plane of overlay networks; `None` uses the kernel if possible.
-    pub dataplane: Option<Carrier>,
+    pub dataplane: Option<DataplaneMode>,
     /// Implementation of WireGuard.
     pub wireguard: WireguardMode,
     /// UDP port of WireGuard.

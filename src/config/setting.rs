@@ -39,7 +39,7 @@ pub enum LogFormat {
 
 /// Data plane of overlay networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Carrier {
+pub enum DataplaneMode {
     /// The kernel. If it lacks a feature, the node does not start.
     Kernel,
     /// None. All other functions are available.
@@ -122,7 +122,7 @@ impl FromStr for DockerMode {
     }
 }
 
-impl FromStr for Carrier {
+impl FromStr for DataplaneMode {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {

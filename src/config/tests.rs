@@ -138,7 +138,7 @@ fn settings_are_accepted_as_they_are_written_on_the_command_line() {
         (config.log_format, config.wire_version),
         (LogFormat::Json, 1)
     );
-    assert_eq!(config.dataplane, Some(Carrier::None));
+    assert_eq!(config.dataplane, Some(DataplaneMode::None));
 }
 
 #[test]

@@ -24,7 +24,7 @@ use crate::{
 /// Interval of the check for unused leases.
 const RETURN_EVERY: Duration = Duration::from_secs(1);
 /// How long an attempt to return leases waits until the other nodes know that the endpoints are gone.
-pub(super) const HEARD_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Allocates the addresses of endpoints from the leases of this node.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ impl AddressLeases {
         wanted: &[IpAddr],
     ) -> Result<Vec<Prefix>, ControllerError> {
         let mut taken = Vec::new();
-        for (family, wanted) in wishes(network, wanted)? {
+        for (family, wanted) in requests(network, wanted)? {
             match self.take_address(leases, network, (family, wanted)).await {
                 Ok(address) => taken.extend(address),
                 Err(refused) => {
@@ -64,8 +64,8 @@ impl AddressLeases {
         network: &NetworkRecord,
         (family, wanted): (Family, Option<IpAddr>),
     ) -> Result<Option<Prefix>, ControllerError> {
-        let wish = wanted.map_or(LeaseRequest::Any(family), LeaseRequest::Specific);
-        let found = match self.carry_out(leases, network, wish).await {
+        let requested = wanted.map_or(LeaseRequest::Any(family), LeaseRequest::Specific);
+        let found = match self.execute_request(leases, network, requested).await {
             Err(error) if !leases.is_confirmed() && needs_leader(&error) => {
                 let former = self.former_address(network.id, (family, wanted));
                 Some(former.await?.ok_or(error)?)
@@ -118,14 +118,14 @@ impl AddressLeases {
     }
 
     /// Executes a lease request, with the leader if necessary. Returns the address that was allocated or transferred.
-    pub(super) async fn carry_out(
+    pub(super) async fn execute_request(
         &self,
         leases: &mut LeaseClient,
         network: &NetworkRecord,
-        wish: LeaseRequest,
+        requested: LeaseRequest,
     ) -> Result<Option<IpAddr>, ControllerError> {
         let node = self.context.parts.node;
-        let mut step = leases.step((network.id, node), wish, self.context.now());
+        let mut step = leases.step((network.id, node), requested, self.context.now());
         loop {
             let question = match step {
                 LeaseStep::Send(question) => question,
@@ -140,11 +140,16 @@ impl AddressLeases {
                 Ok(outcome) => (LeaseAnswer::Applied(outcome), None),
                 Err(error) => (what_it_means(&error), Some(error)),
             };
-            step = leases.handle_answer((network, node), (wish, answer), &used, self.context.now());
+            step = leases.handle_answer(
+                (network, node),
+                (requested, answer),
+                &used,
+                self.context.now(),
+            );
             if let (LeaseStep::Done, Some(refused)) = (&step, refused) {
                 let is_alone = matches!(refused, ControllerError::NoLeader);
                 return Err(if is_alone {
-                    alone(leases, network, wish)
+                    alone(leases, network, requested)
                 } else {
                     refused
                 });
@@ -205,7 +210,7 @@ impl AddressLeases {
         match self.context.network_by_id(network).await {
             Ok(record) if record.subnets.is_empty() => Ok(()),
             Ok(record) => {
-                let renewed = self.carry_out(&mut leases, &record, LeaseRequest::Confirm);
+                let renewed = self.execute_request(&mut leases, &record, LeaseRequest::Confirm);
                 renewed.await.map(drop)
             }
             Err(ControllerError::NoSuchNetwork(_)) => Ok(()),
@@ -247,7 +252,7 @@ impl AddressLeases {
             return Ok(());
         }
         // No node may still assign the address to the removed endpoint when the next one gets it.
-        match self.context.barrier(network, HEARD_WITHIN).await {
+        match self.context.barrier(network, APPLIED_WITHIN).await {
             Ok(applied) if applied.lacking.is_empty() => {}
             Ok(_) => return Ok(()),
             Err(ControllerError::Stopped) => return Err(Stopped),
@@ -285,7 +290,7 @@ impl AddressLeases {
             return Ok(());
         };
         // No node may still assign an address to a removed endpoint when the next one gets it.
-        let applied = self.context.barrier(network, HEARD_WITHIN).await?;
+        let applied = self.context.barrier(network, APPLIED_WITHIN).await?;
         if !applied.lacking.is_empty() {
             return Ok(());
         }
@@ -311,8 +316,8 @@ impl AddressLeases {
                 .disk(move |store| store.forget_former(network, Some(prefix)))
                 .await?;
             let record = self.context.network_by_id(network).await?;
-            let wish = LeaseRequest::Return(lease);
-            self.carry_out(&mut leases, &record, wish).await
+            let requested = LeaseRequest::Return(lease);
+            self.execute_request(&mut leases, &record, requested).await
         };
         if let Err(error) = returned.await {
             let prefix = lease.prefix;
@@ -344,9 +349,13 @@ pub(super) fn needs_leader(error: &ControllerError) -> bool {
 }
 
 /// Returns the error for a request that needs a leader.
-fn alone(leases: &LeaseClient, network: &NetworkRecord, wish: LeaseRequest) -> ControllerError {
+fn alone(
+    leases: &LeaseClient,
+    network: &NetworkRecord,
+    requested: LeaseRequest,
+) -> ControllerError {
     let name = network.name.clone();
-    match wish {
+    match requested {
         _ if !leases.is_confirmed() => ControllerError::LeasesUnknown(name),
         LeaseRequest::Any(family) => ControllerError::NoAddressAlone {
             network: name,
@@ -388,20 +397,20 @@ fn changes_nothing(error: &ControllerError) -> bool {
 }
 
 /// Returns the requested address for each family of the network.
-pub(super) fn wishes(
+pub(super) fn requests(
     network: &NetworkRecord,
     wanted: &[IpAddr],
 ) -> Result<Vec<(Family, Option<IpAddr>)>, ControllerError> {
     let mut left = wanted.to_vec();
-    let mut wishes = Vec::new();
+    let mut requests = Vec::new();
     for family in network.families() {
         let at = left
             .iter()
             .position(|address| Family::of(*address) == family);
-        wishes.push((family, at.map(|at| left.remove(at))));
+        requests.push((family, at.map(|at| left.remove(at))));
     }
     match left.first() {
-        None => Ok(wishes),
+        None => Ok(requests),
         Some(address) => Err(ControllerError::NoSubnet {
             network: network.name.clone(),
             address: *address,

@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    AddressLeases, ControllerError, EngineEndpoints, address_leases::HEARD_WITHIN, engine::has,
+    AddressLeases, ControllerError, EngineEndpoints, address_leases::APPLIED_WITHIN, engine::has,
     keys::Request, pools::blocks_table,
 };
 use crate::{
@@ -210,10 +210,10 @@ impl AddressLeases {
     async fn extend_leases(
         &self,
         network: &NetworkRecord,
-        wish: LeaseRequest,
+        requested: LeaseRequest,
     ) -> Result<bool, ControllerError> {
         let mut leases = self.context.locks.lock(network.id).await;
-        match self.carry_out(&mut leases, network, wish).await {
+        match self.execute_request(&mut leases, network, requested).await {
             Ok(_) => Ok(true),
             Err(ControllerError::Refused(AllocatorError::NoFreeAddress(_))) => Ok(false),
             Err(error) => {
@@ -326,7 +326,7 @@ impl EngineEndpoints {
         let applied = self.context.now();
         if !self
             .context
-            .barrier(network, HEARD_WITHIN)
+            .barrier(network, APPLIED_WITHIN)
             .await?
             .lacking
             .is_empty()
@@ -336,12 +336,16 @@ impl EngineEndpoints {
         let Ok(mut leases) = timeout(LOCK_WITHIN, self.context.locks.lock(network)).await else {
             return Ok(TransferReply::Retry);
         };
-        let wish = LeaseRequest::Transfer(Transfer {
+        let requested = LeaseRequest::Transfer(Transfer {
             to,
             wanted,
             applied,
         });
-        match self.addresses.carry_out(&mut leases, &record, wish).await {
+        match self
+            .addresses
+            .execute_request(&mut leases, &record, requested)
+            .await
+        {
             Ok(Some(address)) => {
                 tracing::debug!(network = %record.name, %address, node = %to, "address transferred to another node");
                 Ok(TransferReply::Transferred(address))

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Context, ControllerError, Setup, attachment::insist, ipam::for_driver};
+use super::{Context, ControllerError, Setup, attachment::ignore_refusal, ipam::for_driver};
 use crate::{
     core::{
         allocator::Action,
@@ -101,7 +101,11 @@ impl NetworkAllocators {
     }
 
     /// Calls the allocator for a network whenever this node leads, until the network record changes.
-    pub(super) async fn allocate_at_last(self, network: NetworkRecord, changed: CancellationToken) {
+    pub(super) async fn allocate_with_retries(
+        self,
+        network: NetworkRecord,
+        changed: CancellationToken,
+    ) {
         let reason = reason(&network).cloned();
         let reason = reason.or_else(|| Some("waiting for the allocator of its driver".to_owned()));
         self.context.show(network.id, Setup::Pending { reason });
@@ -127,7 +131,7 @@ impl NetworkAllocators {
                         if log.is_new(&error) {
                             tracing::warn!(network = %network.name, %error, "network not allocated, retrying");
                         }
-                        self.say_why_not(&network, &error).await;
+                        self.publish_error(&network, &error).await;
                     }
                 }
             }
@@ -194,7 +198,7 @@ impl NetworkAllocators {
     }
 
     /// Commits the first error, so that every node can show it. Later ones are only logged.
-    async fn say_why_not(&self, network: &NetworkRecord, error: &ControllerError) {
+    async fn publish_error(&self, network: &NetworkRecord, error: &ControllerError) {
         if reason(network).is_some() {
             return;
         }
@@ -219,7 +223,7 @@ impl NetworkAllocators {
     }
 
     /// Releases what this node's allocator has allocated for a removed network. Retries until it succeeds.
-    pub(super) async fn give_up_at_last(self, network: NetworkId) {
+    pub(super) async fn release_with_retries(self, network: NetworkId) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {
@@ -249,7 +253,7 @@ impl NetworkAllocators {
             return Ok(());
         };
         match self.allocator(&driver).await {
-            Ok(Some(allocator)) => insist(allocator.free(network).await)?,
+            Ok(Some(allocator)) => ignore_refusal(allocator.free(network).await)?,
             // The driver is not installed any more, and its allocations are gone with it.
             Ok(None) | Err(ControllerError::Registry(RegistryError::NotFound(_))) => {}
             Err(error) => return Err(error),

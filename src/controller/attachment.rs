@@ -26,7 +26,7 @@ use crate::{
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
 /// Delay before the list of nodes is sent to a driver again.
-const TELL_AGAIN: Duration = Duration::from_secs(5);
+const RESEND_NODES_AFTER: Duration = Duration::from_secs(5);
 
 /// Attaches this node to networks: creates them in their drivers, and sends the drivers the entries of other nodes.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ impl NetworkAttachments {
             () = removed.cancelled() => {}
         }
         self.context.show(id, Setup::Removing);
-        self.take_down_at_last(&network).await;
+        self.take_down_with_retries(&network).await;
         used.release(&self.context.parts.registry);
         self.context.setups.send_modify(|setups| {
             setups.remove(&id);
@@ -83,7 +83,7 @@ impl NetworkAttachments {
         loop {
             let network = &record.borrow_and_update().clone();
             let mut has_changed = false;
-            let ready = self.set_up_at_last(network).await;
+            let ready = self.set_up_with_retries(network).await;
             used.acquire(&self.context.parts.registry, network).await;
             let tables = ready
                 .interests
@@ -93,7 +93,7 @@ impl NetworkAttachments {
             self.tables.driver_tables.send_modify(|of| {
                 of.insert(network.id, tables);
             });
-            let (told, all_told) = oneshot::channel();
+            let (told, all_delivered) = oneshot::channel();
             let fed = async {
                 if ready.interests.is_empty() {
                     drop(told);
@@ -113,10 +113,10 @@ impl NetworkAttachments {
                         ready.session.cancel();
                     }
                     // Ends with the node.
-                    _stopped = self.tell_nodes(&*ready.driver) => std::future::pending().await,
+                    _stopped = self.send_node_changes(&*ready.driver) => std::future::pending().await,
                 }
             };
-            let settled = self.settle(&ready, network, all_told);
+            let settled = self.settle(&ready, network, all_delivered);
             let sandboxes = async {
                 tokio::select! {
                     () = self.leave_with_sandboxes(&*ready.driver, network) => {}
@@ -134,7 +134,7 @@ impl NetworkAttachments {
         }
     }
 
-    async fn set_up_at_last(&self, network: &NetworkRecord) -> Ready {
+    async fn set_up_with_retries(&self, network: &NetworkRecord) -> Ready {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {
@@ -182,13 +182,13 @@ impl NetworkAttachments {
         &self,
         ready: &Ready,
         network: &NetworkRecord,
-        all_told: oneshot::Receiver<()>,
+        all_delivered: oneshot::Receiver<()>,
     ) {
-        self.revive_at_last(ready, network).await;
+        self.restore_with_retries(ready, network).await;
         let settled = async {
             // A driver without tables of interest receives no entries.
-            let _ = all_told.await;
-            settle_at_last(&*ready.driver, network).await;
+            let _ = all_delivered.await;
+            report_initial_sync(&*ready.driver, network).await;
         };
         tokio::select! {
             () = settled => {}
@@ -198,10 +198,10 @@ impl NetworkAttachments {
 
     /// Restores the stored endpoints in the driver. The network is ready after the first attempt. Ends at the latest with the
     /// driver's session, but never within a step.
-    async fn revive_at_last(&self, ready: &Ready, network: &NetworkRecord) {
+    async fn restore_with_retries(&self, ready: &Ready, network: &NetworkRecord) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
-        let mut all = self.revive(&*ready.driver, network, &log).await;
+        let mut all = self.restore_endpoints(&*ready.driver, network, &log).await;
         if !ready.session.is_cancelled() {
             self.context.show(network.id, Setup::Ready);
             tracing::info!(network = %network.name, "network ready");
@@ -211,12 +211,17 @@ impl NetworkAttachments {
                 () = backoff.wait() => {}
                 () = ready.session.cancelled() => return,
             }
-            all = self.revive(&*ready.driver, network, &log).await;
+            all = self.restore_endpoints(&*ready.driver, network, &log).await;
         }
     }
 
     /// Restores each stored endpoint in the driver. Returns whether all succeeded; a failure does not affect the others.
-    async fn revive(&self, driver: &dyn Driver, network: &NetworkRecord, log: &RetryLog) -> bool {
+    async fn restore_endpoints(
+        &self,
+        driver: &dyn Driver,
+        network: &NetworkRecord,
+        log: &RetryLog,
+    ) -> bool {
         let _lock = self.context.locks.lock(network.id).await;
         let endpoints = match self.context.own_endpoints(network.id).await {
             Ok(endpoints) => endpoints,
@@ -238,7 +243,7 @@ impl NetworkAttachments {
         };
         for endpoint in endpoints {
             let name = endpoint.record.name.clone();
-            if let Err(error) = self.revive_one(driver, endpoint).await {
+            if let Err(error) = self.restore_endpoint(driver, endpoint).await {
                 if log.is_new(format_args!("{name}: {error}")) {
                     tracing::warn!(network = %network.name, endpoint = %name, %error, "cannot restore the endpoint, retrying");
                 }
@@ -248,7 +253,7 @@ impl NetworkAttachments {
         all
     }
 
-    async fn revive_one(
+    async fn restore_endpoint(
         &self,
         driver: &dyn Driver,
         endpoint: StoredEndpoint,
@@ -276,7 +281,7 @@ impl NetworkAttachments {
         for record in intended.into_iter().filter(|of| of.network == network.id) {
             let id = record.id;
             if let Some(driver) = driver {
-                insist(driver.forget_endpoint(network.id, id).await)?;
+                ignore_refusal(driver.forget_endpoint(network.id, id).await)?;
             }
             self.context
                 .disk(move |store| store.remove_endpoint_intent(id))
@@ -307,7 +312,7 @@ impl NetworkAttachments {
         }
     }
 
-    async fn take_down_at_last(&self, network: &NetworkRecord) {
+    async fn take_down_with_retries(&self, network: &NetworkRecord) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         while let Err(error) = self.take_down(network).await {
@@ -335,16 +340,17 @@ impl NetworkAttachments {
         let mut failed = None;
         for StoredEndpoint { record, .. } in self.context.own_endpoints(network.id).await? {
             if let Some(driver) = &driver
-                && let Err(error) = insist(driver.delete_endpoint(network.id, record.id).await)
+                && let Err(error) =
+                    ignore_refusal(driver.delete_endpoint(network.id, record.id).await)
             {
                 failed = Some(error);
                 continue;
             }
             if let Some(ipam) = Ipam::of(network) {
                 let leaving: Vec<Prefix> = record.addresses().collect();
-                let who = (record.id, Some(record.mac));
+                let address_owner = (record.id, Some(record.mac));
                 self.ipam
-                    .note_leaving(&ipam, network, (who, &leaving))
+                    .note_leaving(&ipam, network, (address_owner, &leaving))
                     .await?;
             }
             self.context
@@ -357,7 +363,7 @@ impl NetworkAttachments {
         }
         intended?;
         if let Some(driver) = &driver {
-            insist(driver.delete_network(network.id).await)?;
+            ignore_refusal(driver.delete_network(network.id).await)?;
         }
         let id = network.id;
         self.context
@@ -407,7 +413,7 @@ impl NetworkAttachments {
     }
 
     /// Notifies a driver with cluster-wide connectivity of each node that joins, leaves or fails. Ends only with the node.
-    pub(super) async fn tell_nodes(&self, driver: &dyn Driver) -> Result<(), Stopped> {
+    pub(super) async fn send_node_changes(&self, driver: &dyn Driver) -> Result<(), Stopped> {
         if driver.capability().connectivity_scope == Scope::Local {
             std::future::pending::<()>().await;
         }
@@ -428,7 +434,7 @@ impl NetworkAttachments {
                 if log.is_new(&error) {
                     tracing::warn!(%error, "cannot send the list of nodes to a driver, retrying");
                 }
-                tokio::time::sleep(TELL_AGAIN).await;
+                tokio::time::sleep(RESEND_NODES_AFTER).await;
                 continue;
             }
             log = RetryLog::default();
@@ -474,7 +480,7 @@ impl Used {
 }
 
 /// Ignores a driver's refusal to delete an object: the cluster has removed it.
-pub(super) fn insist(outcome: Result<(), DriverError>) -> Result<(), DriverError> {
+pub(super) fn ignore_refusal(outcome: Result<(), DriverError>) -> Result<(), DriverError> {
     match outcome {
         Err(error @ DriverError::Refused { .. }) => {
             tracing::warn!(%error, "a driver refused to delete a removed object, ignored");
@@ -485,7 +491,7 @@ pub(super) fn insist(outcome: Result<(), DriverError>) -> Result<(), DriverError
 }
 
 /// Notifies a driver that it has received all existing entries.
-async fn settle_at_last(driver: &dyn Driver, network: &NetworkRecord) {
+async fn report_initial_sync(driver: &dyn Driver, network: &NetworkRecord) {
     let mut backoff = Backoff::new(RETRY);
     let log = RetryLog::default();
     while let Err(error) = driver.initial_sync_done(network.id).await {

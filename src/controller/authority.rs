@@ -35,7 +35,7 @@ use crate::{
     },
     runtime::{
         Stopped,
-        trust::{Statement, Token, Vouched, digest},
+        trust::{CaSigned, Statement, Token, digest},
     },
 };
 
@@ -163,11 +163,11 @@ impl AuthorityRotation {
             .leader()
             .ok_or(ControllerError::NoLeader)?;
         let answer = if leader == self.context.parts.node {
-            self.begin_succession(skips_unreachable).await
+            self.begin_ca_rotation(skips_unreachable).await
         } else {
             let address = self.context.parts.handle.address(leader).await?;
             let peer = (leader, address.ok_or(ControllerError::NoLeader)?);
-            let request = Request::Succeed { skips_unreachable };
+            let request = Request::RotateCa { skips_unreachable };
             let answer = self.trust.ask(peer, &request).await;
             let answer = answer.ok_or(ControllerError::NoLeader)?;
             codec::decode(&answer).map_err(|_malformed| ControllerError::NoLeader)?
@@ -185,7 +185,7 @@ impl AuthorityRotation {
     }
 
     /// Creates and announces the next authority, unless a rotation is in progress.
-    pub(super) async fn begin_succession(&self, skips_unreachable: bool) -> SucceedAnswer {
+    pub(super) async fn begin_ca_rotation(&self, skips_unreachable: bool) -> SucceedAnswer {
         let Some(present) = self.certificates.authority().filter(|_| self.leads()) else {
             return SucceedAnswer::NotLeader;
         };
@@ -223,7 +223,7 @@ impl AuthorityRotation {
     }
 
     /// Executes the steps of [`CaRotationPlanner`] while this node leads.
-    pub(super) async fn lead_succession(self) -> Result<(), Stopped> {
+    pub(super) async fn lead_ca_rotation(self) -> Result<(), Stopped> {
         let mut change: Option<CaRotationPlanner> = None;
         loop {
             let agreed = self.agreed_authorities().filter(|_| self.leads());
@@ -311,7 +311,7 @@ impl AuthorityRotation {
     ) -> Vec<(NodeId, MemberTrust)> {
         let told = stream::iter(members).map(|node| async move {
             if node == self.context.parts.node {
-                return Some((node, self.come_to_trust(version, node).await.ok()?));
+                return Some((node, self.update_trust(version, node).await.ok()?));
             }
             let peer = (node, *others.get(&node)?);
             let answer = self.trust.ask(peer, &Request::Trust(version)).await?;
@@ -323,7 +323,7 @@ impl AuthorityRotation {
 
     /// Trusts this version of the authorities or a later one, renews the certificate if necessary, and returns the state of this
     /// node.
-    pub(super) async fn come_to_trust(
+    pub(super) async fn update_trust(
         &self,
         version: u64,
         from: NodeId,
@@ -368,7 +368,7 @@ impl AuthorityRotation {
         peer: (NodeId, SocketAddr),
     ) -> Result<Option<Authorities>, ControllerError> {
         let asked = self.trust.ask_voter(peer, &Request::Authorities);
-        let Some(known): Option<Vouched<Authorities>> = asked.await else {
+        let Some(known): Option<CaSigned<Authorities>> = asked.await else {
             return Ok(None);
         };
         let credentials = self.trust.own_credentials().await?;

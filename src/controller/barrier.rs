@@ -66,7 +66,7 @@ impl Context {
     pub async fn confirm(&self, limit: Duration) -> Result<Freshness, ControllerError> {
         let (raft, handle) = (&self.parts.raft, &self.parts.handle);
         let confirmed = raft.confirmed().await;
-        let agreed = confirmed.map(|confirmed| confirmed.last_dot);
+        let agreed = confirmed.map(|confirmed| confirmed.last_entry_seq);
         let mut revision = handle.revision();
         let reached = async {
             loop {

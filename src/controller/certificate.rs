@@ -32,14 +32,14 @@ use crate::{
 
 /// Validity periods of credentials.
 #[derive(Clone, Copy, Debug)]
-pub struct Lives {
+pub struct Lifetimes {
     /// Validity of a certificate that this node signs as the leader.
     pub certificate: Duration,
     /// How long a datagram key encrypts new datagrams while this node leads.
     pub datagram_key: Duration,
 }
 
-impl Default for Lives {
+impl Default for Lifetimes {
     fn default() -> Self {
         Self {
             certificate: VALID_FOR,
@@ -155,7 +155,7 @@ impl Certificates {
                 RenewalAction::Now => match self.renew().await {
                     Ok(()) => renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng),
                     Err(error) => {
-                        tell(&error, renewal.validity(), self.certificate_time());
+                        log_failure(&error, renewal.validity(), self.certificate_time());
                         renewal.handle_failed(self.context.now());
                     }
                 },
@@ -309,7 +309,7 @@ impl Certificates {
 }
 
 /// Logs a failed renewal, with the remaining time.
-fn tell(error: &RenewError, validity: Validity, now: UnixMillis) {
+fn log_failure(error: &RenewError, validity: Validity, now: UnixMillis) {
     match validity.standing(now) {
         CertificateStatus::Expired => tracing::warn!(
             %error,

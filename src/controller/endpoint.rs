@@ -170,8 +170,8 @@ impl Endpoints {
                 if driver.capability().requires_mac {
                     mac = mac.or_else(|| Some(Mac::random(&mut entropy())));
                 }
-                let wish = (wanted, (id, mac));
-                self.ipam.ask_addresses(&ipam, network, wish).await?
+                let requested = (wanted, (id, mac));
+                self.ipam.ask_addresses(&ipam, network, requested).await?
             }
             None => {
                 self.addresses
@@ -219,7 +219,7 @@ impl Endpoints {
             Ok(given) => given,
             Err(refused) => {
                 if is_older {
-                    self.settle_intended(&*driver, record, &refused).await?;
+                    self.finish_intent(&*driver, record, &refused).await?;
                 }
                 return Err(refused.into());
             }
@@ -250,7 +250,7 @@ impl Endpoints {
 
     /// Handles a failed creation of an endpoint. If the driver may have created it and cannot delete it now, the intent is kept
     /// without the address, which is released immediately.
-    async fn settle_intended(
+    async fn finish_intent(
         &self,
         driver: &dyn Driver,
         record: EndpointRecord,
@@ -449,9 +449,9 @@ impl Endpoints {
             }
         }
         if let Some(ipam) = Ipam::of(network) {
-            let who = (stored.record.id, Some(stored.record.mac));
+            let address_owner = (stored.record.id, Some(stored.record.mac));
             self.ipam
-                .note_leaving(&ipam, network, (who, &leaving))
+                .note_leaving(&ipam, network, (address_owner, &leaving))
                 .await?;
         }
         self.erase(driver.as_deref(), network, &stored.record)

@@ -17,7 +17,7 @@ use tokio::{sync::watch, time::sleep};
 use super::{
     AddressLeases, Context, ControllerError, EndpointView, Endpoints, EngineView, EntryPublisher,
     Held, HeldEndpoint, IpamDrivers, MemberDirectory, Networks,
-    address_leases::{needs_leader, wishes, with_length},
+    address_leases::{needs_leader, requests, with_length},
     endpoint::mac_of,
     entropy,
     ipam::Ipam,
@@ -38,7 +38,7 @@ const ELECTION_MAX: Duration = Duration::from_secs(10);
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
 /// How long the stop of a container may wait until other nodes know of it, so that they send no packets to a removed address.
-const HEARD_WITHIN: Duration = Duration::from_millis(100);
+const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 
 /// The networks, addresses and endpoints of the container engine on this host.
 #[derive(Clone)]
@@ -229,12 +229,12 @@ impl EngineEndpoints {
     pub async fn create(
         &self,
         network: NetworkId,
-        wish: HeldEndpoint,
+        requested: HeldEndpoint,
     ) -> Result<EndpointView, ControllerError> {
         let network = self.ready_by_id(network).await?;
         let this = self.clone();
         self.context
-            .finish(async move { this.create_now(&network, wish).await })
+            .finish(async move { this.create_now(&network, requested).await })
             .await
     }
 
@@ -288,7 +288,7 @@ impl EngineEndpoints {
         let this = self.clone();
         let left = self.context.finish(async move {
             this.endpoints
-                .leave_applied_now(&network, &endpoint.to_string(), HEARD_WITHIN)
+                .leave_applied_now(&network, &endpoint.to_string(), APPLIED_WITHIN)
                 .await
                 .map(drop)
         });
@@ -324,8 +324,10 @@ impl EngineEndpoints {
         let taken = match &ipam {
             Some(ipam) => {
                 // The endpoint has no id yet, so use a random one.
-                let who = (EndpointId::random(&mut entropy()), None);
-                self.ipam.ask_address(ipam, network, (wanted, who)).await?
+                let address_owner = (EndpointId::random(&mut entropy()), None);
+                self.ipam
+                    .ask_address(ipam, network, (wanted, address_owner))
+                    .await?
             }
             None => {
                 self.addresses
@@ -389,7 +391,7 @@ impl EngineEndpoints {
     async fn create_now(
         &self,
         network: &NetworkRecord,
-        wish: HeldEndpoint,
+        requested: HeldEndpoint,
     ) -> Result<EndpointView, ControllerError> {
         let _lock = self.context.locks.lock(network.id).await;
         let HeldEndpoint {
@@ -397,7 +399,7 @@ impl EngineEndpoints {
             name,
             addresses,
             mac,
-        } = wish;
+        } = requested;
         let same_id = self.context.own_endpoint_by_id(network.id, id).await?;
         let same = |stored: &&StoredEndpoint| {
             let record = &stored.record;
@@ -414,7 +416,7 @@ impl EngineEndpoints {
             return Err(ControllerError::EndpointExists { network, name });
         }
         let mut prefixes = Vec::new();
-        for (_, address) in wishes(network, &addresses)? {
+        for (_, address) in requests(network, &addresses)? {
             let Some(address) = address else { continue };
             let own = self.context.own_endpoint_at(network.id, address).await?;
             if own.is_some() {

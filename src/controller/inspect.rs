@@ -179,10 +179,10 @@ impl Endpoints {
                 Some(stored) => is_of(stored, &entry),
                 None => {
                     let key = view.record.id.0.to_be_bytes();
-                    let says_so = explained
+                    let reports_full_disk = explained
                         .as_ref()
                         .is_some_and(|explained| explained.endpoint == Some(view.record.id));
-                    entry.owner == view.node && (says_so || *entry.key.as_bytes() == key)
+                    entry.owner == view.node && (reports_full_disk || *entry.key.as_bytes() == key)
                 }
             };
             if is_its {

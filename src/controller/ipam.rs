@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use super::{
     Context, ControllerError, IpamRequest, NetworkRequest, SubnetRequest,
-    address_leases::wishes,
+    address_leases::requests,
     allocation::{self},
     ipam_journal::ReleaseScope,
 };
@@ -34,7 +34,7 @@ const RESERVED: &str = "weft.ipam.reserved.";
 const OPTION: &str = "weft.ipam.option.";
 
 /// The endpoint that gets an address, and its MAC address if known.
-pub(super) type Who = (EndpointId, Option<Mac>);
+pub(super) type AddressOwner = (EndpointId, Option<Mac>);
 
 /// The IPAM driver of a network and its parameters, as stored in the network's options.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -136,7 +136,7 @@ impl Ipam {
     pub(super) fn asked_for(
         &self,
         network: &NetworkRecord,
-        (endpoint, mac): Who,
+        (endpoint, mac): AddressOwner,
         address: IpAddr,
     ) -> Option<AddressIntent> {
         let mut pools = network.subnets.iter().zip(&self.pools);
@@ -185,26 +185,27 @@ impl IpamDrivers {
     /// Requests the pools of a new network from an IPAM driver. On failure, releases all of them.
     pub(super) async fn take_pools(
         &self,
-        wish: IpamRequest,
+        requested: IpamRequest,
         capability: Capability,
         request: &mut NetworkRequest,
     ) -> Result<Ipam, ControllerError> {
-        let driver = self.ipam_driver(&wish.driver).await?;
+        let driver = self.ipam_driver(&requested.driver).await?;
         let spaces = driver.spaces();
         let mut ipam = Ipam {
-            driver: wish.driver,
+            driver: requested.driver,
             space: match capability.data_scope {
                 Scope::Local => spaces.local,
                 Scope::Global => spaces.global,
             },
-            options: wish.options,
+            options: requested.options,
             pools: Vec::new(),
         };
         let mut any_v6 = None;
         if request.subnets.is_empty() {
             request.subnets.push(SubnetRequest::default());
         }
-        let is_v6 = |wish: &SubnetRequest| wish.prefix.is_some_and(|of| of.0.addr().is_ipv6());
+        let is_v6 =
+            |requested: &SubnetRequest| requested.prefix.is_some_and(|of| of.0.addr().is_ipv6());
         if request.ipv6 && !request.subnets.iter().any(is_v6) {
             // A pool of that family, without a requested prefix.
             request.subnets.push(SubnetRequest::default());
@@ -249,11 +250,14 @@ impl IpamDrivers {
         &self,
         ipam: &Ipam,
         network: &NetworkRecord,
-        (wanted, who): (&[IpAddr], Who),
+        (wanted, address_owner): (&[IpAddr], AddressOwner),
     ) -> Result<Vec<Prefix>, ControllerError> {
         let mut given = Vec::new();
-        for wish in wishes(network, wanted)? {
-            match self.ask_address(ipam, network, (wish, who)).await {
+        for requested in requests(network, wanted)? {
+            match self
+                .ask_address(ipam, network, (requested, address_owner))
+                .await
+            {
                 Ok(address) => given.extend(address),
                 Err(refused) => {
                     self.return_asked(network, ReleaseScope::Given).await?;
@@ -269,7 +273,7 @@ impl IpamDrivers {
         &self,
         ipam: &Ipam,
         network: &NetworkRecord,
-        ((family, wanted), (endpoint, mac)): ((Family, Option<IpAddr>), Who),
+        ((family, wanted), (endpoint, mac)): ((Family, Option<IpAddr>), AddressOwner),
     ) -> Result<Option<Prefix>, ControllerError> {
         let driver = self.ipam_driver(&ipam.driver).await?;
         self.replay(&*driver, ipam, network).await?;
@@ -401,13 +405,13 @@ impl IpamDrivers {
 async fn take_subnet(
     driver: &dyn IpamDriver,
     ipam: &Ipam,
-    (wish, v6): (SubnetRequest, bool),
+    (requested, v6): (SubnetRequest, bool),
     taken: &[Prefix],
 ) -> Result<(HeldPool, SubnetRequest), IpamError> {
     let request = PoolRequest {
         space: ipam.space.clone(),
-        pool: wish.prefix,
-        range: wish.range,
+        pool: requested.prefix,
+        range: requested.range,
         options: ipam.options.clone(),
         v6,
     };
@@ -415,10 +419,10 @@ async fn take_subnet(
     let mut asked = Vec::new();
     let outcome = async {
         // Reserve these addresses first: otherwise the driver could choose one of them as the gateway.
-        for reserved in &wish.reserved {
+        for reserved in &requested.reserved {
             take_address(driver, (&pool, Some(*reserved), false), &mut asked).await?;
         }
-        match (wish.gateway, pool.gateway) {
+        match (requested.gateway, pool.gateway) {
             (None, Some(gateway)) => Ok(gateway),
             (wanted, _) => take_address(driver, (&pool, wanted, true), &mut asked).await,
         }
@@ -427,14 +431,14 @@ async fn take_subnet(
         Ok(gateway) => {
             let held = HeldPool {
                 id: pool.id,
-                range: wish.range,
+                range: requested.range,
                 gateway,
-                reserved: wish.reserved.clone(),
+                reserved: requested.reserved.clone(),
             };
             let given = SubnetRequest {
                 prefix: Some(pool.prefix),
                 gateway: Some(gateway),
-                ..wish
+                ..requested
             };
             Ok((held, given))
         }

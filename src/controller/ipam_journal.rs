@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use super::{
     ControllerError, IpamDrivers,
     engine::has,
-    ipam::{Ipam, Who},
+    ipam::{AddressOwner, Ipam},
 };
 use crate::{
     core::model::{NetworkId, NetworkRecord, Prefix},
@@ -66,11 +66,11 @@ impl IpamDrivers {
         &self,
         ipam: &Ipam,
         network: &NetworkRecord,
-        (who, addresses): (Who, &[Prefix]),
+        (address_owner, addresses): (AddressOwner, &[Prefix]),
     ) -> Result<(), ControllerError> {
         for address in addresses {
             let address = address.0.addr();
-            if let Some(asked) = ipam.asked_for(network, who, address) {
+            if let Some(asked) = ipam.asked_for(network, address_owner, address) {
                 self.note_asked(asked).await?;
             }
         }

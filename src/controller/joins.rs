@@ -160,7 +160,7 @@ impl JoinService {
             .context
             .parts
             .tls
-            .who_is_at(member.addr, SIGN_OF_LIFE)
+            .node_at(member.addr, SIGN_OF_LIFE)
             .await;
         Ok(there.is_ok_and(|there| there == node))
     }
@@ -174,7 +174,7 @@ impl JoinService {
             other @ (TrustError::Make { .. }
             | TrustError::BadCa(_)
             | TrustError::BadCertificate(_)
-            | TrustError::Unvouched(_)
+            | TrustError::NotCaSigned(_)
             | TrustError::BadCredentials(_)) => {
                 tracing::error!(error = %other, "cannot issue a certificate for a joining node");
                 JoinRefusal::Busy

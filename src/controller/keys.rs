@@ -31,7 +31,7 @@ use crate::{
     },
     runtime::{
         Backoff, Stopped, WatchEvent, clock,
-        trust::{Statement, TrustError, Vouched},
+        trust::{CaSigned, Statement, TrustError},
     },
 };
 
@@ -64,7 +64,7 @@ pub(super) enum Request {
     /// [state](crate::core::wire::ca_rotation::MemberTrust) afterwards.
     Trust(u64),
     /// Asks the leader to replace the authority. The answer is a [`SucceedAnswer`](super::authority::SucceedAnswer).
-    Succeed {
+    RotateCa {
         /// Whether to continue without members that do not answer.
         skips_unreachable: bool,
     },
@@ -265,13 +265,13 @@ impl DatagramKeys {
     }
 
     /// Signs data of a voter with the key of the certificate authority.
-    pub(super) fn vouched<T: Statement>(&self, known: Option<T>) -> Option<Vouched<T>> {
-        match Vouched::sign(
+    pub(super) fn ca_signed<T: Statement>(&self, known: Option<T>) -> Option<CaSigned<T>> {
+        match CaSigned::sign(
             &self.certificates.authority()?,
             self.context.parts.cluster,
             known?,
         ) {
-            Ok(vouched) => Some(vouched),
+            Ok(ca_signed) => Some(ca_signed),
             Err(error) => {
                 tracing::error!(%error, "cannot sign the keyring or the list of authorities: members will not receive it");
                 None
@@ -325,7 +325,7 @@ impl DatagramKeys {
 
     async fn proven_ring(
         &self,
-        ring: &Vouched<AgreedRing>,
+        ring: &CaSigned<AgreedRing>,
     ) -> Result<Result<AgreedRing, TrustError>, ControllerError> {
         let credentials = self.trust.own_credentials().await?;
         let checked = ring.clone();
@@ -403,12 +403,12 @@ impl DatagramKeys {
         loop {
             sleep(pause).await;
             let status = self.context.parts.handle.status().await?;
-            let unvouched = status
+            let not_ca_signed = status
                 .stats
                 .netdb
                 .refused
-                .get(&netdb::RejectReason::Unvouched);
-            let unknown = status.stats.rejections.unknown_key + unvouched.unwrap_or(&0);
+                .get(&netdb::RejectReason::NotCaSigned);
+            let unknown = status.stats.rejections.unknown_key + not_ca_signed.unwrap_or(&0);
             let members = self.context.parts.handle.members().await?;
             let is_alone = status.alive <= 1 && members.len() > 1;
             if unknown == std::mem::replace(&mut seen, unknown) && !is_alone {

@@ -52,7 +52,7 @@ impl MemberDirectory {
 
     /// Returns the labels of all live nodes that have any, including this one.
     pub async fn node_labels(&self) -> Result<BTreeMap<NodeId, Labels>, ControllerError> {
-        let listed = self.list_said(LABELS_TABLE).await?;
+        let listed = self.list_node_entries(LABELS_TABLE).await?;
         let labels = listed.into_iter().filter_map(|entry| {
             let record: LabelsRecord = codec::decode(entry.value.as_bytes()).ok()?;
             Some((entry.owner, record.labels))
@@ -64,7 +64,7 @@ impl MemberDirectory {
     pub(super) async fn node_capabilities(
         &self,
     ) -> Result<BTreeMap<NodeId, Vec<Name>>, ControllerError> {
-        let listed = self.list_said(CAPABILITIES_TABLE).await?;
+        let listed = self.list_node_entries(CAPABILITIES_TABLE).await?;
         let capabilities = listed.into_iter().filter_map(|entry| {
             let record: CapabilitiesRecord = codec::decode(entry.value.as_bytes()).ok()?;
             let mut capabilities = record.capabilities;
@@ -159,7 +159,7 @@ impl MemberDirectory {
     }
 
     /// Returns the labels and capabilities of this node, to publish at the start.
-    pub(super) async fn said_at_start(&self) -> Result<Vec<TableEntry>, ControllerError> {
+    pub(super) async fn initial_entries(&self) -> Result<Vec<TableEntry>, ControllerError> {
         let labels = self.labels().await?;
         let record = CapabilitiesRecord {
             capabilities: self.context.parts.capabilities.clone(),
@@ -173,7 +173,7 @@ impl MemberDirectory {
         Ok(labels.into_iter().chain([capabilities]).collect())
     }
 
-    async fn list_said(&self, of: &str) -> Result<Vec<EntryView>, ControllerError> {
+    async fn list_node_entries(&self, of: &str) -> Result<Vec<EntryView>, ControllerError> {
         let listed = self
             .context
             .parts

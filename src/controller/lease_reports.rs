@@ -42,7 +42,7 @@ impl AddressLeases {
             };
             let Some(asked) = asked else { continue };
             let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));
-            while let Err(error) = self.claim_held(asked).await {
+            while let Err(error) = self.report_own_leases(asked).await {
                 if matches!(error, ControllerError::Stopped) {
                     return Err(Stopped);
                 }
@@ -55,7 +55,7 @@ impl AddressLeases {
         }
     }
 
-    async fn claim_held(&self, recovered: Hlc) -> Result<(), ControllerError> {
+    async fn report_own_leases(&self, recovered: Hlc) -> Result<(), ControllerError> {
         let held = self.all_it_has().await?;
         let node = self.context.parts.node;
         let claim = Action::ReportLeases {

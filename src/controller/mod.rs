@@ -70,7 +70,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use authority::AuthorityChange;
 pub use barrier::Freshness;
-pub use certificate::{CertificateView, Lives};
+pub use certificate::{CertificateView, Lifetimes};
 pub use decode::{MessageDirection, decode_any};
 pub use default_pools::DefaultPoolView;
 pub use endpoint_names::EndpointNames;
@@ -79,9 +79,9 @@ pub use faults::Faults;
 pub use keys::{KeysView, Rotated};
 pub use labels::reads_actions;
 pub use members::{MemberHistory, MemberNews, MemberWatch, TransitionView};
-pub use node_removal::Expelled;
+pub use node_removal::RemovedNode;
 pub use reachability::Reachability;
-pub use services::{Streams, says_removed};
+pub use services::{Streams, is_removal_error};
 pub use view::{
     AppliedView, DiskView, DriverCapability, DriverView, EndpointDetail, EndpointRequest,
     EndpointState, EndpointView, EngineView, EntryDetail, Held, HeldEndpoint, IpamRequest,
@@ -136,7 +136,7 @@ pub struct Dependencies {
     /// This node's TLS configuration, with a renewable certificate.
     pub tls: Tls,
     /// Validity periods of certificates and keys that this node creates as the leader.
-    pub lives: Lives,
+    pub lives: Lifetimes,
     /// The clocks.
     pub clock: Clock,
 }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long `network_create` waits for the setup on this node. The network exists even if the setup takes longer.
-const COURTESY: Duration = Duration::from_secs(2);
+const SETUP_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of endpoints that the error for a network in use names.
 const NAMED_MAX: usize = 8;
 
@@ -66,26 +66,26 @@ impl Networks {
         let allocation = allocator.as_ref().map(|allocator| allocator.needs());
         let mut allocation = allocation.unwrap_or_default();
         let avoid = self.ipam.routed().await?;
-        let ipam = match who_gives(ipam)? {
-            Giver::Driver(wish) => {
+        let ipam = match address_source(ipam)? {
+            AddressSource::Driver(spec) => {
                 let capability = driver.capability();
-                Some(self.ipam.take_pools(wish, capability, &mut request).await?)
+                Some(self.ipam.take_pools(spec, capability, &mut request).await?)
             }
-            Giver::Nobody => {
+            AddressSource::Disabled => {
                 check_no_subnets(&request, allocation)?;
                 allocation.subnets = false;
                 None
             }
-            Giver::Leader => None,
+            AddressSource::Leader => None,
         };
         if allocator.is_some_and(|allocator| allocator.is_asked()) {
             allocation::want(&mut request.options);
         }
         let name = request.name.clone();
-        let wish = wish(request, allocation, avoid);
+        let spec = spec(request, allocation, avoid);
         let action = match driver.capability().data_scope {
-            Scope::Global => Action::AllocateNetwork(wish),
-            Scope::Local => Action::AllocateLocalScope(wish),
+            Scope::Global => Action::AllocateNetwork(spec),
+            Scope::Local => Action::AllocateLocalScope(spec),
         };
         let outcome = match self.context.propose(action).await {
             Ok(outcome) => outcome,
@@ -110,7 +110,7 @@ impl Networks {
             false => record,
         };
         self.context
-            .until(record.id, COURTESY, |setup| setup == Some(&Setup::Ready))
+            .until(record.id, SETUP_WAIT, |setup| setup == Some(&Setup::Ready))
             .await;
         Ok(record)
     }
@@ -223,7 +223,7 @@ impl Networks {
             .propose(Action::RemoveNetwork { id: record.id })
             .await?;
         self.context
-            .until(record.id, COURTESY, |setup| setup.is_none())
+            .until(record.id, SETUP_WAIT, |setup| setup.is_none())
             .await;
         self.return_pools_of(Ipam::of(&record).as_ref()).await;
         Ok(())
@@ -250,26 +250,26 @@ fn state_of(carried: &[(NetworkId, SyncState)], network: NetworkId) -> Option<Sy
 }
 
 /// Allocator of a network's subnets and addresses.
-enum Giver {
+enum AddressSource {
     /// The leader, which is the default.
     Leader,
     /// An external IPAM driver.
     Driver(IpamRequest),
     /// None: the network has no addresses.
-    Nobody,
+    Disabled,
 }
 
 /// Selects the allocator. Rejects options for the built-in IPAM drivers.
-fn who_gives(ipam: Option<IpamRequest>) -> Result<Giver, DriverError> {
-    let Some(wish) = ipam else {
-        return Ok(Giver::Leader);
+fn address_source(ipam: Option<IpamRequest>) -> Result<AddressSource, DriverError> {
+    let Some(spec) = ipam else {
+        return Ok(AddressSource::Leader);
     };
-    let built_in = match wish.driver.as_str() {
-        DEFAULT_IPAM => Giver::Leader,
-        NULL_IPAM => Giver::Nobody,
-        _ => return Ok(Giver::Driver(wish)),
+    let built_in = match spec.driver.as_str() {
+        DEFAULT_IPAM => AddressSource::Leader,
+        NULL_IPAM => AddressSource::Disabled,
+        _ => return Ok(AddressSource::Driver(spec)),
     };
-    match wish.options.first_key_value() {
+    match spec.options.first_key_value() {
         Some((option, value)) => Err(DriverError::Option {
             option: option.clone(),
             value: value.clone(),
@@ -295,7 +295,7 @@ fn check_no_subnets(request: &NetworkRequest, needs: Allocation) -> Result<(), D
     })
 }
 
-fn wish(request: NetworkRequest, allocation: Allocation, avoid: Vec<Prefix>) -> NetworkSpec {
+fn spec(request: NetworkRequest, allocation: Allocation, avoid: Vec<Prefix>) -> NetworkSpec {
     let mut subnets = request.subnets;
     if subnets.is_empty() && allocation.subnets {
         subnets.push(SubnetRequest::default());

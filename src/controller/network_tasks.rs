@@ -127,7 +127,7 @@ impl NetworkTasks {
             true => self.tasks.spawn(
                 attachments
                     .allocators
-                    .allocate_at_last(record.clone(), over),
+                    .allocate_with_retries(record.clone(), over),
             ),
             false => self
                 .tasks
@@ -144,7 +144,7 @@ impl NetworkTasks {
         if known.waits {
             let attachments = self.attachments.clone();
             self.tasks
-                .spawn(attachments.allocators.give_up_at_last(network));
+                .spawn(attachments.allocators.release_with_retries(network));
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::{
 
 /// Result of a removal.
 #[derive(Clone, Debug)]
-pub struct Expelled {
+pub struct RemovedNode {
     /// The removed node.
     pub node: NodeId,
     /// Its name, if known.
@@ -54,7 +54,11 @@ pub struct NodeRemoval {
 impl NodeRemoval {
     /// Removes another node, alive or not. Rejects the removal of the only voter: other nodes would ignore it, so it could not
     /// transfer its vote.
-    pub async fn remove(&self, which: &str, keep_token: bool) -> Result<Expelled, ControllerError> {
+    pub async fn remove(
+        &self,
+        which: &str,
+        keep_token: bool,
+    ) -> Result<RemovedNode, ControllerError> {
         let this = self.clone();
         let which = which.to_owned();
         self.context
@@ -62,7 +66,11 @@ impl NodeRemoval {
             .await
     }
 
-    async fn remove_now(&self, which: &str, keep_token: bool) -> Result<Expelled, ControllerError> {
+    async fn remove_now(
+        &self,
+        which: &str,
+        keep_token: bool,
+    ) -> Result<RemovedNode, ControllerError> {
         let (node, name) = self.find_member(which).await?;
         if node == self.context.parts.node {
             return Err(ControllerError::CannotRemoveSelf(
@@ -86,12 +94,12 @@ impl NodeRemoval {
             }
             self.context.propose(Action::RemoveMember { node }).await?;
             tracing::info!(%node, "node removed from the cluster");
-            self.shut_out(node).await?;
+            self.exclude_node(node).await?;
         }
         if !keep_token {
             self.authorities.rotate_token().await?;
         }
-        Ok(Expelled {
+        Ok(RemovedNode {
             node,
             name,
             keys: self.keys.rotate_now(KeyRotationGoal::Replace).await?,
@@ -149,7 +157,7 @@ impl NodeRemoval {
             };
             let nodes = keys.iter().filter_map(|key| key.as_bytes().try_into().ok());
             for node in nodes.map(|bytes| NodeId(u64::from_be_bytes(bytes))) {
-                self.shut_out(node).await?;
+                self.exclude_node(node).await?;
             }
         }
     }
@@ -168,7 +176,7 @@ impl NodeRemoval {
     }
 
     /// Ignores all messages of a node from now on.
-    async fn shut_out(&self, node: NodeId) -> Result<(), Stopped> {
+    async fn exclude_node(&self, node: NodeId) -> Result<(), Stopped> {
         if node == self.context.parts.node {
             self.handle_expulsion();
             return Ok(());

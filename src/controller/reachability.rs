@@ -207,12 +207,7 @@ impl PeerReachability {
     }
 
     async fn answers_at(&self, node: NodeId, addr: SocketAddr) -> bool {
-        let there = self
-            .context
-            .parts
-            .tls
-            .who_is_at(addr, CONNECTED_WITHIN)
-            .await;
+        let there = self.context.parts.tls.node_at(addr, CONNECTED_WITHIN).await;
         there.is_ok_and(|there| there == node)
     }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
-use super::{ControllerError, NetworkAttachments, attachment::insist};
+use super::{ControllerError, NetworkAttachments, attachment::ignore_refusal};
 use crate::{
     core::model::{EndpointId, NetworkId},
     driver::RegistryError,
@@ -125,10 +125,10 @@ impl NetworkAttachments {
             match driver {
                 Ok(driver) => {
                     for endpoint in endpoints {
-                        insist(driver.forget_join(network, *endpoint).await)?;
-                        insist(driver.forget_endpoint(network, *endpoint).await)?;
+                        ignore_refusal(driver.forget_join(network, *endpoint).await)?;
+                        ignore_refusal(driver.forget_endpoint(network, *endpoint).await)?;
                     }
-                    insist(driver.forget_network(network).await)?;
+                    ignore_refusal(driver.forget_network(network).await)?;
                 }
                 // The driver is not installed any more, and its state is gone with it.
                 Err(RegistryError::NotFound(_)) => {}

@@ -29,7 +29,7 @@ use crate::{
 /// Interval at which the kernel's routes are read.
 const READ_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of prefixes that a node publishes. Private ones have priority.
-const TOLD_MAX: usize = 1_024;
+const PUBLISHED_MAX: usize = 1_024;
 /// Maximum number of reported subnets that overlap a route.
 const OVERLAPS_MAX: usize = 16;
 /// The private IPv4 ranges (RFC 1918).
@@ -44,7 +44,7 @@ impl Networks {
     pub(super) async fn publish_routes(self) -> Result<(), Stopped> {
         let mut ticks = tokio::time::interval(READ_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut told = None;
+        let mut announced = None;
         loop {
             ticks.tick().await;
             let routes = specific_routes().await;
@@ -53,14 +53,14 @@ impl Networks {
                 self.route_overlaps.send_replace(found);
             }
             let routed = prefixes(&routes);
-            if told.as_ref() == Some(&routed) {
+            if announced.as_ref() == Some(&routed) {
                 continue;
             }
             let value = Value::new(codec::encode(&routed)).expect("a thousand prefixes are short");
             let entry = (routes_table(), node_key(self.context.parts.node), value);
             let handle = &self.context.parts.handle;
             match handle.put(NetworkId::CLUSTER, entry, PutMode::Upsert).await {
-                Ok(_version) => told = Some(routed),
+                Ok(_version) => announced = Some(routed),
                 Err(PutError::Stopped(stopped)) => return Err(stopped),
                 Err(PutError::Write(error)) => {
                     tracing::debug!(%error, "cannot publish the routes of this node, retrying");
@@ -82,9 +82,10 @@ impl IpamDrivers {
             space.cover(prefix);
         }
         for entry in listed {
-            let told: Vec<Prefix> = codec::decode(entry.value.as_bytes()).unwrap_or_default();
-            told.into_iter()
-                .take(TOLD_MAX)
+            let announced: Vec<Prefix> = codec::decode(entry.value.as_bytes()).unwrap_or_default();
+            announced
+                .into_iter()
+                .take(PUBLISHED_MAX)
                 .for_each(|prefix| space.cover(prefix));
         }
         let mut routed: Vec<Prefix> = space.iter().collect();
@@ -118,9 +119,9 @@ fn prefixes(routes: &[HostRoute]) -> Vec<Prefix> {
         space.cover(route.destination);
     }
     let mut all: Vec<Prefix> = space.iter().collect();
-    if all.len() > TOLD_MAX {
+    if all.len() > PUBLISHED_MAX {
         all.sort_by_key(|prefix| !is_private(*prefix));
-        all.truncate(TOLD_MAX);
+        all.truncate(PUBLISHED_MAX);
     }
     all
 }

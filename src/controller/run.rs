@@ -26,7 +26,7 @@ use crate::{
 
 /// Value of a leader's entry in the cluster scope.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
-struct Leads {
+struct LeaderRecord {
     /// Its Raft term.
     term: u64,
     /// The voters.
@@ -66,7 +66,7 @@ impl Controller {
         tasks.spawn(self.publisher.clone().retry_removals());
         tasks.spawn(self.trust.removal.clone().follow_removed());
         tasks.spawn(self.trust.keys.clone().follow_keys());
-        tasks.spawn(self.trust.authorities.clone().lead_succession());
+        tasks.spawn(self.trust.authorities.clone().lead_ca_rotation());
         tasks.spawn(self.trust.keys.clone().ask_for_keys());
         tasks.spawn(self.trust.keys.clone().rotate_in_time());
         tasks.spawn(self.trust.certificates.clone().renew_in_time());
@@ -97,7 +97,10 @@ impl Controller {
         mut news: mpsc::Receiver<ClusterLogUpdate>,
     ) -> Result<(), Stopped> {
         while let Some(ClusterLogUpdate {
-            dots, floor, last, ..
+            log_entries,
+            floor,
+            last,
+            ..
         }) = news.recv().await
         {
             let authority = self.trust.certificates.authority();
@@ -108,7 +111,7 @@ impl Controller {
             self.context
                 .parts
                 .handle
-                .cluster_log(dots, floor, last)
+                .cluster_log(log_entries, floor, last)
                 .await?;
         }
         Ok(())
@@ -135,10 +138,10 @@ impl Controller {
         };
         let value = Value::new(codec::encode(&record)).expect("a node's record is short");
         let (table, key) = (nodes_table(), node_key(self.context.parts.node));
-        let mut said = self.members.said_at_start().await?;
+        let mut published = self.members.initial_entries().await?;
         // The node counts as ready when its name is published, so this entry is the last one.
-        said.push(TableEntry { table, key, value });
-        for entry in said {
+        published.push(TableEntry { table, key, value });
+        for entry in published {
             self.put_until_done(NetworkId::CLUSTER, entry).await?;
         }
         self.context.parts.handle.ready().await?;
@@ -183,7 +186,7 @@ impl Controller {
     ///
     /// Each leader publishes its term under its own key. The entry with the highest term is valid.
     async fn follow_leader(self) -> Result<(), Stopped> {
-        let (mut said, mut newest) = (BTreeMap::new(), Leads::default());
+        let (mut published, mut newest) = (BTreeMap::new(), LeaderRecord::default());
         let mut watcher = self
             .context
             .parts
@@ -195,12 +198,12 @@ impl Controller {
                     let read = entries
                         .iter()
                         .map(|entry| (entry.owner, leads(&entry.value)));
-                    said = read.collect();
+                    published = read.collect();
                 }
                 WatchEvent::Change(RevisedChange { change, .. }) => {
                     match &change.value {
-                        Some(value) => said.insert(change.owner, leads(value)),
-                        None => said.remove(&change.owner),
+                        Some(value) => published.insert(change.owner, leads(value)),
+                        None => published.remove(&change.owner),
                     };
                     if change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
                         self.context.parts.raft.report_down(change.owner);
@@ -209,7 +212,7 @@ impl Controller {
                 // Missing entries arrive as changes. After a lag, a snapshot follows.
                 WatchEvent::State { .. } | WatchEvent::Lagged => continue,
             }
-            let leader = said.iter().max_by_key(|(_, leads)| leads.term);
+            let leader = published.iter().max_by_key(|(_, leads)| leads.term);
             // Keep the last known voters while there is no leader.
             if let Some((_, leads)) = leader.filter(|(_, leads)| leads.term >= newest.term) {
                 newest.clone_from(leads);
@@ -228,12 +231,12 @@ impl Controller {
         let mut announced = None;
         loop {
             let Leadership { leader, term } = *leadership.borrow_and_update();
-            let leads = (leader == Some(self.context.parts.node)).then(|| Leads {
+            let leads = (leader == Some(self.context.parts.node)).then(|| LeaderRecord {
                 term,
                 voters: raft.status().voters,
             });
             if leads != announced && self.announce(leads.as_ref()).await? {
-                let before = announced.as_ref().map(|leads: &Leads| leads.term);
+                let before = announced.as_ref().map(|leads: &LeaderRecord| leads.term);
                 if let Some(leads) = leads.as_ref().filter(|leads| Some(leads.term) != before) {
                     tracing::info!(term = leads.term, "this node leads");
                 }
@@ -254,7 +257,7 @@ impl Controller {
     }
 
     /// Writes or removes the `leader` entry. Returns whether it succeeded.
-    async fn announce(&self, leads: Option<&Leads>) -> Result<bool, Stopped> {
+    async fn announce(&self, leads: Option<&LeaderRecord>) -> Result<bool, Stopped> {
         let (table, key) = (leader_table(), node_key(self.context.parts.node));
         let Some(leads) = leads else {
             return Ok(self
@@ -349,7 +352,7 @@ pub(super) fn node_key(node: NodeId) -> Key {
 }
 
 /// Decodes a leader entry. An invalid one gets the lowest term.
-fn leads(value: &Value) -> Leads {
+fn leads(value: &Value) -> LeaderRecord {
     codec::decode(value.as_bytes()).unwrap_or_default()
 }
 

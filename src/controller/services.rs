@@ -20,7 +20,7 @@ use crate::{
 const REMOVED: &str = "the node was removed from the cluster";
 
 /// Returns whether a node rejected the request because this node was removed from the cluster.
-pub fn says_removed(error: &StreamError) -> bool {
+pub fn is_removal_error(error: &StreamError) -> bool {
     matches!(error, StreamError::Refused(Refusal(why)) if why == REMOVED)
 }
 
@@ -65,7 +65,7 @@ impl Controller {
                 let answer = self
                     .trust
                     .keys
-                    .voter_answer(self.trust.keys.vouched(self.trust.keys.agreed_ring()))
+                    .voter_answer(self.trust.keys.ca_signed(self.trust.keys.agreed_ring()))
                     .await;
                 Ok(codec::encode(&answer).into())
             }
@@ -89,7 +89,7 @@ impl Controller {
                 let known = self
                     .trust
                     .keys
-                    .vouched(self.trust.authorities.own_authorities());
+                    .ca_signed(self.trust.authorities.own_authorities());
                 let answer = self.trust.keys.voter_answer(known).await;
                 Ok(codec::encode(&answer).into())
             }
@@ -97,16 +97,16 @@ impl Controller {
                 let has = self
                     .trust
                     .authorities
-                    .come_to_trust(version, from)
+                    .update_trust(version, from)
                     .await
                     .map_err(failed)?;
                 Ok(codec::encode(&has).into())
             }
-            Request::Succeed { skips_unreachable } => Ok(codec::encode(
+            Request::RotateCa { skips_unreachable } => Ok(codec::encode(
                 &self
                     .trust
                     .authorities
-                    .begin_succession(skips_unreachable)
+                    .begin_ca_rotation(skips_unreachable)
                     .await,
             )
             .into()),
@@ -199,7 +199,7 @@ impl RaftTransport for Streams {
             let addr = addr.ok_or(TransportError::NoAddress(to))?;
             let call = self.dialer.call(to, addr, service, request, deadline);
             call.await.map_err(|error| {
-                if says_removed(&error) {
+                if is_removal_error(&error) {
                     self.removed.cancel();
                 }
                 failure(to, &error)

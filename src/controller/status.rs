@@ -9,7 +9,7 @@ use crate::core::{
 };
 
 /// How long a node keeps running after its leave message, so that all members receive it.
-const FAREWELL: Duration = Duration::from_secs(1);
+const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
 /// The data plane of this driver is part of the node's status.
 pub(super) const OVERLAY: &str = "overlay";
@@ -113,7 +113,7 @@ impl Controller {
             }
         }
         self.context.parts.handle.leave().await?;
-        tokio::time::sleep(FAREWELL).await;
+        tokio::time::sleep(LEAVE_GRACE).await;
         self.context.parts.raft.shutdown().await;
         self.attachments.withdraw_from_drivers().await;
         let cluster = self.context.parts.cluster;

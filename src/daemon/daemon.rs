@@ -33,7 +33,7 @@ use crate::{
         types::{Code, Failure},
     },
     config::{Config, Host, Profile},
-    controller::{Controller, Dependencies, Lives, Streams},
+    controller::{Controller, Dependencies, Lifetimes, Streams},
     core::{model::Vtep, netdb, node, wire::renewal::CertificateStatus},
     dataplane::Kernel,
     dns::{self, Upstream},
@@ -52,7 +52,7 @@ use crate::{
 };
 
 /// Time that a node which has left continues to gossip, so that all members receive its departure.
-const FAREWELL: Duration = Duration::from_secs(1);
+const LEAVE_GRACE: Duration = Duration::from_secs(1);
 /// Maximum duration of the shutdown.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// Maximum time for a node with an expired certificate to load its Raft state, which shows whether it is a voter.
@@ -116,7 +116,7 @@ impl Daemon {
         member: Member,
         store: Store,
         sockets: Sockets,
-        doors: Listeners,
+        listeners: Listeners,
         config: &Config,
     ) -> Result<Self, DaemonError> {
         let tls = Tls::speaking(config.wire_version, &member.credentials);
@@ -130,7 +130,7 @@ impl Daemon {
         let advertised = address::choose(config, sockets.addr, known).await;
         let ours = (&member, &advertised);
         if let Err(refused) = known_members::reject_duplicate_id(&dialer, ours, &remembered).await {
-            drivers::clear_if_removed(config, &refused, doors.docker).await;
+            drivers::clear_if_removed(config, &refused, listeners.docker).await;
             return Err(refused);
         }
         let node = node_config((&member, advertised.address), &tls, &store, config).await?;
@@ -160,15 +160,15 @@ impl Daemon {
             lives: lives(config),
             clock,
         });
-        refuse_if_run_out(&tls, &controller, &raft).await?;
+        reject_expired_certificate(&tls, &controller, &raft).await?;
         let stop_services = CancellationToken::new();
         let (moves, moved) = oneshot::channel();
         let mut daemon = Self {
             member,
             advertised,
             moved,
-            socket: doors.control.path().to_owned(),
-            dns: doors.dns.as_ref().map(|sockets| sockets.addr),
+            socket: listeners.control.path().to_owned(),
+            dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
             store,
             handle,
             raft,
@@ -184,16 +184,16 @@ impl Daemon {
         let handler = Arc::new(daemon.controller.clone());
         let streams = streams::serve(sockets.tcp, tls.clone(), handler, daemon.stop_loop.clone());
         daemon.serve("the stream server", streams);
-        daemon.open(doors, tls, config);
-        daemon.run_beside(cluster_log, removed);
+        daemon.open(listeners, tls, config);
+        daemon.spawn_background_tasks(cluster_log, removed);
         daemon.search_members(config, dialer);
         daemon.follow_address(config, moves);
         Ok(daemon)
     }
 
-    fn open(&mut self, doors: Listeners, tls: Tls, config: &Config) {
+    fn open(&mut self, listeners: Listeners, tls: Tls, config: &Config) {
         let stop = self.stop_services.clone();
-        if let Some(server) = doors.metrics {
+        if let Some(server) = listeners.metrics {
             tracing::info!(url = %format_args!("http://{}/metrics", server.address()), "serving metrics");
             let routes = http::metrics_routes(self.controller.clone(), tls.clone());
             self.serve(
@@ -202,27 +202,31 @@ impl Daemon {
             );
         }
         let routes = http::routes(self.controller.clone(), tls, self.dns, stop.clone());
-        if let Some((server, api)) = doors.api {
+        if let Some((server, api)) = listeners.api {
             tracing::info!(url = %format_args!("https://{}", server.address()), "serving the control API");
             let handshake = move |stream| api_tls::accept(api.clone(), stream);
             let served = server.serve_tls(routes.clone(), handshake, stop.clone());
             self.serve("the control API on TCP", served);
         }
-        let served = http::serve(doors.control, routes, stop.clone());
+        let served = http::serve(listeners.control, routes, stop.clone());
         self.serve("the control API", served);
         let clients = dns::Clients::default();
-        if let Some(Plugin { door, engine }) = doors.docker {
+        if let Some(Plugin {
+            unix_server,
+            engine,
+        }) = listeners.docker
+        {
             let (changes, controller) = (ChangeNotifier::default(), self.controller.clone());
             let ours = (changes.clone(), Starting::new(&engine));
-            let served = docker::serve(door, controller.clone(), ours, stop.clone());
+            let served = docker::serve(unix_server, controller.clone(), ours, stop.clone());
             self.serve("the Docker plugin", served);
             self.engine = Some(engine.clone());
             let stop = self.stop_following.clone();
-            let dns = (clients.clone(), doors.dns.as_ref().map(|dns| dns.addr));
+            let dns = (clients.clone(), listeners.dns.as_ref().map(|dns| dns.addr));
             let followed = engine::run(engine, controller, changes, dns, stop);
             self.serve("the Docker integration", followed);
         }
-        if let Some(sockets) = doors.dns {
+        if let Some(sockets) = listeners.dns {
             let ours = sockets.addr;
             let upstream = match &config.dns_upstream {
                 Some(servers) => Upstream::fixed(servers.clone(), ours),
@@ -279,7 +283,7 @@ impl Daemon {
         });
     }
 
-    fn run_beside(
+    fn spawn_background_tasks(
         &mut self,
         cluster_log: mpsc::Receiver<ClusterLogUpdate>,
         removed: CancellationToken,
@@ -409,7 +413,7 @@ impl Daemon {
             Ended::Told | Ended::Moved(_) => {}
             Ended::Left => {
                 // The drivers were notified before the data was removed.
-                sleep(FAREWELL).await;
+                sleep(LEAVE_GRACE).await;
                 self.overlay.clear().await;
             }
             Ended::Removed => {
@@ -436,17 +440,17 @@ impl Daemon {
     }
 }
 
-fn lives(config: &Config) -> Lives {
-    let lives = Lives::default();
+fn lives(config: &Config) -> Lifetimes {
+    let lives = Lifetimes::default();
     let rotation = config.key_rotation.map(|rotation| rotation.0);
-    Lives {
+    Lifetimes {
         certificate: founding::life(config),
         datagram_key: rotation.unwrap_or(lives.datagram_key),
     }
 }
 
 /// Returns an error if the certificate has expired: no other node accepts it. A voter can renew its own certificate.
-async fn refuse_if_run_out(
+async fn reject_expired_certificate(
     tls: &Tls,
     controller: &Controller,
     raft: &Raft,

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::listeners::Plugin;
 use crate::{
     api::http::types::Code,
-    config::{Carrier, Config, Docker, Host},
+    config::{Config, DataplaneMode, Docker, Host},
     controller::reads_actions,
     core::{
         model::{Name, NetworkId, NodeId, Vtep},
@@ -72,9 +72,9 @@ pub(super) async fn overlay(
 /// Opens the kernel data plane, or returns the missing features. The list is empty if the configuration disables it.
 async fn kernel(config: &Config) -> Result<Result<Kernel, Vec<String>>, DaemonError> {
     let without = "members, tables, networks, addresses and DNS work without it";
-    if config.dataplane == Some(Carrier::None) {
+    if config.dataplane == Some(DataplaneMode::None) {
         tracing::info!("data plane disabled by the configuration; {without}");
-        tell_of_left(config);
+        warn_of_stale_state(config);
         return Ok(Err(Vec::new()));
     }
     let missing = match Kernel::open(namespaces(&config.socket)).await {
@@ -82,7 +82,7 @@ async fn kernel(config: &Config) -> Result<Result<Kernel, Vec<String>>, DaemonEr
         Err(missing) => missing.iter().map(ToString::to_string).collect::<Vec<_>>(),
     };
     let all = missing.join(", ");
-    if config.dataplane == Some(Carrier::Kernel) {
+    if config.dataplane == Some(DataplaneMode::Kernel) {
         let refused = anyhow::anyhow!("the kernel data plane is not available: missing {all}");
         return Err(refused.into());
     }
@@ -102,15 +102,19 @@ pub(super) async fn clear_if_removed(
     if !is_removed {
         return;
     }
-    if let Some(Plugin { door, engine }) = docker {
+    if let Some(Plugin {
+        unix_server,
+        engine,
+    }) = docker
+    {
         let stop = CancellationToken::new();
         let withdrawn = async {
             engine::withdraw(&engine).await;
             stop.cancel();
         };
-        tokio::join!(docker::serve_releases(door, stop.clone()), withdrawn);
+        tokio::join!(docker::serve_releases(unix_server, stop.clone()), withdrawn);
     }
-    if config.dataplane == Some(Carrier::None) {
+    if config.dataplane == Some(DataplaneMode::None) {
         return;
     }
     // If the kernel data plane cannot be opened, no earlier run has used it.
@@ -143,7 +147,7 @@ pub(crate) fn namespaces(socket: &Path) -> PathBuf {
 }
 
 /// Warns if an earlier run has left kernel state, which this one does not maintain.
-fn tell_of_left(config: &Config) {
+fn warn_of_stale_state(config: &Config) {
     let left = Kernel::left(&namespaces(&config.socket));
     if !left.is_empty() {
         let networks: Vec<String> = left.iter().map(ToString::to_string).collect();
@@ -161,10 +165,14 @@ pub(super) fn registry(overlay: Arc<Overlay>, plugins: plugin::Config) -> Regist
 }
 
 /// Returns the search path of plugins: the configured directory, else those of Docker.
-pub(super) fn plugins(host: &Host, own: Option<&Path>, door: Option<&Docker>) -> plugin::Config {
+pub(super) fn plugins(
+    host: &Host,
+    own: Option<&Path>,
+    unix_server: Option<&Docker>,
+) -> plugin::Config {
     // Weft's own plugin sockets are ignored, also that of another daemon with the default name.
     let usual = "weft".to_owned();
-    let ignored = door
+    let ignored = unix_server
         .map(Docker::driver)
         .into_iter()
         .chain([usual])
@@ -226,13 +234,13 @@ mod tests {
 
     #[test]
     fn own_plugin_socket_is_ignored_whatever_its_name() {
-        let door = Docker {
+        let unix_server = Docker {
             plugin: "/p/loom.sock".into(),
             engine: "/p/docker.sock".into(),
             is_chosen: true,
         };
 
-        let chosen = plugins(&Host::default(), None, Some(&door)).ignored;
+        let chosen = plugins(&Host::default(), None, Some(&unix_server)).ignored;
         let none = plugins(&Host::default(), None, None).ignored;
 
         assert_eq!(chosen, ["loom", "weft"].map(str::to_owned).into());

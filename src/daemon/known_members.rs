@@ -18,7 +18,7 @@ use super::{
 use crate::{
     api::http::types::{Code, Failure},
     config::Seed,
-    controller::{Controller, says_removed},
+    controller::{Controller, is_removal_error},
     core::{
         membership::{MemberStatus, MemberUpdate},
         model::NodeId,
@@ -44,7 +44,7 @@ const ASKED_AT_ONCE: usize = 32;
 /// Interval at which the seeds are asked while no other member is alive.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// Interval at which the seeds are asked while other members are alive.
-const ASK_BESIDE_EVERY: Duration = Duration::from_mins(5);
+const ASK_SEEDS_EVERY: Duration = Duration::from_mins(5);
 
 /// Reads the stored member list.
 pub(super) fn remembered(store: &Store) -> Result<Vec<MemberUpdate>, DaemonError> {
@@ -89,7 +89,7 @@ pub(super) async fn reject_duplicate_id(
     let asked = others.iter().take(ASKED_MAX).map(|other| async {
         let reply = match ask(dialer, other.node, other.addr).await {
             Ok(reply) => reply,
-            Err(error) if says_removed(&error) => return Err(removed()),
+            Err(error) if is_removal_error(&error) => return Err(removed()),
             Err(_no_answer) => return Ok(None),
         };
         let told = decode_member_list(&reply).unwrap_or_default();
@@ -159,7 +159,7 @@ impl Search {
             let alive = members.iter().filter(|member| member.state.is_alive());
             let alive: BTreeSet<NodeId> = alive.map(|member| member.node).collect();
             let is_alone = alive.len() <= 1;
-            if !is_alone && asked.elapsed() < ASK_BESIDE_EVERY {
+            if !is_alone && asked.elapsed() < ASK_SEEDS_EVERY {
                 continue;
             }
             asked = Instant::now();
@@ -206,12 +206,7 @@ impl Search {
         alive: &BTreeSet<NodeId>,
         addr: SocketAddr,
     ) -> Option<(SocketAddr, Vec<MemberUpdate>)> {
-        let there = self
-            .dialer
-            .tls()
-            .who_is_at(addr, ANSWER_WITHIN)
-            .await
-            .ok()?;
+        let there = self.dialer.tls().node_at(addr, ANSWER_WITHIN).await.ok()?;
         if alive.contains(&there) {
             return None;
         }

@@ -13,7 +13,7 @@ use crate::{
 
 /// The listening plugin socket, and the engine that uses it.
 pub(super) struct Plugin {
-    pub(super) door: UnixServer,
+    pub(super) unix_server: UnixServer,
     pub(super) engine: engine::Config,
 }
 
@@ -63,7 +63,10 @@ async fn plugin(docker: &Docker) -> Result<Option<Plugin>, DaemonError> {
         driver: docker.driver(),
     };
     match UnixServer::open_for(Purpose::DOCKER, &docker.plugin).await {
-        Ok(door) => Ok(Some(Plugin { door, engine })),
+        Ok(unix_server) => Ok(Some(Plugin {
+            unix_server,
+            engine,
+        })),
         Err(refused) if !docker.is_chosen => {
             tracing::warn!(%refused, "Docker integration disabled; --docker off suppresses this warning");
             Ok(None)

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const LOG_EVERY: Duration = Duration::from_secs(10);
 /// Time limit for the lookup of a seed's name.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(5);
 /// Limits concurrent lookups: each one blocks a thread, for up to half a minute if no name server responds.
@@ -131,7 +131,7 @@ struct Certified {
 }
 
 impl Certified {
-    fn has_run_out(&self) -> bool {
+    fn has_expired(&self) -> bool {
         let valid = trust::validity(&self.credentials.cert_der);
         valid.is_ok_and(|valid| valid.standing(clock::wall()) == CertificateStatus::Expired)
     }
@@ -166,7 +166,7 @@ impl Certified {
             key: NodeKey::from(self.credentials.key_der.clone()),
         };
         let seeds = resolve(&config.join, &RetryLog::default()).await;
-        let joined = join::join(&seeds, &token, &newcomer, TELL_EVERY, &mut clock::entropy()).await;
+        let joined = join::join(&seeds, &token, &newcomer, LOG_EVERY, &mut clock::entropy()).await;
         match joined {
             Ok(mut admission) => {
                 tracing::info!(through = %admission.seed, "joined again, with a new certificate");
@@ -178,7 +178,7 @@ impl Certified {
                 Err(foreign_token(config, &self.identity))
             }
             // All nodes may have been down until their certificates expired: voters then renew their own.
-            Err(error) if self.has_run_out() => {
+            Err(error) if self.has_expired() => {
                 tracing::warn!(%error, "the certificate has expired and could not be renewed");
                 Ok(self.identity)
             }
@@ -193,7 +193,7 @@ fn token_to_join_again(config: &Config, node: &Certified) -> Result<Option<Token
     let token = match &config.token {
         Some(token) => Some(parse_token(&token.0)?),
         None => (config.token_file.as_ref())
-            .filter(|_| node.has_run_out())
+            .filter(|_| node.has_expired())
             .and_then(|path| read_text(path).ok()?.parse().ok()),
     };
     let Some(token) = token else {
@@ -209,7 +209,7 @@ fn token_to_join_again(config: &Config, node: &Certified) -> Result<Option<Token
     if !is_known && config.join.is_empty() {
         return Err(foreign_token(config, &node.identity));
     }
-    let joins_again = (node.has_run_out() || !is_known) && !config.join.is_empty();
+    let joins_again = (node.has_expired() || !is_known) && !config.join.is_empty();
     Ok(Some(token).filter(|_| joins_again))
 }
 
@@ -273,7 +273,7 @@ async fn join_through(
     let (log, mut rng) = (RetryLog::default(), clock::entropy());
     let admission = loop {
         let seeds = resolve(&config.join, &log).await;
-        let joined = join::join_logged(&seeds, (&newcomer, &token), TELL_EVERY, &mut rng, &log);
+        let joined = join::join_logged(&seeds, (&newcomer, &token), LOG_EVERY, &mut rng, &log);
         match joined.await {
             Ok(admission) => break admission,
             Err(JoinError::GaveUp { .. } | JoinError::NoSeeds) if seeds.is_empty() => {

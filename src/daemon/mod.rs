@@ -61,10 +61,10 @@ pub(crate) async fn start(
     }
     let is_new = store.identity()?.is_none();
     // An occupied port or socket must be detected before any data is written.
-    let doors = Listeners::open(config).await?;
+    let listeners = Listeners::open(config).await?;
     let sockets = Sockets::bind(config.listen)?;
     let member = Member::find(config, &store, sockets.addr, may_found).await?;
-    let daemon = Daemon::start(member, store, sockets, doors, config).await?;
+    let daemon = Daemon::start(member, store, sockets, listeners, config).await?;
     daemon.until_ready().await?;
     Ok((daemon, is_new))
 }

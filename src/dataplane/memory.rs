@@ -76,7 +76,7 @@ fn take(plane: &mut DataplaneState, step: Step) -> Option<()> {
             plane.allowlists.remove(&vni);
         }
         Step::AddLink(id, link) => add_link(plane, id, link)?,
-        Step::MendLink(id, link) => {
+        Step::UpdateLink(id, link) => {
             plane.links.get(&id)?;
             add_link(plane, id, link)?;
         }

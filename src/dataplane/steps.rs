@@ -22,7 +22,7 @@ pub enum Step {
     /// Create a link. A port needs its bridge.
     AddLink(LinkId, Link),
     /// Correct an existing link: MTU, bridge, addresses, state.
-    MendLink(LinkId, Link),
+    UpdateLink(LinkId, Link),
     /// Delete a link. The kernel also deletes the forwarding and neighbour entries of a VXLAN interface. The ports of a
     /// deleted bridge remain.
     RemoveLink(LinkId),
@@ -93,58 +93,60 @@ pub fn steps(actual: &DataplaneState, desired: &DataplaneState) -> Vec<Step> {
 
 /// The necessary change of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum LinkChange {
     Absent,
     Keep,
-    Mend,
+    Update,
     Make,
     Remake,
     Remove,
 }
 
-fn fate(id: LinkId, actual: &DataplaneState, desired: &DataplaneState) -> Fate {
+fn link_change(id: LinkId, actual: &DataplaneState, desired: &DataplaneState) -> LinkChange {
     match (actual.links.get(&id), desired.links.get(&id)) {
-        (None, None) => Fate::Absent,
-        (None, Some(_)) => Fate::Make,
-        (Some(_), None) => Fate::Remove,
-        (Some(is), Some(wanted)) if is == wanted && !actual.degraded.contains(&id) => Fate::Keep,
-        (Some(is), Some(wanted)) if is.can_become(wanted) => Fate::Mend,
-        (Some(_), Some(_)) => Fate::Remake,
+        (None, None) => LinkChange::Absent,
+        (None, Some(_)) => LinkChange::Make,
+        (Some(_), None) => LinkChange::Remove,
+        (Some(is), Some(wanted)) if is == wanted && !actual.degraded.contains(&id) => {
+            LinkChange::Keep
+        }
+        (Some(is), Some(wanted)) if is.can_become(wanted) => LinkChange::Update,
+        (Some(_), Some(_)) => LinkChange::Remake,
     }
 }
 
 /// Returns whether a tunnel is kept. Otherwise the kernel deletes its entries together with it.
 fn stays(vni: Vni, actual: &DataplaneState, desired: &DataplaneState) -> bool {
-    match fate(LinkId::Vxlan(vni), actual, desired) {
-        Fate::Keep | Fate::Mend => true,
-        Fate::Absent | Fate::Make | Fate::Remake | Fate::Remove => false,
+    match link_change(LinkId::Vxlan(vni), actual, desired) {
+        LinkChange::Keep | LinkChange::Update => true,
+        LinkChange::Absent | LinkChange::Make | LinkChange::Remake | LinkChange::Remove => false,
     }
 }
 
 fn remove_links(actual: &DataplaneState, desired: &DataplaneState, steps: &mut Vec<Step>) {
     // Ports before their bridges.
     for &id in actual.links.keys().rev() {
-        match fate(id, actual, desired) {
-            Fate::Remake | Fate::Remove => steps.push(Step::RemoveLink(id)),
-            Fate::Absent | Fate::Keep | Fate::Mend | Fate::Make => {}
+        match link_change(id, actual, desired) {
+            LinkChange::Remake | LinkChange::Remove => steps.push(Step::RemoveLink(id)),
+            LinkChange::Absent | LinkChange::Keep | LinkChange::Update | LinkChange::Make => {}
         }
     }
 }
 
 fn add_links(actual: &DataplaneState, desired: &DataplaneState, steps: &mut Vec<Step>) {
-    let is_anew = |bridge: Vni| match fate(LinkId::Bridge(bridge), actual, desired) {
-        Fate::Make | Fate::Remake => true,
-        Fate::Absent | Fate::Keep | Fate::Mend | Fate::Remove => false,
+    let is_new = |bridge: Vni| match link_change(LinkId::Bridge(bridge), actual, desired) {
+        LinkChange::Make | LinkChange::Remake => true,
+        LinkChange::Absent | LinkChange::Keep | LinkChange::Update | LinkChange::Remove => false,
     };
     // Bridges before their ports.
     for (&id, link) in &desired.links {
-        match fate(id, actual, desired) {
-            Fate::Make | Fate::Remake => steps.push(Step::AddLink(id, link.clone())),
-            Fate::Mend => steps.push(Step::MendLink(id, link.clone())),
-            Fate::Keep if link.port_of().is_some_and(is_anew) => {
-                steps.push(Step::MendLink(id, link.clone()));
+        match link_change(id, actual, desired) {
+            LinkChange::Make | LinkChange::Remake => steps.push(Step::AddLink(id, link.clone())),
+            LinkChange::Update => steps.push(Step::UpdateLink(id, link.clone())),
+            LinkChange::Keep if link.port_of().is_some_and(is_new) => {
+                steps.push(Step::UpdateLink(id, link.clone()));
             }
-            Fate::Keep | Fate::Absent | Fate::Remove => {}
+            LinkChange::Keep | LinkChange::Absent | LinkChange::Remove => {}
         }
     }
 }
@@ -224,8 +226,8 @@ mod tests {
         down.degraded.insert(id);
 
         for actual in [slower, down] {
-            let mended = [Step::MendLink(id, desired.links[&id].clone())];
-            assert_eq!(steps(&actual, &desired), mended);
+            let repaired = [Step::UpdateLink(id, desired.links[&id].clone())];
+            assert_eq!(steps(&actual, &desired), repaired);
         }
     }
 
@@ -241,7 +243,7 @@ mod tests {
         let taken = steps(&plane(&[]), &desired);
 
         assert_eq!(taken[0], Step::AddLink(LinkId::Bridge(vni()), bridge));
-        assert!(matches!(taken[1], Step::MendLink(LinkId::Vxlan(_), _)));
+        assert!(matches!(taken[1], Step::UpdateLink(LinkId::Vxlan(_), _)));
     }
 
     #[test]

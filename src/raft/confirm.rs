@@ -9,33 +9,36 @@ use crate::core::model::NodeId;
 /// Timeout of the request to the leader.
 const LEADER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The leader's answer after a majority has confirmed its leadership. The leader has applied everything up to `last_dot`.
+/// The leader's answer after a majority has confirmed its leadership. The leader has applied everything up to `last_entry_seq`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Confirmed {
     /// The leader.
     pub leader: NodeId,
     /// Number of the last entry of the cluster log.
-    pub last_dot: u64,
+    pub last_entry_seq: u64,
 }
 
 impl RaftContext {
     /// Asks the leader for the end of the cluster log (Ongaro, §6.4). `None` if there is no leader, or it does not answer.
     pub(super) async fn confirmed(&self) -> Option<Confirmed> {
         let leader = self.leader()?;
-        let last_dot = if leader == self.node {
+        let last_entry_seq = if leader == self.node {
             self.confirm().await?
         } else {
             let request = RaftMessage::Confirm;
             let reply = self.ask(leader, &request, LEADER_DEADLINE).await?;
             reply.confirmed()?
         };
-        Some(Confirmed { leader, last_dot })
+        Some(Confirmed {
+            leader,
+            last_entry_seq,
+        })
     }
 
     /// Returns the end of the cluster log, if this node is the leader and a majority confirms it.
     pub(super) async fn confirm(&self) -> Option<u64> {
         let confirmed = tokio::time::timeout(LEADER_DEADLINE, self.raft.ensure_linearizable());
         confirmed.await.ok()?.ok()?;
-        Some(self.shared.lock().allocator.last_dot())
+        Some(self.shared.lock().allocator.last_entry_seq())
     }
 }

@@ -78,7 +78,7 @@ impl Recovery {
     /// Loads the state from disk. Changes nothing except that missing tables are created.
     pub fn look(store: &Store, node: NodeId) -> Result<Self, RecoverError> {
         log_store::create_tables(store)?;
-        let state = whole_state(store)?;
+        let state = replayed_state(store)?;
         let vote: Option<WireVote> = store.read(|transaction| {
             let vote = transaction.open_table(STATE)?.get(VOTE)?;
             Ok(vote.map(|bytes| codec::decode(bytes.value())).transpose()?)
@@ -192,7 +192,7 @@ fn next_epoch(term: u64) -> u64 {
 }
 
 /// Returns the snapshot with all entries of the log applied.
-fn whole_state(store: &Store) -> Result<AppliedState, RecoverError> {
+fn replayed_state(store: &Store) -> Result<AppliedState, RecoverError> {
     let mut state = AppliedState::load(store)?;
     let from = state.last.map_or(0, |last| last.index + 1);
     let entries = store.read(|transaction| {

@@ -39,12 +39,12 @@ const PENDING_MAX: usize = 4_096;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterLogUpdate {
     /// Entries by number. Unless `whole` is set, they have consecutive numbers and follow the previous update.
-    pub dots: Vec<OwnedLogEntry>,
+    pub log_entries: Vec<OwnedLogEntry>,
     /// Tombstones up to this number have been removed.
     pub floor: u64,
     /// Number of the newest entry.
     pub last: u64,
-    /// Whether `dots` is the complete log up to `last`. Missing numbers are superseded entries.
+    /// Whether `log_entries` is the complete log up to `last`. Missing numbers are superseded entries.
     pub whole: bool,
 }
 
@@ -59,13 +59,13 @@ pub(super) struct AppliedState {
 
 #[derive(Debug)]
 enum PendingUpdate {
-    Dots(Vec<OwnedLogEntry>),
+    LogItems(Vec<OwnedLogEntry>),
     Whole,
 }
 
 impl Default for PendingUpdate {
     fn default() -> Self {
-        Self::Dots(Vec::new())
+        Self::LogItems(Vec::new())
     }
 }
 
@@ -86,18 +86,18 @@ impl SharedState {
     pub(super) fn take_update(&self) -> Option<ClusterLogUpdate> {
         let mut state = self.lock();
         let pending = std::mem::take(&mut state.pending);
-        let (dots, floor, whole) = match pending {
-            PendingUpdate::Dots(dots) if dots.is_empty() => return None,
-            PendingUpdate::Dots(dots) => (dots, state.allocator.floor(), false),
+        let (log_entries, floor, whole) = match pending {
+            PendingUpdate::LogItems(log_entries) if log_entries.is_empty() => return None,
+            PendingUpdate::LogItems(log_entries) => (log_entries, state.allocator.floor(), false),
             PendingUpdate::Whole => {
-                let (dots, floor) = state.allocator.cluster_log();
-                (dots, floor, true)
+                let (log_entries, floor) = state.allocator.cluster_log();
+                (log_entries, floor, true)
             }
         };
         Some(ClusterLogUpdate {
-            dots,
+            log_entries,
             floor,
-            last: state.allocator.last_dot(),
+            last: state.allocator.last_entry_seq(),
             whole,
         })
     }
@@ -123,8 +123,8 @@ impl AppliedState {
             EntryPayload::Blank => Ok(Outcome::Done),
             EntryPayload::Normal(command) => {
                 let applied = self.allocator.apply(&command);
-                let dots = self.allocator.take_dots();
-                self.pending.add(dots);
+                let log_entries = self.allocator.take_new_entries();
+                self.pending.add(log_entries);
                 applied
             }
             EntryPayload::Membership(membership) => {
@@ -138,8 +138,10 @@ impl AppliedState {
 impl PendingUpdate {
     fn add(&mut self, new: Vec<OwnedLogEntry>) {
         match self {
-            Self::Dots(dots) if dots.len() + new.len() > PENDING_MAX => *self = Self::Whole,
-            Self::Dots(dots) => dots.extend(new),
+            Self::LogItems(log_entries) if log_entries.len() + new.len() > PENDING_MAX => {
+                *self = Self::Whole;
+            }
+            Self::LogItems(log_entries) => log_entries.extend(new),
             Self::Whole => {}
         }
     }

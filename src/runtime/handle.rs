@@ -275,11 +275,11 @@ impl Handle {
     /// Applies entries of the cluster log from Raft; see [`crate::core::netdb::NetDb::handle_cluster_log`].
     pub async fn cluster_log(
         &self,
-        dots: Vec<OwnedLogEntry>,
+        log_entries: Vec<OwnedLogEntry>,
         floor: u64,
         through: u64,
     ) -> Result<(), Stopped> {
-        self.ask(move |node, now| node.handle_cluster_log(now, &dots, floor, through))
+        self.ask(move |node, now| node.handle_cluster_log(now, &log_entries, floor, through))
             .await
     }
 

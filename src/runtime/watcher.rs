@@ -50,7 +50,7 @@ pub struct Watcher {
     at: Option<u64>,
     read: std::vec::IntoIter<RevisedChange>,
     /// The last delivered state. `None` while one is due.
-    told: Option<Option<SyncState>>,
+    delivered: Option<Option<SyncState>>,
 }
 
 impl Watcher {
@@ -59,7 +59,7 @@ impl Watcher {
             revision: handle.revision(),
             synced: handle.synced(),
             handle,
-            told: None,
+            delivered: None,
             filter,
             at: from,
             read: Vec::new().into_iter(),
@@ -80,21 +80,21 @@ impl Watcher {
             // Changes after this read wake the watcher again.
             self.revision.mark_unchanged();
             self.synced.mark_unchanged();
-            let (heard, state) = self.handle.look(at, self.filter.clone(), LOOK_AT).await?;
-            let Ok(heard) = heard else {
+            let (batch, state) = self.handle.look(at, self.filter.clone(), LOOK_AT).await?;
+            let Ok(batch) = batch else {
                 self.at = None;
-                self.told = None;
+                self.delivered = None;
                 return Ok(WatchEvent::Lagged);
             };
-            self.at = Some(heard.next);
-            self.read = heard.changes.into_iter();
-            if heard.next != at {
+            self.at = Some(batch.next);
+            self.read = batch.changes.into_iter();
+            if batch.next != at {
                 continue;
             }
             if let Some(network) = self.filter.network
-                && self.told != Some(state)
+                && self.delivered != Some(state)
             {
-                self.told = Some(state);
+                self.delivered = Some(state);
                 return Ok(WatchEvent::State { network, state });
             }
             self.changed().await?;

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Time limit until all nodes know each other.
-const WHOLE_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGED_WITHIN: Duration = Duration::from_secs(60);
 /// Interval of this check.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 /// Additional wait, because the joins still cause traffic.
@@ -87,7 +87,7 @@ pub async fn sample(contender: Contender, plan: Plan) -> anyhow::Result<Sample> 
 async fn sample_of<C: Cluster>(settings: Settings, plan: Plan) -> anyhow::Result<Sample> {
     let arrivals = Arc::new(Arrivals::new(plan.nodes));
     let cluster = C::start(settings, plan.nodes, &arrivals).await?;
-    until_whole(&cluster).await?;
+    until_converged(&cluster).await?;
     sleep(SETTLE_FOR).await;
 
     let before = idle(&cluster, plan.idle / 2).await?;
@@ -116,12 +116,12 @@ async fn idle(cluster: &impl Cluster, time: Duration) -> anyhow::Result<Used> {
     meter.read(cluster).await
 }
 
-async fn until_whole(cluster: &impl Cluster) -> anyhow::Result<()> {
-    let deadline = Instant::now() + WHOLE_WITHIN;
-    while !cluster.is_whole().await? {
+async fn until_converged(cluster: &impl Cluster) -> anyhow::Result<()> {
+    let deadline = Instant::now() + CONVERGED_WITHIN;
+    while !cluster.has_converged().await? {
         ensure!(
             Instant::now() < deadline,
-            "not all nodes know each other after {WHOLE_WITHIN:?}"
+            "not all nodes know each other after {CONVERGED_WITHIN:?}"
         );
         sleep(ASK_EVERY).await;
     }

@@ -115,7 +115,7 @@ fn draw_row(
         [(row.min_ms, height), (row.max_ms, height)],
         colour.mix(0.45).stroke_width(6),
     );
-    let dot = Circle::new((row.median_ms, height), 6, colour.filled());
+    let log_entry = Circle::new((row.median_ms, height), 6, colour.filled());
     let label = EmptyElement::at((row.median_ms, height))
         + Text::new(
             milliseconds(row.median_ms),
@@ -126,7 +126,7 @@ fn draw_row(
         );
     let series = chart.plotting_area();
     series.draw(&line).map_err(failed)?;
-    series.draw(&dot).map_err(failed)?;
+    series.draw(&log_entry).map_err(failed)?;
     series.draw(&label).map_err(failed)?;
     let (_, top) = area.get_base_pixel();
     let (_, at) = chart.backend_coord(&(row.median_ms, height));

@@ -136,9 +136,9 @@ async fn create(cluster: &Cluster, count: u32, named: &mut u32) -> anyhow::Resul
     let mut took = Vec::new();
     for turn in 0..count {
         let client = &cluster.members[turn as usize % VOTERS].client;
-        let wish = next_wish(named)?;
+        let requested = next_request(named)?;
         let begun = Instant::now();
-        client.network_create(&wish).await?;
+        client.network_create(&requested).await?;
         took.push(begun.elapsed());
     }
     spread(took)
@@ -156,12 +156,12 @@ async fn without(
         let leader = cluster.until_led(VOTERS).await?;
         let asked = (leader + 1) % VOTERS;
         let client = cluster.members[asked].client.clone();
-        let wish = next_wish(named)?;
+        let requested = next_request(named)?;
         cluster.signal(leader, signal)?;
         let begun = Instant::now();
-        while client.network_create(&wish).await.is_err() {
+        while client.network_create(&requested).await.is_err() {
             let there = client.networks().await?;
-            if there.iter().any(|network| network.name == wish.name) {
+            if there.iter().any(|network| network.name == requested.name) {
                 break;
             }
             sleep(ASK_EVERY).await;
@@ -172,7 +172,7 @@ async fn without(
     spread(took)
 }
 
-fn next_wish(named: &mut u32) -> anyhow::Result<CreateNetwork> {
+fn next_request(named: &mut u32) -> anyhow::Result<CreateNetwork> {
     *named += 1;
     Ok(CreateNetwork::overlay(Name::new(&format!("net{named}"))?))
 }

@@ -133,9 +133,9 @@ async fn measure_joins(program: &Path, joins: u32) -> anyhow::Result<Joins> {
         driver: Name::new("stuck")?,
         ..CreateNetwork::overlay(Name::new("stuck")?)
     };
-    for wish in [CreateNetwork::overlay(Name::new("app")?), stuck] {
-        client.network_create(&wish).await?;
-        until_ready(client, wish.name.as_str()).await?;
+    for requested in [CreateNetwork::overlay(Name::new("app")?), stuck] {
+        client.network_create(&requested).await?;
+        until_ready(client, requested.name.as_str()).await?;
     }
     client.endpoint_create("stuck", &endpoint("never")?).await?;
     let (mut alone, mut beside, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
@@ -144,10 +144,10 @@ async fn measure_joins(program: &Path, joins: u32) -> anyhow::Result<Joins> {
         let pair = match pair % 2 {
             0 => {
                 let alone = batch(client).await?;
-                (alone, batch_beside(client, &gate).await?)
+                (alone, batch_with_stalled_plugin(client, &gate).await?)
             }
             _ => {
-                let beside = batch_beside(client, &gate).await?;
+                let beside = batch_with_stalled_plugin(client, &gate).await?;
                 (batch(client).await?, beside)
             }
         };
@@ -164,7 +164,7 @@ async fn measure_joins(program: &Path, joins: u32) -> anyhow::Result<Joins> {
 }
 
 /// As [`batch`], while another join waits for a plugin that does not respond.
-async fn batch_beside(client: &Client, gate: &Arc<Gate>) -> anyhow::Result<f64> {
+async fn batch_with_stalled_plugin(client: &Client, gate: &Arc<Gate>) -> anyhow::Result<f64> {
     gate.shut(true);
     let waiting = gate.clone();
     let measured = async {
@@ -198,13 +198,15 @@ fn median(mut all: Vec<f64>) -> f64 {
 }
 
 async fn join(client: &Client, number: u32) -> anyhow::Result<Duration> {
-    let wish = endpoint(&format!("e{number}"))?;
+    let requested = endpoint(&format!("e{number}"))?;
     let began = Instant::now();
-    client.endpoint_create("app", &wish).await?;
-    client.endpoint_join("app", wish.name.as_str()).await?;
+    client.endpoint_create("app", &requested).await?;
+    client.endpoint_join("app", requested.name.as_str()).await?;
     let took = began.elapsed();
     // Restore the initial state for the next join.
-    client.endpoint_remove("app", wish.name.as_str()).await?;
+    client
+        .endpoint_remove("app", requested.name.as_str())
+        .await?;
     Ok(took)
 }
 

@@ -131,12 +131,12 @@ fn address_from_a_full_subnet() -> anyhow::Result<Duration> {
 
 fn pools() -> anyhow::Result<Duration> {
     let mut state = State::founded()?;
-    let wishes: Vec<Action> = (0..POOLS)
+    let specs: Vec<Action> = (0..POOLS)
         .map(|n| network(n, None))
         .collect::<anyhow::Result<_>>()?;
     let (_, took) = timed(|| {
-        for wish in wishes {
-            state.apply(wish)?;
+        for requested in specs {
+            state.apply(requested)?;
         }
         Ok(())
     })?;
@@ -177,8 +177,8 @@ fn snapshot() -> anyhow::Result<(Duration, Duration, usize)> {
         })?;
     }
     for n in 0..NETWORKS {
-        let wish = network(n as usize, Some(prefix("0.0.0.0/22")?))?;
-        let Outcome::Network(record) = state.apply(wish)? else {
+        let requested = network(n as usize, Some(prefix("0.0.0.0/22")?))?;
+        let Outcome::Network(record) = state.apply(requested)? else {
             continue;
         };
         for node in 1..=NODES {
@@ -228,7 +228,7 @@ impl State {
             request: u128::from(self.requests),
             action,
         });
-        self.allocator.take_dots();
+        self.allocator.take_new_entries();
         Ok(outcome?)
     }
 }

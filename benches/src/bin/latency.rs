@@ -122,8 +122,8 @@ async fn main() -> anyhow::Result<()> {
 async fn measure(args: &Args, cluster: &Cluster) -> anyhow::Result<Report> {
     let members = &cluster.members;
     let (first, last) = (&members[0], &members[members.len() - 1]);
-    let wish = CreateNetwork::overlay(Name::new(NETWORK)?);
-    first.client.network_create(&wish).await?;
+    let requested = CreateNetwork::overlay(Name::new(NETWORK)?);
+    first.client.network_create(&requested).await?;
     for member in members {
         until_attached(member).await?;
     }

@@ -24,7 +24,7 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 /// Limit of the bytes per entry without key and value.
 const LIMIT: f64 = 200.0;
 /// Limit of the resident bytes for 100,000 entries on one node, without keys and values.
-const WHOLE_LIMIT: f64 = 64.0 * MEBIBYTE;
+const TOTAL_LIMIT: f64 = 64.0 * MEBIBYTE;
 const MEBIBYTE: f64 = 1024.0 * 1024.0;
 
 /// Measures the memory use of an entry
@@ -97,7 +97,7 @@ fn main() -> anyhow::Result<()> {
         writer_asked: each(few.writer.asked, many.writer.asked),
         writer_resident: each(few.writer.resident, many.writer.resident),
         whole: whole - (args.entries * (KEY_LEN + VALUE_LEN)) as f64,
-        whole_limit: WHOLE_LIMIT * args.entries as f64 / 100_000.0,
+        whole_limit: TOTAL_LIMIT * args.entries as f64 / 100_000.0,
     };
     if args.json {
         println!("{}", serde_json::to_string(&per_entry)?);

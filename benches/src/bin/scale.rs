@@ -69,7 +69,7 @@ async fn local(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
         let [creator, _] = changes(&cluster, &mut created, 1).await?;
         println!("| create and join, {size} local endpoints | {creator:.1} ms |");
     }
-    cluster.let_go();
+    cluster.stop_quietly();
     Ok(())
 }
 
@@ -98,7 +98,7 @@ async fn remote(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
     println!(
         "| a node starts and joins a network of {last} endpoints | {took:.1} s, {memory} MB |"
     );
-    cluster.let_go();
+    cluster.stop_quietly();
     Ok(())
 }
 
@@ -124,7 +124,7 @@ async fn networks(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
         let memory = megabytes(&cluster, 0)?;
         println!("| idle node, {size} networks | {percent:.2} % of a core, {memory} MB |");
     }
-    cluster.let_go();
+    cluster.stop_quietly();
     Ok(())
 }
 

@@ -27,21 +27,23 @@ pub enum Claim {
 type State = (u64, u64, u64, Hash);
 
 impl Claim {
-    /// Returns the signed claim for a node that has `held` and receives `dots`. Below the floor only the entries in
+    /// Returns the signed claim for a node that has `held` and receives `log_entries`. Below the floor only the entries in
     /// `kept` remain.
     pub(crate) fn seal(
         self,
         log: LogId,
         held: &[LogView],
-        dots: &[LogEntry],
+        log_entries: &[LogEntry],
         kept: Option<&[(u64, u64)]>,
     ) -> (State, Signature) {
         let state = match self {
             Self::Sound(floor) => {
                 let held = held.iter().find(|view| view.log == log);
-                state_after(held, dots, (floor.get(), kept))
+                state_after(held, log_entries, (floor.get(), kept))
             }
-            Self::Any([through, floor, dots]) => (through.get(), floor.get(), dots.get(), [7; 16]),
+            Self::Any([through, floor, log_entries]) => {
+                (through.get(), floor.get(), log_entries.get(), [7; 16])
+            }
         };
         let said = encode(&("weft log", log, state));
         let signature = Unsigned.sign(log.owner, &said);
@@ -54,7 +56,7 @@ impl Claim {
 
 fn state_after(
     held: Option<&LogView>,
-    dots: &[LogEntry],
+    log_entries: &[LogEntry],
     (floor, kept): (u64, Option<&[(u64, u64)]>),
 ) -> State {
     let stands = |seq| {
@@ -64,24 +66,33 @@ fn state_after(
         };
         seq > floor || kept.is_none_or(is_kept)
     };
-    let held_dots = held.into_iter().flat_map(|view| &view.entries);
-    let held_dots = held_dots.filter(|dot| stands(dot.seq)).map(|dot| LogEntry {
-        seq: dot.seq,
-        written: dot.written,
-        table: dot.table.as_str().into(),
-        key: dot.key.as_bytes().into(),
-        value: dot.value.as_ref().map(|value| value.as_bytes().into()),
-    });
+    let stored_log_entries = held.into_iter().flat_map(|view| &view.entries);
+    let stored_log_entries = stored_log_entries
+        .filter(|log_entry| stands(log_entry.seq))
+        .map(|log_entry| LogEntry {
+            seq: log_entry.seq,
+            written: log_entry.written,
+            table: log_entry.table.as_str().into(),
+            key: log_entry.key.as_bytes().into(),
+            value: log_entry
+                .value
+                .as_ref()
+                .map(|value| value.as_bytes().into()),
+        });
     let mut newest = BTreeMap::new();
-    let mut all: Vec<LogEntry> = held_dots.chain(dots.iter().cloned()).collect();
-    all.sort_by_key(|dot| dot.seq);
-    let through = all.last().map_or(0, |dot| dot.seq);
-    for dot in all {
-        newest.insert((dot.table.clone(), dot.key.clone()), dot);
+    let mut all: Vec<LogEntry> = stored_log_entries
+        .chain(log_entries.iter().cloned())
+        .collect();
+    all.sort_by_key(|log_entry| log_entry.seq);
+    let through = all.last().map_or(0, |log_entry| log_entry.seq);
+    for log_entry in all {
+        newest.insert((log_entry.table.clone(), log_entry.key.clone()), log_entry);
     }
     let standing = newest.into_values();
-    let standing = standing.filter(|dot| dot.value.is_some() || dot.seq > floor);
-    let hashes: BTreeMap<u64, Hash> = standing.map(|dot| (dot.seq, hash(&encode(&dot)))).collect();
+    let standing = standing.filter(|log_entry| log_entry.value.is_some() || log_entry.seq > floor);
+    let hashes: BTreeMap<u64, Hash> = standing
+        .map(|log_entry| (log_entry.seq, hash(&encode(&log_entry))))
+        .collect();
     let through = through.max(held.map_or(0, |view| view.through));
     (through, floor, hashes.len() as u64, root(hashes))
 }

@@ -83,7 +83,7 @@ impl Log {
 
 /// A log entry.
 #[derive(Arbitrary, Clone, Debug)]
-pub struct Dot {
+pub struct LogItem {
     /// The sequence number.
     pub seq: Number,
     /// The time of the write, relative to the current time, up to two minutes before or after.
@@ -110,7 +110,7 @@ pub(crate) fn encode<T: Encode>(value: &T) -> Vec<u8> {
     weft::core::wire::codec::encode(value)
 }
 
-impl Dot {
+impl LogItem {
     /// Converts it for encoding. The tables of the cluster scope need keys in their format.
     fn wire(&self, log: LogId) -> LogEntry {
         let table = ["t", "attach", "ready", "nodes", ""][usize::from(self.table) % 5];
@@ -139,12 +139,15 @@ impl Dot {
     }
 }
 
-fn wire(log: Log, dots: &[Dot]) -> Vec<LogEntry> {
-    dots.iter().map(|dot| dot.wire(log.id())).collect()
+fn wire(log: Log, log_entries: &[LogItem]) -> Vec<LogEntry> {
+    log_entries
+        .iter()
+        .map(|log_entry| log_entry.wire(log.id()))
+        .collect()
 }
 
-fn encode_all(dots: &[LogEntry]) -> Vec<u8> {
-    dots.iter().flat_map(encode).collect()
+fn encode_all(log_entries: &[LogEntry]) -> Vec<u8> {
+    log_entries.iter().flat_map(encode).collect()
 }
 
 /// Ranges of sequence numbers, in any order.
@@ -162,7 +165,7 @@ pub enum Record {
     /// Log entries, and the head that the owner has signed.
     Push {
         log: Log,
-        dots: Vec<Dot>,
+        log_entries: Vec<LogItem>,
         claim: Option<Claim>,
     },
     /// The entries that the sender has.
@@ -190,11 +193,15 @@ impl Record {
     /// Returns the record's type and encoding, for a receiver with the logs `held`.
     pub fn encode(&self, held: &[LogView]) -> (u8, Vec<u8>) {
         match self {
-            Self::Push { log, dots, claim } => {
-                let dots = wire(*log, dots);
-                let seal = claim.map(|claim| claim.seal(log.id(), held, &dots, None));
+            Self::Push {
+                log,
+                log_entries,
+                claim,
+            } => {
+                let log_entries = wire(*log, log_entries);
+                let seal = claim.map(|claim| claim.seal(log.id(), held, &log_entries, None));
                 let mut body = encode(&(log.id(), seal));
-                body.extend(encode_all(&dots));
+                body.extend(encode_all(&log_entries));
                 (3, body)
             }
             Self::Ihave {
@@ -220,7 +227,7 @@ impl Record {
     /// Returns the maximum number of entries that the record can add.
     pub fn weight(&self) -> usize {
         match self {
-            Self::Push { dots, .. } => dots.len(),
+            Self::Push { log_entries, .. } => log_entries.len(),
             Self::Raw { body, .. } => body.len(),
             Self::Ihave { .. }
             | Self::Pull { .. }
@@ -339,7 +346,7 @@ pub struct Delta {
     /// The log.
     pub log: Log,
     /// The entries.
-    pub dots: Vec<Dot>,
+    pub log_entries: Vec<LogItem>,
     /// If the page completes the log: the head that the owner has signed, and the remaining entries below the floor.
     pub whole: Option<(Claim, Option<Ranges>)>,
 }
@@ -347,13 +354,13 @@ pub struct Delta {
 impl Delta {
     fn encode(&self, held: &[LogView]) -> Vec<u8> {
         let log = self.log.id();
-        let dots = wire(self.log, &self.dots);
+        let log_entries = wire(self.log, &self.log_entries);
         let whole = self.whole.as_ref().map(|(claim, kept)| {
             let kept = kept.as_ref().map(ranges);
-            let seal = claim.seal(log, held, &dots, kept.as_deref());
+            let seal = claim.seal(log, held, &log_entries, kept.as_deref());
             (seal, kept)
         });
-        encode(&(log, encode_all(&dots), whole))
+        encode(&(log, encode_all(&log_entries), whole))
     }
 }
 
@@ -419,7 +426,7 @@ impl Reply {
     /// Returns the maximum number of entries that the response can add.
     pub fn weight(&self) -> usize {
         match self {
-            Self::Deltas { logs, .. } => logs.iter().map(|delta| delta.dots.len()).sum(),
+            Self::Deltas { logs, .. } => logs.iter().map(|delta| delta.log_entries.len()).sum(),
             Self::Raw(bytes) => bytes.len(),
             Self::NotCarried { .. } | Self::Differs { .. } => 0,
         }

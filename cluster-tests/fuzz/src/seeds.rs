@@ -12,7 +12,7 @@ use weft::core::{
 
 use crate::{
     claim::Claim,
-    message::{Delta, Dot, Log, Number, Record, Reply, Request, Scope, Summary},
+    message::{Delta, Log, LogItem, Number, Record, Reply, Request, Scope, Summary},
     world::{self, ME, NETWORKS, World, peer},
 };
 
@@ -169,7 +169,7 @@ fn check_words() {
         generation: number(1),
         epoch: number(1),
     };
-    let dot = |seq| Dot {
+    let log_entry = |seq| LogItem {
         seq: number(seq),
         written: 0,
         table: 0,
@@ -179,7 +179,7 @@ fn check_words() {
     let said = [
         Record::Push {
             log,
-            dots: vec![dot(1)],
+            log_entries: vec![log_entry(1)],
             claim: Some(Claim::Sound(number(0))),
         },
         Record::Ihave {
@@ -211,7 +211,7 @@ fn check_words() {
     let call = call.expect("the digest differs");
     let delta = Delta {
         log,
-        dots: vec![dot(2), dot(3)],
+        log_entries: vec![log_entry(2), log_entry(3)],
         whole: Some((Claim::Sound(number(2)), Some(vec![(number(1), number(2))]))),
     };
     let reply = Reply::Deltas {

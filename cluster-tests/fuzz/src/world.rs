@@ -323,7 +323,7 @@ impl World {
             let live = log
                 .entries
                 .iter()
-                .filter_map(|dot| Some((&dot.key, dot.value.as_ref()?)));
+                .filter_map(|log_entry| Some((&log_entry.key, log_entry.value.as_ref()?)));
             assert_eq!(live.collect::<BTreeMap<_, _>>(), expected.iter().collect());
         }
     }
@@ -370,6 +370,9 @@ impl World {
 /// No entry and no floor is above the log position.
 fn check_log(log: &LogView) {
     assert!(log.floor <= log.through, "{log:?}");
-    let mut dots = log.entries.iter();
-    assert!(dots.all(|dot| dot.seq <= log.through), "{log:?}");
+    let mut log_entries = log.entries.iter();
+    assert!(
+        log_entries.all(|log_entry| log_entry.seq <= log.through),
+        "{log:?}"
+    );
 }

@@ -41,7 +41,7 @@ pub fn kept_for(settings: &SimulationSettings, nodes: usize) -> Duration {
 }
 
 /// Ends all faults, waits for convergence, and checks that it persists. Returns the time until convergence.
-pub(super) fn calm_down(run: &mut Run) -> Result<Duration, Violation> {
+pub(super) fn check_recovery(run: &mut Run) -> Result<Duration, Violation> {
     run.end_faults();
     let lives = |id: u64| (id >> 32) as usize + 1;
     let ids = run.world.machines.iter().map(|machine| machine.id.0);
@@ -55,8 +55,8 @@ pub(super) fn calm_down(run: &mut Run) -> Result<Duration, Violation> {
     run.world.run_for(rest);
     agree(&run.world)?;
     check_all(run)?;
-    check::only_what_stands_is_held(&run.world)?;
-    check::nobody_is_suspected(&run.world)?;
+    check::no_stale_state_is_stored(&run.world)?;
+    check::no_member_is_suspected(&run.world)?;
     crash_one(run)?;
     Ok(took.unwrap_or(limit))
 }

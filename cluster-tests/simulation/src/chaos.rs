@@ -132,7 +132,7 @@ impl Chaos {
             run.act(action);
             run.note_trouble(action);
         }
-        run.calm_down()
+        run.check_recovery()
     }
 }
 
@@ -326,8 +326,8 @@ impl Run {
         }
     }
 
-    fn calm_down(mut self) -> Result<Report, Violation> {
-        let converged_after = calm::calm_down(&mut self)?;
+    fn check_recovery(mut self) -> Result<Report, Violation> {
+        let converged_after = calm::check_recovery(&mut self)?;
         for at in 0..self.world.machines.len() {
             self.count(at);
         }

@@ -232,8 +232,8 @@ impl Worker {
         for _ in 0..TRIES {
             let request = self.shared.number();
             let called = self.shared.recorder.now();
-            let wish = wish(&name, request, wanted.as_ref());
-            let answer = Answer::from(self.place.client.network_create(&wish).await);
+            let network_request = network_request(&name, request, wanted.as_ref());
+            let answer = Answer::from(self.place.client.network_create(&network_request).await);
             let is_lost = matches!(answer, Answer::Lost(_));
             let outcome = match answer {
                 Answer::Refused(Code::NetworkExists) => Outcome::NameTaken,
@@ -341,14 +341,14 @@ impl Worker {
         let network = network.to_string();
         let name = name_of(request);
         let named = Name::new(&name).expect("a letter and a number are a name");
-        let wish = CreateEndpoint {
+        let network_request = CreateEndpoint {
             address,
             ..CreateEndpoint::new(named)
         };
         let client = &self.place.client;
         let mut lost = None;
         for _ in 0..TRIES {
-            let answer = Answer::from(client.endpoint_create(&network, &wish).await);
+            let answer = Answer::from(client.endpoint_create(&network, &network_request).await);
             match answer {
                 Answer::Refused(Code::EndpointExists) => {
                     if let Ok(found) = client.endpoint(&network, &name).await {
@@ -455,7 +455,7 @@ pub(super) fn made(network: &Network) -> Option<MadeNetwork> {
     })
 }
 
-fn wish(name: &Name, request: u64, wanted: Option<&Lock>) -> CreateNetwork {
+fn network_request(name: &Name, request: u64, wanted: Option<&Lock>) -> CreateNetwork {
     let mut options = BTreeMap::from([(REQUEST.to_owned(), request.to_string())]);
     let mut subnets = Vec::new();
     match wanted {

@@ -123,7 +123,7 @@ pub async fn run_on_hosts(plan: &HostPlan) -> anyhow::Result<Option<HostReport>>
         }
     }
     report.recovered_ms = spread(times);
-    hosts.cluster.let_go();
+    hosts.cluster.stop_quietly();
     Ok(Some(report))
 }
 

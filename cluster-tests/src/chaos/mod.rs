@@ -126,7 +126,7 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Option<Report>> {
         // The logs are the only information about a node that terminated unexpectedly.
         report.logs = Some(cluster.keep_logs()?);
     }
-    cluster.let_go();
+    cluster.stop_quietly();
     report.seconds = began.elapsed().as_secs_f64();
     Ok(Some(report))
 }
@@ -192,11 +192,11 @@ async fn lasting(cluster: &Cluster) -> anyhow::Result<Vec<Network>> {
             prefix: Some(Prefix(prefix.parse()?)),
             ..CreateSubnet::default()
         };
-        let wish = CreateNetwork {
+        let requested = CreateNetwork {
             subnets: vec![subnet],
             ..CreateNetwork::overlay(Name::new(name)?)
         };
-        let made = cluster[0].client().network_create(&wish).await;
+        let made = cluster[0].client().network_create(&requested).await;
         lasting.push(made.with_context(|| format!("network {name}"))?);
     }
     Ok(lasting)

@@ -18,7 +18,7 @@ use super::{
 use crate::cluster::{Cluster, Seen, inside, until_within};
 
 /// Time limit for the recovery of the cluster.
-const WHOLE_WITHIN: Duration = Duration::from_secs(120);
+const CONVERGED_WITHIN: Duration = Duration::from_secs(120);
 /// Pause between two episodes, in milliseconds.
 const REST: std::ops::Range<u64> = 1_000..6_000;
 /// One in this many episodes is the loss of a node with its disk.
@@ -86,7 +86,7 @@ impl Nemesis<'_> {
         } else {
             self.disturb().await?;
         }
-        self.make_whole().await?;
+        self.until_recovered().await?;
         let rest = self.rng.random_range(REST);
         sleep(Duration::from_millis(rest)).await;
         Ok(())
@@ -203,14 +203,14 @@ impl Nemesis<'_> {
     }
 
     /// Waits until all nodes run, see each other and follow one leader.
-    pub(super) async fn make_whole(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn until_recovered(&mut self) -> anyhow::Result<()> {
         let began = Instant::now();
         for node in 0..self.places.len() {
             self.cluster[node].until_ready().await?;
         }
         let ready = began.elapsed();
         let cluster = &*self.cluster;
-        let met = until_within(WHOLE_WITHIN, "the cluster has recovered", async || {
+        let met = until_within(CONVERGED_WITHIN, "the cluster has recovered", async || {
             cluster.until_members(self.places.len()).await?;
             let met = began.elapsed();
             cluster.until_led().await?;
@@ -238,7 +238,7 @@ impl Nemesis<'_> {
         self.recorder
             .keep(lost, (Call::LoseNode, called), Outcome::Done);
         let client = self.places[asked].client.clone();
-        until_within(WHOLE_WITHIN, "the node is removed", async || {
+        until_within(CONVERGED_WITHIN, "the node is removed", async || {
             match client.member_remove(&id, false).await {
                 // An earlier attempt succeeded, but its response was lost.
                 Err(ClientError::Refused(failure)) if failure.code == Code::NoSuchMember => {}
@@ -275,7 +275,7 @@ pub(super) async fn agreed(
     recorder: &Recorder,
 ) -> anyhow::Result<(u64, Vec<weft::api::http::types::Network>)> {
     until_within(
-        WHOLE_WITHIN,
+        CONVERGED_WITHIN,
         "all nodes list the same networks",
         async || {
             let called = recorder.now();

@@ -226,7 +226,11 @@ impl Compose {
     }
 
     /// Runs a busybox command in a new container that uses the network namespace of a node.
-    pub async fn run_beside(&self, on: Service, command: &[&str]) -> anyhow::Result<Ran> {
+    pub async fn spawn_background_tasks(
+        &self,
+        on: Service,
+        command: &[&str],
+    ) -> anyhow::Result<Ran> {
         let network = format!("--network=container:{}", self.id(on.name())?);
         let image = self.busybox();
         let mut run_it = Command::new("docker");
@@ -234,8 +238,12 @@ impl Compose {
         run(run_it.into(), b"").await
     }
 
-    /// Starts such a container in the background; [`Self::stop_beside`] stops it.
-    pub async fn start_beside(&mut self, on: Service, command: &[&str]) -> anyhow::Result<()> {
+    /// Starts such a container in the background; [`Self::stop_background`] stops it.
+    pub async fn start_in_background(
+        &mut self,
+        on: Service,
+        command: &[&str],
+    ) -> anyhow::Result<()> {
         let network = format!("--network=container:{}", self.id(on.name())?);
         let image = self.busybox();
         let started = ["run", "--detach", &network, &image];
@@ -244,8 +252,8 @@ impl Compose {
         Ok(())
     }
 
-    /// Stops the containers started by [`Self::start_beside`].
-    pub async fn stop_beside(&mut self) -> anyhow::Result<()> {
+    /// Stops the containers started by [`Self::start_in_background`].
+    pub async fn stop_background(&mut self) -> anyhow::Result<()> {
         while let Some(id) = self.beside.pop() {
             docker(&["rm", "--force", &id]).await?;
         }

@@ -7,9 +7,9 @@
 
 mod build;
 mod capture;
+mod checked_watch;
 mod command;
 mod compose;
-mod eavesdrop;
 mod engines;
 
 mod fake_clock;
@@ -27,9 +27,9 @@ mod until;
 
 pub use build::build_daemon;
 pub use capture::Capture;
+pub use checked_watch::CheckedWatch;
 pub use command::{Ran, interrupted, run};
 pub use compose::{Compose, Docker, Service, TableWatch};
-pub use eavesdrop::Eavesdrop;
 pub use engines::{EngineHost, Engines};
 
 pub use fake_clock::FakeClock;

@@ -336,16 +336,19 @@ impl Cluster {
     /// Creates a network through a node, with retries while the cluster has no leader. Returns when all running nodes
     /// list it.
     pub async fn create_network(&self, asked: usize, called: &str) -> anyhow::Result<Network> {
-        let wish = CreateNetwork::overlay(Name::new(called)?);
+        let requested = CreateNetwork::overlay(Name::new(called)?);
         let client = self.nodes[asked].client();
         let what = format!("network {called} is created");
         let created = until(&what, async || {
             let listed = client.networks().await?;
-            if let Some(found) = listed.into_iter().find(|network| network.name == wish.name) {
+            if let Some(found) = listed
+                .into_iter()
+                .find(|network| network.name == requested.name)
+            {
                 // An earlier attempt succeeded, but its response was lost.
                 return Ok(Seen::Good(Ok(found)));
             }
-            Ok(match client.network_create(&wish).await {
+            Ok(match client.network_create(&requested).await {
                 Ok(network) => Seen::Good(Ok(network)),
                 Err(error) if passes(&error) => Seen::NotYet(error.to_string()),
                 Err(error) => Seen::Good(Err(error)),
@@ -369,9 +372,9 @@ impl Cluster {
         network: &str,
         called: &str,
     ) -> anyhow::Result<Endpoint> {
-        let wish = CreateEndpoint::new(Name::new(called)?);
+        let requested = CreateEndpoint::new(Name::new(called)?);
         let client = self.nodes[at].client();
-        client.endpoint_create(network, &wish).await?;
+        client.endpoint_create(network, &requested).await?;
         Ok(client.endpoint_join(network, called).await?)
     }
 
@@ -429,7 +432,7 @@ impl Cluster {
     }
 
     /// Stops the nodes without printing their logs.
-    pub fn let_go(mut self) {
+    pub fn stop_quietly(mut self) {
         self.content = true;
     }
 

@@ -36,7 +36,7 @@ const WEFT: &str = env!("CARGO_BIN_EXE_weft-under-test");
 /// Time limit for connectivity after a join or a manual change. An idle machine needs a hundredth of it.
 const SOON: Duration = Duration::from_secs(5);
 /// Time limit for the restoration of deleted kernel state. A busy machine may need several attempts.
-const MENDED: Duration = Duration::from_secs(1);
+const REPAIRED: Duration = Duration::from_secs(1);
 const ATTEMPTS: usize = 5;
 /// Time limit for a response: a thousand times the usual duration.
 const ANSWER: Duration = Duration::from_millis(100);
@@ -176,7 +176,7 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
         &["ip", "link", "del", &tunnel],
         &["ip", "link", "del", &bridge],
     ] {
-        mended_after((&place, broken), async || {
+        repaired_after((&place, broken), async || {
             let fdb = inside(&place, &["bridge", "fdb", "show", "dev", &tunnel])?;
             let links = inside(&place, &["ip", "link", "show", "master", &bridge])?;
             let is_whole = fdb.contains(&format!("{mac} dst {vtep}")) && links.contains(&tunnel);
@@ -196,7 +196,7 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
         ["nft", "flush", "ruleset"].as_slice(),
         &["nft", "flush", "chain", "inet", "weft", "input"],
     ] {
-        mended_after((&host, broken), async || {
+        repaired_after((&host, broken), async || {
             let table = inside(&host, &["nft", "list", "table", "inet", "weft"])?;
             let is_whole = table.contains(&vtep) && table.contains("drop");
             Ok(Seen::when(is_whole, || table))
@@ -316,8 +316,8 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
     cluster.end().await
 }
 
-/// Breaks the kernel state and waits for its restoration. One of the attempts must need at most [`MENDED`].
-async fn mended_after(
+/// Breaks the kernel state and waits for its restoration. One of the attempts must need at most [`REPAIRED`].
+async fn repaired_after(
     (namespace, broken): (&Path, &[&str]),
     mut look: impl AsyncFnMut() -> anyhow::Result<Seen<()>>,
 ) -> anyhow::Result<()> {
@@ -326,12 +326,12 @@ async fn mended_after(
         inside(namespace, broken)?;
         let begun = Instant::now();
         until(&what, &mut look).await?;
-        if begun.elapsed() <= MENDED {
+        if begun.elapsed() <= REPAIRED {
             return Ok(());
         }
     }
     inside(namespace, broken)?;
-    until_within(MENDED, &what, look).await
+    until_within(REPAIRED, &what, look).await
 }
 
 /// An endpoint in a sandbox with an echo server.
@@ -391,11 +391,11 @@ async fn join_in(
     (sandbox, address): (Namespace, Option<Prefix>),
 ) -> anyhow::Result<Member> {
     let client = cluster[at].client();
-    let wish = CreateEndpoint {
+    let requested = CreateEndpoint {
         address: address.map(|prefix| prefix.0.addr()),
         ..CreateEndpoint::new(Name::new(called)?)
     };
-    client.endpoint_create(network, &wish).await?;
+    client.endpoint_create(network, &requested).await?;
     let place: PathBuf = sandbox.path();
     let query = JoinQuery {
         netns: Some(place.to_str().context("no text")?.to_owned()),
@@ -455,11 +455,11 @@ async fn create(cluster: &Cluster, called: &str, subnets: &[&str]) -> anyhow::Re
             ..CreateSubnet::default()
         })
     });
-    let wish = CreateNetwork {
+    let requested = CreateNetwork {
         subnets: subnets.collect::<anyhow::Result<_>>()?,
         ..CreateNetwork::overlay(Name::new(called)?)
     };
-    let network = cluster[0].client().network_create(&wish).await?;
+    let network = cluster[0].client().network_create(&requested).await?;
     cluster
         .until_on(&cluster.running(), "the network is listed", async |node| {
             let listed = node.client().networks().await?;

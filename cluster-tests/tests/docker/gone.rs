@@ -4,14 +4,14 @@ use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, until};
 
 pub(super) async fn conflicting_swarm_is_reported(engines: &Engines) -> anyhow::Result<()> {
     let third = &engines.hosts()[2];
-    until_told(third, "is in a swarm", false).await?;
+    until_reported(third, "is in a swarm", false).await?;
     let checked = third.weft(&["status", "--check"]).await?;
     anyhow::ensure!(checked.code == Some(0), "{checked:?}");
 
     let init = ["swarm", "init", "--advertise-addr", third.address()];
     third.docker(&init).await?.done()?;
 
-    until_told(third, "is in a swarm", true).await?;
+    until_reported(third, "is in a swarm", true).await?;
     let told = third.client().status().await?.docker.unwrap_or_default();
     let said = told.problems.join(" ");
     for part in ["4789", "app", "vxlan_port"] {
@@ -23,7 +23,7 @@ pub(super) async fn conflicting_swarm_is_reported(engines: &Engines) -> anyhow::
     Ok(())
 }
 
-async fn until_told(host: &EngineHost, what: &str, is_told: bool) -> anyhow::Result<()> {
+async fn until_reported(host: &EngineHost, what: &str, is_told: bool) -> anyhow::Result<()> {
     until(
         &format!("problem {what:?} is reported: {is_told}"),
         async || {

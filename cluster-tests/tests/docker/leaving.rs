@@ -65,7 +65,7 @@ pub(super) async fn removed_interface_receives_no_packets(engines: &Engines) -> 
 async fn leave(first: &EngineHost, second: &EngineHost) -> anyhow::Result<usize> {
     let connect = ["network", "connect", "app", LEAVES];
     first.docker(&connect).await?.done()?;
-    let address = address_of_who_leaves(first).await?;
+    let address = address_of_leaving_container(first).await?;
     let host = network_of(first.weft_pid().context("the daemon is not running")?);
     let container = network_of(pid_of(first, LEAVES).await?);
     // Destination address and port of the inner packet, behind the UDP, VXLAN and Ethernet headers.
@@ -140,7 +140,7 @@ impl Drop for Still {
     }
 }
 
-async fn address_of_who_leaves(first: &EngineHost) -> anyhow::Result<Ipv4Addr> {
+async fn address_of_leaving_container(first: &EngineHost) -> anyhow::Result<Ipv4Addr> {
     until("the container has joined", async || {
         let endpoints = first.client().endpoints(Some("app")).await?;
         let joined = endpoints.iter().find(|one| one.name.as_str() == LEAVES);

@@ -82,7 +82,7 @@ pub(super) async fn containers_restart_after_engine_and_daemon_were_killed(
     let options = ["run", "--detach", "--name", "always", "--network", "app"];
     let run = [&options[..], &["--restart", "always"], &SLEEPER].concat();
     first.docker(&run).await?.done()?;
-    run_who_asks(&engines.hosts()[1]).await?;
+    run_client_container(&engines.hosts()[1]).await?;
 
     for (engine, weft) in [(true, false), (true, true)] {
         let first = engines.host(0);
@@ -118,7 +118,7 @@ pub(super) async fn live_restored_containers_keep_their_endpoints(
     let run = ["run", "--detach", "--name", "steady", "--network", "app"];
     let run = [&run[..], &SLEEPER].concat();
     first.docker(&run).await?.done()?;
-    run_who_asks(&engines.hosts()[1]).await?;
+    run_client_container(&engines.hosts()[1]).await?;
     let first = engines.host(0);
     let before = first.client().endpoints(Some("app")).await?;
 
@@ -165,7 +165,7 @@ pub(super) async fn deleted_interface_is_recreated(engines: &Engines) -> anyhow:
     let run = ["run", "--detach", "--name", "careless", "--network", "app"];
     let run = [&run[..], &SLEEPER].concat();
     first.docker(&run).await?.done()?;
-    run_who_asks(second).await?;
+    run_client_container(second).await?;
     until_reached(second, "careless").await?;
     let pid = ["inspect", "--format", "{{.State.Pid}}", "careless"];
     let pid = first.docker(&pid).await?.done()?.trim().to_owned();
@@ -186,7 +186,7 @@ pub(super) async fn deleted_interface_is_recreated(engines: &Engines) -> anyhow:
     until_nothing_is_left(engines).await
 }
 
-async fn run_who_asks(host: &EngineHost) -> anyhow::Result<()> {
+async fn run_client_container(host: &EngineHost) -> anyhow::Result<()> {
     let run = ["run", "--detach", "--name", ASKS, "--network", "app"];
     host.docker(&[&run[..], &SLEEPER].concat()).await?.done()?;
     Ok(())

@@ -254,8 +254,11 @@ fn allowed(step: Step, side: &str, write: u32) -> Option<EndpointState> {
 }
 
 async fn create(node: &Node) -> Result<(), ClientError> {
-    let wish = CreateEndpoint::new(Name::new("web").expect("letters are a name"));
-    node.client().endpoint_create("app", &wish).await.map(drop)
+    let requested = CreateEndpoint::new(Name::new("web").expect("letters are a name"));
+    node.client()
+        .endpoint_create("app", &requested)
+        .await
+        .map(drop)
 }
 
 /// Returns the state of the endpoint on its own node.

@@ -44,13 +44,15 @@ async fn lanes_allocated_by_the_leader_reach_all_nodes_and_survive_its_failure()
     }
     cluster[1].client().network_remove("a").await?;
     lanes[leader]
-        .until("the lane is released", |state| handed_out(state) == [101])
+        .until("the lane is released", |state| {
+            allocated_ids(state) == [101]
+        })
         .await?;
 
     let former = cluster[leader].id().await?;
     cluster[leader].kill().await?;
     let other = (leader + 1) % 3;
-    until_led_anew(&cluster, former).await?;
+    until_new_leader(&cluster, former).await?;
     create(&cluster[other], "c", &[]).await?.done()?;
     let third = options_of(&cluster[other], "c").await?;
     assert_eq!(third["lane"], "100");
@@ -83,7 +85,7 @@ async fn failed_allocation_creates_no_network() -> anyhow::Result<()> {
 
     assert_eq!(names(node).await?, ["a"]);
     create(node, "b", &["-o", "lane=8"]).await?.done()?;
-    assert_eq!(handed_out(&lanes.state()?), [7, 8]);
+    assert_eq!(allocated_ids(&lanes.state()?), [7, 8]);
     create(node, "c", &["-o", "weft.allocation=made"])
         .await?
         .refused(2, &["weft.allocation", "are reserved"])?;
@@ -202,7 +204,7 @@ async fn leader(cluster: &Cluster) -> anyhow::Result<usize> {
 }
 
 /// Waits until all running nodes follow a leader other than `former`.
-async fn until_led_anew(cluster: &Cluster, former: NodeId) -> anyhow::Result<()> {
+async fn until_new_leader(cluster: &Cluster, former: NodeId) -> anyhow::Result<()> {
     let running = cluster.running();
     cluster
         .until_on(&running, "another node leads", async |node| {
@@ -221,7 +223,7 @@ fn options(state: &Value) -> Vec<&Value> {
     options
 }
 
-fn handed_out(state: &Value) -> Vec<u64> {
+fn allocated_ids(state: &Value) -> Vec<u64> {
     let lanes = state["lanes"].as_object().into_iter().flatten();
     let mut lanes: Vec<u64> = lanes.filter_map(|(_, lane)| lane.as_u64()).collect();
     lanes.sort_unstable();

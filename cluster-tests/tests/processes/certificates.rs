@@ -71,7 +71,7 @@ async fn node_with_expired_certificate_rejoins_with_a_token() -> anyhow::Result<
     let other = (sleeper + 1) % 4;
     let expires = certificate(&cluster[sleeper]).await?.expires;
     cluster[sleeper].kill().await?;
-    until_run_out(expires).await?;
+    until_expired(expires).await?;
 
     cluster[sleeper].start()?;
     let ended = cluster[sleeper].until_ended().await?;
@@ -102,7 +102,7 @@ async fn cluster_starts_after_all_certificates_have_expired() -> anyhow::Result<
     for at in 0..3 {
         cluster[at].stop().await?;
     }
-    until_run_out(expires + 12).await?;
+    until_expired(expires + 12).await?;
 
     for at in 0..3 {
         cluster[at].start()?;
@@ -130,7 +130,7 @@ async fn certificate(node: &Node) -> anyhow::Result<Certificate> {
 }
 
 /// Waits until a time in seconds since 1970 has passed.
-async fn until_run_out(expires: u64) -> anyhow::Result<()> {
+async fn until_expired(expires: u64) -> anyhow::Result<()> {
     until("the certificate has expired", async || {
         #[expect(
             clippy::disallowed_methods,

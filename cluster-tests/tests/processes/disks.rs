@@ -22,7 +22,7 @@ async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> any
     let pid = cluster[full].pid();
 
     cluster[full].fill_disk()?;
-    until_out_of_room(&cluster, (full, others[0])).await?;
+    until_disk_full(&cluster, (full, others[0])).await?;
 
     cluster.create_network(others[0], "meanwhile").await?;
     cluster
@@ -35,7 +35,7 @@ async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> any
     let listed = cluster[full].run(&["endpoint", "ls", "app", "--json"]);
     assert_eq!(listed.await?.json::<Value>()?[0]["name"], "web");
     cluster.until_peer(&others, "app", web.id, true).await?;
-    says_so(&cluster, full).await?;
+    reports_full_disk(&cluster, full).await?;
 
     cluster[full].make_room()?;
     cluster.until_led().await?;
@@ -66,7 +66,7 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
     cluster.create_endpoint(0, "app", "web").await?;
 
     cluster[0].fill_disk()?;
-    until_out_of_room(&cluster, (0, 0)).await?;
+    until_disk_full(&cluster, (0, 0)).await?;
     let listed = cluster[0].run(&["endpoint", "ls", "app", "--json"]);
     assert_eq!(listed.await?.json::<Value>()?[0]["name"], "web");
     let refused = cluster[0].run(&["network", "create", "more"]).await?;
@@ -84,12 +84,12 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
 }
 
 /// Creates networks through node `asked` until node `full` reports a full disk.
-async fn until_out_of_room(cluster: &Cluster, (full, asked): (usize, usize)) -> anyhow::Result<()> {
+async fn until_disk_full(cluster: &Cluster, (full, asked): (usize, usize)) -> anyhow::Result<()> {
     let mut made = 0;
     until("the node reports a full disk", async || {
         made += 1;
-        let wish = CreateNetwork::overlay(Name::new(&format!("filler{made}"))?);
-        let created = cluster[asked].client().network_create(&wish).await;
+        let requested = CreateNetwork::overlay(Name::new(&format!("filler{made}"))?);
+        let created = cluster[asked].client().network_create(&requested).await;
         let role = cluster[full].client().status().await?.raft.role;
         Ok(Seen::when(role == "disk_full", || {
             format!("{role}, network {made}: {created:?}")
@@ -99,7 +99,7 @@ async fn until_out_of_room(cluster: &Cluster, (full, asked): (usize, usize)) -> 
 }
 
 /// Checks that a node with a full disk reports it and rejects writes.
-async fn says_so(cluster: &Cluster, full: usize) -> anyhow::Result<()> {
+async fn reports_full_disk(cluster: &Cluster, full: usize) -> anyhow::Result<()> {
     let value = "x".repeat(60_000);
     let put = ["table", "put", "app", "notes", "key", &value];
     let refused = cluster[full].run(&put).await?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::cluster::{Cluster, Eavesdrop, Seen, until};
+use cluster_tests::cluster::{CheckedWatch, Cluster, Seen, until};
 use tokio::time::Instant;
 use weft::api::http::types::Status;
 
@@ -18,7 +18,7 @@ const IDLE: Duration = Duration::from_secs(5);
 async fn put_latency_and_idle_cost_are_within_limits() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 3).await?;
     cluster.create_network(0, "app").await?;
-    let mut watch = Eavesdrop::begin(cluster[2].client(), "app").await?;
+    let mut watch = CheckedWatch::begin(cluster[2].client(), "app").await?;
 
     let mut took = Vec::with_capacity(PUTS);
     for round in 0..PUTS {

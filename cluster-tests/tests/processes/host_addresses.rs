@@ -207,9 +207,9 @@ struct Container {
 impl Container {
     async fn join(cluster: &Cluster, at: usize, name: &str) -> anyhow::Result<Self> {
         let sandbox = Namespace::make()?;
-        let wish = CreateEndpoint::new(Name::new(name)?);
+        let requested = CreateEndpoint::new(Name::new(name)?);
         let client = cluster[at].client();
-        client.endpoint_create("app", &wish).await?;
+        client.endpoint_create("app", &requested).await?;
         let query = JoinQuery {
             netns: Some(sandbox.path().display().to_string()),
             ..JoinQuery::default()

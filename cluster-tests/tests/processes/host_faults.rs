@@ -52,7 +52,7 @@ async fn node_with_a_closed_udp_port_receives_entries_and_all_nodes_report_it() 
 async fn wrong_clock_hides_no_entries_and_is_reported() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
     let Some(clock) = FakeClock::install(&mut cluster[1])? else {
-        cluster.let_go();
+        cluster.stop_quietly();
         return Ok(());
     };
     cluster.create_network(0, "app").await?;

@@ -330,14 +330,14 @@ async fn docker_engine_gets_addresses_from_the_networks_ipam_plugin() -> anyhow:
     let create = ["network", "create", "app", "--ipam-driver", "pools"];
     cluster[0].run(&create).await?.done()?;
     cluster[0].stop().await?;
-    let (door, engine) = (cluster.place().join("door"), cluster.place().join("none"));
+    let (unix_server, engine) = (cluster.place().join("door"), cluster.place().join("none"));
     let mut up = cluster[0].up();
     up.env("WEFT_DOCKER", "on")
-        .env("WEFT_DOCKER_PLUGIN", &door)
+        .env("WEFT_DOCKER_PLUGIN", &unix_server)
         .env("WEFT_DOCKER_ENGINE", &engine);
     cluster[0].start_as(up)?;
     cluster[0].until_ready().await?;
-    let engine = Client::new(Address::Unix(door), DEADLINE);
+    let engine = Client::new(Address::Unix(unix_server), DEADLINE);
     let options = json!({"Options": {"weft.network": "app"}});
     let pool: Value = engine.call("IpamDriver.RequestPool", &options).await?;
     let (request, release) = ("IpamDriver.RequestAddress", "IpamDriver.ReleaseAddress");

@@ -25,7 +25,7 @@ use weft::{
 use crate::WEFT;
 
 /// Time limit for the report of a membership change.
-const TOLD_WITHIN: Duration = Duration::from_secs(60);
+const REPORTED_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn labels_reach_all_nodes_and_are_removed_with_their_node() -> anyhow::Result<()> {
@@ -290,7 +290,7 @@ impl Following {
     }
 
     async fn until(&mut self, is_it: impl Fn(&str) -> bool) -> anyhow::Result<String> {
-        let told = timeout(TOLD_WITHIN, async {
+        let told = timeout(REPORTED_WITHIN, async {
             loop {
                 let line = self.lines.next_line().await?;
                 let line = line.context("the command has exited")?;
@@ -324,7 +324,7 @@ impl Following {
 
     /// Waits until the command has ended after a signal, and checks its exit code.
     async fn interrupted(mut self) -> anyhow::Result<()> {
-        let ended = timeout(TOLD_WITHIN, self.child.wait()).await??;
+        let ended = timeout(REPORTED_WITHIN, self.child.wait()).await??;
         ensure!(ended.success(), "the command exited with {ended}");
         Ok(())
     }

@@ -37,24 +37,24 @@ async fn plugin_entries_are_replicated_and_removed_with_endpoint_and_node() -> a
 
     let web = cluster.create_endpoint(0, "app", "web").await?;
     let db = cluster.create_endpoint(1, "app", "db").await?;
-    wires[1].until_heard(&[web.id]).await?;
-    wires[0].until_heard(&[db.id]).await?;
+    wires[1].until_received(&[web.id]).await?;
+    wires[0].until_received(&[db.id]).await?;
 
     cluster[0].client().endpoint_leave("app", "web").await?;
-    wires[1].until_heard(&[]).await?;
+    wires[1].until_received(&[]).await?;
     cluster[0].client().endpoint_join("app", "web").await?;
-    wires[1].until_heard(&[web.id]).await?;
+    wires[1].until_received(&[web.id]).await?;
 
     cluster[1].kill().await?;
-    wires[0].until_heard(&[]).await?;
+    wires[0].until_received(&[]).await?;
     cluster[1].start()?;
     cluster[1].until_ready().await?;
-    wires[0].until_heard(&[db.id]).await?;
+    wires[0].until_received(&[db.id]).await?;
     // The plugin still runs, and the restarted daemon starts a new stream of events.
-    wires[1].until_heard(&[web.id]).await?;
+    wires[1].until_received(&[web.id]).await?;
 
     cluster[0].client().endpoint_remove("app", "web").await?;
-    wires[1].until_heard(&[]).await?;
+    wires[1].until_received(&[]).await?;
     cluster[1].client().endpoint_remove("app", "db").await?;
     cluster[0].client().network_remove("app").await?;
     for wire in &wires {
@@ -81,14 +81,14 @@ async fn restarted_plugin_continues_from_its_stored_position() -> anyhow::Result
     create_network(&cluster).await?;
     let web = cluster.create_endpoint(0, "app", "web").await?;
     let db = cluster.create_endpoint(1, "app", "db").await?;
-    far.until_heard(&[web.id]).await?;
-    near.until_heard(&[db.id]).await?;
+    far.until_received(&[web.id]).await?;
+    near.until_received(&[db.id]).await?;
     let before = far.network()?;
 
     drop(far);
     let shop = cluster.create_endpoint(0, "app", "shop").await?;
     let far = Wire::start(&python, &cluster[1], true).await?;
-    far.until_heard(&[web.id, shop.id]).await?;
+    far.until_received(&[web.id, shop.id]).await?;
 
     let after = far.network()?;
     assert_eq!(
@@ -101,7 +101,7 @@ async fn restarted_plugin_continues_from_its_stored_position() -> anyhow::Result
     let said = far.network()?["heard"].clone();
     drop(near);
     let near = Wire::start(&python, &cluster[0], false).await?;
-    near.until_heard(&[db.id]).await?;
+    near.until_received(&[db.id]).await?;
     far.until("the entry has another value", |state| {
         let heard = &network_of(state)["heard"];
         heard.as_object().is_some_and(|heard| heard.len() == 2) && *heard != said
@@ -155,7 +155,7 @@ async fn endpoints_and_network_can_be_removed_without_their_plugin() -> anyhow::
     client.endpoint_leave("app", "web").await?;
     client.endpoint_remove("app", "db").await?;
 
-    far.until_heard(&[]).await?;
+    far.until_received(&[]).await?;
     client.endpoint_remove("app", "web").await?;
     client.network_remove("app").await?;
     far.until("the plugin has no network", |state| {
@@ -190,9 +190,9 @@ async fn plugin_killed_at_any_time_converges_to_the_state_of_its_node() -> anyho
             let client = cluster[0].client();
             loop {
                 for name in ["a", "b"] {
-                    let wish = CreateEndpoint::new(Name::new(name)?);
+                    let requested = CreateEndpoint::new(Name::new(name)?);
                     let steps = [
-                        client.endpoint_create("app", &wish).await.is_ok(),
+                        client.endpoint_create("app", &requested).await.is_ok(),
                         client.endpoint_join("app", name).await.is_ok(),
                     ];
                     let steps = steps.into_iter().filter(|went| *went).count();
@@ -379,11 +379,11 @@ async fn network_with_unknown_driver_is_rejected() -> anyhow::Result<()> {
 
 /// Creates network `app` with driver `wire`, and waits until both nodes have set it up.
 async fn create_network(cluster: &Cluster) -> anyhow::Result<()> {
-    let wish = CreateNetwork {
+    let requested = CreateNetwork {
         driver: Name::new("wire")?,
         ..CreateNetwork::overlay(Name::new("app")?)
     };
-    cluster[0].client().network_create(&wish).await?;
+    cluster[0].client().network_create(&requested).await?;
     until_ready(cluster).await
 }
 
@@ -421,7 +421,7 @@ impl Wire {
     }
 
     /// Waits until the plugin has received exactly these endpoints of other nodes.
-    async fn until_heard(&self, endpoints: &[EndpointId]) -> anyhow::Result<()> {
+    async fn until_received(&self, endpoints: &[EndpointId]) -> anyhow::Result<()> {
         let mut wanted: Vec<String> = endpoints
             .iter()
             .map(|id| id.to_string().repeat(2))

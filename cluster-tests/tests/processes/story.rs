@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use cluster_tests::cluster::{Cluster, Eavesdrop, Node, Profile, Seen, run, until};
+use cluster_tests::cluster::{CheckedWatch, Cluster, Node, Profile, Seen, run, until};
 use nix::sys::signal::Signal;
 use weft::{
     api::http::types::{Change, ChangeKind, MemberState},
@@ -18,7 +18,7 @@ async fn entry_exists_exactly_as_long_as_its_endpoint_is_joined() -> anyhow::Res
 
     let web = cluster.create_endpoint(0, "app", "web").await?;
     cluster.until_peer(&[1, 2], "app", web.id, true).await?;
-    let mut watch = Eavesdrop::begin(cluster[2].client(), "app").await?;
+    let mut watch = CheckedWatch::begin(cluster[2].client(), "app").await?;
     cluster[0]
         .run(&["endpoint", "leave", "app", "web"])
         .await?
@@ -61,7 +61,7 @@ async fn entries_of_a_killed_node_are_hidden_until_it_returns() -> anyhow::Resul
         cluster.until_peer(&[0, 1], "app", endpoint, true).await?;
     }
 
-    let mut watch = Eavesdrop::begin(cluster[0].client(), "app").await?;
+    let mut watch = CheckedWatch::begin(cluster[0].client(), "app").await?;
     cluster[2].kill().await?;
 
     for endpoint in [db.id, cache.id] {
@@ -100,7 +100,7 @@ async fn quick_restart_causes_no_events() -> anyhow::Result<()> {
         .await?
         .done()?;
     cluster.until_peer(&[0], "app", web.id, true).await?;
-    let mut watch = Eavesdrop::begin(cluster[0].client(), "app").await?;
+    let mut watch = CheckedWatch::begin(cluster[0].client(), "app").await?;
     until("both tables have arrived", async || {
         let tables = cluster[0].client().tables("app").await?;
         Ok(Seen::when(tables.len() >= 2, || format!("{tables:?}")))

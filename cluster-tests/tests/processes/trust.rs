@@ -260,8 +260,8 @@ async fn leader_can_be_removed_repeatedly() -> anyhow::Result<()> {
             .await?;
 
         assert_eq!((removed.node, removed.keys.behind), (node, vec![]));
-        let agreed = said_at(&cluster, "removed from the cluster node=");
-        let led = said_at(&cluster, "leadership transfer to this node");
+        let agreed = logged_at(&cluster, "removed from the cluster node=");
+        let led = logged_at(&cluster, "leadership transfer to this node");
         assert!(led.is_some() && led < agreed, "{led:?}, {agreed:?}");
         assert!(!cluster[leader].until_ended().await?.success());
         let logged = cluster[leader].logged();
@@ -314,7 +314,7 @@ async fn removal_of_unknown_or_last_voter_is_rejected() -> anyhow::Result<()> {
 }
 
 /// Returns the latest time at which a running node logged this text.
-fn said_at(cluster: &Cluster, what: &str) -> Option<String> {
+fn logged_at(cluster: &Cluster, what: &str) -> Option<String> {
     let logs = cluster.running().into_iter();
     let times = logs.flat_map(|at| {
         let logged = cluster[at].logged();

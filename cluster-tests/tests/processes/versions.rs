@@ -29,7 +29,7 @@ async fn each_pair_of_nodes_uses_the_newest_common_protocol_version() -> anyhow:
     let authority = cluster[1].client().authority_rotate(false).await?;
     assert!(authority.former.is_none() && authority.next.is_none());
     write(&cluster, "mixed").await?;
-    nobody_is_refused(&cluster).await?;
+    no_message_is_rejected(&cluster).await?;
     cluster.end().await
 }
 
@@ -108,7 +108,7 @@ async fn write(cluster: &Cluster, table: &str) -> anyhow::Result<()> {
 }
 
 /// Checks that the nodes have rejected no message because of its protocol version since their start.
-async fn nobody_is_refused(cluster: &Cluster) -> anyhow::Result<()> {
+async fn no_message_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
     for at in ALL {
         let counters = cluster[at].client().status().await?.counters;
         let about_versions = |(name, count): &(&String, &u64)| {

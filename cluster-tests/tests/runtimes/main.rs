@@ -65,8 +65,8 @@ async fn endpoint(
 ) -> anyhow::Result<(Namespace, String)> {
     let sandbox = Namespace::make()?;
     let client = cluster[node].client();
-    let wish = CreateEndpoint::new(Name::new(name)?);
-    client.endpoint_create("app", &wish).await?;
+    let requested = CreateEndpoint::new(Name::new(name)?);
+    client.endpoint_create("app", &requested).await?;
     let place = JoinQuery {
         netns: Some(sandbox.path().display().to_string()),
         ..JoinQuery::default()

@@ -32,8 +32,9 @@ impl Client {
     }
 
     /// Replaces the default address pools of the cluster.
-    pub async fn set_default_pools(&self, wish: &SetPools) -> Result<(), ClientError> {
-        self.done(Method::PUT, "/v1/ipam/pools", Some(wish)).await
+    pub async fn set_default_pools(&self, requested: &SetPools) -> Result<(), ClientError> {
+        self.done(Method::PUT, "/v1/ipam/pools", Some(requested))
+            .await
     }
 
     /// Requests the active CA and the progress of a rotation.
@@ -43,9 +44,13 @@ impl Client {
 
     /// Starts or continues a CA rotation. `now` does not wait for unresponsive members.
     pub async fn authority_rotate(&self, now: bool) -> Result<Authority, ClientError> {
-        let wish = RotateAuthority { now };
+        let requested = RotateAuthority { now };
         self.patient(CHANGE)
-            .send(Method::POST, "/v1/cluster/authority/rotate", Some(&wish))
+            .send(
+                Method::POST,
+                "/v1/cluster/authority/rotate",
+                Some(&requested),
+            )
             .await
     }
 }

@@ -46,7 +46,8 @@ impl Client {
 
     /// Changes labels of this node, and returns all its labels.
     pub async fn labels_change(&self, changes: Vec<LabelChange>) -> Result<Labels, ClientError> {
-        let wish = ChangeLabels { changes };
-        self.send(Method::PATCH, "/v1/labels", Some(&wish)).await
+        let requested = ChangeLabels { changes };
+        self.send(Method::PATCH, "/v1/labels", Some(&requested))
+            .await
     }
 }

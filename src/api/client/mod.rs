@@ -164,8 +164,9 @@ impl Client {
     }
 
     /// Creates a network through the leader.
-    pub async fn network_create(&self, wish: &CreateNetwork) -> Result<Network, ClientError> {
-        self.send(Method::POST, "/v1/networks", Some(wish)).await
+    pub async fn network_create(&self, requested: &CreateNetwork) -> Result<Network, ClientError> {
+        self.send(Method::POST, "/v1/networks", Some(requested))
+            .await
     }
 
     /// Removes a network that has no endpoints.
@@ -221,10 +222,14 @@ impl Client {
     pub async fn endpoint_create(
         &self,
         network: &str,
-        wish: &CreateEndpoint,
+        requested: &CreateEndpoint,
     ) -> Result<Endpoint, ClientError> {
-        self.send(Method::POST, &at_network(network, "/endpoints"), Some(wish))
-            .await
+        self.send(
+            Method::POST,
+            &at_network(network, "/endpoints"),
+            Some(requested),
+        )
+        .await
     }
 
     /// Joins an endpoint of this node to its network.
@@ -358,8 +363,8 @@ impl Client {
 
     /// Replaces the join token. The old one is rejected from then on.
     pub async fn token_rotate(&self) -> Result<Token, ClientError> {
-        let wish = RotateToken { rotate: true };
-        self.send(Method::POST, "/v1/token", Some(&wish)).await
+        let requested = RotateToken { rotate: true };
+        self.send(Method::POST, "/v1/token", Some(&requested)).await
     }
 
     /// Leaves the cluster. The daemon deletes its state and stops.

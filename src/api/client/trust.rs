@@ -18,9 +18,9 @@ impl Client {
 
     /// Rotates the datagram keys. `retire` rejects the previous keys afterwards.
     pub async fn keys_rotate(&self, retire: bool) -> Result<Rotated, ClientError> {
-        let wish = RotateKeys { retire };
+        let requested = RotateKeys { retire };
         self.patient(ROTATION)
-            .send(Method::POST, "/v1/keys/rotate", Some(&wish))
+            .send(Method::POST, "/v1/keys/rotate", Some(&requested))
             .await
     }
 

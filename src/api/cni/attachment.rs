@@ -34,13 +34,13 @@ pub(super) struct Attachment {
 }
 
 /// The daemon and the configured network.
-pub(super) struct Door {
+pub(super) struct NetworkClient {
     client: Client,
     network: String,
     configuration: Configuration,
 }
 
-impl Door {
+impl NetworkClient {
     /// Creates the client. `socket` applies unless the configuration contains another one.
     pub(super) fn new(configuration: Configuration, socket: PathBuf) -> Result<Self, Refusal> {
         let network = configuration.network()?.to_owned();
@@ -134,7 +134,7 @@ impl Door {
             found => found,
         };
         let is_attached = |endpoint: &Endpoint| {
-            endpoint.state == EndpointState::Joined && self.is_as_told(endpoint)
+            endpoint.state == EndpointState::Joined && self.has_reported_addresses(endpoint)
         };
         match found.as_ref().is_some_and(is_attached) {
             true => Ok(()),
@@ -153,11 +153,13 @@ impl Door {
         let id: String = container.chars().take(FORMER_ID_MAX).collect();
         let former = format!("cni-{id}-{name}");
         let found = attachments.find(|endpoint| endpoint.name.as_str() == former);
-        Ok(found.await?.filter(|endpoint| self.is_as_told(endpoint)))
+        Ok(found
+            .await?
+            .filter(|endpoint| self.has_reported_addresses(endpoint)))
     }
 
     /// Returns whether an endpoint has the addresses that the runtime received.
-    fn is_as_told(&self, endpoint: &Endpoint) -> bool {
+    fn has_reported_addresses(&self, endpoint: &Endpoint) -> bool {
         let previous = self.configuration.previous.as_ref();
         let told = previous.and_then(|previous| previous["ips"].as_array());
         let mut addresses = endpoint.address.into_iter().chain(endpoint.second_address);

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use self::{
-    attachment::{Attachment, Door},
+    attachment::{Attachment, NetworkClient},
     configuration::Configuration,
     uplink::UplinkError,
 };
@@ -171,13 +171,13 @@ async fn decide(
     if !VERSIONS.contains(&spoken) {
         return Err(Refusal::Version(spoken.to_owned()));
     }
-    let door = Door::new(configuration, socket)?;
+    let network_client = NetworkClient::new(configuration, socket)?;
     match command {
-        Command::Add(to) => return door.add(&to).await.map(Some),
-        Command::Check(interface) => door.check(&interface).await?,
-        Command::Del(from) => door.del(&from).await?,
-        Command::Gc => door.gc().await?,
-        Command::Status => door.status().await?,
+        Command::Add(to) => return network_client.add(&to).await.map(Some),
+        Command::Check(interface) => network_client.check(&interface).await?,
+        Command::Del(from) => network_client.del(&from).await?,
+        Command::Gc => network_client.gc().await?,
+        Command::Status => network_client.status().await?,
         Command::Version => {}
     }
     Ok(None)

@@ -66,9 +66,14 @@ async fn authority(State(controller): State<Controller>) -> Result<Json<Authorit
 
 async fn rotate(
     State(controller): State<Controller>,
-    Body(wish): Body<RotateAuthority>,
+    Body(requested): Body<RotateAuthority>,
 ) -> Result<Json<Authority>, Failure> {
     Ok(Json(
-        controller.trust.authorities.rotate(wish.now).await?.into(),
+        controller
+            .trust
+            .authorities
+            .rotate(requested.now)
+            .await?
+            .into(),
     ))
 }

@@ -92,7 +92,7 @@ pub enum VoterRole {
 #[schemars(rename = "VoterReason")]
 pub enum Why {
     /// Leader.
-    Leads,
+    LeaderRecord,
     /// Voter.
     Votes,
     /// Voter that is down; it is replaced after a while.
@@ -239,7 +239,7 @@ fn voter(report: VoterReport, names: &BTreeMap<NodeId, Name>) -> Voter {
 
 fn why(reason: VoterReason) -> Why {
     match reason {
-        VoterReason::Leads => Why::Leads,
+        VoterReason::LeaderRecord => Why::LeaderRecord,
         VoterReason::Votes => Why::Votes,
         VoterReason::Down => Why::Down,
         VoterReason::Gone => Why::Gone,

@@ -56,19 +56,22 @@ async fn list_endpoints(api: &Api, network: Option<&str>) -> Answer<Vec<Endpoint
 async fn endpoint_create(
     State(api): State<Api>,
     At(network): At<String>,
-    Body(wish): Body<CreateEndpoint>,
+    Body(requested): Body<CreateEndpoint>,
 ) -> Result<Created<Endpoint>, Failure> {
-    if wish.aliases.len() > ALIASES_MAX {
+    if requested.aliases.len() > ALIASES_MAX {
         let message = format!("an endpoint has at most {ALIASES_MAX} aliases");
         return Err(Failure::new(Code::Invalid, message));
     }
-    let wanted = wish.address.into_iter().chain(wish.second_address);
+    let wanted = requested
+        .address
+        .into_iter()
+        .chain(requested.second_address);
     let request = EndpointRequest {
-        name: wish.name,
-        aliases: wish.aliases,
+        name: requested.name,
+        aliases: requested.aliases,
         addresses: wanted.collect(),
-        mac: wish.mac,
-        id: wish.id,
+        mac: requested.mac,
+        id: requested.id,
     };
     let controller = &api.controller;
     let created = controller.endpoints.create_with(&network, request).await?;

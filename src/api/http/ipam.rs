@@ -65,16 +65,16 @@ fn pool(view: PoolView, names: &BTreeMap<NodeId, Name>) -> Pool {
         prefix,
         node: (node != NodeId::CLUSTER).then_some(node),
         node_name: names.get(&node).cloned(),
-        capacity: told(of.capacity),
-        in_use: told(of.in_use),
+        capacity: saturated(of.capacity),
+        in_use: saturated(of.in_use),
     };
     Pool {
         network: view.network.id,
         name: view.network.name,
         subnet: view.subnet,
-        capacity: told(view.in_use.capacity),
-        leased: told(view.leased),
-        in_use: told(view.in_use.in_use),
+        capacity: saturated(view.in_use.capacity),
+        leased: saturated(view.leased),
+        in_use: saturated(view.in_use.in_use),
         held: view.held as u64,
         percent: view.in_use.percent(),
         low: view.in_use.is_low(),
@@ -82,7 +82,7 @@ fn pool(view: PoolView, names: &BTreeMap<NodeId, Name>) -> Pool {
     }
 }
 
-fn told(count: u128) -> u64 {
+fn saturated(count: u128) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }
 

@@ -240,9 +240,11 @@ async fn labels(State(controller): State<Controller>) -> Result<Json<Labels>, Fa
 
 async fn change_labels(
     State(controller): State<Controller>,
-    Body(wish): Body<ChangeLabels>,
+    Body(requested): Body<ChangeLabels>,
 ) -> Result<Json<Labels>, Failure> {
-    Ok(Json(controller.members.change_labels(wish.changes).await?))
+    Ok(Json(
+        controller.members.change_labels(requested.changes).await?,
+    ))
 }
 
 pub(super) fn member(view: MemberView) -> Member {

@@ -122,11 +122,11 @@ async fn pools(State(controller): State<Controller>) -> Result<Json<Vec<PoolInUs
 
 async fn set(
     State(controller): State<Controller>,
-    Body(wish): Body<SetPools>,
+    Body(requested): Body<SetPools>,
 ) -> Result<NoContent, Failure> {
     controller
         .networks
-        .set_default_pools(agreed(&wish.pools))
+        .set_default_pools(agreed(&requested.pools))
         .await?;
     Ok(NoContent)
 }

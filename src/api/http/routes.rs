@@ -178,16 +178,16 @@ async fn networks(State(api): State<Api>) -> Answer<Vec<ListedNetwork>> {
 
 async fn network_create(
     State(api): State<Api>,
-    Body(wish): Body<CreateNetwork>,
+    Body(requested): Body<CreateNetwork>,
 ) -> Result<Created<Network>, Failure> {
     let request = NetworkRequest {
-        name: wish.name,
-        driver: wish.driver,
-        options: wish.options,
-        subnets: wish.subnets,
-        ipv6: wish.ipv6,
+        name: requested.name,
+        driver: requested.driver,
+        options: requested.options,
+        subnets: requested.subnets,
+        ipv6: requested.ipv6,
     };
-    let ipam = wish.ipam.map(|ipam| IpamRequest {
+    let ipam = requested.ipam.map(|ipam| IpamRequest {
         driver: ipam.driver,
         options: ipam.options,
     });
@@ -300,16 +300,16 @@ async fn entry_put(
     State(api): State<Api>,
     At((network, table)): At<(String, TableName)>,
     Ask(query): Ask<KeyQuery>,
-    Body(wish): Body<PutEntry>,
+    Body(requested): Body<PutEntry>,
 ) -> Result<NoContent, Failure> {
     let entry = TableEntry {
         table,
         key: key(&query)?,
-        value: Value::new(wish.value.0)?,
+        value: Value::new(requested.value.0)?,
     };
     api.controller
         .tables
-        .put(&network, entry, wish.mode)
+        .put(&network, entry, requested.mode)
         .await?;
     Ok(NoContent)
 }
@@ -394,8 +394,8 @@ async fn token(State(api): State<Api>) -> Answer<Token> {
     show_token(&api, false).await
 }
 
-async fn token_rotate(State(api): State<Api>, Body(wish): Body<RotateToken>) -> Answer<Token> {
-    show_token(&api, wish.rotate).await
+async fn token_rotate(State(api): State<Api>, Body(requested): Body<RotateToken>) -> Answer<Token> {
+    show_token(&api, requested.rotate).await
 }
 
 async fn show_token(api: &Api, rotate: bool) -> Answer<Token> {
@@ -403,19 +403,19 @@ async fn show_token(api: &Api, rotate: bool) -> Answer<Token> {
     Ok(Json(Token { token }))
 }
 
-async fn leave(State(api): State<Api>, Body(wish): Body<Leave>) -> Answer<Left> {
+async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> Answer<Left> {
     let _attempt = api.controller.trust.removal.begin_leave().await;
     let status = api.show_status().await?;
     let others = (status.members.alive + status.members.suspect).saturating_sub(1);
-    if !wish.force && others == 0 {
+    if !requested.force && others == 0 {
         let message = "this is the last live member, so the cluster would no longer exist: to leave anyway, use --force";
         return Err(Failure::new(Code::LastMember, message));
     }
     // The release of the vote waits for a leader.
-    let needs_release = others > 0 && (status.leader.is_some() || !wish.force);
+    let needs_release = others > 0 && (status.leader.is_some() || !requested.force);
     if needs_release
         && let Err(needed) = api.controller.members.release_vote().await
-        && !wish.force
+        && !requested.force
     {
         if api.show_status().await?.leader.is_none() {
             let message = "the cluster has no leader to confirm the removal: retry later, or use --force, which leaves the node's name reserved";

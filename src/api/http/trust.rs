@@ -116,22 +116,22 @@ async fn keys(State(controller): State<Controller>) -> Result<Json<Keys>, Failur
 
 async fn rotate(
     State(controller): State<Controller>,
-    Body(wish): Body<RotateKeys>,
+    Body(requested): Body<RotateKeys>,
 ) -> Result<Json<Rotated>, Failure> {
     Ok(Json(
-        controller.trust.keys.rotate(wish.retire).await?.into(),
+        controller.trust.keys.rotate(requested.retire).await?.into(),
     ))
 }
 
 async fn remove(
     State(controller): State<Controller>,
     At(member): At<String>,
-    Ask(wish): Ask<RemoveMember>,
+    Ask(requested): Ask<RemoveMember>,
 ) -> Result<Json<RemovedMember>, Failure> {
     let gone = controller
         .trust
         .removal
-        .remove(&member, wish.keep_token)
+        .remove(&member, requested.keep_token)
         .await?;
     Ok(Json(RemovedMember {
         node: gone.node,

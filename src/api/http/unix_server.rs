@@ -212,20 +212,20 @@ fn group_id(groups: &str, name: &str) -> Option<u32> {
 }
 
 /// Serves the control API until `stop`. Open requests then have a short time to finish, and the socket is removed.
-pub async fn serve(door: UnixServer, routes: Router, stop: CancellationToken) {
-    serve_as_is(door, extract::with_fallbacks(routes), stop).await;
+pub async fn serve(listening: UnixServer, routes: Router, stop: CancellationToken) {
+    serve_as_is(listening, extract::with_fallbacks(routes), stop).await;
 }
 
 /// Serves routes without the fallbacks of the control API.
-pub(crate) async fn serve_as_is(door: UnixServer, routes: Router, stop: CancellationToken) {
+pub(crate) async fn serve_as_is(listening: UnixServer, routes: Router, stop: CancellationToken) {
     let routes = with_body_limit(routes);
-    let socket = door.path.display().to_string();
+    let socket = listening.path.display().to_string();
     // axum does not close open connections at the end; this token does.
     let cut = CancellationToken::new();
     let _cut_at_the_end = cut.clone().drop_guard();
     let bounded = Bounded {
         slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-        door,
+        listening,
         cut,
     };
     let stopped = stop.clone();
@@ -257,7 +257,7 @@ pub(super) fn with_body_limit(routes: Router) -> Router {
 /// A listener with a limited number of connections.
 struct Bounded {
     slots: Arc<Semaphore>,
-    door: UnixServer,
+    listening: UnixServer,
     cut: CancellationToken,
 }
 
@@ -271,7 +271,7 @@ impl Listener for Bounded {
             .await
             .expect("the semaphore is never closed");
         // axum's `accept` retries after errors such as too many open files.
-        let (stream, _unnamed) = Listener::accept(&mut self.door.listener).await;
+        let (stream, _unnamed) = Listener::accept(&mut self.listening.listener).await;
         (WriteTimeoutStream::new(stream, self.cut.clone(), slot), ())
     }
 
@@ -358,11 +358,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("run/weft.sock");
 
-        let door = UnixServer::open(&path).await.unwrap();
+        let listening = UnixServer::open(&path).await.unwrap();
 
-        let mode = std::fs::metadata(door.path()).unwrap().permissions().mode();
+        let mode = std::fs::metadata(listening.path())
+            .unwrap()
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o660);
-        drop(door);
+        drop(listening);
         assert!(!path.exists());
     }
 
@@ -380,10 +383,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("weft.sock");
 
-        let door = UnixServer::open_for(Purpose::DOCKER, &path).await.unwrap();
+        let listening = UnixServer::open_for(Purpose::DOCKER, &path).await.unwrap();
         let second = UnixServer::open_for(Purpose::DOCKER, &path).await;
 
-        let mode = std::fs::metadata(door.path()).unwrap().permissions().mode();
+        let mode = std::fs::metadata(listening.path())
+            .unwrap()
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o600);
         let refused = second.unwrap_err().to_string();
         assert!(refused.contains("--docker-plugin"), "{refused}");

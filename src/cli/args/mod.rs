@@ -35,7 +35,7 @@ pub(super) use wait::Wait;
 use crate::{
     api::http::pools::DefaultPool,
     config::{
-        Advertise, Carrier, CertificateLife, DnsListen, DnsTtl, DockerMode, HttpListen,
+        Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, DockerMode, HttpListen,
         KeyRotation, Layer, Listen, LogFormat, Profile, Resolver, Secret, Seed, WireVersion,
         WireguardMode,
     },
@@ -392,7 +392,7 @@ pub(super) struct UpArgs {
     /// Data plane of overlay networks: kernel, which needs root, or none
     /// [default: kernel if possible, else none, and the log gives the reason]
     #[arg(long, env = "WEFT_DATAPLANE", hide_env_values = true, value_parser = carrier(), ignore_case = true)]
-    pub(super) dataplane: Option<Carrier>,
+    pub(super) dataplane: Option<DataplaneMode>,
     /// Implementation of WireGuard for encrypted networks: auto, kernel or userspace [default: auto, which prefers the kernel]
     #[arg(long, env = "WEFT_WIREGUARD", hide_env_values = true, value_name = "KIND", value_parser = trimmed::<WireguardMode>)]
     pub(super) wireguard: Option<WireguardMode>,
@@ -489,8 +489,8 @@ fn docker() -> impl TypedValueParser<Value = DockerMode> {
     PossibleValuesParser::new(["auto", "on", "off"]).try_map(|word| word.parse::<DockerMode>())
 }
 
-fn carrier() -> impl TypedValueParser<Value = Carrier> {
-    PossibleValuesParser::new(["kernel", "none"]).try_map(|word| word.parse::<Carrier>())
+fn carrier() -> impl TypedValueParser<Value = DataplaneMode> {
+    PossibleValuesParser::new(["kernel", "none"]).try_map(|word| word.parse::<DataplaneMode>())
 }
 
 fn log_format() -> impl TypedValueParser<Value = LogFormat> {

@@ -84,7 +84,7 @@ pub(super) async fn run(
         Err(reason) => Err(reason),
     };
     if let Err(reason) = connected {
-        output::tell(&format!(
+        output::print_error(&format!(
             "steps with container traffic are skipped: {reason}\n"
         ));
     }
@@ -97,7 +97,7 @@ pub(super) async fn run(
         Some(Ok(Ok(()))) if keep => {
             report.done()?;
             nodes.keep();
-            output::tell(&nodes.usage());
+            output::print_error(&nodes.usage());
             Ok(())
         }
         Some(Ok(Ok(()))) => {
@@ -127,7 +127,7 @@ async fn fail(report: &mut Report, nodes: &mut Nodes, reason: &str) -> Result<()
     if nodes.are_kept() {
         report.failed(reason, &nodes.log_tails())?;
         nodes.keep();
-        output::tell(&nodes.usage());
+        output::print_error(&nodes.usage());
     } else {
         nodes.stop().await;
         report.failed(reason, &nodes.log_tails())?;

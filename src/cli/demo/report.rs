@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::cli::output::{Output, Tone, tell};
+use crate::cli::output::{Output, Tone, print_error};
 
 /// A finished step as JSON.
 #[derive(Debug, Serialize)]
@@ -40,7 +40,7 @@ impl Report {
     /// Prints the title.
     pub(super) fn title(&self, nodes: u8) -> io::Result<()> {
         let title = "nodes on this machine, each a process with its own address";
-        self.output.say(&format!("{nodes} {title}\n"))
+        self.output.print_line(&format!("{nodes} {title}\n"))
     }
 
     /// Starts a step and its clock; [`Self::restart_clock`] excludes the preparation.
@@ -75,7 +75,7 @@ impl Report {
         self.clear();
         let seconds = self.started.elapsed().as_secs_f64();
         let done = format!("\nall {} steps succeeded in {seconds:.1} s", self.steps);
-        self.output.say(&Tone::Good.paint(&done))
+        self.output.print_line(&Tone::Good.paint(&done))
     }
 
     /// Prints the current step as failed, with the last lines of each node's log.
@@ -83,13 +83,13 @@ impl Report {
         let step = self.current.map_or("start", |(step, _)| step);
         self.end(false, reason)?;
         if self.output.is_json() {
-            tell(&crate::cli::error::in_json(
+            print_error(&crate::cli::error::in_json(
                 "demo_failed",
                 &format!("{step}: {reason}"),
             ));
         }
         for (node, tail) in logs {
-            tell(&format!(
+            print_error(&format!(
                 "\n{}\n{tail}",
                 Tone::Heading.paint(&format!("last lines of the log of {node}:"))
             ));

@@ -35,7 +35,7 @@ pub(super) async fn describe(client: Client, output: Output, is_founder: bool) {
     let described = status.map(|status| text(&status, firewall, is_founder));
     // The same information is in `weft status`, so an error is no fault of the node.
     if let Ok(text) = described {
-        let _ = output.say(&text);
+        let _ = output.print_line(&text);
     }
 }
 

@@ -27,20 +27,20 @@ impl Notify {
 
     /// Reports that the daemon is up.
     pub(super) fn ready(&self, status: &str) {
-        self.tell(&format!("READY=1\nSTATUS={status}\n"));
+        self.send_or_log(&format!("READY=1\nSTATUS={status}\n"));
     }
 
     /// Reports that the daemon is stopping.
     pub(super) fn stopping(&self) {
-        self.tell("STOPPING=1\n");
+        self.send_or_log("STOPPING=1\n");
     }
 
     /// Sets the status text that `systemctl status` shows.
     pub(super) fn status(&self, status: &str) {
-        self.tell(&format!("STATUS={status}\n"));
+        self.send_or_log(&format!("STATUS={status}\n"));
     }
 
-    fn tell(&self, message: &str) {
+    fn send_or_log(&self, message: &str) {
         let Some(socket) = &self.socket else { return };
         let send = || -> io::Result<()> {
             let address = match socket.as_bytes() {

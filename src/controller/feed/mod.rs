@@ -7,7 +7,7 @@
 //! The feed outlives the driver process: a restarted plugin that has kept its state continues at its position. Otherwise, it
 //! receives all entries again.
 
-mod heard;
+mod delivered;
 mod outbox;
 
 use std::{
@@ -18,7 +18,7 @@ use std::{
 use tokio::sync::{oneshot, watch};
 
 use self::{
-    heard::Heard,
+    delivered::DeliveredEntries,
     outbox::{Lost, Outbox},
 };
 use crate::{
@@ -43,7 +43,7 @@ pub(super) struct Feed {
     handle: Handle,
     network: NetworkId,
     tables: BTreeSet<TableName>,
-    heard: Heard,
+    delivered: DeliveredEntries,
     outbox: Outbox,
     /// Position in the node's history up to which changes were read; `None` if a snapshot is due.
     read: Option<u64>,
@@ -60,7 +60,7 @@ impl Feed {
             handle,
             network,
             tables: BTreeSet::new(),
-            heard: Heard::new(network, BTreeSet::new()),
+            delivered: DeliveredEntries::new(network, BTreeSet::new()),
             outbox: Outbox::new(clock::seed()),
             read: None,
             fed,
@@ -71,14 +71,14 @@ impl Feed {
     ///
     /// It can be cancelled at any point: unconfirmed events are sent to the next driver.
     ///
-    /// `told` is notified when the network is synced and the driver has received all its entries.
+    /// `initial_sync` is notified when the network is synced and the driver has received all its entries.
     pub(super) async fn run(
         &mut self,
         driver: &dyn Driver,
         interests: &[TableInterest],
-        told: oneshot::Sender<()>,
+        initial_sync: oneshot::Sender<()>,
     ) -> Result<(), Stopped> {
-        let mut told = Some(told);
+        let mut initial_sync = Some(initial_sync);
         let tables = interests.iter().map(|interest| interest.table.clone());
         let tables: BTreeSet<TableName> = tables.collect();
         if tables != self.tables || self.outbox.resume(driver.position(self.network)).is_err() {
@@ -91,12 +91,12 @@ impl Feed {
                     self.until_synced().await;
                 }
                 let (visible, revision) = self.handle.list_filtered(self.filter()).await?;
-                self.outbox.push(self.heard.handle_snapshot(visible));
+                self.outbox.push(self.delivered.handle_snapshot(visible));
                 self.read = Some(revision);
             }
             self.deliver(driver).await;
             self.show_fed();
-            self.follow(driver, &mut told).await?;
+            self.follow(driver, &mut initial_sync).await?;
         }
     }
 
@@ -113,7 +113,7 @@ impl Feed {
 
     /// Starts again with all entries.
     fn restart(&mut self) {
-        self.heard = Heard::new(self.network, self.tables.clone());
+        self.delivered = DeliveredEntries::new(self.network, self.tables.clone());
         self.outbox = Outbox::new(clock::seed());
         self.read = None;
     }
@@ -122,40 +122,40 @@ impl Feed {
     async fn follow(
         &mut self,
         driver: &dyn Driver,
-        told: &mut Option<oneshot::Sender<()>>,
+        initial_sync: &mut Option<oneshot::Sender<()>>,
     ) -> Result<(), Stopped> {
         let mut newest = self.handle.revision();
         let mut synced = self.handle.synced();
         while let Some(after) = self.read {
             let state = synced.borrow_and_update().get(&self.network).copied();
             let until = *newest.borrow_and_update();
-            let heard = self.handle.changes(after, self.filter(), READ_MAX).await?;
-            let Ok(heard) = heard else {
+            let delivered = self.handle.changes(after, self.filter(), READ_MAX).await?;
+            let Ok(delivered) = delivered else {
                 tracing::debug!(network = %self.network, "a driver's feed lagged and lists again");
                 self.read = None;
                 return Ok(());
             };
-            let changes = heard.changes.into_iter();
+            let changes = delivered.changes.into_iter();
             let events: Vec<TableEvent> = changes
-                .filter_map(|revised| self.heard.handle_change(revised.change))
+                .filter_map(|revised| self.delivered.handle_change(revised.change))
                 .collect();
             self.outbox.push(events);
-            self.read = Some(heard.next);
+            self.read = Some(delivered.next);
             self.deliver(driver).await;
             self.show_fed();
-            let has_read_all = heard.next == after && until <= after;
+            let has_read_all = delivered.next == after && until <= after;
             if !has_read_all || self.read.is_none() {
                 continue;
             }
             if state == Some(SyncState::Synced)
-                && let Some(told) = told.take()
+                && let Some(initial_sync) = initial_sync.take()
             {
                 // The receiver may be gone.
-                let _ = told.send(());
+                let _ = initial_sync.send(());
             }
             let changed = tokio::select! {
                 changed = newest.changed() => changed,
-                changed = synced.changed(), if told.is_some() => changed,
+                changed = synced.changed(), if initial_sync.is_some() => changed,
             };
             changed.map_err(|_closed| Stopped)?;
         }

@@ -96,7 +96,7 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
         .context
         .parts
         .raft
-        .read(|state| state.last_dot());
+        .read(|state| state.last_entry_seq());
 
     let refused = a.controller.networks.create(unknown).await;
     let of_ipam = a
@@ -111,7 +111,7 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
         .context
         .parts
         .raft
-        .read(|state| state.last_dot());
+        .read(|state| state.last_entry_seq());
     assert_eq!(after, before);
     assert!(a.controller.networks.create(request("app")).await.is_ok());
 }

@@ -26,13 +26,13 @@ async fn names_of_a_container_are_published_until_its_endpoint_is_removed() {
         .hold_address(network, (Family::V4, None))
         .await
         .unwrap();
-    let wish = HeldEndpoint {
+    let requested = HeldEndpoint {
         id: ENDPOINT,
         name: name("0a1b2c3d4e5f"),
         addresses: vec![held.0.addr()],
         mac: None,
     };
-    let create = a.controller.engine.create(network, wish);
+    let create = a.controller.engine.create(network, requested);
     create.await.unwrap();
     let join = a.controller.engine.join(network, ENDPOINT, None);
     join.await.unwrap();
@@ -72,13 +72,13 @@ async fn endpoints_can_exchange_their_names() {
             .engine
             .hold_address(network, (Family::V4, None))
             .await;
-        let wish = HeldEndpoint {
+        let requested = HeldEndpoint {
             id,
             name: name(&format!("e{id}")),
             addresses: vec![held.unwrap().0.addr()],
             mac: None,
         };
-        let made = controller.engine.create(network, wish).await;
+        let made = controller.engine.create(network, requested).await;
         made.unwrap();
     }
     let give = async |of_first: &str, of_second: &str| {
@@ -130,16 +130,16 @@ async fn reserved_address_is_free_after_its_release_and_without_an_endpoint() {
         .unwrap()
         .0
         .addr();
-    let wish = |id| HeldEndpoint {
+    let requested = |id| HeldEndpoint {
         id,
         name: name(&format!("e{id}")),
         addresses: vec![address],
         mac: None,
     };
-    let made = controller.engine.create(network, wish(ENDPOINT));
+    let made = controller.engine.create(network, requested(ENDPOINT));
     made.await.unwrap();
 
-    let second = controller.engine.create(network, wish(EndpointId(6)));
+    let second = controller.engine.create(network, requested(EndpointId(6)));
     let second = second.await.unwrap_err();
     let early = controller
         .engine
@@ -158,7 +158,7 @@ async fn reserved_address_is_free_after_its_release_and_without_an_endpoint() {
         .free_address(network, address)
         .await
         .unwrap();
-    let foreign = controller.engine.create(network, wish(EndpointId(7)));
+    let foreign = controller.engine.create(network, requested(EndpointId(7)));
     let foreign = foreign.await.unwrap_err();
 
     let in_use = |error: &ControllerError| matches!(error, ControllerError::AddressInUse { .. });

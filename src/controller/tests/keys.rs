@@ -24,7 +24,7 @@ use crate::{
     },
     runtime::{
         streams::{Caller, Handler, Refusal, Service},
-        trust::{Ca, Credentials, Vouched},
+        trust::{Ca, CaSigned, Credentials},
     },
 };
 
@@ -33,8 +33,8 @@ const LIAR: NodeId = NodeId(3);
 
 /// A member with a valid certificate that claims to be a voter and sends false data.
 struct Liar {
-    ring: Vouched<AgreedRing>,
-    authorities: Vouched<Authorities>,
+    ring: CaSigned<AgreedRing>,
+    authorities: CaSigned<Authorities>,
 }
 
 impl Handler for Liar {
@@ -50,7 +50,7 @@ impl Handler for Liar {
             Request::Fetch(_)
             | Request::Certify(_)
             | Request::Trust(_)
-            | Request::Succeed { .. }
+            | Request::RotateCa { .. }
             | Request::TransferAddress(_) => panic!("unexpected request"),
         };
         Box::pin(async { Ok(answer.into()) })
@@ -78,8 +78,8 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
         skips_unreachable: false,
     });
     let liar = Arc::new(Liar {
-        ring: Vouched::sign(&own, CLUSTER, forged).unwrap(),
-        authorities: Vouched::sign(&own, CLUSTER, settled).unwrap(),
+        ring: CaSigned::sign(&own, CLUSTER, forged).unwrap(),
+        authorities: CaSigned::sign(&own, CLUSTER, settled).unwrap(),
     });
     let address = rig.answer_as(LIAR, liar);
 
@@ -136,8 +136,8 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
     // A member can replay an older keyring that it received from a voter.
     let settled = Authorities::new(own.raft.read(|state| state.authorities()).unwrap());
     let again = Arc::new(Liar {
-        ring: Vouched::sign(rig.ca(), CLUSTER, old).unwrap(),
-        authorities: Vouched::sign(rig.ca(), CLUSTER, settled).unwrap(),
+        ring: CaSigned::sign(rig.ca(), CLUSTER, old).unwrap(),
+        authorities: CaSigned::sign(rig.ca(), CLUSTER, settled).unwrap(),
     });
     let address = rig.answer_as(LIAR, again);
     member

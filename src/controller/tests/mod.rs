@@ -56,8 +56,8 @@ async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
 
     let deleted = ears.1.next().await;
     assert_eq!((deleted.previous, deleted.value), (created.value, None));
-    assert!(ears.1.heard_nothing());
-    assert!(our_ear.heard_nothing());
+    assert!(ears.1.received_no_event());
+    assert!(our_ear.received_no_event());
 }
 
 /// The entries of a stopped node are removed. A node that joins later receives the existing entries.
@@ -115,7 +115,7 @@ async fn driver_that_accepts_single_events_receives_each_once() {
     heard.sort();
     assert_eq!(heard, [key("a"), key("b"), key("c")]);
     assert_eq!((gone.key, gone.value), (key("b"), None));
-    assert!(ear.heard_nothing());
+    assert!(ear.received_no_event());
 }
 
 /// A restart before the failure detection causes no events.
@@ -140,7 +140,7 @@ async fn quick_restart_causes_no_events() {
 
     // The next event belongs to the next operation.
     assert_eq!(ear.next().await.key, key("db"));
-    assert!(ear.heard_nothing());
+    assert!(ear.received_no_event());
 }
 
 #[tokio::test]

@@ -140,13 +140,13 @@ async fn make_at(node: &Node, network: NetworkId, wanted: Option<IpAddr>) -> IpA
         .engine
         .hold_address(network, (Family::V4, wanted));
     let address = held.await.unwrap().0.addr();
-    let wish = HeldEndpoint {
+    let requested = HeldEndpoint {
         id: ENDPOINT,
         name: name("web"),
         addresses: vec![address],
         mac: None,
     };
-    let create = node.controller.engine.create(network, wish);
+    let create = node.controller.engine.create(network, requested);
     create.await.unwrap();
     address
 }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    controller::{Controller, Dependencies, Lives, Streams, reads_actions},
+    controller::{Controller, Dependencies, Lifetimes, Streams, reads_actions},
     core::{
         allocator::{
             Action, Allocator, Command, LeaseAnswer, LeaseRequest, NetworkSpec, Outcome, Secret,
@@ -178,12 +178,12 @@ impl Rig {
 
     /// Sends the cluster log to these nodes.
     pub(super) async fn publish(&mut self, nodes: &[&Node]) {
-        let (dots, floor) = self.allocator.cluster_log();
-        let through = dots.last().map_or(floor, |dot| dot.seq);
+        let (log_entries, floor) = self.allocator.cluster_log();
+        let through = log_entries.last().map_or(floor, |log_entry| log_entry.seq);
         for node in nodes {
             let handle = &node.controller.context.parts.handle;
             handle
-                .cluster_log(dots.clone(), floor, through)
+                .cluster_log(log_entries.clone(), floor, through)
                 .await
                 .unwrap();
         }
@@ -277,7 +277,7 @@ impl Rig {
             registry: Arc::new(registry(spy)),
             dialer,
             tls: tls.clone(),
-            lives: Lives::default(),
+            lives: Lifetimes::default(),
             clock: Clock::start(),
         });
         let handler = Arc::new(controller.clone());
@@ -433,7 +433,7 @@ impl Ear {
             .unwrap()
     }
 
-    pub(super) fn heard_nothing(&mut self) -> bool {
+    pub(super) fn received_no_event(&mut self) -> bool {
         self.events.try_recv().is_err()
     }
 }

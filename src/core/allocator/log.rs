@@ -53,15 +53,15 @@ impl ClusterLog {
 
     fn write(&mut self, written: Hlc, table: TableName, key: Key, value: Option<Value>) {
         self.last += 1;
-        let dot = OwnedLogEntry {
+        let log_entry = OwnedLogEntry {
             seq: self.last,
             written,
             table,
             key,
             value,
         };
-        self.fresh.push(dot.clone());
-        self.keep(dot);
+        self.fresh.push(log_entry.clone());
+        self.keep(log_entry);
         while self.tombstones.len() > TOMBSTONES_MAX {
             if let Some((seq, _)) = self.tombstones.pop_first() {
                 self.floor = seq;
@@ -70,18 +70,20 @@ impl ClusterLog {
     }
 
     /// Stores a log entry and removes the one that it supersedes.
-    fn keep(&mut self, dot: OwnedLogEntry) {
+    fn keep(&mut self, log_entry: OwnedLogEntry) {
         self.tombstones
-            .retain(|_, (table, key, _)| *table != dot.table || *key != dot.key);
-        let address = (dot.table, dot.key);
-        match dot.value {
+            .retain(|_, (table, key, _)| *table != log_entry.table || *key != log_entry.key);
+        let address = (log_entry.table, log_entry.key);
+        match log_entry.value {
             Some(value) => {
-                self.live.insert(address, (dot.seq, dot.written, value));
+                self.live
+                    .insert(address, (log_entry.seq, log_entry.written, value));
             }
             None => {
                 self.live.remove(&address);
                 let (table, key) = address;
-                self.tombstones.insert(dot.seq, (table, key, dot.written));
+                self.tombstones
+                    .insert(log_entry.seq, (table, key, log_entry.written));
             }
         }
     }
@@ -116,7 +118,7 @@ impl ClusterLog {
     }
 
     /// Returns all stored log entries, sorted by number.
-    pub(super) fn dots(&self) -> Vec<OwnedLogEntry> {
+    pub(super) fn log_entries(&self) -> Vec<OwnedLogEntry> {
         let live = self
             .live
             .iter()
@@ -137,24 +139,24 @@ impl ClusterLog {
                 key: key.clone(),
                 value: None,
             });
-        let mut dots: Vec<OwnedLogEntry> = live.chain(deletes).collect();
-        dots.sort_by_key(|dot| dot.seq);
-        dots
+        let mut log_entries: Vec<OwnedLogEntry> = live.chain(deletes).collect();
+        log_entries.sort_by_key(|log_entry| log_entry.seq);
+        log_entries
     }
 
-    /// Restores the log from the results of [`Self::dots`], [`Self::last`] and [`Self::floor`].
+    /// Restores the log from the results of [`Self::log_entries`], [`Self::last`] and [`Self::floor`].
     pub(super) fn restore(
         last: u64,
         floor: u64,
-        dots: impl IntoIterator<Item = OwnedLogEntry>,
+        log_entries: impl IntoIterator<Item = OwnedLogEntry>,
     ) -> Self {
         let mut log = Self {
             last,
             floor,
             ..Self::default()
         };
-        for dot in dots {
-            log.keep(dot);
+        for log_entry in log_entries {
+            log.keep(log_entry);
         }
         log
     }
@@ -185,11 +187,15 @@ mod tests {
         log.at(Hlc(3)).put(table(), key(1), value());
         log.at(Hlc(4)).delete(table(), key(2));
 
-        let fresh: Vec<u64> = log.take_fresh().iter().map(|dot| dot.seq).collect();
-        let kept: Vec<(u64, bool)> = log
-            .dots()
+        let fresh: Vec<u64> = log
+            .take_fresh()
             .iter()
-            .map(|dot| (dot.seq, dot.value.is_some()))
+            .map(|log_entry| log_entry.seq)
+            .collect();
+        let kept: Vec<(u64, bool)> = log
+            .log_entries()
+            .iter()
+            .map(|log_entry| (log_entry.seq, log_entry.value.is_some()))
             .collect();
         assert_eq!(fresh, [1, 2, 3, 4]);
         assert_eq!(kept, [(3, true), (4, false)]);
@@ -204,7 +210,7 @@ mod tests {
 
         log.at(Hlc(3)).put(table(), key(1), value());
 
-        assert_eq!(log.dots().len(), 1);
+        assert_eq!(log.log_entries().len(), 1);
     }
 
     #[test]
@@ -216,10 +222,10 @@ mod tests {
 
         log.renumber(100);
 
-        let dots = log.dots();
-        let kept: Vec<(u64, Hlc, &Key)> = dots
+        let log_entries = log.log_entries();
+        let kept: Vec<(u64, Hlc, &Key)> = log_entries
             .iter()
-            .map(|dot| (dot.seq, dot.written, &dot.key))
+            .map(|log_entry| (log_entry.seq, log_entry.written, &log_entry.key))
             .collect();
         assert_eq!((log.floor(), log.last()), (103, 104));
         assert_eq!(kept, [(104, Hlc(2), &key(2))]);
@@ -234,6 +240,6 @@ mod tests {
         }
 
         assert_eq!(log.floor(), 2);
-        assert_eq!(log.dots().len(), TOMBSTONES_MAX);
+        assert_eq!(log.log_entries().len(), TOMBSTONES_MAX);
     }
 }

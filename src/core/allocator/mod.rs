@@ -259,13 +259,13 @@ impl Allocator {
     }
 
     /// Returns the cluster log entries since the last call, with consecutive numbers.
-    pub fn take_dots(&mut self) -> Vec<OwnedLogEntry> {
+    pub fn take_new_entries(&mut self) -> Vec<OwnedLogEntry> {
         self.log.take_fresh()
     }
 
     /// Returns the complete cluster log: current entries, tombstones, and the floor up to which tombstones were removed.
     pub fn cluster_log(&self) -> (Vec<OwnedLogEntry>, u64) {
-        (self.log.dots(), self.log.floor())
+        (self.log.log_entries(), self.log.floor())
     }
 
     /// Returns the floor of the cluster log.
@@ -274,7 +274,7 @@ impl Allocator {
     }
 
     /// Returns the number of the newest entry of the cluster log.
-    pub fn last_dot(&self) -> u64 {
+    pub fn last_entry_seq(&self) -> u64 {
         self.log.last()
     }
 

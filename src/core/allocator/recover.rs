@@ -26,7 +26,7 @@ use crate::{
 const NUMBERS_SKIPPED: u32 = 1_000;
 
 /// Number of skipped cluster log numbers, for the same reason.
-const DOTS_SKIPPED: u64 = 1 << 32;
+const ENTRIES_SKIPPED: u64 = 1 << 32;
 
 /// Number of skipped versions of the keyring and the CA set: nodes may have newer versions from the lost voters, and two
 /// different keyrings with one version could not be distinguished.
@@ -68,7 +68,7 @@ impl Allocator {
             .max(VNI_FIRST - 1)
             .saturating_add(NUMBERS_SKIPPED)
             .min(Vni::MAX.get());
-        self.log.renumber(DOTS_SKIPPED);
+        self.log.renumber(ENTRIES_SKIPPED);
         let log = &mut self.log.at(at);
         self.trust.renumber_ring(log, VERSIONS_SKIPPED);
         // A snapshot contains the version of the keyring only if this time is set.

@@ -52,7 +52,7 @@ enum SnapshotPart {
     Counters {
         last_network: u32,
         last_vni: u32,
-        last_dot: u64,
+        last_entry_seq: u64,
         floor: u64,
     },
     ClusterCredentials(ClusterCredentials),
@@ -61,7 +61,7 @@ enum SnapshotPart {
     Network(NetworkRecord),
     NextBlock(NetworkId, IpAddr),
     Block(BlockRecord),
-    Dot(OwnedLogEntry),
+    LogItem(OwnedLogEntry),
     StoredReply(u128, StoredReply),
     /// End of the snapshot.
     End,
@@ -120,7 +120,7 @@ impl Allocator {
         let mut parts = vec![SnapshotPart::Counters {
             last_network: self.networks.last,
             last_vni: self.networks.vnis.last,
-            last_dot: self.log.last(),
+            last_entry_seq: self.log.last(),
             floor: self.log.floor(),
         }];
         parts.extend(
@@ -186,7 +186,8 @@ impl Allocator {
                 SnapshotPart::RestingBlock(*id, since, prefix, fenced)
             }));
         }
-        parts.extend(self.log.dots().into_iter().map(SnapshotPart::Dot));
+        let entries = self.log.log_entries().into_iter();
+        parts.extend(entries.map(SnapshotPart::LogItem));
         let reply = |(request, reply): (u128, &StoredReply)| {
             SnapshotPart::StoredReply(request, reply.clone())
         };
@@ -200,8 +201,8 @@ impl Allocator {
 #[derive(Default)]
 struct SnapshotDecoder {
     state: Allocator,
-    dots: Vec<OwnedLogEntry>,
-    last_dot: u64,
+    log_entries: Vec<OwnedLogEntry>,
+    last_entry_seq: u64,
     floor: u64,
     ended: bool,
 }
@@ -215,12 +216,12 @@ impl SnapshotDecoder {
             SnapshotPart::Counters {
                 last_network,
                 last_vni,
-                last_dot,
+                last_entry_seq,
                 floor,
             } => {
                 self.state.networks.last = last_network;
                 self.state.networks.vnis.last = last_vni;
-                self.last_dot = last_dot;
+                self.last_entry_seq = last_entry_seq;
                 self.floor = floor;
             }
             SnapshotPart::ClusterCredentials(credentials) => {
@@ -260,7 +261,7 @@ impl SnapshotDecoder {
                     return Err(SnapshotError::Twice("address block"));
                 }
             }
-            SnapshotPart::Dot(dot) => self.dots.push(dot),
+            SnapshotPart::LogItem(log_entry) => self.log_entries.push(log_entry),
             SnapshotPart::StoredReply(request, reply) => self.state.replies.restore(request, reply),
             SnapshotPart::End => self.ended = true,
             SnapshotPart::Range(network, subnet, range) => {
@@ -309,7 +310,7 @@ impl SnapshotDecoder {
         if !self.ended {
             return Err(SnapshotError::Cut);
         }
-        self.state.log = ClusterLog::restore(self.last_dot, self.floor, self.dots);
+        self.state.log = ClusterLog::restore(self.last_entry_seq, self.floor, self.log_entries);
         Ok(self.state)
     }
 }

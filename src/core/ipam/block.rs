@@ -130,7 +130,7 @@ impl AddressBlock {
         let (_, offset) = oldest.ok_or(AddressError::Exhausted(self.prefix))?;
         let offset = join(offset);
         self.resting.remove(offset);
-        self.hand_out(offset)
+        self.assign_offset(offset)
     }
 
     /// Returns the address in cool-down with the oldest release, and the time of that release.
@@ -257,10 +257,10 @@ impl AddressBlock {
         let found = found.or_else(|| self.held.first_absent(0, start));
         let offset = found.ok_or(AddressError::Exhausted(self.prefix))?;
         self.held.insert(offset);
-        self.hand_out(offset)
+        self.assign_offset(offset)
     }
 
-    fn hand_out(&mut self, offset: u128) -> Result<IpAddr, AddressError> {
+    fn assign_offset(&mut self, offset: u128) -> Result<IpAddr, AddressError> {
         self.next = offset
             .checked_add(1)
             .filter(|next| *next <= self.last())

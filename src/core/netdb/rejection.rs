@@ -26,7 +26,7 @@ pub enum RejectReason {
     /// Speaks for another node, or for the cluster outside the cluster's log.
     Forged,
     /// Speaks for the cluster, but is not signed by a trusted authority: it is forged, or the authority has changed.
-    Unvouched,
+    NotCaSigned,
     /// Belongs to a former generation or attachment.
     Over,
     /// The clock of the author is more than a minute ahead. Only release 0.1.0 rejects such data.
@@ -45,7 +45,7 @@ impl RejectReason {
         Self::Malformed,
         Self::NotCarried,
         Self::Forged,
-        Self::Unvouched,
+        Self::NotCaSigned,
         Self::Over,
         Self::AheadOfTime,
         Self::NoRoom,
@@ -59,7 +59,7 @@ impl RejectReason {
             Self::Malformed => "malformed",
             Self::NotCarried => "not_carried",
             Self::Forged => "forged",
-            Self::Unvouched => "unvouched",
+            Self::NotCaSigned => "unvouched",
             Self::Over => "over",
             Self::AheadOfTime => "ahead_of_time",
             Self::NoRoom => "no_room",
@@ -77,7 +77,7 @@ impl RejectReason {
             | Self::AheadOfTime
             | Self::Inconsistent
             | Self::Endless => true,
-            Self::Unvouched | Self::NotCarried | Self::Over | Self::NoRoom => false,
+            Self::NotCaSigned | Self::NotCarried | Self::Over | Self::NoRoom => false,
         }
     }
 }

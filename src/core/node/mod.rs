@@ -164,7 +164,7 @@ impl Node {
             if kind == RecordKind::VERSION {
                 // A later version may send more bytes than the newest version that it supports.
                 if let Some(newest) = body.first() {
-                    self.versions.handle_said(from.0, from.1, *newest);
+                    self.versions.handle_announced(from.0, from.1, *newest);
                 }
             } else if kind == RecordKind::RECIPIENT_BOOT {
                 is_for_this_boot =
@@ -508,11 +508,12 @@ impl Node {
     pub fn handle_cluster_log(
         &mut self,
         now: Now,
-        dots: &[OwnedLogEntry],
+        log_entries: &[OwnedLogEntry],
         floor: u64,
         through: u64,
     ) {
-        self.netdb.handle_cluster_log(now, dots, floor, through);
+        self.netdb
+            .handle_cluster_log(now, log_entries, floor, through);
         self.process_outputs(now);
     }
 

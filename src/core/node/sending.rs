@@ -46,7 +46,11 @@ impl Node {
         }
         for ((to, addr), mut batch) in batches {
             // If there is no space left, the next datagram contains the version.
-            if let Some(newest) = self.versions.to_say(to).filter(|_| batch.has_room_for(1)) {
+            if let Some(newest) = self
+                .versions
+                .to_announce(to)
+                .filter(|_| batch.has_room_for(1))
+            {
                 let _full = batch.push(RecordKind::VERSION, &[newest]);
             }
             self.encrypt(to, addr, &batch);

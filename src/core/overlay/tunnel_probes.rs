@@ -17,7 +17,7 @@ const HEALTHY_EVERY: Duration = Duration::from_secs(30);
 /// Interval between checks of the same faulty node.
 const FAULTY_EVERY: Duration = Duration::from_secs(60);
 /// How long a node counts as reaching this one after its last request.
-const HEARD_FOR: Duration = Duration::from_secs(150);
+const REACHABLE_FOR: Duration = Duration::from_secs(150);
 /// Number of small packets of a thorough check.
 const ROUNDS: usize = 10;
 const ROUND_EVERY: Duration = Duration::from_millis(200);
@@ -226,9 +226,9 @@ impl TunnelProbes {
     /// Returns the confirmed faults.
     pub fn faults(&self, now: Instant) -> impl Iterator<Item = (Tunnel, TunnelFault)> {
         self.tunnels.iter().filter_map(move |(tunnel, state)| {
-            let is_heard = |heard| now.saturating_duration_since(heard) < HEARD_FOR;
+            let has_propagated = |heard| now.saturating_duration_since(heard) < REACHABLE_FOR;
             let fault = match state.fault? {
-                Finding::NoResponse if state.heard.is_some_and(is_heard) => {
+                Finding::NoResponse if state.heard.is_some_and(has_propagated) => {
                     TunnelFault::NotDelivered
                 }
                 Finding::NoResponse => TunnelFault::NoResponse,

@@ -109,20 +109,20 @@ impl ChangeHistory {
     ) -> Result<ChangeBatch, Lagged> {
         let newer = self.changes.after(after);
         let newer = newer.map_err(|oldest| Lagged { oldest })?;
-        let mut heard = ChangeBatch {
+        let mut batch = ChangeBatch {
             changes: Vec::new(),
             next: after,
         };
         for (revision, change) in newer.take(limit) {
-            heard.next = revision;
+            batch.next = revision;
             if filter.passes(change.network, &change.table, &change.key) {
-                heard.changes.push(RevisedChange {
+                batch.changes.push(RevisedChange {
                     revision,
                     change: change.clone(),
                 });
             }
         }
-        Ok(heard)
+        Ok(batch)
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
         let second = history.since(first.next, &filter, 100).unwrap();
 
         let revisions =
-            |heard: &ChangeBatch| heard.changes.iter().map(|c| c.revision).collect::<Vec<_>>();
+            |batch: &ChangeBatch| batch.changes.iter().map(|c| c.revision).collect::<Vec<_>>();
         assert_eq!(revisions(&first), [2, 4, 6]);
         assert_eq!(revisions(&second), [8, 10]);
         assert_eq!(second.next, 10);
@@ -175,7 +175,7 @@ mod tests {
                 });
             }
         }
-        let heard = |network: Option<u32>, table: Option<&str>, prefix: &[u8]| {
+        let batch = |network: Option<u32>, table: Option<&str>, prefix: &[u8]| {
             let filter = WatchFilter {
                 network: network.map(NetworkId),
                 table: table.map(|table| TableName::new(table).unwrap()),
@@ -184,12 +184,12 @@ mod tests {
             history.since(0, &filter, 100).unwrap().changes.len()
         };
 
-        assert_eq!(heard(None, None, b""), 8);
-        assert_eq!(heard(Some(1), None, b""), 4);
-        assert_eq!(heard(None, Some("b"), b""), 4);
-        assert_eq!(heard(Some(1), Some("b"), b""), 2);
-        assert_eq!(heard(Some(1), Some("b"), &[0, 0, 2]), 1);
-        assert_eq!(heard(Some(3), None, b""), 0);
+        assert_eq!(batch(None, None, b""), 8);
+        assert_eq!(batch(Some(1), None, b""), 4);
+        assert_eq!(batch(None, Some("b"), b""), 4);
+        assert_eq!(batch(Some(1), Some("b"), b""), 2);
+        assert_eq!(batch(Some(1), Some("b"), &[0, 0, 2]), 1);
+        assert_eq!(batch(Some(3), None, b""), 0);
     }
 
     #[test]

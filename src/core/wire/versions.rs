@@ -35,7 +35,7 @@ struct Peer {
     /// The highest version that both nodes support.
     common: u8,
     /// Whether the peer knows this node's newest version.
-    has_heard: bool,
+    knows_ours: bool,
 }
 
 impl PeerVersions {
@@ -59,15 +59,15 @@ impl PeerVersions {
             return;
         };
         peer.common = peer.common.max(version.min(newest));
-        peer.has_heard |= version >= newest;
+        peer.knows_ours |= version >= newest;
     }
 
     /// Handles a record with the newest version of a peer.
-    pub fn handle_said(&mut self, from: NodeId, boot: Boot, theirs: u8) {
+    pub fn handle_announced(&mut self, from: NodeId, boot: Boot, theirs: u8) {
         let newest = self.newest;
         if let Some(peer) = self.peer(from, boot) {
             peer.common = theirs.clamp(OLDEST, newest);
-            peer.has_heard |= theirs < newest;
+            peer.knows_ours |= theirs < newest;
         }
     }
 
@@ -77,9 +77,9 @@ impl PeerVersions {
     }
 
     /// Returns the version to report to a node; `None` if it is the oldest one or the node knows it.
-    pub fn to_say(&self, node: NodeId) -> Option<u8> {
-        let has_heard = self.peers.get(&node).is_some_and(|peer| peer.has_heard);
-        (self.newest > OLDEST && !has_heard).then_some(self.newest)
+    pub fn to_announce(&self, node: NodeId) -> Option<u8> {
+        let knows_ours = self.peers.get(&node).is_some_and(|peer| peer.knows_ours);
+        (self.newest > OLDEST && !knows_ours).then_some(self.newest)
     }
 
     /// Returns the number of known nodes for each negotiated version.
@@ -99,7 +99,7 @@ impl PeerVersions {
         let fresh = Peer {
             boot,
             common: OLDEST,
-            has_heard: false,
+            knows_ours: false,
         };
         let peer = self.peers.entry(node).or_insert(fresh);
         if peer.boot < boot {
@@ -119,8 +119,8 @@ mod tests {
     fn say(from: &PeerVersions, to: &mut PeerVersions) -> u8 {
         let version = from.common_with(PEER);
         to.handle_sealed(PEER, Boot(1), version);
-        if let Some(said) = from.to_say(PEER) {
-            to.handle_said(PEER, Boot(1), said);
+        if let Some(said) = from.to_announce(PEER) {
+            to.handle_announced(PEER, Boot(1), said);
         }
         version
     }
@@ -139,7 +139,10 @@ mod tests {
 
         assert_eq!(sealed[0], OLDEST);
         assert_eq!(sealed[1..], [NEWEST; 5]);
-        assert_eq!((one.to_say(PEER), other.to_say(PEER)), (None, None));
+        assert_eq!(
+            (one.to_announce(PEER), other.to_announce(PEER)),
+            (None, None)
+        );
     }
 
     #[test]
@@ -149,17 +152,17 @@ mod tests {
         let sealed = talk(&mut new, &mut old, 5);
 
         assert_eq!(sealed, [OLDEST; 10]);
-        assert_eq!(old.to_say(PEER), None);
+        assert_eq!(old.to_announce(PEER), None);
     }
 
     #[test]
     fn version_is_reset_when_a_peer_restarts() {
         let mut ours = PeerVersions::new(NEWEST);
-        ours.handle_said(PEER, Boot(1), NEWEST);
+        ours.handle_announced(PEER, Boot(1), NEWEST);
         assert_eq!(ours.common_with(PEER), NEWEST);
 
         ours.handle_sealed(PEER, Boot(2), OLDEST);
-        ours.handle_said(PEER, Boot(1), NEWEST);
+        ours.handle_announced(PEER, Boot(1), NEWEST);
 
         assert_eq!(ours.common_with(PEER), OLDEST);
     }
@@ -168,9 +171,9 @@ mod tests {
     fn reported_versions_are_limited_to_supported_ones() {
         let mut ours = PeerVersions::new(NEWEST);
 
-        ours.handle_said(PEER, Boot(1), u8::MAX);
+        ours.handle_announced(PEER, Boot(1), u8::MAX);
         assert_eq!(ours.common_with(PEER), NEWEST);
-        ours.handle_said(PEER, Boot(1), 0);
+        ours.handle_announced(PEER, Boot(1), 0);
         assert_eq!(ours.common_with(PEER), OLDEST);
         assert_eq!(PeerVersions::new(u8::MAX).newest(), NEWEST);
         assert_eq!(PeerVersions::new(0).newest(), OLDEST);

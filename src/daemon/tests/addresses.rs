@@ -14,7 +14,7 @@ async fn subnet_options_of_a_network_are_applied_and_shown() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
     node.until_led().await;
-    let wish = CreateNetwork {
+    let requested = CreateNetwork {
         subnets: vec![CreateSubnet {
             prefix: Some(prefix("10.7.0.0/24")),
             gateway: Some("10.7.0.254".parse().unwrap()),
@@ -24,7 +24,7 @@ async fn subnet_options_of_a_network_are_applied_and_shown() {
         ipv6: true,
         ..CreateNetwork::overlay(name("app"))
     };
-    let network = node.client.network_create(&wish).await.unwrap();
+    let network = node.client.network_create(&requested).await.unwrap();
     for endpoint in ["a", "b", "c"] {
         create(&node, endpoint, None).await.unwrap();
     }
@@ -109,7 +109,7 @@ async fn default_pools_are_set_through_any_node_and_listed_on_all() {
     let invitation = first.invite("n2").await;
     let second = Node::start(&directories[1], invitation).await.unwrap();
     let pool = |text: &str| text.parse::<DefaultPool>().unwrap();
-    let wish = SetPools {
+    let requested = SetPools {
         pools: vec![
             pool("base=10.10.0.0/16,size=26"),
             pool("base=fd00:1::/48,size=64"),
@@ -117,7 +117,7 @@ async fn default_pools_are_set_through_any_node_and_listed_on_all() {
     };
     let before = second.client.default_pools().await.unwrap();
 
-    second.client.set_default_pools(&wish).await.unwrap();
+    second.client.set_default_pools(&requested).await.unwrap();
     let null = CreateNetwork {
         driver: name("null"),
         subnets: vec![CreateSubnet {
@@ -183,11 +183,14 @@ async fn create(
     endpoint: &str,
     address: Option<&str>,
 ) -> Result<(), crate::api::client::ClientError> {
-    let wish = CreateEndpoint {
+    let requested = CreateEndpoint {
         address: address.map(|address| address.parse().unwrap()),
         ..CreateEndpoint::new(name(endpoint))
     };
-    node.client.endpoint_create("app", &wish).await.map(drop)
+    node.client
+        .endpoint_create("app", &requested)
+        .await
+        .map(drop)
 }
 
 fn prefix(text: &str) -> Prefix {

@@ -21,7 +21,7 @@ use crate::{
             },
         },
     },
-    config::{Carrier, Config, DnsListen, Host, Layer, Profile, Resolver, Secret},
+    config::{Config, DataplaneMode, DnsListen, Host, Layer, Profile, Resolver, Secret},
     core::model::Name,
     plugin::{self, Address},
     runtime::Sockets,
@@ -42,16 +42,16 @@ impl Node {
             socket: Some(socket.clone()),
             listen: Some("127.0.0.1:0".parse().unwrap()),
             profile: Some(Profile::Local),
-            dataplane: Some(Carrier::None),
+            dataplane: Some(DataplaneMode::None),
             ..layer
         };
         let config = Config::resolve(layer, &Host::default())
             .map_err(|invalid| DaemonError::Usage(invalid.to_string()))?;
         let store = founding::open(&config.data_dir).await?;
-        let doors = Listeners::open(&config).await?;
+        let listeners = Listeners::open(&config).await?;
         let sockets = Sockets::bind(config.listen)?;
         let member = Member::find(&config, &store, sockets.addr, may_found).await?;
-        let daemon = Daemon::start(member, store, sockets, doors, &config).await?;
+        let daemon = Daemon::start(member, store, sockets, listeners, &config).await?;
         daemon.until_ready().await?;
         Ok(Self {
             daemon,
@@ -136,8 +136,8 @@ async fn networks_endpoints_and_entries_are_available_through_the_api() {
         .network_create(&CreateNetwork::overlay(name("app")))
         .await
         .unwrap();
-    let wish = CreateEndpoint::new(name("web"));
-    let created = client.endpoint_create("app", &wish).await.unwrap();
+    let requested = CreateEndpoint::new(name("web"));
+    let created = client.endpoint_create("app", &requested).await.unwrap();
     let joined = client.endpoint_join("app", "web").await.unwrap();
     client
         .put("app", "services", &"web".into(), "80".into())
@@ -385,11 +385,11 @@ async fn data_directory_port_or_socket_in_use_is_a_conflict() {
     let directory = tempfile::tempdir().unwrap();
     let path: &Path = directory.path();
     let _store = founding::open(path).await.unwrap();
-    let _door = UnixServer::open(&path.join("sock")).await.unwrap();
+    let _server = UnixServer::open(&path.join("sock")).await.unwrap();
     let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
 
     let store = exit(founding::open(path).await);
-    let door = exit(
+    let unix_server = exit(
         UnixServer::open(&path.join("sock"))
             .await
             .map_err(DaemonError::from),
@@ -397,7 +397,10 @@ async fn data_directory_port_or_socket_in_use_is_a_conflict() {
     let port = exit(Sockets::bind(sockets.addr).map_err(DaemonError::from));
 
     assert!(store.0 == 5 && store.1.contains("--data-dir"), "{store:?}");
-    assert!(door.0 == 5 && door.1.contains("--socket"), "{door:?}");
+    assert!(
+        unix_server.0 == 5 && unix_server.1.contains("--socket"),
+        "{unix_server:?}"
+    );
     assert!(port.0 == 5 && port.1.contains("--listen"), "{port:?}");
 }
 
@@ -482,7 +485,7 @@ async fn dns_port_or_plugin_socket_in_use_names_its_option() {
     let directory = tempfile::tempdir().unwrap();
     let dns = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let plugin = directory.path().join("plugin");
-    let _door = UnixServer::open(&plugin).await.unwrap();
+    let _server = UnixServer::open(&plugin).await.unwrap();
     let layer = Layer {
         socket: Some(directory.path().join("sock")),
         ..named("n1")

@@ -284,8 +284,8 @@ async fn status_lists_and_watches_show_the_sync_state_of_a_network() {
 }
 
 async fn create(client: &Client, network: &str) {
-    let wish = CreateNetwork::overlay(name(network));
-    client.network_create(&wish).await.unwrap();
+    let requested = CreateNetwork::overlay(name(network));
+    client.network_create(&requested).await.unwrap();
 }
 
 fn of(network: &str) -> WatchQuery {

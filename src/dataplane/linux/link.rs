@@ -58,7 +58,7 @@ pub(super) struct Found {
 }
 
 /// The host's namespace and the network's namespace, for creating links.
-pub(super) struct Ends<'a> {
+pub(super) struct LinkFactory<'a> {
     pub(super) network: NetworkId,
     pub(super) host: &'a Netlink,
     pub(super) inner: &'a Netlink,
@@ -206,7 +206,7 @@ pub(super) async fn isolate(netlink: &Netlink, port: u32) -> io::Result<()> {
     netlink.execute(Change::existing(port)).await
 }
 
-impl Ends<'_> {
+impl LinkFactory<'_> {
     /// Creates a link.
     pub(super) async fn add(&self, id: LinkId, link: &Link) -> Result<(), DataplaneError> {
         let text = self.give_name(id).await?;
@@ -219,7 +219,7 @@ impl Ends<'_> {
         if let Err(error) = made {
             return Err(match (errno(&error), id, link) {
                 (EEXIST, LinkId::Vxlan(vni), &Link::Vxlan { port, .. }) => {
-                    let by = others::who_has(self.host, vni, port).await;
+                    let by = others::user_of_vni(self.host, vni, port).await;
                     DataplaneError::Taken { vni, port, by }
                 }
                 _ => refused(format!("create link {text}"))(error),
@@ -259,7 +259,7 @@ impl Ends<'_> {
         let set_up = set(self.inner, message.build()).await;
         set_up.map_err(|error| match (errno(&error), id, link) {
             (EADDRINUSE, LinkId::Vxlan(vni), &Link::Vxlan { port, .. }) => {
-                let by = others::who_has_port(port);
+                let by = others::user_of_port(port);
                 DataplaneError::Taken { vni, port, by }
             }
             _ => refused_in(self.network, format!("set up link {text}"))(error),

@@ -54,7 +54,7 @@ pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 use self::{
     announce::UnusualMacs,
     expected::{Expected, LinkState, Object},
-    link::Ends,
+    link::LinkFactory,
     name::Names,
     netlink::{Change, Netlink},
     remembered::Remembered,
@@ -69,7 +69,7 @@ use crate::core::{
 
 /// Delay between a notification and the comparison, so that one comparison repairs several changes. Until then, later notifications
 /// can show that an own change caused it.
-const CALM: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// The kernel's data plane.
 pub struct Kernel {
@@ -82,7 +82,7 @@ pub struct Kernel {
     allowlists: Arc<VtepAllowlists>,
     _watcher: JoinSet<()>,
     names: Names,
-    spaces: Mutex<BTreeMap<NetworkId, Arc<Space>>>,
+    spaces: Mutex<BTreeMap<NetworkId, Arc<NetworkNamespace>>>,
     touched: Arc<Touched>,
     /// Tunnel probes that the networks have received.
     probes: mpsc::Sender<tunnel_probes::Received>,
@@ -90,7 +90,7 @@ pub struct Kernel {
 }
 
 /// The namespace of a network.
-struct Space {
+struct NetworkNamespace {
     namespace: File,
     netlink: Netlink,
     expected: Arc<Expected>,
@@ -273,12 +273,12 @@ impl Kernel {
     /// Changes the MTU of the outer ends of updated veth pairs. New pairs already have the same MTU on both ends.
     async fn follow_mtu(
         &self,
-        (network, space): (NetworkId, &Space),
+        (network, space): (NetworkId, &NetworkNamespace),
         steps: &[Step],
     ) -> Result<(), DataplaneError> {
         let mut ends = Vec::new();
         for step in steps {
-            if let Step::MendLink(id, Link::Endpoint { mac, mtu, .. }) = step
+            if let Step::UpdateLink(id, Link::Endpoint { mac, mtu, .. }) = step
                 && let Some(found) =
                     link::find(&space.netlink, &self.names.of(network, *id)).await?
             {
@@ -294,7 +294,7 @@ impl Kernel {
     async fn take(
         &self,
         network: NetworkId,
-        space: Option<&Space>,
+        space: Option<&NetworkNamespace>,
         step: &Step,
     ) -> Result<(), DataplaneError> {
         let gone = DataplaneError::LinkGone(network);
@@ -306,12 +306,12 @@ impl Kernel {
             }
             (Step::RemoveAllowlist(vni), _) => self.allowlists.set(network, *vni, None).await,
             (Step::AddLink(id, link), Some(ends)) => ends.add(*id, link).await,
-            (Step::MendLink(id, link), Some(ends)) => ends.finish(*id, link).await,
+            (Step::UpdateLink(id, link), Some(ends)) => ends.finish(*id, link).await,
             (Step::RemoveLink(id), Some(ends)) => ends.remove(*id).await,
             (Step::RemoveLink(_), None) => Ok(()),
             (
                 Step::AddLink(..)
-                | Step::MendLink(..)
+                | Step::UpdateLink(..)
                 | Step::SetFdb { .. }
                 | Step::RemoveFdb { .. }
                 | Step::SetNeighbour { .. }
@@ -321,8 +321,8 @@ impl Kernel {
         }
     }
 
-    fn ends<'a>(&'a self, network: NetworkId, space: &'a Space) -> Ends<'a> {
-        Ends {
+    fn ends<'a>(&'a self, network: NetworkId, space: &'a NetworkNamespace) -> LinkFactory<'a> {
+        LinkFactory {
             network,
             host: &self.host,
             inner: &space.netlink,
@@ -334,7 +334,10 @@ impl Kernel {
     }
 
     /// Opens the namespace of a network, if it exists.
-    async fn find(&self, network: NetworkId) -> Result<Option<Arc<Space>>, DataplaneError> {
+    async fn find(
+        &self,
+        network: NetworkId,
+    ) -> Result<Option<Arc<NetworkNamespace>>, DataplaneError> {
         let place = namespace::place(&self.directory, network);
         let failed = "open the namespace of a network";
         let open = self.spaces().get(&network).cloned();
@@ -348,7 +351,7 @@ impl Kernel {
         Ok(Some(self.enter(network, found).await?))
     }
 
-    async fn make(&self, network: NetworkId) -> Result<Arc<Space>, DataplaneError> {
+    async fn make(&self, network: NetworkId) -> Result<Arc<NetworkNamespace>, DataplaneError> {
         let place = namespace::place(&self.directory, network);
         let made = namespace::make(&place).await;
         let made = made.map_err(refused("create the namespace of a network"))?;
@@ -359,7 +362,7 @@ impl Kernel {
         &self,
         network: NetworkId,
         namespace: File,
-    ) -> Result<Arc<Space>, DataplaneError> {
+    ) -> Result<Arc<NetworkNamespace>, DataplaneError> {
         let failed = "enter the namespace of a network";
         let again = namespace.try_clone().map_err(refused(failed))?;
         let (touched, expected) = (self.touched.clone(), Arc::<Expected>::default());
@@ -376,7 +379,7 @@ impl Kernel {
         let (netlink, mut listener) = opened.await.map_err(refused(failed))?;
         let again = namespace.try_clone().map_err(refused(failed))?;
         listener.spawn(tunnel_probes::receive(network, again, self.probes.clone()));
-        let space = Arc::new(Space {
+        let space = Arc::new(NetworkNamespace {
             namespace,
             netlink,
             expected,
@@ -391,7 +394,7 @@ impl Kernel {
     async fn next_touched(&self) -> NetworkId {
         loop {
             self.touched.wait().await;
-            tokio::time::sleep(CALM).await;
+            tokio::time::sleep(DEBOUNCE).await;
             let Some((network, is_certain)) = self.touched.take() else {
                 continue;
             };
@@ -402,13 +405,13 @@ impl Kernel {
         }
     }
 
-    fn spaces(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<Space>>> {
+    fn spaces(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<NetworkNamespace>>> {
         // Each change is a single insert or remove, so the map of a poisoned lock is valid.
         self.spaces.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Space {
+impl NetworkNamespace {
     fn unusual_macs(&self) -> MutexGuard<'_, UnusualMacs> {
         self.unusual_macs
             .lock()
@@ -598,7 +601,7 @@ async fn has_no_link(netlink: &Netlink) -> Result<bool, DataplaneError> {
 }
 
 /// Replaces what endpoints and the bridge itself have cached of addresses that these steps changed.
-async fn announce_changes(space: &Space, steps: &[Step]) -> Result<(), DataplaneError> {
+async fn announce_changes(space: &NetworkNamespace, steps: &[Step]) -> Result<(), DataplaneError> {
     let announced = space.unusual_macs().announced(steps);
     if announced.is_empty() {
         return Ok(());
@@ -622,7 +625,7 @@ fn tunnel_of(step: &Step) -> Option<Vni> {
         Step::SetAllowlist { .. }
         | Step::RemoveAllowlist(_)
         | Step::AddLink(..)
-        | Step::MendLink(..)
+        | Step::UpdateLink(..)
         | Step::RemoveLink(_) => None,
     }
 }
@@ -630,7 +633,7 @@ fn tunnel_of(step: &Step) -> Option<Vni> {
 /// Executes steps for forwarding and neighbour entries.
 async fn take_entries(
     network: NetworkId,
-    space: &Space,
+    space: &NetworkNamespace,
     steps: &[Step],
 ) -> Result<(), DataplaneError> {
     let (mut changes, mut added) = (Vec::new(), Vec::new());
@@ -674,7 +677,7 @@ fn change_entry(tunnel: u32, step: &Step) -> Option<(Change, Object, bool)> {
         Step::SetAllowlist { .. }
         | Step::RemoveAllowlist(_)
         | Step::AddLink(..)
-        | Step::MendLink(..)
+        | Step::UpdateLink(..)
         | Step::RemoveLink(_) => None,
     }
 }

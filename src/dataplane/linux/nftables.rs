@@ -51,7 +51,7 @@ const HEADERS: (usize, usize) = (16, 20);
 /// Maximum size of a transaction in bytes: enough for the filters of ten thousand networks.
 const TRANSACTION: usize = 16 << 20;
 /// Receive buffer for notifications in bytes: enough for the loading of a large firewall.
-const NEWS: usize = 1 << 20;
+const NOTIFICATION_BUFFER: usize = 1 << 20;
 /// The multicast group of nftables notifications (`NFNLGRP_NFTABLES`).
 const GROUP: u32 = 7;
 
@@ -185,7 +185,7 @@ pub(super) fn listen(table: &'static str, changed: Arc<Notify>) -> io::Result<Jo
     let group = SocketAddr::new(0, 1 << (GROUP - 1));
     socket.socket_mut().bind(&group)?;
     socket.socket_ref().set_no_enobufs(true)?;
-    socket.socket_ref().set_rx_buf_sz(NEWS)?;
+    socket.socket_ref().set_rx_buf_sz(NOTIFICATION_BUFFER)?;
     let mut listener = JoinSet::new();
     listener.spawn(async move {
         while let Ok((news, _kernel)) = socket.recv_from_full().await {

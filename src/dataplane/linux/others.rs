@@ -9,7 +9,7 @@ use super::{link, namespace, netlink::Netlink};
 use crate::core::model::{Mac, Vni};
 
 /// Describes the device that uses this VNI and port, as far as it can be found.
-pub(super) async fn who_has(host: &Netlink, vni: Vni, port: u16) -> String {
+pub(super) async fn user_of_vni(host: &Netlink, vni: Vni, port: u16) -> String {
     let is_it = |found: &link::Found| found.tunnel == Some((vni.get(), port));
     let named = |links: Vec<link::Found>| links.into_iter().find(is_it).map(|link| link.name);
     let here = link::list(host).await.unwrap_or_default();
@@ -27,7 +27,7 @@ pub(super) async fn who_has(host: &Netlink, vni: Vni, port: u16) -> String {
 }
 
 /// Describes the possible users of a UDP port that is not available for a tunnel.
-pub(super) fn who_has_port(port: u16) -> String {
+pub(super) fn user_of_port(port: u16) -> String {
     format!("a program, or another kind of device, that uses the port (ss -lunp 'sport = :{port}')")
 }
 

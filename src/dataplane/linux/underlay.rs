@@ -48,7 +48,7 @@ impl Watch {
                 return;
             };
             if concerns(message, interface, vtep.get()) {
-                plug.fetch_or(says_plugged_in(message, interface), Ordering::Relaxed);
+                plug.fetch_or(reports_carrier(message, interface), Ordering::Relaxed);
                 told.notify_one();
             }
         })?;
@@ -106,7 +106,7 @@ fn concerns(message: &RouteNetlinkMessage, interface: u32, vtep: Option<&IpAddr>
     matches!(message, RouteNetlinkMessage::NewAddress(new) if address::own(new).as_ref() == vtep)
 }
 
-fn says_plugged_in(message: &RouteNetlinkMessage, interface: u32) -> bool {
+fn reports_carrier(message: &RouteNetlinkMessage, interface: u32) -> bool {
     matches!(message, RouteNetlinkMessage::NewLink(link)
         if link.header.index == interface && link.header.flags.contains(LinkFlags::LowerUp))
 }

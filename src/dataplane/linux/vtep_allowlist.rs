@@ -36,18 +36,18 @@ const ENCRYPTED: &str = "-encrypted";
 /// Maximum number of set elements in a message, because a message is limited to 64 KiB.
 const NAMED: usize = 1_000;
 /// Minimum time between two reads of the table. Our own changes cause notifications too.
-const CALM: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 /// The same after a change by another program, to slow down a loop in which two programs revert each other's changes.
-const RESPITE: Duration = Duration::from_millis(500);
+const CONFLICT_DELAY: Duration = Duration::from_millis(500);
 
-type Held = BTreeMap<(NetworkId, Vni), VtepAllowlist>;
+type FilterTable = BTreeMap<(NetworkId, Vni), VtepAllowlist>;
 
 /// The filters of all networks of this node.
 pub(super) struct VtepAllowlists {
     /// Whether the kernel supports nftables. If not, the filters are only stored here.
     is_enforced: bool,
     /// The filters in the kernel. `None` if they must be read again.
-    held: Mutex<Option<Held>>,
+    held: Mutex<Option<FilterTable>>,
 }
 
 impl VtepAllowlists {
@@ -59,12 +59,12 @@ impl VtepAllowlists {
             members: BTreeSet::new(),
             is_encrypted: true,
         };
-        let sample = Held::from([((NetworkId(1), Vni::MAX), allowlist)]);
+        let sample = FilterTable::from([((NetworkId(1), Vni::MAX), allowlist)]);
         let works = nftables::check(&table(&sample)).await;
         let works = works.map_err(refused("filter tunnelled packets"));
         let allowlists = Self {
             is_enforced: works.is_ok(),
-            held: Mutex::new(works.is_err().then(Held::new)),
+            held: Mutex::new(works.is_err().then(FilterTable::new)),
         };
         (Arc::new(allowlists), works)
     }
@@ -125,8 +125,8 @@ impl VtepAllowlists {
         }
     }
 
-    /// Calls `tell` for each network whose filters another program has changed. Runs until it is dropped.
-    pub(super) async fn watch(&self, tell: impl Fn(NetworkId)) {
+    /// Calls `notify` for each network whose filters another program has changed. Runs until it is dropped.
+    pub(super) async fn watch(&self, notify: impl Fn(NetworkId)) {
         let changed = Arc::<Notify>::default();
         let _listener = match nftables::listen(TABLE, changed.clone()) {
             Ok(listener) => listener,
@@ -141,8 +141,12 @@ impl VtepAllowlists {
                 tracing::warn!(%error, "cannot read the nftables table {TABLE}, retrying after the next change");
                 BTreeSet::new()
             });
-            differing.iter().copied().for_each(&tell);
-            let rest = if differing.is_empty() { CALM } else { RESPITE };
+            differing.iter().copied().for_each(&notify);
+            let rest = if differing.is_empty() {
+                DEBOUNCE
+            } else {
+                CONFLICT_DELAY
+            };
             tokio::time::sleep(rest).await;
         }
     }
@@ -158,7 +162,7 @@ impl VtepAllowlists {
         Ok(differing.map(|(network, _)| *network).collect())
     }
 
-    async fn change(&self, work: impl FnOnce(&mut Held)) -> Result<(), DataplaneError> {
+    async fn change(&self, work: impl FnOnce(&mut FilterTable)) -> Result<(), DataplaneError> {
         let mut held = self.held.lock().await;
         let mut wanted = self.known(&mut held).await?.clone();
         work(&mut wanted);
@@ -178,7 +182,10 @@ impl VtepAllowlists {
         Ok(())
     }
 
-    async fn known<'a>(&self, held: &'a mut Option<Held>) -> Result<&'a Held, DataplaneError> {
+    async fn known<'a>(
+        &self,
+        held: &'a mut Option<FilterTable>,
+    ) -> Result<&'a FilterTable, DataplaneError> {
         let known = match held.take() {
             Some(known) => known,
             None => ask().await?,
@@ -187,14 +194,14 @@ impl VtepAllowlists {
     }
 }
 
-async fn put(held: &Held) -> Result<(), DataplaneError> {
+async fn put(held: &FilterTable) -> Result<(), DataplaneError> {
     let put = nftables::change(&table(held)).await;
     put.map_err(refused("write the nftables table of tunnels"))
 }
 
 /// Returns the changes that replace the table by one with these filters. The attribute numbers here and below are those
 /// of the kernel's `nf_tables.h`.
-fn table(held: &Held) -> Vec<(Kind, Attributes)> {
+fn table(held: &FilterTable) -> Vec<(Kind, Attributes)> {
     let in_table = Attributes::default().text(IN_TABLE, TABLE);
     // Create the table first, because deleting a missing table is an error.
     let mut changes = vec![
@@ -256,7 +263,7 @@ fn table(held: &Held) -> Vec<(Kind, Attributes)> {
 }
 
 /// Returns the VNIs and ports of the encrypted tunnels.
-fn encrypted(held: &Held) -> impl Iterator<Item = (Vni, u16)> {
+fn encrypted(held: &FilterTable) -> impl Iterator<Item = (Vni, u16)> {
     let encrypted = held.iter().filter(|(_, allowlist)| allowlist.is_encrypted);
     encrypted.map(|((_, vni), allowlist)| (*vni, allowlist.port))
 }
@@ -292,18 +299,18 @@ fn element(ip: &IpAddr) -> Attributes {
 }
 
 /// Reads the filters from the kernel. An incomplete or modified table is treated as missing, so it is created again.
-async fn ask() -> Result<Held, DataplaneError> {
+async fn ask() -> Result<FilterTable, DataplaneError> {
     match read().await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Held::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(FilterTable::new()),
         read => read.map_err(refused("read the nftables table of tunnels")),
     }
 }
 
-async fn read() -> io::Result<Held> {
+async fn read() -> io::Result<FilterTable> {
     let in_table = Attributes::default().text(IN_TABLE, TABLE);
     let is_ours = |one: &Vec<u8>| text(one, IN_TABLE) == Some(TABLE);
     let sets = nftables::list(Kind::GetSets, &in_table).await?;
-    let (mut held, mut count) = (Held::new(), 0);
+    let (mut held, mut count) = (FilterTable::new(), 0);
     for set in sets.iter().filter(|set| is_ours(set)) {
         count += 1;
         let Some((name, (place, port))) =
@@ -326,8 +333,12 @@ async fn read() -> io::Result<Held> {
     }
     let rules = nftables::list(Kind::GetRules, &in_table).await?;
     let rules = rules.iter().filter(|rule| is_ours(rule)).count();
-    let is_whole = rules == count + 2 * encrypted(&held).count() && count == 2 * held.len();
-    Ok(if is_whole { held } else { Held::new() })
+    let is_complete = rules == count + 2 * encrypted(&held).count() && count == 2 * held.len();
+    Ok(if is_complete {
+        held
+    } else {
+        FilterTable::new()
+    })
 }
 
 fn read_name(name: &str) -> Option<((NetworkId, Vni), u16)> {

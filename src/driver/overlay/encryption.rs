@@ -9,7 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::CALM;
+use super::DEBOUNCE;
 use crate::{
     EncryptionView,
     core::{
@@ -151,7 +151,7 @@ impl Encryption {
         loop {
             let _periodic = timeout(EVERY, self.damaged.notified()).await;
             let has_failed = self.state.lock().await.failure.is_some();
-            sleep(if has_failed { RETRY } else { CALM }).await;
+            sleep(if has_failed { RETRY } else { DEBOUNCE }).await;
             self.reconcile(&mut *self.state.lock().await).await;
         }
     }

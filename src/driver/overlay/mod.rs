@@ -45,7 +45,7 @@ use crate::{
 };
 
 /// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
-const CALM: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 /// Interval of periodic work: networks whose last reconciliation failed are reconciled again, and a part of the others.
 const EVERY: Duration = Duration::from_secs(10);
 /// Number of intervals in which all networks are reconciled once, even without kernel events.
@@ -123,14 +123,14 @@ impl Overlay {
         let mut interval = 0;
         loop {
             tokio::select! {
-                network = self.dataplane.changed() => self.mend(network, Why::Changed).await,
+                network = self.dataplane.changed() => self.repair_state(network, Why::Changed).await,
                 () = self.dataplane.underlay_changed() => {
-                    tokio::time::sleep(CALM).await;
+                    tokio::time::sleep(DEBOUNCE).await;
                     self.follow_underlay().await;
                 }
                 () = self.mtu_limits_changed.notified() => {
-                    tokio::time::sleep(CALM).await;
-                    self.mend_all(Why::Underlay).await;
+                    tokio::time::sleep(DEBOUNCE).await;
+                    self.repair_all(Why::Underlay).await;
                 }
                 _ = clock.tick() => {
                     self.follow_underlay().await;
@@ -138,7 +138,7 @@ impl Overlay {
                         self.dataplane.invalidate_cache().await;
                     }
                     for network in self.due(interval) {
-                        self.mend(network, Why::Clock).await;
+                        self.repair_state(network, Why::Clock).await;
                     }
                     interval += 1;
                 }
@@ -155,16 +155,16 @@ impl Overlay {
         due.map(|(_, (id, _))| *id).collect()
     }
 
-    async fn mend_all(&self, why: Why) {
+    async fn repair_all(&self, why: Why) {
         let networks: Vec<NetworkId> = self.networks().keys().copied().collect();
         for network in networks {
-            self.mend(network, why).await;
+            self.repair_state(network, why).await;
         }
     }
 
-    async fn mend(&self, id: NetworkId, why: Why) {
+    async fn repair_state(&self, id: NetworkId, why: Why) {
         if let Ok(network) = self.network(id) {
-            network.mend(why).await;
+            network.repair_state(why).await;
         }
     }
 
@@ -196,7 +196,7 @@ impl Overlay {
                 state.overlay.set_settings(settings);
             }
             drop(state);
-            network.mend(Why::Underlay).await;
+            network.repair_state(Why::Underlay).await;
         }
     }
 

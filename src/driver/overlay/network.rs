@@ -54,7 +54,7 @@ pub(super) struct State {
     has_adopted: bool,
     /// Set by `delete_network`: a concurrent call that still has a reference must not program the network again.
     pub(super) gone: bool,
-    last: Option<Last>,
+    last: Option<LastReconciliation>,
     failure: Failure,
     tunnels: NetworkTunnels,
     /// The underlays of other nodes, which limit the MTU; `None` if an option of the network sets it.
@@ -63,7 +63,7 @@ pub(super) struct State {
 }
 
 /// The last reconciliation.
-struct Last {
+struct LastReconciliation {
     at: Instant,
     took: Duration,
     why: Why,
@@ -136,8 +136,8 @@ impl Network {
     }
 
     /// Reconciles the kernel state, and moves recreated interfaces back into their sandboxes.
-    pub(super) async fn mend(&self, why: Why) {
-        self.state.lock().await.mend(why).await;
+    pub(super) async fn repair_state(&self, why: Why) {
+        self.state.lock().await.repair_state(why).await;
     }
 
     pub(super) async fn next_vanished(&self) -> EndpointId {
@@ -162,7 +162,7 @@ impl State {
             Err(_) => self.counts.failures += 1,
         }
         let failed = outcome.clone().map(drop);
-        self.last = Some(Last {
+        self.last = Some(LastReconciliation {
             at,
             took: at.elapsed(),
             why,
@@ -250,7 +250,7 @@ impl State {
         }
     }
 
-    async fn mend(&mut self, why: Why) {
+    async fn repair_state(&mut self, why: Why) {
         let before = self.problem();
         if self.apply(why).await.is_ok() {
             self.place_again().await;

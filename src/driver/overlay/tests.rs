@@ -196,15 +196,15 @@ async fn removed_forwarding_entry_is_reported_until_it_is_repaired() {
     memory.apply(NETWORK, vec![step]).await.unwrap();
 
     let taken = driver.dataplane(NETWORK).await.unwrap();
-    driver.mend(NETWORK, Why::Changed).await;
-    let mended = driver.dataplane(NETWORK).await.unwrap();
+    driver.repair_state(NETWORK, Why::Changed).await;
+    let repaired = driver.dataplane(NETWORK).await.unwrap();
 
     let differing: Vec<_> = taken.compared.iter().filter(|one| one.differs()).collect();
     assert_eq!(differing.len(), 1, "{differing:?}");
     assert_eq!(differing[0].desired.as_deref(), Some("192.0.2.2"));
-    assert!(mended.is_as_desired());
-    assert_eq!(mended.last.unwrap().outcome, Ok(1));
-    assert_eq!((mended.reconciliations, mended.failures), (3, 0));
+    assert!(repaired.is_as_desired());
+    assert_eq!(repaired.last.unwrap().outcome, Ok(1));
+    assert_eq!((repaired.reconciliations, repaired.failures), (3, 0));
 }
 
 /// An event can cause a reconciliation after the sandbox is deleted and before the kernel's notification arrives.
@@ -224,7 +224,7 @@ async fn deleted_sandbox_is_reported_after_another_reconciliation() {
     let gone = Step::RemoveLink(LinkId::Endpoint(EndpointId(1)));
     memory.apply(NETWORK, vec![gone]).await.unwrap();
     driver.event_notify(&[created(2)]).await.unwrap();
-    driver.mend(NETWORK, Why::Changed).await;
+    driver.repair_state(NETWORK, Why::Changed).await;
 
     let vanished = driver.next_lost_sandbox(NETWORK).now_or_never();
     assert_eq!(vanished, Some(EndpointId(1)));
@@ -247,13 +247,13 @@ async fn recreated_interface_is_moved_to_its_sandbox_with_retries() {
     driver.event_notify(&[created(3)]).await.unwrap();
 
     // The data plane rejects the first call.
-    driver.mend(NETWORK, Why::Changed).await;
+    driver.repair_state(NETWORK, Why::Changed).await;
     let refused = driver.dataplane(NETWORK).await.unwrap().last.unwrap();
-    driver.mend(NETWORK, Why::Clock).await;
-    let mended = driver.dataplane(NETWORK).await.unwrap().last.unwrap();
+    driver.repair_state(NETWORK, Why::Clock).await;
+    let repaired = driver.dataplane(NETWORK).await.unwrap().last.unwrap();
 
     assert!(refused.outcome.is_err());
-    assert_eq!(mended.outcome, Ok(0));
+    assert_eq!(repaired.outcome, Ok(0));
     let asked = sandboxed.asked.lock().unwrap().clone();
     assert_eq!(asked, [1, 2, 1].map(EndpointId));
 }
@@ -282,13 +282,13 @@ async fn health_names_networks_whose_last_reconciliation_failed() {
         other => panic!("expected an active data plane: {other:?}"),
     };
 
-    driver.mend_all(Why::Clock).await;
+    driver.repair_all(Why::Clock).await;
     let before = failures();
     kernel.refuses.store(true, Ordering::Relaxed);
-    driver.mend_all(Why::Clock).await;
+    driver.repair_all(Why::Clock).await;
     let refused = failures();
     kernel.refuses.store(false, Ordering::Relaxed);
-    driver.mend_all(Why::Clock).await;
+    driver.repair_all(Why::Clock).await;
 
     assert_eq!((before.len(), failures().len()), (0, 0));
     assert!(refused[&NETWORK].contains("another program removed it"));
@@ -304,7 +304,7 @@ async fn each_round_reconciles_all_networks_once_and_failed_ones_in_each_interva
         driver.create_network(&record).await.unwrap();
     }
     kernel.refuses.store(true, Ordering::Relaxed);
-    driver.mend(NetworkId(50), Why::Clock).await;
+    driver.repair_state(NetworkId(50), Why::Clock).await;
 
     let mut all = Vec::new();
     for interval in 0..ROUND {

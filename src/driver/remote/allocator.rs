@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    link::{Link, says_it_is_there},
+    link::{Link, means_already_exists},
     message::{AllocateNetwork, AllocateReply, NetworkCall, Nothing},
 };
 use crate::{
@@ -55,7 +55,7 @@ impl RemoteAllocator {
         self.link.settle("FreeNetwork", &undo).await?;
         let mut answer = self.ask(network).await?;
         if let Err(CallError::Failed { message, .. }) = &answer
-            && says_it_is_there(message)
+            && means_already_exists(message)
         {
             // A former leader had requested the allocation, but its response was not committed. The options are needed,
             // so free the network and allocate again.
@@ -97,7 +97,7 @@ impl RemoteAllocator {
                 }
             }
             Err(CallError::NotImplemented { .. }) => {}
-            Err(CallError::Failed { message, .. }) if says_it_is_there(&message) => {}
+            Err(CallError::Failed { message, .. }) if means_already_exists(&message) => {}
             Err(error) => return Err(self.link.failure(&error)),
         }
         self.done().insert(network.id, None);

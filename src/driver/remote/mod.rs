@@ -33,7 +33,7 @@ pub use plugins::Plugins;
 
 use self::{
     allocator::RemoteAllocator,
-    link::{Link, says_it_is_there},
+    link::{Link, means_already_exists},
     message::{Capabilities, DecodeReply, EndpointCall, EventReply, NetworkCall},
     tables::Interests,
 };
@@ -151,7 +151,7 @@ impl Remote {
         match self.link.ask(method, request).await? {
             Ok(answer) => Ok(answer),
             Err(CallError::Failed { message, .. })
-                if !self.has_tables && says_it_is_there(&message) =>
+                if !self.has_tables && means_already_exists(&message) =>
             {
                 // It was created before this daemon was restarted.
                 let driver = self.link.name();
@@ -185,7 +185,7 @@ impl Remote {
         self.done.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn tell(&self, batch: EventBatch<'_>) -> Result<Progress, DriverError> {
+    async fn send_batch(&self, batch: EventBatch<'_>) -> Result<Progress, DriverError> {
         let notice = tables::notice(&batch);
         let reply: EventReply = self.link.call("EventNotify", &notice).await?;
         tables::read_progress(&reply, &batch)
@@ -307,7 +307,7 @@ impl Driver for Remote {
     }
 
     fn nodes<'a>(&'a self, nodes: &'a [NodePlace]) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(self.tell_nodes(nodes))
+        Box::pin(self.send_node_changes(nodes))
     }
 
     /// Not used: drivers with tables get numbered events with [`Driver::event_batch`], and other drivers get no events.
@@ -322,7 +322,7 @@ impl Driver for Remote {
         &'a self,
         batch: EventBatch<'a>,
     ) -> BoxFuture<'a, Result<Progress, DriverError>> {
-        Box::pin(self.tell(batch))
+        Box::pin(self.send_batch(batch))
     }
 
     fn position(&self, network: NetworkId) -> Option<Position> {

@@ -11,24 +11,24 @@ use crate::{DriverError, NodePlace, plugin::CallError};
 impl Remote {
     /// Reports the changes since the last call. An error response of the plugin is logged and not retried, because the
     /// protocol does not define its meaning.
-    pub(super) async fn tell_nodes(&self, nodes: &[NodePlace]) -> Result<(), DriverError> {
+    pub(super) async fn send_node_changes(&self, nodes: &[NodePlace]) -> Result<(), DriverError> {
         let mut told = self.told.lock().await;
         let now: BTreeSet<NodePlace> = nodes.iter().copied().collect();
         let gone: Vec<NodePlace> = told.difference(&now).copied().collect();
         for node in gone {
-            self.tell_node("DiscoverDelete", node).await?;
+            self.send_node("DiscoverDelete", node).await?;
             told.remove(&node);
         }
         for node in now {
             if !told.contains(&node) {
-                self.tell_node("DiscoverNew", node).await?;
+                self.send_node("DiscoverNew", node).await?;
                 told.insert(node);
             }
         }
         Ok(())
     }
 
-    async fn tell_node(&self, method: &str, node: NodePlace) -> Result<(), DriverError> {
+    async fn send_node(&self, method: &str, node: NodePlace) -> Result<(), DriverError> {
         match self
             .link
             .ask::<Nothing>(method, &Discovery::of(node))

@@ -13,7 +13,7 @@ async fn every_node_gets_the_confirmed_log_end_but_not_from_a_partitioned_leader
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     rig.create(others[0], "before").await;
 
-    let before = rig.raft(leader).read(|state| state.last_dot());
+    let before = rig.raft(leader).read(|state| state.last_entry_seq());
     let asked = [
         rig.raft(leader).confirmed().await,
         rig.raft(others[0]).confirmed().await,
@@ -41,9 +41,12 @@ async fn every_node_gets_the_confirmed_log_end_but_not_from_a_partitioned_leader
 
     let confirmed = Confirmed {
         leader: NodeId(leader),
-        last_dot: before,
+        last_entry_seq: before,
     };
     assert_eq!(asked, [Some(confirmed); 3]);
     assert_eq!(old, None);
-    assert!(new.is_some_and(|new| new.last_dot > before), "{new:?}");
+    assert!(
+        new.is_some_and(|new| new.last_entry_seq > before),
+        "{new:?}"
+    );
 }

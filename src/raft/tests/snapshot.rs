@@ -64,11 +64,14 @@ async fn snapshot_transfer_continues_after_a_leader_change() {
 }
 
 async fn create_heavy(rig: &RaftRig, through: u64, n: usize) {
-    let Action::AllocateNetwork(wish) = network(&format!("heavy{n}")) else {
+    let Action::AllocateNetwork(requested) = network(&format!("heavy{n}")) else {
         unreachable!("`network` returns AllocateNetwork")
     };
     let options = BTreeMap::from([("weight".to_owned(), "x".repeat(HEAVY))]);
-    let heavy = Action::AllocateNetwork(NetworkSpec { options, ..wish });
+    let heavy = Action::AllocateNetwork(NetworkSpec {
+        options,
+        ..requested
+    });
     rig.raft(through).propose(heavy).await.unwrap();
 }
 

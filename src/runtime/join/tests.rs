@@ -479,20 +479,20 @@ async fn leader_within(
             "unauthenticated call reached the handler".to_owned(),
         )),
     };
-    let door = Door {
+    let unix_server = SecretHandler {
         answer: Answer(answer),
         secret,
     };
-    Listening::start(cluster.tls(1), door, limits).await
+    Listening::start(cluster.tls(1), unix_server, limits).await
 }
 
 /// Handler that responds with `answer` and knows the cluster's secret.
-struct Door<H> {
+struct SecretHandler<H> {
     answer: H,
     secret: [u8; 16],
 }
 
-impl<H: Handler> Handler for Door<H> {
+impl<H: Handler> Handler for SecretHandler<H> {
     fn call(
         &self,
         caller: Caller,

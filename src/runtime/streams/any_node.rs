@@ -19,7 +19,7 @@ use crate::{core::model::NodeId, trust::CertifiedName};
 
 impl Tls {
     /// Returns the id of the cluster node at `addr`. Only reads its certificate and sends no request.
-    pub async fn who_is_at(
+    pub async fn node_at(
         &self,
         addr: SocketAddr,
         deadline: Duration,

@@ -18,7 +18,7 @@ use super::{BODY_MAX, Connection, Limits, Service, StreamError, Tls, tls::expire
 use crate::core::model::NodeId;
 
 /// Minimum interval between log lines about a rejected certificate.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// Calls other nodes. Cheap to clone; all clones share their connections.
 #[derive(Clone, Debug)]
@@ -92,7 +92,7 @@ impl Dialer {
         if let Err(
             error @ (StreamError::ForeignCluster { .. } | StreamError::CertificateRefused { .. }),
         ) = &answer
-            && self.may_tell()
+            && self.may_log()
         {
             tracing::warn!(node = %to, %error, "a member and this node reject each other's certificate");
         }
@@ -101,10 +101,10 @@ impl Dialer {
 
     /// Returns whether to log a rejected certificate. Every call may fail for this reason, so the log lines are
     /// limited.
-    fn may_tell(&self) -> bool {
+    fn may_log(&self) -> bool {
         with(&self.shared.told, |told| {
             let now = Instant::now();
-            let is_due = told.is_none_or(|told| now - told >= TELL_EVERY);
+            let is_due = told.is_none_or(|told| now - told >= LOG_EVERY);
             if is_due {
                 *told = Some(now);
             }

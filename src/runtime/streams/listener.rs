@@ -31,7 +31,7 @@ use crate::core::model::NodeId;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Minimum interval between log lines with the same reason.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// Maximum length of a refusal text in bytes.
 const REFUSAL_MAX: usize = 1024;
@@ -56,7 +56,7 @@ pub async fn serve_within(
     limits: Limits,
     shutdown: CancellationToken,
 ) {
-    let door = Arc::new(Door {
+    let listener_state = Arc::new(ListenerState {
         handler,
         connections: Arc::new(Semaphore::new(limits.connections)),
         strangers: Arc::new(Semaphore::new(limits.strangers)),
@@ -69,23 +69,23 @@ pub async fn serve_within(
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => door.admit(accepted, &mut connections).await,
-            Some(ended) = connections.join_next() => door.ended(ended),
-            () = door.shutdown.cancelled() => break,
+            accepted = listener.accept() => listener_state.admit(accepted, &mut connections).await,
+            Some(ended) = connections.join_next() => listener_state.ended(ended),
+            () = listener_state.shutdown.cancelled() => break,
         }
     }
     drop(listener);
     let rest = async {
         while let Some(ended) = connections.join_next().await {
-            door.ended(ended);
+            listener_state.ended(ended);
         }
     };
     // Dropping the set aborts the connections that have not ended in time.
-    let _cut_off = timeout(door.limits.grace, rest).await;
+    let _cut_off = timeout(listener_state.limits.grace, rest).await;
 }
 
 /// The shared state of all connections of a listener.
-struct Door {
+struct ListenerState {
     tls: Tls,
     handler: Arc<dyn Handler>,
     limits: Limits,
@@ -103,7 +103,7 @@ enum Next {
     HangUp,
 }
 
-impl Door {
+impl ListenerState {
     async fn admit(
         self: &Arc<Self>,
         accepted: io::Result<(TcpStream, SocketAddr)>,
@@ -127,18 +127,18 @@ impl Door {
         let Ok(stranger) = Arc::clone(&self.strangers).try_acquire_owned() else {
             return self.refuse(addr, Reason::TooManyStrangers);
         };
-        let door = Arc::clone(self);
+        let listener_state = Arc::clone(self);
         connections.spawn(async move {
             let _connection = connection;
-            if let Err(reason) = door.receive(stream, addr, stranger).await {
-                door.refuse(addr, reason);
+            if let Err(reason) = listener_state.receive(stream, addr, stranger).await {
+                listener_state.refuse(addr, reason);
             }
         });
     }
 
     fn refuse(&self, addr: SocketAddr, reason: Reason) {
         self.tls.counters().refuse(reason);
-        match reason.advice().filter(|_| self.may_tell(reason)) {
+        match reason.advice().filter(|_| self.may_log(reason)) {
             Some(advice) => {
                 tracing::info!(%addr, reason = reason.as_str(), advice, "connection or request rejected");
             }
@@ -149,10 +149,10 @@ impl Door {
     }
 
     /// Returns whether to log a reason. Any host can cause rejections, so the log lines are limited.
-    fn may_tell(&self, reason: Reason) -> bool {
+    fn may_log(&self, reason: Reason) -> bool {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        let is_due = told.get(&reason).is_none_or(|at| now - *at >= TELL_EVERY);
+        let is_due = told.get(&reason).is_none_or(|at| now - *at >= LOG_EVERY);
         if is_due {
             told.insert(reason, now);
         }

@@ -106,8 +106,8 @@ async fn node_id_is_returned_only_for_an_address_of_the_same_cluster() {
     let (ours, other) = (Cluster::new(1), Cluster::new(1));
     let server = Listening::echo(ours.tls(2), Limits::default()).await;
 
-    let known = ours.tls(5).who_is_at(server.addr, PATIENCE).await;
-    let foreign = other.tls(5).who_is_at(server.addr, PATIENCE).await;
+    let known = ours.tls(5).node_at(server.addr, PATIENCE).await;
+    let foreign = other.tls(5).node_at(server.addr, PATIENCE).await;
 
     assert_eq!(known.unwrap(), NodeId(2));
     assert!(

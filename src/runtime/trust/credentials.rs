@@ -161,17 +161,19 @@ impl Credentials {
     /// replacement, so it hardly needs the former CA.
     pub fn trusting(&self, mut agreed: AgreedAuthorities) -> Result<Self, TrustError> {
         let is_known = |cert_der: &[u8]| self.trusted().contains(&cert_der);
-        let vouch = |cert_der: &[u8], cross_der: &[u8]| {
-            let vouched = vouches(&self.trusted(), cert_der, cross_der);
-            is_known(cert_der) || vouched
+        let sign_statement = |cert_der: &[u8], cross_der: &[u8]| {
+            let ca_signed = vouches(&self.trusted(), cert_der, cross_der);
+            is_known(cert_der) || ca_signed
         };
         let sound = match &agreed.other {
             None => is_known(&agreed.signs),
             Some(OtherAuthority::Next {
                 cert_der,
                 cross_der,
-            }) => is_known(&agreed.signs) && vouch(cert_der, cross_der),
-            Some(OtherAuthority::Former { cross_der, .. }) => vouch(&agreed.signs, cross_der),
+            }) => is_known(&agreed.signs) && sign_statement(cert_der, cross_der),
+            Some(OtherAuthority::Former { cross_der, .. }) => {
+                sign_statement(&agreed.signs, cross_der)
+            }
         };
         if !sound {
             return Err(TrustError::BadCertificate(

@@ -5,10 +5,10 @@
 //! reads no clock: the signing time is an argument.
 
 mod ca;
+mod ca_signed;
 mod credentials;
 mod signer;
 mod token;
-mod vouched;
 
 use std::{fmt, str::FromStr};
 
@@ -20,10 +20,10 @@ use crate::core::{
 };
 
 pub use ca::{Ca, VALID_FOR, key_digest};
+pub use ca_signed::{CaSigned, Statement};
 pub use credentials::{Anchors, Credentials, NodeKey, PrivateKey};
 pub use signer::NodeSigner;
 pub use token::{Token, TokenError, secrets_match};
-pub use vouched::{Statement, Vouched};
 
 /// Error of creating or verifying a key, certificate or signature. No data was written.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum TrustError {
     BadCertificate(String),
     /// The statement has no valid signature of the cluster's CA. The sender is not a voter, or the statement is forged.
     #[error("the {0} is not signed by the cluster's certificate authority: rejected")]
-    Unvouched(&'static str),
+    NotCaSigned(&'static str),
     /// The stored credentials of this node do not match each other.
     #[error(
         "this node's certificate and key cannot be used: {0}; move the data directory away, and join again"

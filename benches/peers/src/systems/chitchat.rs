@@ -86,7 +86,7 @@ impl Cluster for ChitchatCluster {
         Ok(cluster)
     }
 
-    async fn is_whole(&self) -> anyhow::Result<bool> {
+    async fn has_converged(&self) -> anyhow::Result<bool> {
         for node in &self.nodes {
             let alive = node.with_chitchat(|chitchat| chitchat.live_nodes().count());
             if alive.await != self.nodes.len() {

@@ -86,7 +86,7 @@ impl Cluster for MemberlistCluster {
         Ok(cluster)
     }
 
-    async fn is_whole(&self) -> anyhow::Result<bool> {
+    async fn has_converged(&self) -> anyhow::Result<bool> {
         for member in &self.nodes {
             if member.list.num_online_members().await != self.nodes.len() {
                 return Ok(false);

@@ -24,7 +24,7 @@ pub trait Cluster: Sized {
     ) -> anyhow::Result<Self>;
 
     /// Returns whether every node knows all others and is ready for writes.
-    async fn is_whole(&self) -> anyhow::Result<bool>;
+    async fn has_converged(&self) -> anyhow::Result<bool>;
 
     /// Writes a value on one node.
     async fn write(&self, node: usize, payload: String) -> anyhow::Result<()>;

@@ -76,12 +76,14 @@ impl Cluster for WeftCluster {
             };
             let watcher = member.handle.watch(filter, None);
             let arrivals = Arc::clone(arrivals);
-            cluster.served.spawn(tell(watcher, number, arrivals));
+            cluster
+                .served
+                .spawn(record_arrivals(watcher, number, arrivals));
         }
         Ok(cluster)
     }
 
-    async fn is_whole(&self) -> anyhow::Result<bool> {
+    async fn has_converged(&self) -> anyhow::Result<bool> {
         for member in &self.nodes {
             let status = member.handle.status().await?;
             let attached = member.handle.attached(NETWORK).await?.len();
@@ -155,9 +157,9 @@ impl WeftCluster {
         let stop = self.stop.clone();
         let (handle, _ended) =
             runtime::start(config, sockets.udp, dialer, &self.loops, stop.clone());
-        let door = Arc::new(Door(handle.clone()));
+        let unix_server = Arc::new(SyncHandler(handle.clone()));
         self.served
-            .spawn(streams::serve(sockets.tcp, tls.clone(), door, stop));
+            .spawn(streams::serve(sockets.tcp, tls.clone(), unix_server, stop));
         self.nodes.push(Member { handle, tls });
         Ok(())
     }
@@ -165,9 +167,9 @@ impl WeftCluster {
 
 /// Handles the sync requests of other nodes, the only requests in this program.
 #[derive(Debug)]
-struct Door(Handle);
+struct SyncHandler(Handle);
 
-impl Handler for Door {
+impl Handler for SyncHandler {
     fn call(
         &self,
         caller: Caller,
@@ -189,7 +191,7 @@ impl Handler for Door {
     }
 }
 
-async fn tell(mut watcher: Watcher, node: usize, arrivals: Arc<Arrivals>) {
+async fn record_arrivals(mut watcher: Watcher, node: usize, arrivals: Arc<Arrivals>) {
     while let Ok(event) = watcher.next().await {
         if let WatchEvent::Change(revised) = event
             && let Some(value) = revised.change.value

@@ -15,7 +15,7 @@ use super::{
 };
 
 /// How long a removed node may continue before it learns of its removal: less than the cool-down.
-const SHUT_OUT_MILLIS: u64 = 200_000;
+const REMOVAL_UNKNOWN_MILLIS: u64 = 200_000;
 
 impl World {
     pub(super) fn disturb(&mut self) {
@@ -39,7 +39,7 @@ impl World {
             8 => self.remove_some_network(),
             _ => {
                 if id.0 > VOTERS && self.rng.random_bool(0.5) {
-                    self.shut_out(id);
+                    self.exclude_node(id);
                 }
             }
         }
@@ -118,14 +118,14 @@ impl World {
         }
     }
 
-    fn shut_out(&mut self, id: NodeId) {
-        self.tally.shut_out += 1;
+    fn exclude_node(&mut self, id: NodeId) {
+        self.tally.exclude_node += 1;
         self.propose_at_leader(Action::RemoveMember { node: id });
         let now = self.instant();
         if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_member()) {
-            node.shut_out = Some(now);
+            node.exclude_node = Some(now);
         }
-        let hears_after = self.rng.random_range(1..SHUT_OUT_MILLIS);
+        let hears_after = self.rng.random_range(1..REMOVAL_UNKNOWN_MILLIS);
         self.after(hears_after, Event::Stop(id));
         self.names += 1;
         self.admit(NodeId(100 + self.names));
@@ -135,7 +135,7 @@ impl World {
         let Some(node) = self.nodes.remove(&id) else {
             return;
         };
-        let since = node.shut_out.unwrap_or(self.instant());
+        let since = node.exclude_node.unwrap_or(self.instant());
         for at in node.endpoints {
             self.checks.holders.release(at);
             self.checks.rested.release(at, since);
@@ -151,7 +151,7 @@ impl World {
         }
     }
 
-    pub(super) fn hear_networks(&mut self, id: NodeId) {
+    pub(super) fn receive_networks(&mut self, id: NodeId) {
         let networks = self.log.state.networks();
         let now = self.instant();
         let Some(node) = self.nodes.get_mut(&id) else {

@@ -49,7 +49,7 @@ impl Log {
         let apply = |(from, command): (NodeId, Command)| {
             let before = Before::of(&self.state, &command);
             let applied = self.state.apply(&command);
-            let is_new = !self.state.take_dots().is_empty();
+            let is_new = !self.state.take_new_entries().is_empty();
             let cut_short = match &applied {
                 Ok(Outcome::Leased(block, _)) if is_new => {
                     before.and_then(|before| before.cut_short(&self.state, block))
@@ -74,7 +74,7 @@ impl Log {
             self.open.clear();
             self.state.clone_from(&self.lagging);
             self.state.recover(at, request, &[]);
-            self.state.take_dots();
+            self.state.take_new_entries();
             let members = self.state.members().keys();
             self.asked = members.map(|node| (*node, at)).collect();
             self.catch_up();

@@ -15,7 +15,7 @@ const DOWN_MILLIS: u64 = 3_000;
 impl World {
     /// Returns whether all nodes that are not down have received all writes of a node (the barrier before an address is
     /// reused).
-    pub(super) fn is_heard(&self, id: NodeId) -> bool {
+    pub(super) fn has_propagated(&self, id: NodeId) -> bool {
         let mut others = self.nodes.values();
         others.all(|other| self.gossip.has_all(other.id, id) || self.is_down(other.id, id))
     }
@@ -30,7 +30,11 @@ impl World {
     }
 
     /// Checks the address against the holders shown by all nodes that had time to synchronise with these holders.
-    pub(super) fn check_heard(&self, id: NodeId, at: (NetworkId, IpAddr)) -> Result<(), Violation> {
+    pub(super) fn check_propagated(
+        &self,
+        id: NodeId,
+        at: (NetworkId, IpAddr),
+    ) -> Result<(), Violation> {
         let viewers = self.nodes.keys().copied();
         let viewers = viewers.filter(|viewer| *viewer == id || self.is_together(*viewer, id));
         let shown = viewers.flat_map(|viewer| self.gossip.holders(viewer, at));

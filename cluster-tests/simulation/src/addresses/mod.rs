@@ -92,7 +92,7 @@ pub struct Tally {
     /// Node restarts.
     pub restarts: u64,
     /// Nodes removed from the cluster.
-    pub shut_out: u64,
+    pub exclude_node: u64,
     /// Networks created.
     pub networks: u64,
 }
@@ -117,7 +117,7 @@ impl std::ops::AddAssign<&Self> for Tally {
         self.recoveries += other.recoveries;
         self.partitions += other.partitions;
         self.restarts += other.restarts;
-        self.shut_out += other.shut_out;
+        self.exclude_node += other.exclude_node;
         self.networks += other.networks;
     }
 }

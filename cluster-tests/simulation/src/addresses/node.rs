@@ -32,7 +32,7 @@ pub(super) struct Node {
     /// The partition that contains the node, and the time of the last change in milliseconds.
     pub(super) part: (u8, u64),
     /// When the node was removed from the cluster, while it does not yet know of it.
-    pub(super) shut_out: Option<Instant>,
+    pub(super) exclude_node: Option<Instant>,
     /// The endpoints, on disk.
     pub(super) endpoints: BTreeSet<(NetworkId, IpAddr)>,
     /// The networks that the node knows.
@@ -46,7 +46,7 @@ impl Node {
             id,
             life: 0,
             part: (0, 0),
-            shut_out: None,
+            exclude_node: None,
             endpoints: BTreeSet::new(),
             networks: BTreeMap::new(),
             desks: BTreeMap::new(),
@@ -84,6 +84,6 @@ impl Node {
 
     /// Returns whether the node was not removed from the cluster.
     pub(super) fn is_member(&self) -> bool {
-        self.shut_out.is_none()
+        self.exclude_node.is_none()
     }
 }

@@ -10,7 +10,7 @@ use super::{Defect, log::Applied, node::Node};
 /// A request that waits for the leader's response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Operation {
-    pub(super) wish: LeaseRequest,
+    pub(super) requested: LeaseRequest,
     pub(super) command: Command,
     /// In milliseconds.
     pub(super) deadline: u64,
@@ -21,19 +21,19 @@ impl Node {
     pub(super) fn step(
         &mut self,
         network: NetworkId,
-        wish: LeaseRequest,
+        requested: LeaseRequest,
         now: Instant,
     ) -> LeaseStep {
         let who = (network, self.id);
         let desk = self.desks.entry(network).or_default();
-        desk.lessee.step(who, wish, now)
+        desk.lessee.step(who, requested, now)
     }
 
     /// Continues with the leader's response.
     pub(super) fn handle_answer(
         &mut self,
         network: &NetworkRecord,
-        wish: LeaseRequest,
+        requested: LeaseRequest,
         applied: &Applied,
         (now, defect): (Instant, Option<Defect>),
     ) -> LeaseStep {
@@ -47,20 +47,20 @@ impl Node {
             Err(AllocatorError::NoFreeAddress(_)) => LeaseAnswer::NothingFree,
             Err(_) => LeaseAnswer::Rejected,
         };
-        self.hear(network, wish, answer, now)
+        self.hear(network, requested, answer, now)
     }
 
     fn hear(
         &mut self,
         network: &NetworkRecord,
-        wish: LeaseRequest,
+        requested: LeaseRequest,
         answer: LeaseAnswer,
         now: Instant,
     ) -> LeaseStep {
         let (used, node) = (self.used(network.id), self.id);
         let desk = self.desks.entry(network.id).or_default();
         desk.lessee
-            .handle_answer((network, node), (wish, answer), &used, now)
+            .handle_answer((network, node), (requested, answer), &used, now)
     }
 
     /// Applies a block as if the leader had just leased it.

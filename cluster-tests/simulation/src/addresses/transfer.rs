@@ -24,10 +24,10 @@ impl World {
     pub(super) fn end_operation(
         &mut self,
         (id, network): (NodeId, NetworkId),
-        wish: LeaseRequest,
+        requested: LeaseRequest,
         step: &LeaseStep,
     ) -> Result<(), Violation> {
-        match wish {
+        match requested {
             LeaseRequest::Transfer(transfer) => {
                 let reply = match step {
                     LeaseStep::Transferred(address) => {
@@ -67,10 +67,10 @@ impl World {
     pub(super) fn handle_refusal(
         &mut self,
         (id, network): (NodeId, NetworkId),
-        wish: LeaseRequest,
+        requested: LeaseRequest,
         refused: &AllocatorError,
     ) -> Result<(), Violation> {
-        match (wish, refused) {
+        match (requested, refused) {
             (LeaseRequest::Any(family), AllocatorError::NoFreeAddress(_)) => {
                 let nodes = self.nodes_with_leases(id, network);
                 let age = self.age(id, network);
@@ -202,9 +202,9 @@ impl World {
         let node = self.nodes.get(&id);
         let desk = node.and_then(|node| node.desks.get(&network));
         let is_busy = desk.is_some_and(|desk| desk.operation.is_some());
-        let is_heard = self.defect == Some(Defect::SkipBarrier) || self.is_heard(id);
+        let has_propagated = self.defect == Some(Defect::SkipBarrier) || self.has_propagated(id);
         let is_led = self.log.leader.is_some_and(|leader| self.reach(id, leader));
-        if is_busy || !is_heard || !is_led {
+        if is_busy || !has_propagated || !is_led {
             self.reply((id, network), transfer, TransferReply::Retry);
             return Ok(());
         }
@@ -239,11 +239,11 @@ impl World {
                 if is_specific || desk.operation.is_some() {
                     desk.lessee.invalidate();
                 }
-                let wish = match is_specific {
+                let requested = match is_specific {
                     true => LeaseRequest::Specific(address),
                     false => LeaseRequest::Adopt(address),
                 };
-                self.begin(id, network, wish)
+                self.begin(id, network, requested)
             }
             TransferReply::Retry => {
                 // The address may have been transferred.

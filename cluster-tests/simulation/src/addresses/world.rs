@@ -243,22 +243,22 @@ impl World {
             self.remove(id, at);
             return Ok(());
         }
-        let wish = match self.rng.random_bool(0.35) {
+        let requested = match self.rng.random_bool(0.35) {
             true => LeaseRequest::Specific(self.some_address(id, network)),
             false => LeaseRequest::Any(Family::V4),
         };
-        self.begin(id, network, wish)
+        self.begin(id, network, requested)
     }
 
     /// Returns addresses whose release all nodes have received, and unused blocks.
     fn tick(&mut self, id: NodeId) -> Result<(), Violation> {
         let now = self.instant();
-        let is_heard = self.defect == Some(Defect::SkipBarrier) || self.is_heard(id);
+        let has_propagated = self.defect == Some(Defect::SkipBarrier) || self.has_propagated(id);
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
         let mut back: Vec<(NetworkId, LeaseRequest)> = Vec::new();
-        for (network, desk) in node.desks.iter_mut().filter(|_| is_heard) {
+        for (network, desk) in node.desks.iter_mut().filter(|_| has_propagated) {
             let returnable = desk.lessee.returnable(now).into_iter();
             back.extend(returnable.map(|lease| (*network, LeaseRequest::Return(lease))));
         }
@@ -272,11 +272,11 @@ impl World {
             self.gossip.sync(id, other);
         }
         if self.log.leader.is_some_and(|leader| self.reach(id, leader)) {
-            self.hear_networks(id);
+            self.receive_networks(id);
             self.claim(id);
         }
-        for (network, wish) in back {
-            self.begin(id, network, wish)?;
+        for (network, requested) in back {
+            self.begin(id, network, requested)?;
         }
         Ok(())
     }
@@ -285,7 +285,7 @@ impl World {
         &mut self,
         id: NodeId,
         network: NetworkId,
-        wish: LeaseRequest,
+        requested: LeaseRequest,
     ) -> Result<(), Violation> {
         let now = self.instant();
         let Some(node) = self.nodes.get_mut(&id) else {
@@ -295,23 +295,23 @@ impl World {
         if desk.is_some_and(|desk| desk.operation.is_some()) {
             return Ok(());
         }
-        let step = node.step(network, wish, now);
-        self.go_on(id, network, wish, step)
+        let step = node.step(network, requested, now);
+        self.proceed(id, network, requested, step)
     }
 
-    fn go_on(
+    fn proceed(
         &mut self,
         id: NodeId,
         network: NetworkId,
-        wish: LeaseRequest,
+        requested: LeaseRequest,
         step: LeaseStep,
     ) -> Result<(), Violation> {
         match step {
             LeaseStep::Done | LeaseStep::Rejected(_) | LeaseStep::Transferred(_) => {
-                self.end_operation((id, network), wish, &step)
+                self.end_operation((id, network), requested, &step)
             }
             LeaseStep::Allocated { address, cut_short } => {
-                let is_named = matches!(wish, LeaseRequest::Specific(_));
+                let is_named = matches!(requested, LeaseRequest::Specific(_));
                 self.create(id, (network, address), (is_named, cut_short))
             }
             LeaseStep::Send(action) => {
@@ -328,7 +328,7 @@ impl World {
                 let life = node.life;
                 let desk = node.desks.entry(network).or_default();
                 desk.operation = Some(Operation {
-                    wish,
+                    requested,
                     command,
                     deadline,
                 });
@@ -357,7 +357,7 @@ impl World {
         if !is_named && !is_cut_short {
             Rested::check(at, rested)?;
         }
-        self.check_heard(id, at)?;
+        self.check_propagated(id, at)?;
         let is_isolated = !self.log.leader.is_some_and(|leader| self.reach(id, leader));
         self.tally.reused += u64::from(rested.is_some());
         self.tally.cut_short += u64::from(is_cut_short);
@@ -379,7 +379,7 @@ impl World {
         };
         node.endpoints.remove(&at);
         // The cool-down of a removed node's addresses starts at its removal, although the node continued to use them.
-        let since = node.shut_out.unwrap_or(now);
+        let since = node.exclude_node.unwrap_or(now);
         if let Some(desk) = node.desks.get_mut(&at.0) {
             desk.lessee.release(at.1, now);
         }
@@ -418,7 +418,7 @@ impl World {
         if self.now >= operation.deadline {
             self.tally.unanswered += 1;
             let is_used_on = self.defect == Some(Defect::UseUnanswered);
-            if let (true, LeaseRequest::Return(lease)) = (is_used_on, operation.wish)
+            if let (true, LeaseRequest::Return(lease)) = (is_used_on, operation.requested)
                 && let Some(record) = node.networks.get(&network).cloned()
             {
                 node.take_for_new(&record, (lease.prefix, u64::MAX), now);
@@ -474,14 +474,17 @@ impl World {
         if self.log.leader.is_none() {
             return Ok(());
         }
-        let (before, dots) = (self.log.state.networks().len(), self.log.state.last_dot());
+        let (before, log_entries) = (
+            self.log.state.networks().len(),
+            self.log.state.last_entry_seq(),
+        );
         for (from, command, applied, cut_short) in self.log.commit() {
             self.tally.applied += 1;
             if let Some((network, prefix)) = cut_short {
                 self.tally.cut_short += 1;
                 self.checks.rested.excuse(network, prefix);
             }
-            let is_old = self.log.state.last_dot() == dots && applied.is_ok();
+            let is_old = self.log.state.last_entry_seq() == log_entries && applied.is_ok();
             self.tally.repeated += u64::from(is_old);
             match (&command.action, &applied) {
                 (Action::ReturnLease { .. } | Action::ReturnBlock { .. }, Ok(_)) => {
@@ -549,12 +552,12 @@ impl World {
         let Some(record) = node.networks.get(&network).cloned() else {
             return Ok(());
         };
-        let step = node.handle_answer(&record, operation.wish, applied, (now, defect));
+        let step = node.handle_answer(&record, operation.requested, applied, (now, defect));
         match (&step, applied) {
             (LeaseStep::Done, Err(refused)) => {
-                self.handle_refusal((id, network), operation.wish, refused)?;
+                self.handle_refusal((id, network), operation.requested, refused)?;
             }
-            _ => self.go_on(id, network, operation.wish, step)?,
+            _ => self.proceed(id, network, operation.requested, step)?,
         }
         self.check_leases()
     }
@@ -658,6 +661,6 @@ fn founded(rng: &mut StdRng) -> Allocator {
         },
     });
     assert_eq!(founded, Ok(Outcome::Done));
-    state.take_dots();
+    state.take_new_entries();
     state
 }

@@ -30,7 +30,7 @@ pub fn queues_are_short(world: &Simulation, at: usize) -> Result<(), Violation> 
 
 /// After a retention period without changes, checks that every machine holds exactly the current entries: no tombstones,
 /// no expired logs, no data of failed nodes.
-pub fn only_what_stands_is_held(world: &Simulation) -> Result<(), Violation> {
+pub fn no_stale_state_is_stored(world: &Simulation) -> Result<(), Violation> {
     let living: BTreeSet<NodeId> = world.machines.iter().map(|machine| machine.id).collect();
     // In the cluster scope every node has one key per attached network and one that marks it as ready.
     let kept = world.machines.iter();

@@ -16,7 +16,7 @@ use super::Violation;
 use crate::Simulation;
 
 const PROPERTY: &str = "no node marks a reachable, healthy node as down";
-const NOBODY_LACKS: &str = "no node lacks a reachable member for longer than one repair round";
+const NO_MEMBER_MISSING: &str = "no node lacks a reachable member for longer than one repair round";
 
 /// How long two nodes must have been healthy and connected, so that effects of earlier faults have ended.
 const WELL_FOR: Duration = Duration::from_secs(2);
@@ -129,7 +129,7 @@ impl Connections {
     /// Checks both properties.
     pub fn check(&self) -> Result<(), Violation> {
         Violation::unless_none(PROPERTY, self.violation.as_ref())?;
-        Violation::unless_none(NOBODY_LACKS, self.missing.as_ref())
+        Violation::unless_none(NO_MEMBER_MISSING, self.missing.as_ref())
     }
 }
 
@@ -166,6 +166,6 @@ mod tests {
         let late = check(&mut world);
 
         assert_eq!(in_time, Ok(()));
-        assert!(late.is_err_and(|violation| violation.property == NOBODY_LACKS));
+        assert!(late.is_err_and(|violation| violation.property == NO_MEMBER_MISSING));
     }
 }

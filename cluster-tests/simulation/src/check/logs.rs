@@ -35,10 +35,14 @@ fn check(view: &LogView, written: Option<&BTreeMap<u64, Write>>) -> Result<(), S
             view.floor, view.through
         ));
     }
-    if let Some(dot) = view.entries.iter().find(|dot| dot.seq > view.through) {
+    if let Some(log_entry) = view
+        .entries
+        .iter()
+        .find(|log_entry| log_entry.seq > view.through)
+    {
         return Err(format!(
             "entry {} is stored above the log position {}",
-            dot.seq, view.through
+            log_entry.seq, view.through
         ));
     }
     // The checkers do not record the writes of the cluster scope.
@@ -49,22 +53,28 @@ fn check(view: &LogView, written: Option<&BTreeMap<u64, Write>>) -> Result<(), S
     for (seq, (address, _)) in written.range(..=view.through) {
         newest.insert(address, *seq);
     }
-    for dot in &view.entries {
-        let address = (view.log.network, dot.table.clone(), dot.key.clone());
-        let wrote = written.get(&dot.seq);
-        if wrote != Some(&(address.clone(), dot.value.clone())) {
-            return Err(format!("stores {dot:?}, but its owner wrote {wrote:?}"));
-        }
-        if newest.get(&address) != Some(&dot.seq) {
+    for log_entry in &view.entries {
+        let address = (
+            view.log.network,
+            log_entry.table.clone(),
+            log_entry.key.clone(),
+        );
+        let wrote = written.get(&log_entry.seq);
+        if wrote != Some(&(address.clone(), log_entry.value.clone())) {
             return Err(format!(
-                "stores {dot:?} although the log has a later entry for its key"
+                "stores {log_entry:?}, but its owner wrote {wrote:?}"
+            ));
+        }
+        if newest.get(&address) != Some(&log_entry.seq) {
+            return Err(format!(
+                "stores {log_entry:?} although the log has a later entry for its key"
             ));
         }
     }
     let held = |seq: u64| {
         view.entries
             .iter()
-            .any(|dot: &OwnedLogEntry| dot.seq == seq)
+            .any(|log_entry: &OwnedLogEntry| log_entry.seq == seq)
     };
     for (address, seq) in newest {
         let is_delete = written[&seq].1.is_none();

@@ -27,7 +27,7 @@ pub fn members_agree(world: &Simulation) -> Result<(), Violation> {
 
 /// Checks that no member is suspect after a long calm phase: each running node has refuted its suspicions, even if the
 /// suspecting node has failed.
-pub fn nobody_is_suspected(world: &Simulation) -> Result<(), Violation> {
+pub fn no_member_is_suspected(world: &Simulation) -> Result<(), Violation> {
     for at in world.running() {
         let node = world.machines[at].node.as_ref().expect("it runs");
         let mut members = node.membership().members();

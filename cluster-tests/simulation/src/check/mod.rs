@@ -30,13 +30,13 @@ use weft_sim::{EntryAddress, Observer, world::machine_of};
 
 use super::clock;
 pub use barriers::Barriers;
-pub use bounded::{only_what_stands_is_held, queues_are_short};
+pub use bounded::{no_stale_state_is_stored, queues_are_short};
 pub use connected::Connections;
 pub use converged::converged;
 pub use hidden::{hidden_within, is_hidden};
 pub use history::Histories;
 pub use logs::logs_are_sound;
-pub use members::{members_agree, nobody_is_suspected};
+pub use members::{members_agree, no_member_is_suspected};
 pub use mirrored::{Mirror, mirrored};
 pub use nonces::Nonces;
 pub use renewed::Renewals;

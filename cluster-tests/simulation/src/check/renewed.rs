@@ -47,7 +47,7 @@ impl Renewals {
     }
 
     /// Starts the calm phase: from now on no node may be marked as down.
-    pub fn note_calm(&mut self) {
+    pub fn note_end_of_faults(&mut self) {
         self.is_calm = true;
     }
 

@@ -207,7 +207,7 @@ impl Cell {
         };
         settings.netdb.scheme = self.scheme;
         if let Some(part) = self.without {
-            part.leave_out_of(&mut settings);
+            part.disable_in(&mut settings);
         }
         settings
     }

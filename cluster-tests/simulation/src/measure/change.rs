@@ -70,7 +70,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
             scene.prepare(&mut world, case);
             let seen = observe(&mut world, LIMIT, |world| scene.act(world, case));
             samples.push(Sample {
-                copies_per_node: seen.tally.copies(scene.own_dots(case)),
+                copies_per_node: seen.tally.copies(scene.own_log_entries(case)),
                 ..seen.sample(case.name(), cell.nodes)
             });
         }
@@ -175,7 +175,7 @@ impl Scene {
     }
 
     /// Returns the number of log entries that the acting node writes itself and need not receive.
-    fn own_dots(&self, case: Case) -> u64 {
+    fn own_log_entries(&self, case: Case) -> u64 {
         match case {
             Case::WriteAfterJoin => 2,
             Case::Create

@@ -46,7 +46,7 @@ fn sample(world: &mut Watched) -> Sample {
     world.observer.expect(world.now(), hidden, others);
     world.crash(at);
     world.run_until(LOOK_EVERY, LIMIT, |world| {
-        starved.go_on(world);
+        starved.proceed(world);
         world.observer.pending() == 0
     });
     let unseen = world.observer.give_up();

@@ -21,7 +21,7 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     let end = world.now() + LOOK_FOR;
     let mut false_downs = 0;
     while world.now() < end {
-        starved.go_on(&mut world);
+        starved.proceed(&mut world);
         world.run_for(STEP);
         let downs = world.observer.take_downs();
         let of_well = |(_, node): &&(_, _)| !starved.has(machine_of(*node));

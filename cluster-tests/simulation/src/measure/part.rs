@@ -56,7 +56,7 @@ impl Part {
     }
 
     /// Disables this part.
-    pub(super) fn leave_out_of(self, settings: &mut SimulationSettings) {
+    pub(super) fn disable_in(self, settings: &mut SimulationSettings) {
         let config = &mut settings.membership;
         let mutation = match self {
             Self::PastSilent => {

@@ -46,7 +46,7 @@ impl Starved {
     }
 
     /// Starts new pauses at random.
-    pub(super) fn go_on(&mut self, world: &mut Watched) {
+    pub(super) fn proceed(&mut self, world: &mut Watched) {
         let now = world.now();
         if now < self.drawn + DRAW_EVERY {
             return;

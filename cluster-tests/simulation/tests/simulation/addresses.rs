@@ -33,7 +33,7 @@ fn no_address_is_used_twice_and_all_faults_occur() {
     assert!(total.recoveries > 5, "{total:?}");
     assert!(total.partitions > 50, "{total:?}");
     assert!(total.restarts > 50, "{total:?}");
-    assert!(total.shut_out > 5, "{total:?}");
+    assert!(total.exclude_node > 5, "{total:?}");
     assert!(total.networks > 30, "{total:?}");
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::{
     Args,
-    joins::Door,
+    joins::PluginClient,
     net::{self, LOCAL, SWARM, WEFT},
     probe::Probe,
     report::{Goal, Line, Of, Report, Spread},
@@ -104,14 +104,14 @@ pub(crate) async fn measure_among_others(
     net::until_run(&hosts[1], WEFT, &watcher(WEFT)).await?;
     // The first container of a host also creates the interfaces of the network.
     net::until_run(&hosts[0], WEFT, "first").await?;
-    let door = Door::open(&hosts[0], WEFT).await?;
+    let plugin_client = PluginClient::open(&hosts[0], WEFT).await?;
     for _ in 0..PASSES {
         for round in 0..args.rounds {
             alone.round(hosts, round).await?;
         }
         let mut others = Vec::new();
         for number in 0..args.others {
-            let mut other = door.ask(number);
+            let mut other = plugin_client.ask(number);
             other.bring().await?;
             others.push(other);
         }
@@ -119,7 +119,7 @@ pub(crate) async fn measure_among_others(
             among_others.round(hosts, round).await?;
         }
         for mut other in others {
-            other.take_away().await?;
+            other.leave_and_delete().await?;
         }
     }
     net::remove(&hosts[0], "first").await?;
@@ -202,7 +202,7 @@ impl System {
             anyhow::Ok((resolved, probe.until("reached", begun).await?))
         };
         let (ran, (resolved, reached)) = tokio::try_join!(ran, seen)?;
-        probe.go_on().await?;
+        probe.proceed().await?;
         let begun = Instant::now();
         let removed = net::remove(host, &name);
         let seen = async {

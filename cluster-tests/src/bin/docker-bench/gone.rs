@@ -173,7 +173,7 @@ impl System {
 
     async fn until_gone(&mut self, route: &mut Child, begun: Instant) -> anyhow::Result<()> {
         let probe = self.probe.as_mut().context("no probe")?;
-        probe.go_on().await?;
+        probe.proceed().await?;
         let route = async {
             let ended = timeout(LIMIT, route.wait())
                 .await
@@ -190,7 +190,7 @@ impl System {
 
     async fn until_back(&mut self, begun: Instant) -> anyhow::Result<()> {
         let probe = self.probe.as_mut().context("no probe")?;
-        probe.go_on().await?;
+        probe.proceed().await?;
         let back = async {
             probe.until("resolved", begun).await?;
             probe.until("reached", begun).await

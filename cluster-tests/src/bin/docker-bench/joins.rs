@@ -33,7 +33,7 @@ const JOIN_P99: f64 = 20.0;
 const RESOLVED_MAX: f64 = 50.0;
 
 /// A client of a host's plugin socket that makes the calls of an engine for one network.
-pub(crate) struct Door {
+pub(crate) struct PluginClient {
     plugin: plugin::Client,
     network: String,
     pool: Value,
@@ -41,7 +41,7 @@ pub(crate) struct Door {
 
 /// An endpoint that is created with these calls.
 pub(crate) struct Asked<'a> {
-    door: &'a Door,
+    plugin_client: &'a PluginClient,
     request: Value,
 }
 
@@ -54,16 +54,16 @@ pub(crate) async fn measure(
     // Another container keeps the network's namespace: the first container of a host creates it, the last one removes it.
     net::until_run(host, WEFT, "first").await?;
     let mut times = STEPS.map(|_| Vec::new());
-    let door = Door::open(host, WEFT).await?;
+    let plugin_client = PluginClient::open(host, WEFT).await?;
     for number in 0..args.joins {
-        let mut asked = door.ask(number);
+        let mut asked = plugin_client.ask(number);
         for (step, times) in STEPS.iter().zip(&mut times) {
             let begun = Instant::now();
             asked.call(step).await?;
             times.push(begun.elapsed());
         }
     }
-    let resolved = resolved(&door, &hosts[1], args.rounds).await?;
+    let resolved = resolved(&plugin_client, &hosts[1], args.rounds).await?;
     net::remove(host, "first").await?;
     for (step, times) in STEPS.into_iter().zip(times) {
         let goals = match step {
@@ -101,14 +101,14 @@ pub(crate) async fn measure(
 
 /// Joins endpoints. Returns for each the time from the call until a container on another host resolved its name.
 async fn resolved(
-    door: &Door,
+    plugin_client: &PluginClient,
     elsewhere: &EngineHost,
     rounds: usize,
 ) -> anyhow::Result<Vec<Duration>> {
     net::until_run(elsewhere, WEFT, "asks").await?;
     let mut times = Vec::new();
     for number in 0..rounds {
-        let mut asked = door.ask(number);
+        let mut asked = plugin_client.ask(number);
         for step in &STEPS[..BRING - 1] {
             asked.call(step).await?;
         }
@@ -117,13 +117,13 @@ async fn resolved(
         let (time, ()) =
             tokio::try_join!(probe.until("resolved", begun), asked.call(STEPS[BRING - 1]))?;
         times.push(time);
-        asked.take_away().await?;
+        asked.leave_and_delete().await?;
     }
     net::remove(elsewhere, "asks").await?;
     Ok(times)
 }
 
-impl Door {
+impl PluginClient {
     pub(crate) async fn open(host: &EngineHost, network: &str) -> anyhow::Result<Self> {
         let inspect = ["network", "inspect", "--format", "{{.Id}}", network];
         let id = host.docker(&inspect).await?.done()?.trim().to_owned();
@@ -146,7 +146,7 @@ impl Door {
             "EndpointID": format!("{:08x}{:056x}", number + 1, 0),
         });
         Asked {
-            door: self,
+            plugin_client: self,
             request,
         }
     }
@@ -160,7 +160,7 @@ impl Asked<'_> {
     }
 
     async fn call(&mut self, step: &str) -> anyhow::Result<()> {
-        let answer: Value = self.door.plugin.call(step, &self.request).await?;
+        let answer: Value = self.plugin_client.plugin.call(step, &self.request).await?;
         if let Some(address) = answer["Address"].as_str() {
             let (bare, _length) = address.split_once('/').context("no length")?;
             self.request["Interface"] = json!({ "Address": address });
@@ -176,7 +176,7 @@ impl Asked<'_> {
         Ok(())
     }
 
-    pub(crate) async fn take_away(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn leave_and_delete(&mut self) -> anyhow::Result<()> {
         for step in &STEPS[BRING..] {
             self.call(step).await?;
         }

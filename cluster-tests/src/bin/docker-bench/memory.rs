@@ -6,7 +6,7 @@ use anyhow::Context;
 use cluster_tests::cluster::{EngineHost, Seen, until};
 
 use crate::{
-    joins::Door,
+    joins::PluginClient,
     report::{Goal, Line, Of, Report, Spread},
 };
 
@@ -36,10 +36,10 @@ pub(crate) async fn measure(
     })
     .await?;
     let before = weigh(host.weft_pid(), "VmRSS")?;
-    let door = Door::open(host, ROOMY).await?;
+    let plugin_client = PluginClient::open(host, ROOMY).await?;
     let mut brought = Vec::new();
     for number in 0..endpoints {
-        let mut asked = door.ask(number);
+        let mut asked = plugin_client.ask(number);
         asked.bring().await?;
         brought.push(asked);
     }
@@ -66,7 +66,7 @@ pub(crate) async fn measure(
         goal: None,
     });
     for mut asked in brought {
-        asked.take_away().await?;
+        asked.leave_and_delete().await?;
     }
     Ok(())
 }

@@ -78,7 +78,7 @@ impl Probe {
     }
 
     /// Starts the next step of the probe.
-    pub(crate) async fn go_on(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn proceed(&mut self) -> anyhow::Result<()> {
         Ok(self.stdin.write_all(b"on\n").await?)
     }
 }

@@ -272,7 +272,7 @@ fn renewal_gives_new_numbers_to_the_leases_of_one_node() {
         hold(&mut rig, network, FOUNDER, "10.0.0.99").0,
     ];
     rig.lease(network, NodeId(2));
-    let before = rig.allocator.last_dot();
+    let before = rig.allocator.last_entry_seq();
     let node = FOUNDER;
 
     let held = rig.apply(Action::RenewLeases { network, node });

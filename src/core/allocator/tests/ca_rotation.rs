@@ -101,7 +101,7 @@ fn forced_rotation_does_not_affect_the_next_one() {
 #[test]
 fn cluster_log_has_ca_versions_but_no_keys_and_snapshot_keeps_the_rotation() {
     let mut rig = Rig::founded();
-    rig.allocator.take_dots();
+    rig.allocator.take_new_entries();
 
     for action in [announce(8, false), promote(1)] {
         rig.apply(action).unwrap();
@@ -110,10 +110,15 @@ fn cluster_log_has_ca_versions_but_no_keys_and_snapshot_keeps_the_rotation() {
         assert_eq!(restored.ca(), rig.allocator.ca());
     }
 
-    let dots = rig.allocator.take_dots();
-    let published: Vec<_> = dots
+    let log_entries = rig.allocator.take_new_entries();
+    let published: Vec<_> = log_entries
         .iter()
-        .map(|dot| (dot.key.as_bytes(), dot.value.as_ref().unwrap().as_bytes()))
+        .map(|log_entry| {
+            (
+                log_entry.key.as_bytes(),
+                log_entry.value.as_ref().unwrap().as_bytes(),
+            )
+        })
         .collect();
     let version = |n: u8| [0, 0, 0, 0, 0, 0, 0, n];
     assert_eq!(

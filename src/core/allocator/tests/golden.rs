@@ -350,7 +350,7 @@ fn fourth_version() -> (Vec<Command>, Allocator) {
         },
     ]);
     allocator.recover(Hlc(99 << 16), 1 << 100, &[]);
-    allocator.take_dots();
+    allocator.take_new_entries();
     (commands, allocator)
 }
 
@@ -395,7 +395,7 @@ fn applied<const N: usize>(actions: [Action; N]) -> (Vec<Command>, Allocator) {
         let applied = allocator.apply(command);
         assert!(applied.is_ok(), "{command:?}: {applied:?}");
     }
-    allocator.take_dots();
+    allocator.take_new_entries();
     (commands, allocator)
 }
 

@@ -21,11 +21,21 @@ fn ring(rig: &Rig) -> Keyring {
 
 /// Returns the keyring versions that were published since the last call.
 fn published_versions(rig: &mut Rig) -> Vec<u64> {
-    let dots = rig.allocator.take_dots();
-    let of_ring = dots.iter().filter(|dot| dot.table.as_str() == KEYS_TABLE);
-    let version = |dot: &OwnedLogEntry| dot.value.clone().unwrap().as_bytes().try_into().unwrap();
+    let log_entries = rig.allocator.take_new_entries();
+    let of_ring = log_entries
+        .iter()
+        .filter(|log_entry| log_entry.table.as_str() == KEYS_TABLE);
+    let version = |log_entry: &OwnedLogEntry| {
+        log_entry
+            .value
+            .clone()
+            .unwrap()
+            .as_bytes()
+            .try_into()
+            .unwrap()
+    };
     of_ring
-        .map(|dot| u64::from_be_bytes(version(dot)))
+        .map(|log_entry| u64::from_be_bytes(version(log_entry)))
         .collect()
 }
 
@@ -52,8 +62,8 @@ fn cluster_log_has_keyring_versions_but_no_keys() {
     add(&mut rig, 2);
 
     let secret = codec::encode(&key(2));
-    for dot in rig.allocator.take_dots() {
-        let value = dot.value.unwrap();
+    for log_entry in rig.allocator.take_new_entries() {
+        let value = log_entry.value.unwrap();
         assert!(!value.as_bytes().windows(32).any(|part| part == &secret[..]));
     }
 }
@@ -96,7 +106,7 @@ fn repeated_rotation_request_adds_no_second_key() {
     let mut restored = Allocator::restore(&rig.allocator.snapshot()).unwrap();
 
     assert_eq!(restored.apply(&command), first);
-    rig.allocator.take_dots();
+    rig.allocator.take_new_entries();
     assert_eq!(restored, rig.allocator);
     assert_eq!(restored.rotated(), Some(Hlc(5_000)));
 }
@@ -146,16 +156,18 @@ fn member_without_a_stored_key_is_not_admitted_again_until_the_key_is_stored() {
 fn removed_member_is_published() {
     let mut rig = Rig::founded();
     rig.apply(admit(NodeId(2), "n2")).unwrap();
-    rig.allocator.take_dots();
+    rig.allocator.take_new_entries();
 
     rig.apply(Action::RemoveMember { node: NodeId(2) }).unwrap();
 
-    let removed = |dot: &&OwnedLogEntry| dot.table.as_str() == REMOVED_TABLE && dot.value.is_some();
-    let dots = rig.allocator.take_dots();
-    let published_versions: Vec<_> = dots
+    let removed = |log_entry: &&OwnedLogEntry| {
+        log_entry.table.as_str() == REMOVED_TABLE && log_entry.value.is_some()
+    };
+    let log_entries = rig.allocator.take_new_entries();
+    let published_versions: Vec<_> = log_entries
         .iter()
         .filter(removed)
-        .map(|dot| dot.key.as_bytes())
+        .map(|log_entry| log_entry.key.as_bytes())
         .collect();
     assert_eq!(published_versions, [2u64.to_be_bytes()]);
 }

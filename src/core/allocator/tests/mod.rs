@@ -64,7 +64,7 @@ impl Rig {
 
     /// Continues like another voter that has restored the state from a snapshot.
     fn succeed(&mut self) {
-        self.allocator.take_dots();
+        self.allocator.take_new_entries();
         let successor = Allocator::restore(&self.allocator.snapshot()).unwrap();
         assert_eq!(successor, self.allocator);
         self.allocator = successor;
@@ -341,14 +341,17 @@ fn restored_state_behaves_like_the_original_o5() {
         allocator: Allocator::restore(&rig.allocator.snapshot()).unwrap(),
         requests: rig.requests,
     };
-    rig.allocator.take_dots();
+    rig.allocator.take_new_entries();
 
     assert_eq!(again.allocator, rig.allocator);
     assert_eq!(
         again.network(create("next", &[])),
         rig.network(create("next", &[]))
     );
-    assert_eq!(again.allocator.take_dots(), rig.allocator.take_dots());
+    assert_eq!(
+        again.allocator.take_new_entries(),
+        rig.allocator.take_new_entries()
+    );
     assert_eq!(again.allocator.snapshot(), rig.allocator.snapshot());
 }
 
@@ -457,7 +460,7 @@ fn repeated_request_is_applied_once_and_gets_the_same_reply() {
     };
     let first = rig.allocator.apply(&command(500, create("a", &[])));
     let refused = rig.allocator.apply(&command(501, create("a", &[])));
-    rig.allocator.take_dots();
+    rig.allocator.take_new_entries();
 
     assert_eq!(rig.allocator.apply(&command(500, create("a", &[]))), first);
     assert_eq!(
@@ -465,7 +468,7 @@ fn repeated_request_is_applied_once_and_gets_the_same_reply() {
         refused
     );
     assert_eq!(rig.allocator.networks().len(), 1);
-    assert!(rig.allocator.take_dots().is_empty());
+    assert!(rig.allocator.take_new_entries().is_empty());
 }
 
 #[test]
@@ -527,11 +530,17 @@ fn cluster_log_has_creation_and_removal_of_networks_and_blocks() {
     let block = rig.lease(record.id, FOUNDER);
     rig.apply(Action::RemoveNetwork { id: record.id }).unwrap();
 
-    let dots = rig.allocator.take_dots();
+    let log_entries = rig.allocator.take_new_entries();
 
-    let seen: Vec<(u64, &str, bool)> = dots
+    let seen: Vec<(u64, &str, bool)> = log_entries
         .iter()
-        .map(|dot| (dot.seq, dot.table.as_str(), dot.value.is_some()))
+        .map(|log_entry| {
+            (
+                log_entry.seq,
+                log_entry.table.as_str(),
+                log_entry.value.is_some(),
+            )
+        })
         .collect();
     let wanted = [
         (1, "members", true),
@@ -541,12 +550,15 @@ fn cluster_log_has_creation_and_removal_of_networks_and_blocks() {
         (5, "networks", false),
     ];
     assert_eq!(seen, wanted);
-    assert_eq!(dots[1].key, Key::new(vec![0, 0, 0, 1]).unwrap());
-    let value = dots[2].value.clone().unwrap();
+    assert_eq!(log_entries[1].key, Key::new(vec![0, 0, 0, 1]).unwrap());
+    let value = log_entries[2].value.clone().unwrap();
     let published: BlockRecord = codec::decode(value.as_bytes()).unwrap();
     assert_eq!(published.prefix, block);
     let (kept, floor) = rig.allocator.cluster_log();
-    assert_eq!((kept.len(), floor, rig.allocator.last_dot()), (3, 0, 5));
+    assert_eq!(
+        (kept.len(), floor, rig.allocator.last_entry_seq()),
+        (3, 0, 5)
+    );
 }
 
 #[test]
@@ -588,7 +600,7 @@ fn busy() -> Rig {
     rig.apply(Action::RemoveNetwork { id: first }).unwrap();
     rig.apply(Action::RemoveMember { node: NodeId(3) }).unwrap();
     let _refused = rig.apply(create("b", &[]));
-    rig.allocator.take_dots();
+    rig.allocator.take_new_entries();
     rig
 }
 

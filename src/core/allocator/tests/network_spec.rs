@@ -333,7 +333,7 @@ fn invalid_pools_change_nothing_and_valid_ones_are_published() {
     let mut rig = Rig::founded();
     rig.apply(pools(&[(AddressSpaceName::Global, "10.10.0.0/16", 24)]))
         .unwrap();
-    let published = rig.allocator.take_dots();
+    let published = rig.allocator.take_new_entries();
     let before = rig.allocator.pools().clone();
 
     let refused = rig.apply(pools(&[(AddressSpaceName::Local, "10.10.0.0/16", 15)]));
@@ -345,10 +345,10 @@ fn invalid_pools_change_nothing_and_valid_ones_are_published() {
     };
     assert_eq!(refused, Err(AllocatorError::BadPool(wanted)));
     assert_eq!(rig.allocator.pools(), &before);
-    assert!(rig.allocator.take_dots().is_empty());
-    let dot = published.last().unwrap();
-    assert_eq!(dot.table.as_str(), POOLS_TABLE);
-    let value = dot.value.as_ref().unwrap();
+    assert!(rig.allocator.take_new_entries().is_empty());
+    let log_entry = published.last().unwrap();
+    assert_eq!(log_entry.table.as_str(), POOLS_TABLE);
+    let value = log_entry.value.as_ref().unwrap();
     assert_eq!(
         codec::decode::<DefaultPools>(value.as_bytes()).unwrap(),
         before
@@ -418,7 +418,7 @@ fn options_are_replaced_only_if_they_are_unchanged() {
         was: options(was),
         options: options(now),
     };
-    rig.allocator.take_dots();
+    rig.allocator.take_new_entries();
 
     let first = rig.apply(replace(&[], &["lane"])).unwrap();
     let second = rig.apply(replace(&[], &["other"]));
@@ -430,11 +430,12 @@ fn options_are_replaced_only_if_they_are_unchanged() {
     assert_eq!(first, Outcome::Network(expected.clone()));
     assert_eq!(second, Err(AllocatorError::NetworkChanged(network.id)));
     assert_eq!(rig.allocator.networks()[&network.id], expected);
-    let dots = rig.allocator.take_dots();
-    let [dot] = &dots[..] else {
-        panic!("one change must be published: {dots:?}")
+    let log_entries = rig.allocator.take_new_entries();
+    let [log_entry] = &log_entries[..] else {
+        panic!("one change must be published: {log_entries:?}")
     };
-    let published: NetworkRecord = codec::decode(dot.value.as_ref().unwrap().as_bytes()).unwrap();
+    let published: NetworkRecord =
+        codec::decode(log_entry.value.as_ref().unwrap().as_bytes()).unwrap();
     assert_eq!(published, expected);
     let restored = Allocator::restore(&rig.allocator.snapshot()).unwrap();
     assert_eq!(restored.networks()[&network.id], expected);

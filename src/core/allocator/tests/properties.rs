@@ -90,8 +90,8 @@ proptest! {
             }
         }
         prop_assert_eq!(rig.allocator.snapshot(), twin.allocator.snapshot());
-        let dots: Vec<u64> = rig.allocator.take_dots().iter().map(|dot| dot.seq).collect();
-        prop_assert!(dots.iter().copied().eq(1..=rig.allocator.last_dot()));
+        let log_entries: Vec<u64> = rig.allocator.take_new_entries().iter().map(|log_entry| log_entry.seq).collect();
+        prop_assert!(log_entries.iter().copied().eq(1..=rig.allocator.last_entry_seq()));
         let again = Allocator::restore(&rig.allocator.snapshot()).unwrap();
         prop_assert_eq!(again, rig.allocator);
     }

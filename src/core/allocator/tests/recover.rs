@@ -54,10 +54,12 @@ fn recovered_keyring_and_ca_versions_are_higher_than_those_of_the_lost_voters() 
     assert!(others.other.is_some() && authorities.other.is_none());
     assert!(authorities.version > others.version, "{authorities:?}");
     // Both versions are published, above the floor of every replica.
-    let (dots, floor) = survivor.allocator.cluster_log();
-    let published = dots.iter().filter(|dot| dot.table.as_str() == KEYS_TABLE);
+    let (log_entries, floor) = survivor.allocator.cluster_log();
+    let published = log_entries
+        .iter()
+        .filter(|log_entry| log_entry.table.as_str() == KEYS_TABLE);
     let published: Vec<&[u8]> = published
-        .map(|dot| dot.value.as_ref().unwrap().as_bytes())
+        .map(|log_entry| log_entry.value.as_ref().unwrap().as_bytes())
         .collect();
     assert_eq!(published.len(), 2);
     for version in [ring.version, authorities.version] {
@@ -66,7 +68,7 @@ fn recovered_keyring_and_ca_versions_are_higher_than_those_of_the_lost_voters() 
             "{published:?}"
         );
     }
-    assert!(floor > lost.allocator.last_dot());
+    assert!(floor > lost.allocator.last_entry_seq());
     // Later changes have still higher versions.
     add_key(&mut survivor, 99);
     assert!(survivor.allocator.ring().unwrap().version > ring.version);

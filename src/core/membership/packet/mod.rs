@@ -60,7 +60,7 @@ impl foca::Codec<Identity> for PacketCodec {
         write_preamble(&mut rest, header.src.node, header.dst);
         write_header(&mut rest, header);
         let len = SCRATCH_LEN - rest.len();
-        put_whole(buf, &scratch[..len])
+        put_exact(buf, &scratch[..len])
     }
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<Identity>, PacketError> {
@@ -76,7 +76,7 @@ impl foca::Codec<Identity> for PacketCodec {
         let mut rest = &mut scratch[..];
         write_member(&mut rest, &MemberUpdate::from_foca(member));
         let len = SCRATCH_LEN - rest.len();
-        put_whole(buf, &scratch[..len])
+        put_exact(buf, &scratch[..len])
     }
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Identity>, PacketError> {
@@ -512,7 +512,7 @@ fn flag(bit: u8, set: bool) -> u8 {
     if set { bit } else { 0 }
 }
 
-fn put_whole(mut buf: impl BufMut, bytes: &[u8]) -> Result<(), PacketError> {
+fn put_exact(mut buf: impl BufMut, bytes: &[u8]) -> Result<(), PacketError> {
     if buf.remaining_mut() < bytes.len() {
         return Err(PacketError::NoRoom);
     }

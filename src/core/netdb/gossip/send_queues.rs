@@ -490,7 +490,7 @@ mod tests {
         for network in 2..1_000 {
             lanes.push(log(3, 1), network.into());
             lanes.push(log(3, network), 1);
-            for _dot in 0..2 {
+            for _log_entry in 0..2 {
                 let (log, _) = lanes.pop().unwrap();
                 lanes.lanes.get_mut(&log.network).unwrap().spent += 100;
             }

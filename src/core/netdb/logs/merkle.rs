@@ -269,7 +269,7 @@ mod tests {
         epoch: 1,
     };
 
-    fn go_on(replica: &mut Replica, next: &LogUpdate<'_>) {
+    fn proceed(replica: &mut Replica, next: &LogUpdate<'_>) {
         let at = replica.open_log(LOG, true).unwrap();
         for hashed in next.entries {
             replica.apply(at, hashed);
@@ -302,7 +302,7 @@ mod tests {
                 floor = floor.max(part(forgets, to) as u64 * apart);
                 let next = |entries| LogUpdate { entries, through, floor, kept: None };
                 let next_head = log.compute_head(&LOG, &next(&entries[came..to]));
-                go_on(&mut log, &next(&entries[came..to]));
+                proceed(&mut log, &next(&entries[came..to]));
                 if is_noted {
                     log.store_pages(&LOG, next_head.pages);
                 }
@@ -312,7 +312,7 @@ mod tests {
                 let existing = entries.iter().filter(|hashed| existing.contains(&hashed.entry.seq));
                 let existing: Vec<HashedEntry<'_>> = existing.copied().collect();
                 let mut at_once = new();
-                go_on(&mut at_once, &next(&existing));
+                proceed(&mut at_once, &next(&existing));
 
                 prop_assert_eq!(Some(next_head.head), log.current_head(&LOG));
                 prop_assert_eq!(Some(next_head.head), at_once.current_head(&LOG));

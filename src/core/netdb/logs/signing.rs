@@ -154,7 +154,7 @@ impl Verifier {
             .has_signed((log.owner, &key), &signed, &signed_head.signature);
         match (is_valid, log.owner) {
             (true, _) => Ok(true),
-            (false, NodeId::CLUSTER) => Err(RejectReason::Unvouched),
+            (false, NodeId::CLUSTER) => Err(RejectReason::NotCaSigned),
             (false, _) => Err(RejectReason::Forged),
         }
     }

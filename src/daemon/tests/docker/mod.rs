@@ -273,8 +273,8 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     served.node.until_led().await;
     let client = &served.node.client;
     for network in ["app", "db"] {
-        let wish = CreateNetwork::overlay(name(network));
-        client.network_create(&wish).await.unwrap();
+        let requested = CreateNetwork::overlay(name(network));
+        client.network_create(&requested).await.unwrap();
     }
 
     eventually(async || engine.networks("weft") == ["app"]).await;

@@ -16,7 +16,7 @@ use crate::{
     plugin::{Address, Client},
 };
 
-type Heard = Arc<Mutex<Vec<(String, serde_json::Value)>>>;
+type ReceivedCalls = Arc<Mutex<Vec<(String, serde_json::Value)>>>;
 
 /// The reaction of the plugin to a call.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub(super) enum Reaction {
 /// A plugin. Its threads run until the tests end.
 pub(super) struct Plugin {
     directory: Arc<tempfile::TempDir>,
-    pub(super) heard: Heard,
+    pub(super) heard: ReceivedCalls,
     reactions: Arc<Mutex<BTreeMap<String, Reaction>>>,
 }
 
@@ -62,7 +62,7 @@ impl Plugin {
         };
         let plugin = Self {
             directory,
-            heard: Heard::default(),
+            heard: ReceivedCalls::default(),
             reactions: Arc::new(Mutex::new(answers.iter().map(json).collect())),
         };
         let (heard, reactions) = (plugin.heard.clone(), plugin.reactions.clone());
@@ -126,7 +126,11 @@ impl Plugin {
 }
 
 /// Handles one request. Returns whether the plugin has ended.
-fn serve(stream: UnixStream, reactions: &Mutex<BTreeMap<String, Reaction>>, heard: &Heard) -> bool {
+fn serve(
+    stream: UnixStream,
+    reactions: &Mutex<BTreeMap<String, Reaction>>,
+    heard: &ReceivedCalls,
+) -> bool {
     let mut stream = BufReader::new(stream);
     let (mut method, mut length) = (String::new(), 0);
     loop {

@@ -25,12 +25,12 @@ impl Statement for AgreedRing {
 
 /// A statement with the CA's signature.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct Vouched<T> {
+pub struct CaSigned<T> {
     said: T,
     signature: Vec<u8>,
 }
 
-impl<T: Statement> Vouched<T> {
+impl<T: Statement> CaSigned<T> {
     /// Signs a statement.
     pub fn sign(ca: &Ca, cluster: ClusterId, said: T) -> Result<Self, TrustError> {
         let bad_ca = |error: rcgen::Error| TrustError::BadCa(error.to_string());
@@ -50,7 +50,7 @@ impl<T: Statement> Vouched<T> {
         let signed_by = |authority: &&[u8]| has_signed(authority, &signed, &self.signature);
         match authorities.iter().any(signed_by) {
             true => Ok(self.said),
-            false => Err(TrustError::Unvouched(T::WHAT)),
+            false => Err(TrustError::NotCaSigned(T::WHAT)),
         }
     }
 }
@@ -95,9 +95,9 @@ mod tests {
     fn signed_statement_is_accepted_after_encoding_and_decoding() {
         let ca = Ca::create(CLUSTER).unwrap();
         let (next, _) = ca.successor(CLUSTER).unwrap();
-        let vouched = Vouched::sign(&next, CLUSTER, ring(3)).unwrap();
+        let ca_signed = CaSigned::sign(&next, CLUSTER, ring(3)).unwrap();
 
-        let back: Vouched<AgreedRing> = codec::decode(&codec::encode(&vouched)).unwrap();
+        let back: CaSigned<AgreedRing> = codec::decode(&codec::encode(&ca_signed)).unwrap();
 
         assert_eq!(back.claimed(), &ring(3));
         let trusted = [&*ca.cert_der, &*next.cert_der];
@@ -108,19 +108,19 @@ mod tests {
     fn forged_modified_and_foreign_statements_are_rejected() {
         let ca = Ca::create(CLUSTER).unwrap();
         let stranger = Ca::create(CLUSTER).unwrap();
-        let sound = Vouched::sign(&ca, CLUSTER, ring(3)).unwrap();
-        let newer = Vouched {
+        let sound = CaSigned::sign(&ca, CLUSTER, ring(3)).unwrap();
+        let newer = CaSigned {
             said: ring(4),
             signature: sound.signature.clone(),
         };
-        let unsigned = Vouched {
+        let unsigned = CaSigned {
             said: ring(3),
             signature: Vec::new(),
         };
-        let elsewhere = Vouched::sign(&ca, ClusterId(2), ring(3)).unwrap();
-        let forged = Vouched::sign(&stranger, CLUSTER, ring(3)).unwrap();
-        let otherwise = Vouched::sign(&ca, CLUSTER, Other(ring(3))).unwrap();
-        let otherwise = Vouched {
+        let elsewhere = CaSigned::sign(&ca, ClusterId(2), ring(3)).unwrap();
+        let forged = CaSigned::sign(&stranger, CLUSTER, ring(3)).unwrap();
+        let otherwise = CaSigned::sign(&ca, CLUSTER, Other(ring(3))).unwrap();
+        let otherwise = CaSigned {
             said: ring(3),
             signature: otherwise.signature,
         };
@@ -128,7 +128,7 @@ mod tests {
         for bad in [newer, unsigned, elsewhere, forged, otherwise] {
             let refused = bad.check(CLUSTER, &[&ca.cert_der]);
             assert!(
-                matches!(refused, Err(TrustError::Unvouched(_))),
+                matches!(refused, Err(TrustError::NotCaSigned(_))),
                 "{refused:?}"
             );
         }

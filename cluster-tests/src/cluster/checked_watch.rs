@@ -11,13 +11,13 @@ use super::DEADLINE;
 
 /// A watch of one network on one node that has received the initial entries and waits for changes.
 #[derive(Debug)]
-pub struct Eavesdrop {
+pub struct CheckedWatch {
     watch: Watch,
     /// The initial entries.
     pub there: Vec<Entry>,
 }
 
-impl Eavesdrop {
+impl CheckedWatch {
     /// Starts to watch all tables of a network.
     pub async fn begin(client: &Client, network: &str) -> anyhow::Result<Self> {
         let query = WatchQuery {

@@ -18,13 +18,13 @@ type Place = (TableName, Key);
 /// computed from this difference, not from the kind of the change. So the result is the same for single changes and for a new
 /// snapshot.
 #[derive(Debug)]
-pub(super) struct Heard {
+pub(super) struct DeliveredEntries {
     network: NetworkId,
     tables: BTreeSet<TableName>,
     entries: BTreeMap<Place, (NodeId, Value)>,
 }
 
-impl Heard {
+impl DeliveredEntries {
     /// Starts with a driver that knows no entries and is interested in `tables`.
     pub(super) fn new(network: NetworkId, tables: BTreeSet<TableName>) -> Self {
         Self {
@@ -45,9 +45,11 @@ impl Heard {
         let gone = gone
             .into_iter()
             .filter(|place| !visible.contains_key(place));
-        let mut events: Vec<TableEvent> = gone.filter_map(|place| self.tell(place, None)).collect();
+        let mut events: Vec<TableEvent> = gone
+            .filter_map(|place| self.event_for(place, None))
+            .collect();
         let there = visible.into_iter();
-        events.extend(there.filter_map(|(place, now)| self.tell(place, Some(now))));
+        events.extend(there.filter_map(|(place, now)| self.event_for(place, Some(now))));
         events
     }
 
@@ -59,10 +61,10 @@ impl Heard {
         // If an own entry hides another node's entry, the driver gets an event for its removal.
         let now = change.value.filter(|_| !change.ours);
         let now = now.map(|value| (change.owner, value));
-        self.tell((change.table, change.key), now)
+        self.event_for((change.table, change.key), now)
     }
 
-    fn tell(&mut self, place: Place, now: Option<(NodeId, Value)>) -> Option<TableEvent> {
+    fn event_for(&mut self, place: Place, now: Option<(NodeId, Value)>) -> Option<TableEvent> {
         let before = match &now {
             Some(entry) => self.entries.insert(place.clone(), entry.clone()),
             None => self.entries.remove(&place),
@@ -95,12 +97,12 @@ mod tests {
 
     #[test]
     fn entry_and_removal_are_each_sent_once() {
-        let mut heard = heard();
+        let mut delivered = delivered();
 
-        let created = heard.handle_change(change("k", Some("v"), 2)).unwrap();
-        let again = heard.handle_change(change("k", Some("v"), 2));
-        let gone = heard.handle_change(change("k", None, 2)).unwrap();
-        let gone_again = heard.handle_change(change("k", None, 2));
+        let created = delivered.handle_change(change("k", Some("v"), 2)).unwrap();
+        let again = delivered.handle_change(change("k", Some("v"), 2));
+        let gone = delivered.handle_change(change("k", None, 2)).unwrap();
+        let gone_again = delivered.handle_change(change("k", None, 2));
 
         assert_eq!((created.previous, created.value), (None, Some(value("v"))));
         assert_eq!((gone.previous, gone.value), (Some(value("v")), None));
@@ -109,9 +111,9 @@ mod tests {
 
     #[test]
     fn existing_entries_are_sent_as_created() {
-        let mut heard = heard();
+        let mut delivered = delivered();
 
-        let events = heard.handle_snapshot(vec![entry("a", "1", 2), entry("b", "2", 3)]);
+        let events = delivered.handle_snapshot(vec![entry("a", "1", 2), entry("b", "2", 3)]);
 
         assert_eq!(events.len(), 2);
         assert!(events.iter().all(|event| event.previous.is_none()));
@@ -119,25 +121,29 @@ mod tests {
 
     #[test]
     fn own_entries_and_other_tables_are_not_sent() {
-        let mut heard = heard();
+        let mut delivered = delivered();
         let stranger = EntryView {
             table: TableName::new("other").unwrap(),
             ..entry("a", "1", 2)
         };
 
-        assert_eq!(heard.handle_snapshot(vec![entry("a", "1", OWN)]), []);
-        assert_eq!(heard.handle_snapshot(vec![stranger]), []);
-        assert_eq!(heard.handle_change(change("a", Some("1"), OWN)), None);
-        assert_eq!(heard.handle_change(change("a", None, OWN)), None);
+        assert_eq!(delivered.handle_snapshot(vec![entry("a", "1", OWN)]), []);
+        assert_eq!(delivered.handle_snapshot(vec![stranger]), []);
+        assert_eq!(delivered.handle_change(change("a", Some("1"), OWN)), None);
+        assert_eq!(delivered.handle_change(change("a", None, OWN)), None);
     }
 
     #[test]
     fn own_entry_hides_the_entry_of_another_node() {
-        let mut heard = heard();
-        heard.handle_snapshot(vec![entry("k", "theirs", 2)]);
+        let mut delivered = delivered();
+        delivered.handle_snapshot(vec![entry("k", "theirs", 2)]);
 
-        let covered = heard.handle_change(change("k", Some("ours"), OWN)).unwrap();
-        let shown = heard.handle_change(change("k", Some("theirs"), 2)).unwrap();
+        let covered = delivered
+            .handle_change(change("k", Some("ours"), OWN))
+            .unwrap();
+        let shown = delivered
+            .handle_change(change("k", Some("theirs"), 2))
+            .unwrap();
 
         assert_eq!((covered.value, covered.owner), (None, NodeId(2)));
         assert_eq!((shown.previous, shown.value), (None, Some(value("theirs"))));
@@ -145,39 +151,39 @@ mod tests {
 
     #[test]
     fn second_snapshot_sends_only_the_difference() {
-        let mut heard = heard();
-        heard.handle_snapshot(vec![
+        let mut delivered = delivered();
+        delivered.handle_snapshot(vec![
             entry("gone", "1", 2),
             entry("same", "2", 2),
             entry("moved", "3", 2),
         ]);
 
-        let events = heard.handle_snapshot(vec![
+        let events = delivered.handle_snapshot(vec![
             entry("same", "2", 2),
             entry("moved", "4", 3),
             entry("new", "5", 3),
         ]);
 
-        let told = events.iter().map(|event| {
+        let initial_sync = events.iter().map(|event| {
             (
                 event.key.as_bytes(),
                 event.previous.is_some(),
                 event.value.is_some(),
             )
         });
-        let told: Vec<_> = told.collect();
+        let initial_sync: Vec<_> = initial_sync.collect();
         let expected: [(&[u8], bool, bool); 3] = [
             (b"gone", true, false),
             (b"moved", true, true),
             (b"new", false, true),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(initial_sync, expected);
     }
 
     const OWN: u64 = 1;
 
-    fn heard() -> Heard {
-        Heard::new(NetworkId(1), BTreeSet::from([table()]))
+    fn delivered() -> DeliveredEntries {
+        DeliveredEntries::new(NetworkId(1), BTreeSet::from([table()]))
     }
 
     fn table() -> TableName {
