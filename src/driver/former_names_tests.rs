@@ -43,6 +43,31 @@ fn driver_with_former_method_names_works() {
     assert!(NetworkAllocator::session(&driver).is_cancelled());
 }
 
+#[tokio::test]
+#[expect(deprecated, reason = "a program for release 0.1.0 uses these names")]
+async fn former_names_can_be_called() {
+    use crate::core::{
+        model::{Dot, Vtep},
+        overlay::Underlay,
+    };
+
+    let _type: Option<Dot> = None;
+    let _method = <crate::RemoteIpam as crate::IpamDriver>::life;
+    let underlay = Underlay::assumed(Vtep([192, 0, 2, 1].into()));
+    let driver = crate::Overlay::new(
+        underlay,
+        std::sync::Arc::new(crate::dataplane::Memory::default()),
+    );
+    let place = SandboxPlace {
+        path: PathBuf::new(),
+        name: None,
+    };
+
+    let moved = driver.enter(&endpoint(), &Joined::default(), &place).await;
+
+    assert!(matches!(moved, Err(DriverError::NoNetwork(NETWORK))));
+}
+
 fn endpoint() -> EndpointRecord {
     EndpointRecord {
         id: ENDPOINT,

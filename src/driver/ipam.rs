@@ -130,7 +130,16 @@ pub trait IpamDriver: Send + Sync {
 
     /// Returns a token that is cancelled when the plugin has ended or restarted, so that its state is lost. The
     /// registry then provides a new instance.
-    fn session(&self) -> CancellationToken;
+    #[expect(deprecated, reason = "a driver may implement the former name")]
+    fn session(&self) -> CancellationToken {
+        self.life()
+    }
+
+    /// Former name of [`Self::session`].
+    #[deprecated(note = "renamed to `session`")]
+    fn life(&self) -> CancellationToken {
+        CancellationToken::new()
+    }
 
     /// Checks whether the plugin was restarted, and cancels the token of [`Self::session`] if it was.
     fn look(&self) -> BoxFuture<'_, ()>;

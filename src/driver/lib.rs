@@ -10,6 +10,7 @@ use weft_plugin as plugin;
 
 mod allocator;
 mod contract;
+mod former_names;
 #[cfg(test)]
 mod former_names_tests;
 mod ipam;

@@ -26,3 +26,7 @@ pub use record::{
 pub(crate) use revisions::RevisedEvents;
 pub(crate) use scatter::{mix, place};
 pub use time::{Hlc, Instant, Now, UnixMillis};
+
+/// Former name of [`OwnedLogEntry`].
+#[deprecated(note = "renamed to `OwnedLogEntry`")]
+pub type Dot = OwnedLogEntry;

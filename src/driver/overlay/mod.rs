@@ -42,6 +42,7 @@ use crate::{
         wire::codec,
     },
     dataplane::{Dataplane, DataplaneError, reconcile, steps},
+    former_names::former_names,
 };
 
 /// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
@@ -420,6 +421,8 @@ impl Overlay {
 }
 
 impl Driver for Overlay {
+    former_names!(enter, vanished, settled);
+
     fn capability(&self) -> Capability {
         Capability {
             data_scope: Scope::Global,

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     Allocation, DriverError, NetworkAllocator, Options,
     core::model::{NetworkId, NetworkRecord},
+    former_names::former_names,
     plugin::CallError,
 };
 
@@ -148,6 +149,8 @@ fn check(options: &Options) -> Result<(), String> {
 }
 
 impl NetworkAllocator for RemoteAllocator {
+    former_names!(life);
+
     fn needs(&self) -> Allocation {
         Allocation {
             subnets: true,

@@ -18,6 +18,7 @@ use super::{link::Link, message::Nothing};
 use crate::{
     AddressRequest, IpamCapability, IpamDriver, IpamError, Pool, PoolRequest, Spaces,
     core::model::{Name, Prefix},
+    former_names::former_names,
     plugin::{CallError, Client},
 };
 
@@ -253,6 +254,8 @@ fn read_pool(reply: &PoolReply, request: &PoolRequest) -> Result<Pool, String> {
 }
 
 impl IpamDriver for RemoteIpam {
+    former_names!(life);
+
     fn capability(&self) -> IpamCapability {
         self.capability
     }

@@ -47,6 +47,7 @@ use crate::{
         TableName, Value,
     },
     dataplane::{Dataplane, Memory},
+    former_names::former_names,
     plugin::{CallError, Client},
 };
 
@@ -207,6 +208,8 @@ impl Remote {
 }
 
 impl Driver for Remote {
+    former_names!(enter, vanished, is_older_than_us, life);
+
     fn capability(&self) -> Capability {
         self.capability
     }
