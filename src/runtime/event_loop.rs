@@ -20,6 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    change_signals::ChangeSignals,
     clock::Clock,
     handle::{self, Command, Handle, SyncStates},
     streams::{Dialer, Service, StreamError},
@@ -58,6 +59,7 @@ pub(super) struct EventLoop {
     /// Number of member state transitions.
     transitions: watch::Sender<u64>,
     synced: watch::Sender<SyncStates>,
+    signals: Arc<ChangeSignals>,
     /// The callers that wait for each barrier. The network database limits their number.
     barriers: BTreeMap<BarrierId, oneshot::Sender<BarrierResult>>,
 }
@@ -74,7 +76,9 @@ impl EventLoop {
             watch::channel(node.membership().history().revision());
         let (synced, synced_seen) = watch::channel(node.netdb().networks().collect());
         let received = Arc::<AtomicU64>::default();
+        let signals = Arc::<ChangeSignals>::default();
         let event_loop = Self {
+            signals: signals.clone(),
             node,
             clock,
             socket: Arc::new(socket),
@@ -97,6 +101,7 @@ impl EventLoop {
                 members: members_seen,
                 transitions: transitions_seen,
                 synced: synced_seen,
+                signals,
             },
         )
     }
@@ -266,7 +271,10 @@ impl EventLoop {
             }
         }
         if changed {
-            self.revision.send_replace(self.node.revision());
+            let now = self.node.revision();
+            let before = self.revision.send_replace(now);
+            self.signals
+                .notify((before, now), self.node.history().networks_since(before));
         }
         if members {
             self.members.send_modify(|count| *count += 1);

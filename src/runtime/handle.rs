@@ -12,7 +12,7 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::watcher::Watcher;
+use super::{change_signals::ChangeSignals, watcher::Watcher};
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent as MemberEvent},
     model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
@@ -82,6 +82,7 @@ pub struct Handle {
     pub(super) members: watch::Receiver<u64>,
     pub(super) transitions: watch::Receiver<u64>,
     pub(super) synced: watch::Receiver<SyncStates>,
+    pub(super) signals: Arc<ChangeSignals>,
 }
 
 impl Handle {
@@ -176,6 +177,11 @@ impl Handle {
     ) -> Result<Result<ChangeBatch, Lagged>, Stopped> {
         self.ask(move |node, _| node.changes(after, &filter, limit))
             .await
+    }
+
+    /// Returns a signal for the changes of one network. It does not end with the node.
+    pub fn network_changed(&self, network: NetworkId) -> watch::Receiver<u64> {
+        self.signals.subscribe(network)
     }
 
     /// Returns the changes after a revision, and the synchronisation state of the filter's network at the same moment.

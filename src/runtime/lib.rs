@@ -6,6 +6,7 @@
 use weft_core as core;
 
 pub mod backoff;
+mod change_signals;
 pub mod clock;
 mod event_loop;
 mod handle;

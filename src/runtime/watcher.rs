@@ -56,7 +56,10 @@ pub struct Watcher {
 impl Watcher {
     pub(super) fn new(handle: Handle, filter: WatchFilter, from: Option<u64>) -> Self {
         Self {
-            revision: handle.revision(),
+            revision: filter.network.map_or_else(
+                || handle.revision(),
+                |network| handle.network_changed(network),
+            ),
             synced: handle.synced(),
             handle,
             delivered: None,

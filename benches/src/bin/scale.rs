@@ -7,12 +7,13 @@
 //! Two nodes run in network namespaces of this machine. Needs root.
 #![expect(clippy::print_stdout, reason = "it is a command line tool")]
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, bail};
 use clap::Parser;
 use cluster_tests::cluster::{Cluster, Seen, Underlay, build_daemon, until_within};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use nix::{time::clock_getcpuclockid, unistd::Pid};
 use tokio::time::{Instant, sleep};
 
 /// Number of endpoints that are created for each measurement.
@@ -25,8 +26,6 @@ const IDLE: Duration = Duration::from_secs(20);
 const CALM: Duration = Duration::from_secs(5);
 /// Time limit for a node that joins a large network.
 const JOIN_MAX: Duration = Duration::from_secs(60);
-/// The kernel's unit of processor time (`USER_HZ` is 100 on all architectures of Linux that Weft supports).
-const TICK_MS: f64 = 10.0;
 const NETWORK: &str = "app";
 
 /// Measures the cost of changes in networks of different sizes
@@ -81,7 +80,7 @@ async fn remote(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
         create(&cluster, &mut created, (*size, AT_ONCE)).await?;
         let [creator, receiver] = changes(&cluster, &mut created, 1).await?;
         println!("| the same without a data plane, {size} endpoints | {creator:.1} ms |");
-        println!("| received entry, {size} endpoints | {receiver:.1} ms |");
+        println!("| received entry, {size} endpoints | {receiver:.2} ms |");
         let [_, receiver] = changes(&cluster, &mut created, AT_ONCE).await?;
         println!("| received entry in a burst, {size} endpoints | {receiver:.2} ms |");
     }
@@ -105,7 +104,7 @@ async fn remote(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
 /// Measures an idle node with an endpoint in each network.
 async fn networks(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
     let cluster = start(program, true).await?;
-    let mut created = 0;
+    let (mut created, mut endpoints) = (0, 0);
     for size in sizes {
         while created < *size {
             created += 1;
@@ -123,6 +122,8 @@ async fn networks(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
         let percent = (processor_ms(&cluster, 0)? - before) / IDLE.as_secs_f64() / 10.0;
         let memory = megabytes(&cluster, 0)?;
         println!("| idle node, {size} networks | {percent:.2} % of a core, {memory} MB |");
+        let [_, receiver] = changes(&cluster, &mut endpoints, 1).await?;
+        println!("| received entry, {size} networks | {receiver:.2} ms |");
     }
     cluster.stop_quietly();
     Ok(())
@@ -182,12 +183,8 @@ async fn changes(
 /// Returns the processor time that a node has used, including threads that have ended, in milliseconds.
 fn processor_ms(cluster: &Cluster, at: usize) -> anyhow::Result<f64> {
     let pid = cluster[at].pid().context("the node does not run")?;
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name of the program may contain spaces. After it, fields 12 and 13 are the times in user and in kernel mode.
-    let (_, fields) = stat.rsplit_once(')').context("no program name")?;
-    let times = fields.split_whitespace().skip(11).take(2);
-    let ticks: f64 = times.filter_map(|time| time.parse::<f64>().ok()).sum();
-    Ok(ticks * TICK_MS)
+    let time = clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?.now()?;
+    Ok(Duration::from(time).as_secs_f64() * 1_000.0)
 }
 
 fn megabytes(cluster: &Cluster, at: usize) -> anyhow::Result<u64> {

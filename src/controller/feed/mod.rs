@@ -124,7 +124,7 @@ impl Feed {
         driver: &dyn Driver,
         initial_sync: &mut Option<oneshot::Sender<()>>,
     ) -> Result<(), Stopped> {
-        let mut newest = self.handle.revision();
+        let mut newest = self.handle.network_changed(self.network);
         let mut synced = self.handle.synced();
         while let Some(after) = self.read {
             let state = synced.borrow_and_update().get(&self.network).copied();

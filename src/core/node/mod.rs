@@ -545,6 +545,11 @@ impl Node {
         self.history.revision()
     }
 
+    /// Returns the history of changes.
+    pub fn history(&self) -> &ChangeHistory {
+        &self.history
+    }
+
     /// Drops the history of changes.
     pub fn forget_changes(&mut self) {
         self.history.forget();

@@ -70,11 +70,13 @@ impl PendingEndpoints {
     pub(super) async fn next(&mut self) -> Vec<EndpointRecord> {
         loop {
             let now = Instant::now();
-            let installed = self.installed.borrow_and_update().clone();
-            let ready = self
-                .endpoints
-                .extract_if(.., |_, pending| pending.is_ready(&installed, now));
-            let ready: Vec<EndpointRecord> = ready.map(|(_, pending)| pending.record).collect();
+            let ready: Vec<EndpointRecord> = {
+                let installed = self.installed.borrow_and_update();
+                let ready = self
+                    .endpoints
+                    .extract_if(.., |_, pending| pending.is_ready(&installed, now));
+                ready.map(|(_, pending)| pending.record).collect()
+            };
             if !ready.is_empty() {
                 return ready;
             }
