@@ -5,7 +5,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use super::{
-    Context, ControllerError, MemberDirectory, NetworkRequest, entropy,
+    Context, ControllerError, DriverReports, MemberDirectory, NetworkRequest, entropy,
     node_records::{self, NodeRecordEvent, NodeRecords},
     run::cluster_table,
     status::OVERLAY,
@@ -143,6 +143,18 @@ pub(super) async fn view(context: &Context, driver: &Name) -> Option<EncryptionV
         .driver(driver)?
         .encryption_view()
         .await
+}
+
+impl DriverReports {
+    /// Publishes the public keys before a restarted node becomes ready. Otherwise the other nodes would miss them for a moment, and end
+    /// their sessions.
+    pub async fn restore_keys(&self, overlay: &Overlay) {
+        if let Some(encryption) = overlay.encryption() {
+            let record = *encryption.own_record().borrow();
+            // `exchange_keys` retries after an error.
+            let _ = node_records::put(&self.context, table(WIREGUARD_TABLE), record).await;
+        }
+    }
 }
 
 /// Publishes the public keys of this node, and passes those of other nodes to the driver.

@@ -23,6 +23,21 @@ use crate::{
     runtime::{PutError, Stopped, WatchEvent, Watcher},
 };
 
+/// Writes the record of this node.
+pub(super) async fn put(
+    context: &Context,
+    table: TableName,
+    record: impl Encode,
+) -> Result<(), PutError> {
+    let value = Value::new(codec::encode(&record)).expect("the record of a node is short");
+    let entry = (table, node_key(context.parts.node), value);
+    let handle = &context.parts.handle;
+    handle
+        .put(NetworkId::CLUSTER, entry, PutMode::Upsert)
+        .await
+        .map(drop)
+}
+
 /// Publishes the record of this node, and again after each change of its source.
 pub(super) async fn publish<S, R: Encode>(
     context: &Context,
@@ -31,16 +46,9 @@ pub(super) async fn publish<S, R: Encode>(
     record: impl Fn(&S) -> R,
 ) -> Result<Infallible, Stopped> {
     loop {
-        let bytes = codec::encode(&record(&source.borrow_and_update()));
-        let value = Value::new(bytes).expect("the record of a node is short");
-        let entry = (table.clone(), node_key(context.parts.node), value);
-        match context
-            .parts
-            .handle
-            .put(NetworkId::CLUSTER, entry, PutMode::Upsert)
-            .await
-        {
-            Ok(_version) => source.changed().await.map_err(|_gone| Stopped)?,
+        let record = record(&source.borrow_and_update());
+        match put(context, table.clone(), record).await {
+            Ok(()) => source.changed().await.map_err(|_gone| Stopped)?,
             Err(PutError::Stopped(stopped)) => return Err(stopped),
             Err(PutError::Write(error)) => {
                 tracing::debug!(%table, %error, "cannot publish the record of this node, retrying");

@@ -313,7 +313,9 @@ impl Daemon {
             .controller
             .clone()
             .run(cluster_log, self.stop_services.clone());
-        self.serve("the controller", async {
+        let (drivers, overlay) = (self.controller.drivers.clone(), self.overlay.clone());
+        self.serve("the controller", async move {
+            drivers.restore_keys(&overlay).await;
             if let Err(error) = run.await {
                 tracing::error!(%error, "the controller failed");
             }

@@ -38,13 +38,11 @@ async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow:
     cluster[1].stop().await?;
     cluster[1].start()?;
     cluster[1].until_ready().await?;
+    until_synced(&cluster, 1).await?;
     cluster[1].kill().await?;
     cluster[1].start()?;
     cluster[1].until_ready().await?;
-    cluster[1]
-        .run(&["network", "inspect", "app", "--wait"])
-        .await?
-        .done()?;
+    until_synced(&cluster, 1).await?;
     let keys = |at: usize| std::fs::read(cluster[at].namespaces().with_file_name("wireguard.keys"));
     let before = [keys(0)?, keys(1)?];
     cluster[0].run(&["keys", "rotate"]).await?.done()?;
@@ -206,10 +204,7 @@ async fn default_applies_on_all_nodes_and_a_node_that_cannot_encrypt_rejects_joi
         (0, "UDP port 9339: Address already in use"),
         (1, "no data plane"),
     ] {
-        cluster[at]
-            .run(&["network", "inspect", "app", "--wait"])
-            .await?
-            .done()?;
+        until_synced(&cluster, at).await?;
         let status = cluster[at].run(&["status"]).await?;
         ensure!(status.done()?.contains(reason), "{status:?}");
         let joined = cluster[at].run(&create).await?;
@@ -330,10 +325,21 @@ async fn connect(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<(Member, M
         .run(&[&["network", "create", "app"], flags].concat())
         .await?
         .done()?;
+    until_synced(cluster, 0).await?;
     let here = join(cluster, 0, "app", "here").await?;
     let there = join(cluster, 1, "app", "there").await?;
     until_connected(&here, &there).await?;
     Ok((here, there))
+}
+
+async fn until_synced(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
+    until("the network is set up and synced", async || {
+        let inspected = cluster[at]
+            .run(&["network", "inspect", "app", "--wait"])
+            .await?;
+        Ok(Seen::when(inspected.code == Some(0), || inspected.stderr))
+    })
+    .await
 }
 
 /// Waits long enough for the repetition of a handshake.

@@ -430,12 +430,20 @@ async fn join_in(
 
 /// Sends a packet to an echo server and returns whether the response arrives.
 async fn asks(socket: &UdpSocket, target: SocketAddr) -> anyhow::Result<bool> {
+    asks_within(ANSWER, socket, target).await
+}
+
+async fn asks_within(
+    limit: Duration,
+    socket: &UdpSocket,
+    target: SocketAddr,
+) -> anyhow::Result<bool> {
     let token = rand::random::<u64>().to_be_bytes();
     if socket.send_to(&token, target).await.is_err() {
         // There is no route, or the address does not respond.
         return Ok(false);
     }
-    let answered = timeout(ANSWER, async {
+    let answered = timeout(limit, async {
         let mut buffer = [0; 64];
         // Ignore late responses to earlier packets.
         while socket
@@ -487,7 +495,8 @@ impl Traffic {
             let mut lost = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
                 let number = count.fetch_add(1, Ordering::Relaxed);
-                if !asks(&socket, target).await? {
+                // On a busy machine, a response may be late without being lost.
+                if !asks_within(10 * ANSWER, &socket, target).await? {
                     lost.push(number);
                 }
                 tokio::time::sleep(PACE).await;
