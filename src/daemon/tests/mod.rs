@@ -47,7 +47,16 @@ impl Node {
         };
         let config = Config::resolve(layer, &Host::default())
             .map_err(|invalid| DaemonError::Usage(invalid.to_string()))?;
-        let store = founding::open(&config.data_dir).await?;
+        // A blocking thread of a stopped daemon may still have the file. Outside these tests, it ends with its process.
+        let mut store = founding::open(&config.data_dir).await;
+        for _ in 0..100 {
+            if store.is_ok() {
+                break;
+            }
+            sleep(Duration::from_millis(20)).await;
+            store = founding::open(&config.data_dir).await;
+        }
+        let store = store?;
         let listeners = Listeners::open(&config).await?;
         let sockets = Sockets::bind(config.listen)?;
         let member = Member::find(&config, &store, sockets.addr, may_found).await?;
