@@ -223,11 +223,11 @@ async fn default_applies_on_all_nodes_and_a_node_that_cannot_encrypt_rejects_joi
         .done()?;
     cluster.create_endpoint(1, "plain", "web").await?;
     let refused = cluster[1].run(&["network", "encrypt", "plain"]).await?;
-    refused.refused(6, &["n2 has endpoints in it and cannot encrypt"])?;
+    refused.refused(5, &["n2 has endpoints in it and cannot encrypt"])?;
     cluster[1].kill().await?;
     cluster.until_members(1).await?;
     let refused = cluster[0].run(&["network", "encrypt", "plain"]).await?;
-    refused.refused(6, &["n2 is down"])?;
+    refused.refused(5, &["n2 is down"])?;
     cluster.end().await
 }
 

@@ -109,7 +109,7 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
     cluster[1]
         .run(&encrypt)
         .await?
-        .refused(6, &["older version", "plain text"])?;
+        .refused(5, &["older version", "plain text"])?;
 
     // An upgrade, one node at a time, keeps everything.
     for at in [0, 2] {

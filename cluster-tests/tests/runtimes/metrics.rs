@@ -40,7 +40,12 @@ async fn scrape_has_all_metrics_of_the_dashboard_the_alerts_and_the_docs() -> an
         .done()?;
     let scrape = fs::read_to_string(place.join("scrape"))?;
     for name in [DASHBOARD, ALERTS, PAGE].into_iter().flat_map(metric_names) {
-        ensure!(scrape.contains(&format!("# TYPE {name} ")), "no {name}");
+        // These metrics exist for each WireGuard peer. The tests of encrypted networks check them.
+        let needs_peer = name.starts_with("weft_wireguard_") && !name.ends_with("_info");
+        ensure!(
+            needs_peer || scrape.contains(&format!("# TYPE {name} ")),
+            "no {name}"
+        );
     }
     ensure!(scrape.contains("weft_streams_refused_total{reason=\"panicked\"} 0"));
     let token = format!("curl -sS {}", url.replace("/metrics", "/v1/token"));

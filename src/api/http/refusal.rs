@@ -33,10 +33,11 @@ fn code(refused: &ControllerError) -> Code {
     match refused {
         ControllerError::NoSuchNetwork(_) | ControllerError::RemovedAgain(_) => Code::NoSuchNetwork,
         ControllerError::NetworkExists(_) => Code::NetworkExists,
-        ControllerError::NetworkInUse { .. } => Code::NetworkInUse,
+        ControllerError::CannotEncrypt { .. } | ControllerError::NetworkInUse { .. } => {
+            Code::NetworkInUse
+        }
         ControllerError::NetworkNotReady { .. }
         | ControllerError::NotAttached(_)
-        | ControllerError::CannotEncrypt { .. }
         | ControllerError::Older(_) => Code::NotReady,
         ControllerError::NoSuchEndpoint { .. } => Code::NoSuchEndpoint,
         ControllerError::EndpointExists { .. } => Code::EndpointExists,
