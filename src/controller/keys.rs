@@ -72,7 +72,7 @@ pub(super) enum Request {
     TransferAddress(AddressQuery),
 }
 
-/// Answer to [`Request::Ring`] and [`Request::Authorities`]. Only voters have this data, and they [sign](Vouched) it.
+/// Answer to [`Request::Ring`] and [`Request::Authorities`]. Only voters have this data, and they [sign](CaSigned) it.
 #[derive(Encode, Decode)]
 pub(super) enum VoterAnswer<T> {
     /// The answer of a voter.
