@@ -104,7 +104,8 @@ pub(crate) fn look_for(name: &str) -> anyhow::Result<()> {
             }
         };
         say("resolved")?;
-        while !answers(address) {
+        // Packets are lost until the interface is up. A long wait for each would round the result to that time.
+        while !answers(address, LOOK_EVERY) {
             std::thread::sleep(LOOK_EVERY);
         }
         say("reached")?;
@@ -131,7 +132,7 @@ pub(crate) fn look_for(name: &str) -> anyhow::Result<()> {
 fn silent_since(address: IpAddr) -> Instant {
     loop {
         let begun = Instant::now();
-        if !answers(address) {
+        if !answers(address, LOOK_MAX) {
             return begun;
         }
         std::thread::sleep(LOOK_EVERY);
@@ -139,8 +140,8 @@ fn silent_since(address: IpAddr) -> Instant {
 }
 
 /// The port is closed, so a refused connection proves that the packet got a response.
-fn answers(address: IpAddr) -> bool {
-    let refused = TcpStream::connect_timeout(&SocketAddr::new(address, 9), LOOK_MAX);
+fn answers(address: IpAddr, limit: Duration) -> bool {
+    let refused = TcpStream::connect_timeout(&SocketAddr::new(address, 9), limit);
     matches!(refused, Err(error) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
