@@ -311,8 +311,15 @@ fn show_left(left: &Left) -> String {
         1 => "1 member remains".to_owned(),
         more => format!("{more} members remain"),
     };
+    let advice = match left.name_in_use {
+        true => format!(
+            "\nNo leader confirmed the removal. To release the node's name, run on another host: weft node rm {}",
+            left.node
+        ),
+        false => String::new(),
+    };
     format!(
-        "node {} has left cluster {}: {rest}. The daemon stops, and does not join again by itself.",
+        "node {} has left cluster {}: {rest}. The daemon stops, and does not join again by itself.{advice}",
         left.node, left.cluster
     )
 }

@@ -217,7 +217,7 @@ impl TrustServices {
             removed: watch::Sender::default(),
             leave_attempt: Arc::default(),
             leaving: CancellationToken::new(),
-            expelled: CancellationToken::new(),
+            own_removal: CancellationToken::new(),
         };
         let joins = JoinService {
             context: context(),

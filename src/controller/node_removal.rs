@@ -4,9 +4,12 @@
 //! datagrams. Then the datagram keys are replaced and the old ones retired: with them, the removed node could send datagrams in
 //! another node's name. The join token is replaced too, unless the caller keeps it: the removed node knows it.
 
-use std::{collections::BTreeSet, sync::Arc, vec};
+use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard, watch},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -19,8 +22,12 @@ use crate::{
         watch::RevisedChange,
         wire::key_rotation::KeyRotationGoal,
     },
-    runtime::{Stopped, WatchEvent},
+    runtime::{Backoff, Stopped, WatchEvent},
 };
+
+/// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.
+const LEAVE_DEADLINE: Duration = Duration::from_secs(45);
+const LEAVE_RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
 /// Result of a removal.
 #[derive(Clone, Debug)]
@@ -47,8 +54,8 @@ pub struct NodeRemoval {
     pub(super) leave_attempt: Arc<Mutex<()>>,
     /// Cancelled when the leave of this node is final.
     pub(super) leaving: CancellationToken,
-    /// Cancelled when another node has removed this one.
-    pub(super) expelled: CancellationToken,
+    /// Cancelled when this node learns that it is no longer a member.
+    pub(super) own_removal: CancellationToken,
 }
 
 impl NodeRemoval {
@@ -126,6 +133,23 @@ impl NodeRemoval {
         self.leave_attempt.clone().lock_owned().await
     }
 
+    /// Removes this node from the member list. Unless `once` is set, waits for a leader: the node has already returned its
+    /// addresses, so it cannot stay a member.
+    pub(super) async fn remove_self(&self, once: bool) -> Result<(), ControllerError> {
+        let node = self.context.parts.node;
+        let deadline = Instant::now() + LEAVE_DEADLINE;
+        let mut backoff = Backoff::new(LEAVE_RETRY);
+        loop {
+            match self.context.propose(Action::RemoveMember { node }).await {
+                // If the response to a proposal was lost, the leader rejects the next one, or the connection.
+                Ok(_) | Err(ControllerError::Refused(_)) => return Ok(()),
+                Err(_) if self.own_removal.is_cancelled() => return Ok(()),
+                Err(error) if once || Instant::now() >= deadline => return Err(error),
+                Err(_) => backoff.wait().await,
+            }
+        }
+    }
+
     /// Waits until this node does not try to leave. Returns `None` if it has left.
     pub async fn no_leave(&self) -> Option<OwnedMutexGuard<()>> {
         let guard = self.begin_leave().await;
@@ -166,19 +190,13 @@ impl NodeRemoval {
     /// way.
     pub async fn follow_refusals(self, refused: CancellationToken) {
         refused.cancelled().await;
-        self.handle_expulsion();
-    }
-
-    fn handle_expulsion(&self) {
-        if !self.leaving.is_cancelled() {
-            self.expelled.cancel();
-        }
+        self.own_removal.cancel();
     }
 
     /// Ignores all messages of a node from now on.
     async fn exclude_node(&self, node: NodeId) -> Result<(), Stopped> {
         if node == self.context.parts.node {
-            self.handle_expulsion();
+            self.own_removal.cancel();
             return Ok(());
         }
         self.removed.send_modify(|removed| {
@@ -189,6 +207,9 @@ impl NodeRemoval {
 
     /// Waits until another node has removed this one.
     pub async fn expelled(&self) {
-        self.expelled.cancelled().await;
+        self.own_removal.cancelled().await;
+        if self.leaving.is_cancelled() {
+            pending::<()>().await;
+        }
     }
 }

@@ -1,12 +1,9 @@
-//! This node: its status, the join token, and leaving the cluster.
+//! This node: its status, and leaving the cluster.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Controller, ControllerError, DiskView, StatusView, encryption};
-use crate::core::{
-    allocator::Action,
-    model::{Name, NetworkId, TableName},
-};
+use crate::core::model::{Name, NetworkId, TableName};
 
 /// How long a node keeps running after its leave message, so that all members receive it.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -69,11 +66,11 @@ impl Controller {
     }
 
     /// Leaves the cluster permanently: removes the endpoints, then the membership, then the data on disk. The daemon must exit
-    /// afterwards; see [`Self::left`].
-    pub async fn leave(&self) -> Result<(), ControllerError> {
+    /// afterwards; see [`Self::left`]. Returns whether a leader has confirmed the removal. With `force`, it is proposed only once.
+    pub async fn leave(&self, force: bool) -> Result<bool, ControllerError> {
         let this = self.clone();
         self.context
-            .finish(async move { this.leave_now().await })
+            .finish(async move { this.leave_now(force).await })
             .await
     }
 
@@ -82,7 +79,7 @@ impl Controller {
         self.left.cancelled().await;
     }
 
-    async fn leave_now(&self) -> Result<(), ControllerError> {
+    async fn leave_now(&self, force: bool) -> Result<bool, ControllerError> {
         for network in self.context.network_list().await? {
             let _lock = self.context.locks.lock(network.id).await;
             for endpoint in self.context.own_endpoints(network.id).await? {
@@ -91,9 +88,10 @@ impl Controller {
         }
         let node = self.context.parts.node;
         let members = self.context.parts.handle.members().await?;
-        let others = members.iter().filter(|member| member.node != node);
+        let mut others = members.iter().filter(|member| member.node != node);
         self.trust.removal.leaving.cancel();
-        if others.filter(|member| member.state.is_alive()).count() > 0 {
+        let mut is_removed = false;
+        if !force || others.any(|member| member.state.is_alive()) {
             // Without a leader, this would only delay the leave.
             if self.context.parts.raft.leader().is_some() {
                 self.addresses.return_all().await?;
@@ -105,8 +103,11 @@ impl Controller {
                     "cannot transfer leadership before leaving: no other voter took over"
                 );
             }
-            match self.context.propose(Action::RemoveMember { node }).await {
-                Ok(_done) => self.members.hand_over_vote().await,
+            match self.trust.removal.remove_self(force).await {
+                Ok(()) => {
+                    is_removed = true;
+                    self.members.hand_over_vote().await;
+                }
                 Err(error) => {
                     tracing::warn!(%error, "cannot remove this node from the member list: its name remains in use");
                 }
@@ -124,7 +125,7 @@ impl Controller {
             })
             .await?;
         self.left.cancel();
-        Ok(())
+        Ok(is_removed)
     }
 }
 

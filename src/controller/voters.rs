@@ -55,6 +55,11 @@ impl MemberDirectory {
         self.context.parts.raft.voters_wait()
     }
 
+    /// Returns whether a majority of the voters confirms a leader.
+    pub async fn has_quorum(&self) -> bool {
+        self.context.parts.raft.confirmed().await.is_some()
+    }
+
     /// Gives the vote of this node to another one, before this node leaves the cluster.
     pub async fn release_vote(&self) -> Result<(), VoteNeeded> {
         let Err(wait) = self

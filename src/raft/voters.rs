@@ -102,7 +102,8 @@ impl Voters {
     /// waits for.
     pub(super) async fn release(&self, node: NodeId) -> Result<(), VotersWait> {
         let released = async {
-            while !self.ask_for_release(node).await {
+            // A leader that has lost its majority still answers, but cannot commit the removal that follows.
+            while !self.ask_for_release(node).await || self.context.confirmed().await.is_none() {
                 sleep(RETRY_INTERVAL).await;
             }
         };

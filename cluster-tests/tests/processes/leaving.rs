@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use cluster_tests::cluster::Cluster;
+use nix::sys::signal::Signal;
 
 use crate::WEFT;
 
@@ -47,5 +48,28 @@ async fn addresses_of_a_node_that_left_can_be_assigned_immediately() -> anyhow::
 
     let create = ["endpoint", "create", "app", "db", "--address", &address];
     cluster[0].run(&create).await?.done()?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn leave_is_rejected_while_the_leader_has_no_majority() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    let leader = cluster.until_led().await?;
+    let followers = cluster.others(leader);
+    cluster.join().await?;
+    cluster.until_led().await?;
+    for at in &followers {
+        cluster[*at].signal(Signal::SIGSTOP)?;
+    }
+
+    let rejected = cluster[3].run(&LEAVE).await?;
+    let forced = cluster[3].run(&["leave", "--force"]).await?;
+
+    for at in &followers {
+        cluster[*at].signal(Signal::SIGCONT)?;
+    }
+    rejected.refused(6, &["no leader", "--force"])?;
+    assert!(forced.stdout.contains("weft node rm"), "{forced:?}");
+    assert!(cluster[3].until_ended().await?.success());
     cluster.end().await
 }

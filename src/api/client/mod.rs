@@ -36,6 +36,8 @@ use crate::plugin::ResponseStream;
 const ANSWER_MAX: usize = 256 * 1024 * 1024;
 /// Default timeout of a call: longer than the election of a leader.
 const DEADLINE: Duration = Duration::from_secs(30);
+/// Maximum time for a leave, which can include several elections.
+const LEAVE: Duration = Duration::from_mins(2);
 
 /// Error of a call.
 #[derive(Debug, thiserror::Error)]
@@ -369,7 +371,8 @@ impl Client {
 
     /// Leaves the cluster. The daemon deletes its state and stops.
     pub async fn leave(&self, force: bool) -> Result<Left, ClientError> {
-        self.send(Method::POST, "/v1/leave", Some(&Leave { force }))
+        self.patient(LEAVE)
+            .send(Method::POST, "/v1/leave", Some(&Leave { force }))
             .await
     }
 

@@ -417,7 +417,7 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> Answer<L
         && let Err(needed) = api.controller.members.release_vote().await
         && !requested.force
     {
-        if api.show_status().await?.leader.is_none() {
+        if !api.controller.members.has_quorum().await {
             let message = "the cluster has no leader to confirm the removal: retry later, or use --force, which leaves the node's name reserved";
             return Err(Failure::new(Code::NoLeader, message));
         }
@@ -425,11 +425,12 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> Answer<L
             format!("{needed}, or use --force, which can leave the cluster without a leader");
         return Err(Failure::new(Code::NotReady, message));
     }
-    api.controller.leave().await?;
+    let is_removed = api.controller.leave(requested.force).await?;
     Ok(Json(Left {
         cluster: status.cluster,
         node: status.node,
         remaining: others,
+        name_in_use: others > 0 && !is_removed,
     }))
 }
 

@@ -516,4 +516,7 @@ pub struct Left {
     pub node: NodeId,
     /// Number of remaining members.
     pub remaining: u64,
+    /// Whether the node is still in the member list, because no leader confirmed its removal.
+    #[serde(default)]
+    pub name_in_use: bool,
 }

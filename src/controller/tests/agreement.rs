@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use tempfile::tempdir;
 
-use super::rig::{Node, Rig, SECRET, SOON, Spy, key, name};
+use super::rig::{Node, Rig, SECRET, SOON, Spy, TIMINGS, key, name};
 use crate::{
     controller::{ControllerError, IpamRequest, NetworkRequest, certificate::CertifyAnswer},
     core::{
@@ -289,7 +289,7 @@ async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
     b.until(network.id, "endpoints", |entries| entries == 1)
         .await;
 
-    a.controller.leave().await.unwrap();
+    assert!(a.controller.leave(false).await.unwrap());
 
     a.controller.left().await;
     b.until(network.id, "endpoints", |entries| entries == 0)
@@ -306,6 +306,22 @@ async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
     assert_eq!(b.controller.context.parts.raft.status().voters, [NodeId(2)]);
     let still = b.controller.networks.create(request("more")).await;
     assert!(still.is_ok());
+}
+
+#[tokio::test]
+async fn leaving_node_waits_for_a_leader_that_is_restarting() {
+    let (rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (a, b) = two(&rig, &disks).await;
+    a.stop().await;
+
+    let (is_removed, _a) = tokio::join!(b.controller.leave(false), async {
+        tokio::time::sleep(TIMINGS.propose + TIMINGS.lease).await;
+        let a = rig.start(1, &disks.0, Spy::new().0).await;
+        b.meet(&a).await;
+        a
+    });
+
+    assert!(is_removed.unwrap());
 }
 
 #[tokio::test]

@@ -47,7 +47,7 @@ pub(super) const SOON: Duration = Duration::from_secs(10);
 pub(super) const SECRET: [u8; 16] = [9; 16];
 
 /// Raft timings, shorter than in production.
-const TIMINGS: RaftTimings = RaftTimings {
+pub(super) const TIMINGS: RaftTimings = RaftTimings {
     lease: Duration::from_millis(600),
     turn: Duration::from_millis(150),
     propose: Duration::from_secs(3),
