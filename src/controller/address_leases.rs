@@ -15,7 +15,7 @@ use crate::{
             ReturnableLease,
         },
         ipam::AddressError,
-        model::{EndpointRecord, Family, NetworkId, NetworkRecord, Prefix, Subnet},
+        model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
     },
     runtime::Stopped,
     store::FormerAddress,
@@ -220,14 +220,18 @@ impl AddressLeases {
 
     /// Returns the addresses that local endpoints have or an engine has reserved.
     async fn used_addresses(&self, network: NetworkId) -> Result<Vec<IpAddr>, ControllerError> {
-        let records = self.context.own_records(network).await?;
-        let held = self.context.disk(|store| store.engine_addresses()).await?;
-        let of_endpoints = records.iter().flat_map(EndpointRecord::addresses);
-        let held = held.into_iter().filter(|(of, _)| *of == network);
-        Ok(of_endpoints
-            .map(|address| address.0.addr())
-            .chain(held.map(|(_, address)| address))
-            .collect())
+        self.context
+            .disk(move |store| {
+                let mut used = store.endpoint_addresses(network)?;
+                let reserved = store.engine_addresses()?.into_iter();
+                used.extend(
+                    reserved
+                        .filter(|(of, _)| *of == network)
+                        .map(|(_, address)| address),
+                );
+                Ok(used)
+            })
+            .await
     }
 
     /// Returns unused leases when all nodes know of the removed endpoints: single addresses, and blocks after the cool-down of

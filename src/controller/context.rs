@@ -27,6 +27,8 @@ pub struct Context {
     pub(super) locks: Arc<NetworkLocks>,
     pub(super) removals: Arc<Removals>,
     pub(super) setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
+    /// A cache of the ids of networks by name. An entry may be stale.
+    pub(super) network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
     /// The running operations.
     pub(super) tasks: TaskTracker,
 }
@@ -38,6 +40,7 @@ impl Context {
             locks: Arc::default(),
             removals: Arc::default(),
             setups: watch::Sender::default(),
+            network_ids: watch::Sender::default(),
             tasks: TaskTracker::new(),
         }
     }

@@ -53,18 +53,23 @@ impl Endpoints {
         all: Vec<EndpointNames>,
     ) -> Result<BTreeSet<EndpointId>, ControllerError> {
         let _lock = self.context.locks.lock(network).await;
-        let own = self.context.own_endpoints(network).await?;
         let renamed: BTreeSet<EndpointId> = all.iter().map(|names| names.endpoint).collect();
-        let others = own
-            .iter()
-            .filter(|stored| !renamed.contains(&stored.record.id));
-        let mut taken: BTreeSet<Name> = others.map(|stored| stored.record.name.clone()).collect();
+        let mut taken = BTreeSet::new();
         let (mut named, mut failure) = (BTreeSet::new(), None);
         for names in all {
             let id = names.endpoint;
-            let Some(before) = own.iter().find(|stored| stored.record.id == id) else {
+            let Some(before) = &self.context.own_endpoint_by_id(network, id).await? else {
                 continue;
             };
+            for name in names.names.iter().chain(&aliases(before)).filter_map(short) {
+                let other = self
+                    .context
+                    .own_endpoint_named(network, name.clone())
+                    .await?;
+                if other.is_some_and(|other| !renamed.contains(&other.record.id)) {
+                    taken.insert(name);
+                }
+            }
             let first = names.names.first().cloned();
             let now = with_names(before, names, &taken);
             let name = now.record.name.clone();

@@ -209,20 +209,22 @@ impl EngineEndpoints {
 
     /// Returns all reserved addresses, with the endpoints that use them.
     pub async fn held(&self) -> Result<Vec<Held>, ControllerError> {
-        let (held, endpoints) = self
-            .context
-            .disk(|store| Ok((store.engine_addresses()?, store.endpoints()?)))
-            .await?;
-        let held = held.into_iter().map(|(network, address)| {
-            let has_it = |stored: &&StoredEndpoint| has(&stored.record, network, address);
-            let endpoint = endpoints.iter().find(has_it).map(|found| found.record.id);
-            Held {
-                network,
-                address,
-                endpoint,
-            }
-        });
-        Ok(held.collect())
+        self.context
+            .disk(|store| {
+                let held = store
+                    .engine_addresses()?
+                    .into_iter()
+                    .map(|(network, address)| {
+                        let endpoint = store.endpoint_at(network, address)?;
+                        Ok(Held {
+                            network,
+                            address,
+                            endpoint: endpoint.map(|found| found.record.id),
+                        })
+                    });
+                held.collect()
+            })
+            .await
     }
 
     /// Creates an endpoint with reserved addresses. Repeating the call returns the same result.

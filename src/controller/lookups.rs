@@ -10,7 +10,7 @@ use crate::{
     core::{
         allocator::{MEMBERS_TABLE, MemberRecord},
         model::{
-            EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord,
+            EndpointId, EndpointRecord, Key, Name, NetworkId, NetworkRecord, NodeId, NodeRecord,
             TableName,
         },
         wire::codec,
@@ -50,9 +50,7 @@ impl Context {
         &self,
         network: NetworkId,
     ) -> Result<Vec<StoredEndpoint>, ControllerError> {
-        let mut endpoints = self.disk(|store| store.endpoints()).await?;
-        endpoints.retain(|endpoint| endpoint.record.network == network);
-        Ok(endpoints)
+        self.disk(move |store| store.endpoints_in(network)).await
     }
 
     pub(super) async fn own_records(
@@ -183,7 +181,18 @@ impl Context {
 
     /// Finds a network by name, or else by id.
     pub async fn network(&self, wanted: &str) -> Result<NetworkRecord, ControllerError> {
+        let cached = self.network_ids.borrow().get(wanted).copied();
+        if let Some(id) = cached
+            && let Ok(record) = self.network_by_id(id).await
+            && record.name.as_str() == wanted
+        {
+            return Ok(record);
+        }
         let records = self.network_list().await?;
+        let ids = records
+            .iter()
+            .map(|record| (record.name.to_string(), record.id));
+        self.network_ids.send_replace(ids.collect());
         let by_name = |record: &&NetworkRecord| record.name.as_str() == wanted;
         let by_id = |record: &&NetworkRecord| record.id.to_string() == wanted;
         let found = records
@@ -196,8 +205,13 @@ impl Context {
 
     /// Finds a network by its id.
     pub async fn network_by_id(&self, id: NetworkId) -> Result<NetworkRecord, ControllerError> {
-        let records = self.network_list().await?;
-        let found = records.into_iter().find(|record| record.id == id);
+        let key = Key::new(id.0.to_be_bytes()).expect("an id is short");
+        let entry = self
+            .parts
+            .handle
+            .get(NetworkId::CLUSTER, networks_table(), key)
+            .await?;
+        let found = entry.and_then(|entry| codec::decode(entry.value.as_bytes()).ok());
         found.ok_or_else(|| ControllerError::NoSuchNetwork(id.to_string()))
     }
 

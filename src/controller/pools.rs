@@ -34,7 +34,7 @@ impl Networks {
         for network in self.context.network_list().await? {
             let endpoints = self.context.endpoints_of(network.id).await?.into_iter();
             let used = endpoints.flat_map(|endpoint| endpoint.record.addresses());
-            let used: Vec<IpAddr> = used.map(|address| address.0.addr()).collect();
+            let used: BTreeSet<IpAddr> = used.map(|address| address.0.addr()).collect();
             let of_it = |block: &&BlockRecord| block.network == network.id;
             let leased: Vec<&BlockRecord> = blocks.iter().filter(of_it).collect();
             let held = held.iter().filter(|(of, _)| *of == network.id);
@@ -90,12 +90,13 @@ fn newly_low<'a>(warned: &mut BTreeSet<Prefix>, pools: &'a [PoolView]) -> Vec<&'
 fn pool(
     network: &NetworkRecord,
     subnet: &Subnet,
-    (leased, used): (&[&BlockRecord], &[IpAddr]),
+    (leased, used): (&[&BlockRecord], &BTreeSet<IpAddr>),
 ) -> PoolView {
     let whole = AddressBlock::new(subnet.prefix, subnet.prefix, Some(subnet.gateway));
     let use_of = |prefix: Prefix| {
         let block = AddressBlock::new(prefix, subnet.prefix, Some(subnet.gateway));
-        let inside = used.iter().filter(|address| block.is_assignable(**address));
+        let inside = used.range(prefix.0.network()..=prefix.0.broadcast());
+        let inside = inside.filter(|address| block.is_assignable(**address));
         Utilisation {
             in_use: inside.count() as u128,
             capacity: block.capacity(),

@@ -62,9 +62,8 @@ impl EngineEndpoints {
         let (id, joined) = (endpoint.record.id, endpoint.joined);
         self.context
             .disk(move |store| {
-                let sandboxes = store.sandboxes()?;
-                let sandbox = sandboxes.get(&id);
-                Ok(sandbox.map_or(!joined, |sandbox| is_gone(sandbox, &host_boot())))
+                let sandbox = store.sandbox(id)?;
+                Ok(sandbox.map_or(!joined, |sandbox| is_gone(&sandbox, &host_boot())))
             })
             .await
     }

@@ -20,10 +20,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    change_signals::ChangeSignals,
     clock::Clock,
     handle::{self, Command, Handle, SyncStates},
     streams::{Dialer, Service, StreamError},
+    waiting_reads::{Source, WaitingReads},
 };
 use crate::core::{
     netdb::{BarrierId, BarrierResult, CallId},
@@ -59,7 +59,7 @@ pub(super) struct EventLoop {
     /// Number of member state transitions.
     transitions: watch::Sender<u64>,
     synced: watch::Sender<SyncStates>,
-    signals: Arc<ChangeSignals>,
+    reads: WaitingReads,
     /// The callers that wait for each barrier. The network database limits their number.
     barriers: BTreeMap<BarrierId, oneshot::Sender<BarrierResult>>,
 }
@@ -76,9 +76,8 @@ impl EventLoop {
             watch::channel(node.membership().history().revision());
         let (synced, synced_seen) = watch::channel(node.netdb().networks().collect());
         let received = Arc::<AtomicU64>::default();
-        let signals = Arc::<ChangeSignals>::default();
         let event_loop = Self {
-            signals: signals.clone(),
+            reads: WaitingReads::default(),
             node,
             clock,
             socket: Arc::new(socket),
@@ -101,7 +100,6 @@ impl EventLoop {
                 members: members_seen,
                 transitions: transitions_seen,
                 synced: synced_seen,
-                signals,
             },
         )
     }
@@ -158,6 +156,7 @@ impl EventLoop {
                 f(&mut self.node, now);
                 self.show_synced();
             }
+            Command::Read(read) => self.with_reads(|reads, source| reads.add(source, read)),
             Command::Await {
                 version,
                 limit,
@@ -169,13 +168,22 @@ impl EventLoop {
         }
     }
 
-    fn show_synced(&self) {
+    fn with_reads(&mut self, f: impl FnOnce(&mut WaitingReads, &Source<'_>)) {
+        let source = Source {
+            history: self.node.history(),
+            states: &self.synced.borrow(),
+        };
+        f(&mut self.reads, &source);
+    }
+
+    fn show_synced(&mut self) {
         let states: SyncStates = self.node.netdb().networks().collect();
         self.synced.send_if_modified(|shown| {
             let differs = *shown != states;
             *shown = states;
             differs
         });
+        self.with_reads(WaitingReads::check_all);
     }
 
     fn read(&mut self, buffer: &mut [u8]) {
@@ -271,10 +279,8 @@ impl EventLoop {
             }
         }
         if changed {
-            let now = self.node.revision();
-            let before = self.revision.send_replace(now);
-            self.signals
-                .notify((before, now), self.node.history().networks_since(before));
+            self.revision.send_replace(self.node.revision());
+            self.with_reads(WaitingReads::handle_changes);
         }
         if members {
             self.members.send_modify(|count| *count += 1);

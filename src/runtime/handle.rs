@@ -12,13 +12,13 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{change_signals::ChangeSignals, watcher::Watcher};
+use super::{waiting_reads::Read, watcher::Watcher};
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent as MemberEvent},
     model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
     node::{Node, NodeStats, StreamError},
-    watch::{ChangeBatch, Lagged, WatchFilter},
+    watch::WatchFilter,
     wire::keyring::Keyring,
 };
 
@@ -31,6 +31,8 @@ pub(super) enum Command {
     Do(Task),
     /// A change of the attached networks. Subscribers to the synchronisation states are notified.
     UpdateAttachments(Task),
+    /// Waits for changes.
+    Read(Read),
     /// Waits until every live member of the network has applied a write.
     Await {
         version: WriteId,
@@ -82,7 +84,6 @@ pub struct Handle {
     pub(super) members: watch::Receiver<u64>,
     pub(super) transitions: watch::Receiver<u64>,
     pub(super) synced: watch::Receiver<SyncStates>,
-    pub(super) signals: Arc<ChangeSignals>,
 }
 
 impl Handle {
@@ -166,41 +167,6 @@ impl Handle {
         filter: WatchFilter,
     ) -> Result<(Vec<EntryView>, u64), Stopped> {
         self.ask(move |node, _| node.list(&filter)).await
-    }
-
-    /// Returns the changes after a revision. At most `limit` changes are examined.
-    pub async fn changes(
-        &self,
-        after: u64,
-        filter: WatchFilter,
-        limit: usize,
-    ) -> Result<Result<ChangeBatch, Lagged>, Stopped> {
-        self.ask(move |node, _| node.changes(after, &filter, limit))
-            .await
-    }
-
-    /// Returns a signal for the changes of one network. It does not end with the node.
-    pub fn network_changed(&self, network: NetworkId) -> watch::Receiver<u64> {
-        self.signals.subscribe(network)
-    }
-
-    /// Returns the changes after a revision, and the synchronisation state of the filter's network at the same moment.
-    pub(super) async fn look(
-        &self,
-        after: u64,
-        filter: WatchFilter,
-        limit: usize,
-    ) -> Result<(Result<ChangeBatch, Lagged>, Option<SyncState>), Stopped> {
-        self.ask(move |node, _| {
-            let of_filter = |(network, _): &(NetworkId, _)| Some(*network) == filter.network;
-            let state = node
-                .netdb()
-                .networks()
-                .find(of_filter)
-                .map(|(_, state)| state);
-            (node.changes(after, &filter, limit), state)
-        })
-        .await
     }
 
     /// Returns a receiver that is notified when visible entries have changed.

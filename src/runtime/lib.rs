@@ -6,7 +6,6 @@
 use weft_core as core;
 
 pub mod backoff;
-mod change_signals;
 pub mod clock;
 mod event_loop;
 mod handle;
@@ -17,6 +16,7 @@ mod retry_log;
 mod sockets;
 pub mod streams;
 pub mod trust;
+mod waiting_reads;
 mod watcher;
 
 pub use backoff::Backoff;
@@ -24,7 +24,8 @@ pub use handle::{Handle, NodeStatus, PutError, Stopped, SyncStates};
 pub use members::{MemberView, MembershipView, TransitionView};
 pub use retry_log::RetryLog;
 pub use sockets::{BindError, Sockets, listen_tcp};
-pub use watcher::{WatchEvent, Watcher};
+pub use waiting_reads::ReadChanges;
+pub use watcher::{ChangeReader, WatchEvent, Watcher};
 
 use tokio::{net::UdpSocket, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

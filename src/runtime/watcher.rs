@@ -1,16 +1,16 @@
 //! Subscription to changes of the network database.
 
-use tokio::sync::watch;
+use tokio::sync::oneshot;
 
-use super::handle::{Handle, Stopped, SyncStates};
+use super::{
+    handle::{Command, Handle, Stopped},
+    waiting_reads::{AttachState, Read, ReadChanges},
+};
 use crate::core::{
     model::NetworkId,
     netdb::{EntryView, SyncState},
-    watch::{RevisedChange, WatchFilter},
+    watch::{Lagged, RevisedChange, WatchFilter},
 };
-
-/// Maximum number of changes to examine in one request to the event loop.
-const LOOK_AT: usize = 512;
 
 /// An event for the subscriber.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,74 +42,96 @@ pub enum WatchEvent {
 /// received all entries.
 #[derive(Debug)]
 pub struct Watcher {
-    handle: Handle,
-    revision: watch::Receiver<u64>,
-    synced: watch::Receiver<SyncStates>,
-    filter: WatchFilter,
-    /// The current revision. `None` while a snapshot is due.
-    at: Option<u64>,
-    read: std::vec::IntoIter<RevisedChange>,
-    /// The last delivered state. `None` while one is due.
-    delivered: Option<Option<SyncState>>,
+    reader: ChangeReader,
+    needs_snapshot: bool,
+    changes: std::vec::IntoIter<RevisedChange>,
+    /// The state to deliver after `changes`.
+    new_state: Option<AttachState>,
 }
 
 impl Watcher {
     pub(super) fn new(handle: Handle, filter: WatchFilter, from: Option<u64>) -> Self {
         Self {
-            revision: filter.network.map_or_else(
-                || handle.revision(),
-                |network| handle.network_changed(network),
-            ),
-            synced: handle.synced(),
-            handle,
-            delivered: None,
-            filter,
-            at: from,
-            read: Vec::new().into_iter(),
+            reader: ChangeReader::new(handle, filter, from.unwrap_or_default()),
+            needs_snapshot: from.is_none(),
+            changes: Vec::new().into_iter(),
+            new_state: None,
         }
     }
 
-    /// Waits for the next event.
+    /// Waits for the next event. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchEvent, Stopped> {
+        let reader = &mut self.reader;
         loop {
-            if let Some(change) = self.read.next() {
+            if let Some(change) = self.changes.next() {
                 return Ok(WatchEvent::Change(change));
             }
-            let Some(at) = self.at else {
-                let (entries, revision) = self.handle.list_filtered(self.filter.clone()).await?;
-                self.at = Some(revision);
-                return Ok(WatchEvent::Snapshot { entries, revision });
-            };
-            // Changes after this read wake the watcher again.
-            self.revision.mark_unchanged();
-            self.synced.mark_unchanged();
-            let (batch, state) = self.handle.look(at, self.filter.clone(), LOOK_AT).await?;
-            let Ok(batch) = batch else {
-                self.at = None;
-                self.delivered = None;
-                return Ok(WatchEvent::Lagged);
-            };
-            self.at = Some(batch.next);
-            self.read = batch.changes.into_iter();
-            if batch.next != at {
-                continue;
-            }
-            if let Some(network) = self.filter.network
-                && self.delivered != Some(state)
-            {
-                self.delivered = Some(state);
+            if let Some((network, state)) = reader.filter.network.zip(self.new_state.take()) {
                 return Ok(WatchEvent::State { network, state });
             }
-            self.changed().await?;
+            if self.needs_snapshot {
+                let (entries, revision) =
+                    reader.handle.list_filtered(reader.filter.clone()).await?;
+                (reader.after, reader.known) = (revision, None);
+                self.needs_snapshot = false;
+                return Ok(WatchEvent::Snapshot { entries, revision });
+            }
+            let Ok(read) = reader.next().await? else {
+                self.needs_snapshot = true;
+                return Ok(WatchEvent::Lagged);
+            };
+            self.changes = read.batch.changes.into_iter();
+            self.new_state = read.new_state;
+        }
+    }
+}
+
+/// Reads the changes that match a filter in batches.
+#[derive(Debug)]
+pub struct ChangeReader {
+    handle: Handle,
+    filter: WatchFilter,
+    after: u64,
+    known: Option<AttachState>,
+    /// The request that waits in the event loop.
+    request: Option<oneshot::Receiver<Result<ReadChanges, Lagged>>>,
+}
+
+impl ChangeReader {
+    /// Creates a reader of the changes after a revision.
+    pub fn new(handle: Handle, filter: WatchFilter, after: u64) -> Self {
+        Self {
+            handle,
+            filter,
+            after,
+            known: None,
+            request: None,
         }
     }
 
-    /// Waits until new events may be available.
-    async fn changed(&mut self) -> Result<(), Stopped> {
-        let changed = tokio::select! {
-            changed = self.revision.changed() => changed,
-            changed = self.synced.changed() => changed,
+    /// Waits for changes, or for a new synchronisation state of the filter's network. Cancel-safe.
+    pub async fn next(&mut self) -> Result<Result<ReadChanges, Lagged>, Stopped> {
+        let request = match &mut self.request {
+            Some(request) => request,
+            none => {
+                let (reply, request) = oneshot::channel();
+                let read = Read {
+                    after: self.after,
+                    filter: self.filter.clone(),
+                    known: self.known,
+                    reply,
+                };
+                let sent = self.handle.commands.send(Command::Read(read)).await;
+                sent.map_err(|_stopped| Stopped)?;
+                none.insert(request)
+            }
         };
-        changed.map_err(|_stopped| Stopped)
+        let response = request.await.map_err(|_stopped| Stopped);
+        self.request = None;
+        if let Ok(Ok(read)) = &response {
+            self.after = read.batch.next;
+            self.known = read.new_state.or(self.known);
+        }
+        response
     }
 }

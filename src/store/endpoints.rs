@@ -27,6 +27,7 @@ pub(super) struct IndexCache(Mutex<Option<Index>>);
 #[derive(Debug, Default)]
 struct Index {
     records: BTreeMap<EndpointId, EndpointRecord>,
+    networks: BTreeSet<(NetworkId, EndpointId)>,
     /// Endpoints that a container engine has created may have the same name.
     names: BTreeSet<(NetworkId, Name, EndpointId)>,
     addresses: BTreeMap<(NetworkId, IpAddr), EndpointId>,
@@ -75,6 +76,7 @@ impl Index {
     fn insert(&mut self, record: EndpointRecord) {
         self.remove(record.id);
         let (id, network) = (record.id, record.network);
+        self.networks.insert((network, id));
         self.names.insert((network, record.name.clone(), id));
         let addresses = record.addresses().map(|address| address.0.addr());
         self.addresses
@@ -94,7 +96,13 @@ impl Index {
                 self.addresses.remove(&key);
             }
         }
+        self.networks.remove(&(network, id));
         self.names.remove(&(network, record.name, id));
+    }
+
+    fn of_network(&self, network: NetworkId) -> impl Iterator<Item = EndpointId> {
+        let all = (network, EndpointId(0))..=(network, EndpointId(u128::MAX));
+        self.networks.range(all).map(|(_, id)| *id)
     }
 
     fn named(&self, network: NetworkId, name: &Name) -> Option<EndpointId> {
@@ -108,6 +116,24 @@ impl Store {
     /// Returns this node's endpoints.
     pub fn endpoints(&self) -> Result<Vec<StoredEndpoint>, StoreError> {
         self.values(ENDPOINTS)
+    }
+
+    /// Returns this node's endpoints in a network.
+    pub fn endpoints_in(&self, network: NetworkId) -> Result<Vec<StoredEndpoint>, StoreError> {
+        let ids: Vec<EndpointId> = self.query(|index| index.of_network(network).collect())?;
+        let found = ids.into_iter().map(|id| self.endpoint(id));
+        found.filter_map(Result::transpose).collect()
+    }
+
+    /// Returns the addresses of this node's endpoints in a network.
+    pub fn endpoint_addresses(&self, network: NetworkId) -> Result<Vec<IpAddr>, StoreError> {
+        self.query(|index| {
+            let records = index
+                .of_network(network)
+                .filter_map(|id| index.records.get(&id));
+            let addresses = records.flat_map(EndpointRecord::addresses);
+            addresses.map(|address| address.0.addr()).collect()
+        })
     }
 
     /// Returns an endpoint of this node.
@@ -141,15 +167,14 @@ impl Store {
         &self,
         find: impl FnOnce(&Index) -> Option<EndpointId>,
     ) -> Result<Option<StoredEndpoint>, StoreError> {
-        let found = {
-            let mut index = self.endpoint_index.lock();
-            let index = match &mut *index {
-                Some(index) => index,
-                none => none.insert(Index::of(self.endpoints()?)),
-            };
-            find(index)
-        };
-        found.map_or(Ok(None), |id| self.endpoint(id))
+        self.query(find)?.map_or(Ok(None), |id| self.endpoint(id))
+    }
+
+    fn query<T>(&self, query: impl FnOnce(&Index) -> T) -> Result<T, StoreError> {
+        Ok(match &mut *self.endpoint_index.lock() {
+            Some(index) => query(index),
+            none => query(none.insert(Index::of(self.endpoints()?))),
+        })
     }
 
     /// Stores an endpoint with its entries, and replaces the previous version.
@@ -211,6 +236,15 @@ mod tests {
         assert_eq!((at(&store, 1), at(&store, 3)), (None, Some(1)));
 
         store.remove_endpoint(EndpointId(2)).unwrap();
+        assert_eq!(
+            store.endpoints_in(NetworkId(1)).unwrap(),
+            [endpoint(1, "db", 3)]
+        );
+        assert_eq!(store.endpoints_in(NetworkId(2)).unwrap(), []);
+        assert_eq!(
+            store.endpoint_addresses(NetworkId(1)).unwrap(),
+            [IpAddr::from([10, 0, 0, 3])]
+        );
         assert_eq!((named(&store, "web"), at(&store, 2)), (None, None));
         store.clear().unwrap();
         assert_eq!(named(&store, "db"), None);

@@ -28,11 +28,9 @@ use crate::{
         watch::WatchFilter,
     },
     driver::{Driver, TableEvent, TableInterest},
-    runtime::{Backoff, Handle, RetryLog, Stopped, clock},
+    runtime::{Backoff, ChangeReader, Handle, RetryLog, Stopped, clock},
 };
 
-/// Maximum number of changes to read at once.
-const READ_MAX: usize = 256;
 /// How long to wait for the entries of other nodes before the first snapshot, if the driver may have entries from before.
 const SYNC_MAX: Duration = Duration::from_secs(2);
 /// First and maximum delay after a batch was rejected.
@@ -124,42 +122,34 @@ impl Feed {
         driver: &dyn Driver,
         initial_sync: &mut Option<oneshot::Sender<()>>,
     ) -> Result<(), Stopped> {
-        let mut newest = self.handle.network_changed(self.network);
-        let mut synced = self.handle.synced();
-        while let Some(after) = self.read {
-            let state = synced.borrow_and_update().get(&self.network).copied();
-            let until = *newest.borrow_and_update();
-            let delivered = self.handle.changes(after, self.filter(), READ_MAX).await?;
-            let Ok(delivered) = delivered else {
+        let Some(after) = self.read else {
+            return Ok(());
+        };
+        let mut reader = ChangeReader::new(self.handle.clone(), self.filter(), after);
+        loop {
+            let Ok(read) = reader.next().await? else {
                 tracing::debug!(network = %self.network, "a driver's feed lagged and lists again");
                 self.read = None;
                 return Ok(());
             };
-            let changes = delivered.changes.into_iter();
+            let changes = read.batch.changes.into_iter();
             let events: Vec<TableEvent> = changes
                 .filter_map(|revised| self.delivered.handle_change(revised.change))
                 .collect();
             self.outbox.push(events);
-            self.read = Some(delivered.next);
+            self.read = Some(read.batch.next);
             self.deliver(driver).await;
             self.show_fed();
-            let has_read_all = delivered.next == after && until <= after;
-            if !has_read_all || self.read.is_none() {
-                continue;
+            if self.read.is_none() {
+                return Ok(());
             }
-            if state == Some(SyncState::Synced)
+            if read.new_state == Some(Some(SyncState::Synced))
                 && let Some(initial_sync) = initial_sync.take()
             {
                 // The receiver may be gone.
                 let _ = initial_sync.send(());
             }
-            let changed = tokio::select! {
-                changed = newest.changed() => changed,
-                changed = synced.changed(), if initial_sync.is_some() => changed,
-            };
-            changed.map_err(|_closed| Stopped)?;
         }
-        Ok(())
     }
 
     fn show_fed(&self) {

@@ -100,10 +100,11 @@ impl ChangeHistory {
         self.changes.newest()
     }
 
-    /// Returns the network of each change after a revision; empty if the revision is too old.
-    pub fn networks_since(&self, after: u64) -> impl Iterator<Item = NetworkId> {
-        let newer = self.changes.after(after).into_iter().flatten();
-        newer.map(|(_, change)| change.network)
+    /// Returns the network of each change after a revision.
+    pub fn networks_since(&self, after: u64) -> Result<impl Iterator<Item = NetworkId>, Lagged> {
+        let newer = self.changes.after(after);
+        let newer = newer.map_err(|oldest| Lagged { oldest })?;
+        Ok(newer.map(|(_, change)| change.network))
     }
 
     /// Returns the changes after a revision. At most `limit` changes are examined.

@@ -111,8 +111,8 @@ impl Follower {
                 _ = setups.changed() => Extent::All,
                 networks = self.changes.changed() => Extent::Networks(networks),
                 changed = self.containers.inspected(&client) => match changed {
-                    true => Extent::All,
-                    false => Extent::Networks(BTreeSet::new()),
+                    Some(container) => Extent::Container(container),
+                    None => Extent::Networks(BTreeSet::new()),
                 },
                 container = self.old_names.expired() => Extent::Container(container),
                 answered = self.dns_probe.next(&client, &self.addresses) => {

@@ -105,19 +105,17 @@ impl Containers {
         }
     }
 
-    /// Waits for the next result; forever if no inspection is in progress. Returns whether the container has changed.
-    pub(super) async fn inspected(&mut self, client: &Client) -> bool {
+    /// Waits for the next result; forever if no inspection is in progress. Returns the container if it has changed.
+    pub(super) async fn inspected(&mut self, client: &Client) -> Option<String> {
         let Some(result) = self.inspections.join_next().await else {
             return std::future::pending().await;
         };
-        let Ok((id, container)) = result else {
-            return false;
-        };
+        let (id, container) = result.ok()?;
         if let Some(next) = self.waiting.pop() {
             self.inspect(client, &next);
         }
         let before = self.known.insert(id.clone(), container).flatten();
-        self.known.get(&id).map(Option::as_ref) != Some(before.as_ref())
+        (self.known.get(&id) != Some(&before)).then_some(id)
     }
 
     /// Removes a container that no longer exists.
