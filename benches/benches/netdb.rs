@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use benches::{
     corpus::{
-        APP, Corpus, READER, Snapshot, WRITER, catch_up, datagrams, db, node, now, settle, take,
+        APP, Corpus, READER, Snapshot, WRITER, catch_up, datagrams, db, deliver_all, node, now,
+        take,
     },
     processor::ProcessorTime,
     work::{NODES, pass_on, put_one},
@@ -15,7 +16,7 @@ use weft::core::{model::NodeId, netdb::NetDb, node::Node};
 /// Number of log entries per measured run: enough to exceed the cache of a core.
 const LOG_ENTRIES: usize = 100_000;
 /// Number of entries of a reader after a run: all new ones, and the attachments of both nodes.
-const HELD: usize = LOG_ENTRIES + 2;
+const STORED: usize = LOG_ENTRIES + 2;
 
 fn main() {
     let mut criterion = ProcessorTime::criterion()
@@ -69,7 +70,7 @@ fn apply(criterion: &mut Criterion<ProcessorTime>) {
                     .handle_datagram(now(), datagram)
                     .expect("the datagram is valid");
             }
-            assert_eq!(reader.netdb().len(), HELD, "every entry has arrived");
+            assert_eq!(reader.netdb().len(), STORED, "every entry has arrived");
             reader
         };
         bencher.iter_batched(|| node(READER, &[WRITER]), open, BatchSize::LargeInput);
@@ -102,7 +103,7 @@ fn write(criterion: &mut Criterion<ProcessorTime>) {
     ] {
         let mut writer = db(WRITER, others);
         corpus.write(&mut writer, READER);
-        settle(&mut writer);
+        deliver_all(&mut writer);
         let (mut count, mut time) = (0, now());
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
@@ -136,7 +137,7 @@ fn read(criterion: &mut Criterion<ProcessorTime>) {
 fn sync(criterion: &mut Criterion<ProcessorTime>) {
     let mut writer = db(WRITER, &[READER]);
     Corpus::new(LOG_ENTRIES).write(&mut writer, READER);
-    settle(&mut writer);
+    deliver_all(&mut writer);
     let snapshot = Snapshot::of(&mut writer);
     let mut group = criterion.benchmark_group("snapshot");
     group.throughput(Throughput::Elements(LOG_ENTRIES as u64));

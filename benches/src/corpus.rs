@@ -34,8 +34,8 @@ pub const VALUE_LEN: usize = 32;
 
 /// Number of puts before the output queue is emptied: fewer than the limit of any queue.
 const PUTS_AT_ONCE: usize = 4_096;
-/// Number of other nodes in a [`crowd`]: so many that a sync first compares parts of the hash tree before it lists logs.
-pub const CROWD: usize = 300;
+/// Number of other nodes in a [`many_owners`]: so many that a sync first compares parts of the hash tree before it lists logs.
+pub const OWNERS: usize = 300;
 /// The time step and the maximum number of steps while a node sends its queue at a limited rate.
 const TICK: Duration = Duration::from_millis(1);
 const TICKS: u32 = 500;
@@ -119,20 +119,20 @@ fn ticks() -> impl Iterator<Item = Now> {
 }
 
 /// Returns all queued messages of `db`.
-fn said(db: &mut NetDb) -> Vec<NetDbRecord> {
-    let mut said: Vec<NetDbRecord> = std::iter::from_fn(|| db.poll_transmit()).collect();
+fn transmitted(db: &mut NetDb) -> Vec<NetDbRecord> {
+    let mut transmitted: Vec<NetDbRecord> = std::iter::from_fn(|| db.poll_transmit()).collect();
     for tick in ticks() {
         db.handle_timeout(tick);
-        said.extend(std::iter::from_fn(|| db.poll_transmit()));
+        transmitted.extend(std::iter::from_fn(|| db.poll_transmit()));
         if db.stats().queued == 0 {
             break;
         }
     }
-    said
+    transmitted
 }
 
 fn pushes_to(db: &mut NetDb, to: NodeId) -> Vec<Vec<u8>> {
-    let pushes = said(db)
+    let pushes = transmitted(db)
         .into_iter()
         .filter(|record| record.to == to && record.kind == RecordKind::PUSH);
     pushes.map(|record| record.body).collect()
@@ -148,7 +148,7 @@ pub fn db(node: NodeId, others: &[NodeId]) -> NetDb {
                 .expect("a new push is valid");
         }
     }
-    settle(&mut db);
+    deliver_all(&mut db);
     db
 }
 
@@ -170,8 +170,8 @@ fn bare(node: NodeId, others: &[NodeId]) -> NetDb {
 }
 
 /// Removes all queued messages and change events.
-pub fn settle(db: &mut NetDb) {
-    said(db);
+pub fn deliver_all(db: &mut NetDb) {
+    transmitted(db);
     while db.poll_stream().is_some() {}
     while db.poll_change().is_some() {}
 }
@@ -264,11 +264,11 @@ impl Snapshot {
     }
 }
 
-/// Creates two members of a network with [`CROWD`] others. [`WRITER`] has all log entries, [`READER`] lacks the newest
+/// Creates two members of a network with [`OWNERS`] others. [`WRITER`] has all log entries, [`READER`] lacks the newest
 /// entry of one log.
-pub fn crowd() -> (NetDb, NetDb) {
-    let owners: Vec<NodeId> = (10..).map(NodeId).take(CROWD).collect();
-    let corpus = Corpus::new(CROWD);
+pub fn many_owners() -> (NetDb, NetDb) {
+    let owners: Vec<NodeId> = (10..).map(NodeId).take(OWNERS).collect();
+    let corpus = Corpus::new(OWNERS);
     let with = |other: NodeId| [&owners[..], &[other]].concat();
     let mut knows = bare(WRITER, &with(READER));
     let mut lacks = bare(READER, &with(WRITER));
@@ -288,8 +288,8 @@ pub fn crowd() -> (NetDb, NetDb) {
             meet(&mut knows, (*owner, &mut db));
         }
     }
-    settle(&mut knows);
-    settle(&mut lacks);
+    deliver_all(&mut knows);
+    deliver_all(&mut lacks);
     assert_ne!(
         knows.root(APP),
         lacks.root(APP),
@@ -428,7 +428,7 @@ mod tests {
         let mut writer = db(WRITER, &[READER]);
         let mut reader = db(READER, &[WRITER]);
         Corpus::new(ENTRIES).write(&mut writer, READER);
-        settle(&mut writer);
+        deliver_all(&mut writer);
 
         catch_up(&mut writer, &mut reader);
 
@@ -440,7 +440,7 @@ mod tests {
         let mut writer = db(WRITER, &[READER]);
         let mut reader = db(READER, &[WRITER]);
         Corpus::new(ENTRIES).write(&mut writer, READER);
-        settle(&mut writer);
+        deliver_all(&mut writer);
         let snapshot = Snapshot::of(&mut writer);
 
         snapshot.take(&mut reader);
@@ -451,7 +451,7 @@ mod tests {
 
     #[test]
     fn sync_finds_one_missing_entry_in_a_large_network() {
-        let (mut knows, mut lacks) = crowd();
+        let (mut knows, mut lacks) = many_owners();
         let mut requests = 0;
 
         fetch(&mut lacks, (WRITER, &mut knows), |_, _| requests += 1);

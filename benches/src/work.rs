@@ -15,7 +15,8 @@ use weft::core::{
 };
 
 use crate::corpus::{
-    self, APP, Corpus, READER, Snapshot, WRITER, crowd, datagrams, db, node, now, settle, take,
+    self, APP, Corpus, READER, Snapshot, WRITER, datagrams, db, deliver_all, many_owners, node,
+    now, take,
 };
 
 /// Number of log entries per operation.
@@ -184,7 +185,7 @@ impl Work {
             }
             Self::Digest => digest(),
             Self::Compare => {
-                let (mut knows, mut lacks) = crowd();
+                let (mut knows, mut lacks) = many_owners();
                 Box::new(move || {
                     corpus::fetch(&mut lacks, (WRITER, &mut knows), |_, _| {});
                     Box::new((knows, lacks))
@@ -253,7 +254,7 @@ fn full() -> (NetDb, Corpus) {
     let corpus = Corpus::new(LOG_ENTRIES);
     let mut writer = db(WRITER, &[READER]);
     corpus.write(&mut writer, READER);
-    settle(&mut writer);
+    deliver_all(&mut writer);
     (writer, corpus)
 }
 
@@ -283,7 +284,7 @@ fn put(others: &[NodeId]) -> Ready {
     let corpus = Corpus::new(LOG_ENTRIES);
     let mut writer = db(WRITER, others);
     corpus.write(&mut writer, READER);
-    settle(&mut writer);
+    deliver_all(&mut writer);
     Box::new(move || {
         let mut now = now();
         for count in 0..LOG_ENTRIES {
@@ -294,10 +295,10 @@ fn put(others: &[NodeId]) -> Ready {
 }
 
 fn digest() -> Ready {
-    let (mut knows, mut lacks) = crowd();
+    let (mut knows, mut lacks) = many_owners();
     corpus::fetch(&mut lacks, (WRITER, &mut knows), |_, _| {});
-    settle(&mut knows);
-    settle(&mut lacks);
+    deliver_all(&mut knows);
+    deliver_all(&mut lacks);
     Box::new(move || {
         let mut now = now();
         let mut compared = 0;

@@ -46,21 +46,21 @@ async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()
 async fn containers_beside_nodes_find_each_other_by_name(
     cluster: &mut Compose,
 ) -> anyhow::Result<()> {
-    let told: Network = cluster.ask(N2, &["network", "create", "told"]).await?;
-    until_listed(cluster, &told).await?;
+    let created: Network = cluster.ask(N2, &["network", "create", "told"]).await?;
+    until_listed(cluster, &created).await?;
     let web: Endpoint = cluster.ask(N1, &enter("web")).await?;
     let _asks: Endpoint = cluster.ask(N3, &enter("asks")).await?;
     let address = web.address.context("no address")?.0.addr().to_string();
     cluster.make_busybox().await?;
     let serve = ["httpd", "-f", "-h", "/www"];
     cluster.start_in_background(N1, &serve).await?;
-    let look = ["nslookup", "web.told", "127.0.0.1"];
+    let lookup = ["nslookup", "web.told", "127.0.0.1"];
     let fetch = ["wget", "-q", "-O", "-", &format!("http://{address}/")];
 
     until(
         "another node resolves the name and reaches the endpoint",
         async || {
-            let found = cluster.spawn_background_tasks(N3, &look).await?;
+            let found = cluster.spawn_background_tasks(N3, &lookup).await?;
             let fetched = cluster.spawn_background_tasks(N3, &fetch).await?;
             let is_so = found.stdout.contains(&address) && fetched.stdout == "hello from web\n";
             Ok(Seen::when(is_so, || format!("{found:?} {fetched:?}")))
@@ -70,7 +70,7 @@ async fn containers_beside_nodes_find_each_other_by_name(
     let leave = ["endpoint", "rm", "told", "web"];
     cluster.weft(N1, &leave).await?.done()?;
     until("the name no longer resolves", async || {
-        let found = cluster.spawn_background_tasks(N3, &look).await?;
+        let found = cluster.spawn_background_tasks(N3, &lookup).await?;
         Ok(Seen::when(found.code != Some(0), || format!("{found:?}")))
     })
     .await?;

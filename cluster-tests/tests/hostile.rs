@@ -57,7 +57,7 @@ async fn million_invalid_datagrams_are_counted_and_get_no_response() -> anyhow::
     })
     .await??;
     until_counted(&cluster[0], &before, &warm).await?;
-    let held = cluster[0].resident()?;
+    let resident = cluster[0].resident()?;
     let done = tokio::task::spawn_blocking(move || {
         warm.throw(DATAGRAMS - WARM_UP)?;
         anyhow::Ok(warm)
@@ -86,11 +86,11 @@ async fn million_invalid_datagrams_are_counted_and_get_no_response() -> anyhow::
     }
     let holds = cluster[0].resident()?;
     println!(
-        "{DATAGRAMS} invalid datagrams: {reasons:?}; memory {held} bytes before, {holds} after"
+        "{DATAGRAMS} invalid datagrams: {reasons:?}; memory {resident} bytes before, {holds} after"
     );
     assert!(
-        holds < held + GROWTH_MAX,
-        "memory grew from {held} to {holds} bytes"
+        holds < resident + GROWTH_MAX,
+        "memory grew from {resident} to {holds} bytes"
     );
     serves(&mut cluster).await?;
     cluster.end().await
@@ -101,7 +101,7 @@ async fn invalid_streams_are_counted_and_get_at_most_a_tls_alert() -> anyhow::Re
     let (mut cluster, _) = founded().await?;
     let node = cluster[0].address();
     let mut rng = StdRng::seed_from_u64(9338);
-    let held = cluster[0].resident()?;
+    let resident = cluster[0].resident()?;
 
     let silent: Vec<TcpStream> = (0..SILENT)
         .map(|_| TcpStream::connect(node))
@@ -132,8 +132,8 @@ async fn invalid_streams_are_counted_and_get_at_most_a_tls_alert() -> anyhow::Re
     drop(silent);
     let holds = cluster[0].resident()?;
     assert!(
-        holds < held + GROWTH_MAX,
-        "memory grew from {held} to {holds} bytes"
+        holds < resident + GROWTH_MAX,
+        "memory grew from {resident} to {holds} bytes"
     );
     serves(&mut cluster).await?;
     cluster.end().await

@@ -199,7 +199,9 @@ async fn request_is_answered_after_its_body_even_if_the_handler_needs_none() {
 async fn names_with_any_characters_reach_their_route() {
     let echo =
         async |super::http::extract::At(network): super::http::extract::At<String>,
-               super::http::extract::Ask(query): super::http::extract::Ask<KeyQuery>| {
+               super::http::extract::QueryString(query): super::http::extract::QueryString<
+            KeyQuery,
+        >| {
             Failure::new(
                 Code::NoSuchNetwork,
                 format!("{network}|{}|{:?}", query.key, query.encoding),
@@ -258,9 +260,9 @@ async fn watch_returns_each_event_and_ends_with_the_daemon() {
         WatchEvent::Change(change()),
         WatchEvent::Lagged,
     ];
-    let told = sent.clone();
+    let reported = sent.clone();
     let watch = async move || {
-        let events = told.map(|event| {
+        let events = reported.map(|event| {
             Ok::<_, Infallible>(Event::default().data(serde_json::to_string(&event).unwrap()))
         });
         Sse::new(stream::iter(events))
@@ -317,9 +319,9 @@ async fn call_without_a_response_times_out() {
 #[tokio::test]
 async fn server_stops_even_with_an_open_request() {
     let arrived = Arc::new(Notify::new());
-    let tell = Arc::clone(&arrived);
+    let notify = Arc::clone(&arrived);
     let never = async move || {
-        tell.notify_one();
+        notify.notify_one();
         std::future::pending::<()>().await;
     };
     let served = Served::start(Router::new().route("/v1/status", get(never))).await;

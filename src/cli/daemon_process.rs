@@ -10,7 +10,7 @@ use crate::api::client::Client;
 /// Maximum time for a daemon to end after it has left: slightly more than the time limit of its own shutdown.
 const ENDED_WITHIN: Duration = Duration::from_secs(20);
 /// Interval between checks of the process.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The first processes of containers that end the container with their child.
 const CONTAINER_INITS: [&str; 4] = ["docker-init", "tini", "dumb-init", "catatonit"];
 
@@ -43,7 +43,7 @@ impl DaemonProcess {
                 "this node has left the cluster, but its daemon (process {}) is still running: stop it before you start another",
                 self.pid
             );
-            sleep(LOOK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
         }
         Ok(())
     }

@@ -40,7 +40,7 @@ pub(super) async fn run(
             output.answer(&all, |all| show(all))?;
             match all.iter().all(|one| one.as_desired) {
                 true => Ok(()),
-                false => Err(CliError::Told(Exit::Failed)),
+                false => Err(CliError::Reported(Exit::Failed)),
             }
         }
     }
@@ -135,14 +135,14 @@ fn show_last(one: &Dataplane) -> String {
     };
     let ago = Duration::from_millis(last.ago_ms).as_secs_f64();
     let took = Duration::from_micros(last.took_us).as_secs_f64() * 1_000.0;
-    let came = match (&last.error, last.steps) {
+    let result = match (&last.error, last.steps) {
         (Some(error), _) => Tone::Bad.paint(error),
         (None, Some(0)) => "no changes needed".to_owned(),
         (None, steps) => format!("{} steps", steps.unwrap_or_default()),
     };
     let (count, failures) = (one.reconciliations, one.failures);
     format!(
-        "reconciled {ago:.1} s ago ({}), in {took:.1} ms: {came}; {count} times since the start, {failures} failed",
+        "reconciled {ago:.1} s ago ({}), in {took:.1} ms: {result}; {count} times since the start, {failures} failed",
         last.why
     )
 }

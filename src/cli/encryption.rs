@@ -13,7 +13,7 @@ const PEERS_MAX: usize = 10;
 /// Shows the implementation, and each peer on its own line.
 pub(super) fn show_encryption(status: &EncryptionStatus) -> String {
     let mut lines = vec![match &status.problem {
-        Some(problem) => Tone::Doubtful.paint(&format!(
+        Some(problem) => Tone::Warning.paint(&format!(
             "this node cannot join encrypted networks: {problem}"
         )),
         None => status.implementation.clone(),
@@ -33,7 +33,7 @@ pub(super) fn show_encryption(status: &EncryptionStatus) -> String {
 fn show_peer(peer: &EncryptionPeer) -> String {
     let handshake = match peer.handshake_age_s {
         Some(age) => format!("handshake {age} s ago"),
-        None => Tone::Doubtful.paint("no handshake"),
+        None => Tone::Warning.paint("no handshake"),
     };
     let [sent, received] = [peer.sent_bytes, peer.received_bytes].map(DecimalBytes);
     format!(

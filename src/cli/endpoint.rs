@@ -161,7 +161,7 @@ fn show_detail(detail: &EndpointDetail) -> String {
                 None => lacking.node.to_string(),
             };
             let names: Vec<String> = applied.lacking.iter().map(name).collect();
-            Tone::Doubtful.paint(&format!("all except possibly {}", names.join(", ")))
+            Tone::Warning.paint(&format!("all except possibly {}", names.join(", ")))
         }
     };
     let dataplane = detail.dataplane.as_ref().map(debug::show_one);

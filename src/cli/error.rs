@@ -41,7 +41,7 @@ pub(super) enum CliError {
     Failed(#[from] anyhow::Error),
     /// The command has already printed the error.
     #[error("the command failed")]
-    Told(Exit),
+    Reported(Exit),
 }
 
 impl CliError {
@@ -59,7 +59,7 @@ impl CliError {
             Self::Config(_) | Self::Usage(_) => Exit::Usage,
             Self::Refused(failure) => failure.code.exit(),
             Self::Output(_) | Self::Failed(_) => Exit::Failed,
-            Self::Told(exit) => *exit,
+            Self::Reported(exit) => *exit,
         }
     }
 
@@ -87,14 +87,14 @@ impl CliError {
             Self::Usage(_) => "usage",
             Self::Refused(failure) => failure.code.as_str(),
             Self::Output(_) => "output",
-            Self::Failed(_) | Self::Told(_) => Code::Failed.as_str(),
+            Self::Failed(_) | Self::Reported(_) => Code::Failed.as_str(),
         }
     }
 
     /// Returns the text for standard error, or `None` if the command has already printed the error.
     pub(super) fn report(&self, json: bool) -> Option<String> {
-        let is_told = match self {
-            Self::Told(_) => true,
+        let is_reported = match self {
+            Self::Reported(_) => true,
             // The reader has closed the pipe, as `head` does.
             Self::Output(error) => error.kind() == io::ErrorKind::BrokenPipe,
             Self::Client(_)
@@ -103,7 +103,7 @@ impl CliError {
             | Self::Refused(_)
             | Self::Failed(_) => false,
         };
-        (!is_told).then(|| match self.refusal() {
+        (!is_reported).then(|| match self.refusal() {
             _ if !json => format!("weft: {self}"),
             Some(failure) => as_json(failure).to_string(),
             None => in_json(self.code(), &self.to_string()),

@@ -82,7 +82,7 @@ fn show(pools: &[Pool]) -> String {
     for pool in pools {
         let (tone, state) = match pool.percent {
             FULL_FROM.. => (Tone::Bad, "full"),
-            _ if pool.low => (Tone::Doubtful, "low"),
+            _ if pool.low => (Tone::Warning, "low"),
             _ => (Tone::Plain, "ok"),
         };
         let cells = [

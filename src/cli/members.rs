@@ -56,7 +56,7 @@ pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
     for member in members {
         let tone = match member.state {
             MemberState::Alive => Tone::Plain,
-            MemberState::Suspect => Tone::Doubtful,
+            MemberState::Suspect => Tone::Warning,
             MemberState::Down => Tone::Bad,
             MemberState::Left => Tone::Faint,
         };

@@ -57,7 +57,7 @@ pub fn run() -> ExitCode {
     }
     let args = match Args::try_parse() {
         Ok(args) => args,
-        Err(refused) => return misunderstood(&refused),
+        Err(refused) => return report_usage(&refused),
     };
     let json = args.global.json;
     // Before the runtime starts threads: only a process with one thread can enter a user namespace.
@@ -136,7 +136,7 @@ async fn dispatch(args: Args, isolated: Result<(), String>) -> Result<(), CliErr
 }
 
 /// Prints the result of clap: help and version to standard output, errors to standard error, as JSON with `--json`.
-fn misunderstood(refused: &clap::Error) -> ExitCode {
+fn report_usage(refused: &clap::Error) -> ExitCode {
     if !refused.use_stderr() {
         let _ = refused.print();
         return ExitCode::SUCCESS;

@@ -174,12 +174,12 @@ fn with_gateways(subnets: &[Prefix], gateways: &[IpAddr]) -> Result<Vec<CreateSu
         })
         .collect();
     for gateway in gateways {
-        let lies_in = |requested: &&mut CreateSubnet| {
+        let location = |requested: &&mut CreateSubnet| {
             requested
                 .prefix
                 .is_some_and(|prefix| prefix.0.contains(gateway))
         };
-        let Some(requested) = requests.iter_mut().find(lies_in) else {
+        let Some(requested) = requests.iter_mut().find(location) else {
             return Err(CliError::Usage(format!(
                 "gateway {gateway} is not in any of the subnets"
             )));
@@ -195,12 +195,12 @@ fn with_gateways(subnets: &[Prefix], gateways: &[IpAddr]) -> Result<Vec<CreateSu
 
 fn add_ranges(subnets: &mut [CreateSubnet], ranges: &[Prefix]) -> Result<(), CliError> {
     for range in ranges {
-        let lies_in = |requested: &&mut CreateSubnet| {
+        let location = |requested: &&mut CreateSubnet| {
             requested
                 .prefix
                 .is_some_and(|prefix| prefix.0.contains(&range.0))
         };
-        let Some(requested) = subnets.iter_mut().find(lies_in) else {
+        let Some(requested) = subnets.iter_mut().find(location) else {
             return Err(CliError::Usage(format!(
                 "range {range} is not in any of the subnets"
             )));
@@ -216,12 +216,12 @@ fn add_ranges(subnets: &mut [CreateSubnet], ranges: &[Prefix]) -> Result<(), Cli
 
 fn add_reserved(subnets: &mut [CreateSubnet], reserved: &[IpAddr]) -> Result<(), CliError> {
     for address in reserved {
-        let lies_in = |requested: &&mut CreateSubnet| {
+        let location = |requested: &&mut CreateSubnet| {
             requested
                 .prefix
                 .is_some_and(|prefix| prefix.0.contains(address))
         };
-        let Some(requested) = subnets.iter_mut().find(lies_in) else {
+        let Some(requested) = subnets.iter_mut().find(location) else {
             return Err(CliError::Usage(format!(
                 "auxiliary address {address} is not in any of the subnets"
             )));
@@ -245,9 +245,9 @@ fn show_listed(networks: &[ListedNetwork]) -> String {
     for listed in networks {
         let (tone, sync) = match listed.sync {
             Some(SyncState::Synced) => (Tone::Plain, SyncState::Synced.as_str()),
-            Some(SyncState::Syncing) => (Tone::Doubtful, SyncState::Syncing.as_str()),
+            Some(SyncState::Syncing) => (Tone::Warning, SyncState::Syncing.as_str()),
             Some(SyncState::Degraded) => (Tone::Bad, SyncState::Degraded.as_str()),
-            None => (Tone::Doubtful, "-"),
+            None => (Tone::Warning, "-"),
         };
         let mut cells = cells(&listed.network);
         cells.extend([listed.setup.as_str().to_owned(), sync.to_owned()]);
@@ -282,19 +282,19 @@ fn cells(network: &Network) -> Vec<String> {
 fn show_detail(detail: &NetworkDetail) -> String {
     let setup = match &detail.setup {
         Setup::Ready => Tone::Good.paint("ready"),
-        Setup::Pending { reason: None } => Tone::Doubtful.paint("pending"),
+        Setup::Pending { reason: None } => Tone::Warning.paint("pending"),
         Setup::Pending {
             reason: Some(reason),
         } => Tone::Bad.paint(&format!("pending: {reason}")),
-        Setup::Removing => Tone::Doubtful.paint("removing"),
+        Setup::Removing => Tone::Warning.paint("removing"),
     };
     let sync = match detail.sync {
         Some(SyncState::Synced) => Tone::Good.paint("synced"),
-        Some(SyncState::Syncing) => Tone::Doubtful.paint("syncing: entries may be missing"),
+        Some(SyncState::Syncing) => Tone::Warning.paint("syncing: entries may be missing"),
         Some(SyncState::Degraded) => {
             Tone::Bad.paint("degraded: a member does not answer, entries may be missing")
         }
-        None => Tone::Doubtful.paint("not attached"),
+        None => Tone::Warning.paint("not attached"),
     };
     let options: String = detail
         .network

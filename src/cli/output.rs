@@ -20,7 +20,7 @@ pub(super) enum Tone {
     /// A healthy state.
     Good,
     /// A state that may need attention.
-    Doubtful,
+    Warning,
     /// An error.
     Bad,
     /// Less important text.
@@ -34,7 +34,7 @@ impl Tone {
         match self {
             Self::Plain => Style::new(),
             Self::Good => AnsiColor::Green.on_default(),
-            Self::Doubtful => AnsiColor::Yellow.on_default(),
+            Self::Warning => AnsiColor::Yellow.on_default(),
             Self::Bad => AnsiColor::Red.on_default(),
             Self::Faint => Style::new().dimmed(),
             Self::Heading => Style::new().bold(),

@@ -43,17 +43,17 @@ pub(super) async fn status(client: &Client, output: Output, check: bool) -> Resu
     }
     let is_usable = status.ready && status.leader.is_some() && !status.disk.full;
     if !is_usable || !status.problems.is_empty() {
-        return Err(CliError::Told(Exit::Unavailable));
+        return Err(CliError::Reported(Exit::Unavailable));
     }
     match status.docker {
         Some(docker) if !docker.problems.is_empty() => {
-            return Err(CliError::Told(Exit::Conflict));
+            return Err(CliError::Reported(Exit::Conflict));
         }
         Some(_) | None => {}
     }
     match status.dataplane.map(|dataplane| dataplane.state) {
         Some(DataplaneReadiness::Degraded | DataplaneReadiness::Unavailable) => {
-            Err(CliError::Told(Exit::Unavailable))
+            Err(CliError::Reported(Exit::Unavailable))
         }
         Some(DataplaneReadiness::Ready | DataplaneReadiness::Disabled) | None => Ok(()),
     }
@@ -118,7 +118,7 @@ fn show_status(status: &Status, names: &Names, voters: Option<&Voters>) -> Strin
     let readiness = if status.ready {
         Tone::Good.paint("ready")
     } else {
-        Tone::Doubtful.paint("not ready")
+        Tone::Warning.paint("not ready")
     };
     let leader = match status.leader {
         Some(leader) => names.show(leader),
@@ -177,7 +177,7 @@ fn show_status(status: &Status, names: &Names, voters: Option<&Voters>) -> Strin
         .collect();
     let warnings = status.warnings.iter();
     let warnings: Vec<_> = warnings
-        .map(|warning| ("warning", Tone::Doubtful.paint(warning)))
+        .map(|warning| ("warning", Tone::Warning.paint(warning)))
         .collect();
     lines
         .iter()
@@ -215,7 +215,7 @@ pub(super) fn show_dataplane(dataplane: &DataplaneStatus) -> String {
     };
     let problems = dataplane.problems.iter().cloned();
     let warnings = dataplane.warnings.iter();
-    let warnings = warnings.map(|warning| Tone::Doubtful.paint(warning));
+    let warnings = warnings.map(|warning| Tone::Warning.paint(warning));
     let lines = std::iter::once(state).chain(problems).chain(warnings);
     let lines: Vec<String> = lines.collect();
     lines.join("\n           ")
@@ -225,10 +225,10 @@ pub(super) fn show_dataplane(dataplane: &DataplaneStatus) -> String {
 pub(super) fn show_docker(docker: &DockerEngine) -> String {
     let engine = match &docker.version {
         Some(version) => format!("engine {version}"),
-        None => Tone::Doubtful.paint("not running"),
+        None => Tone::Warning.paint("not running"),
     };
     let untested = docker.untested.iter();
-    let untested = untested.map(|what| Tone::Doubtful.paint(what));
+    let untested = untested.map(|what| Tone::Warning.paint(what));
     let problems = docker.problems.iter();
     let problems = problems.map(|what| Tone::Bad.paint(what));
     let mut all = vec![engine];
@@ -262,7 +262,7 @@ fn show_voters(raft: &RaftStatus, names: &Names, voters: Option<&Voters>) -> Str
 fn show_cluster(status: &Status) -> String {
     let state = match status.cluster_sync {
         Some(state @ SyncState::Synced) => Tone::Good.paint(state.as_str()),
-        Some(state @ SyncState::Syncing) => Tone::Doubtful.paint(state.as_str()),
+        Some(state @ SyncState::Syncing) => Tone::Warning.paint(state.as_str()),
         Some(state @ SyncState::Degraded) => Tone::Bad.paint(state.as_str()),
         None => return status.cluster.to_string(),
     };
@@ -282,7 +282,7 @@ fn show_members(members: &MemberCounts) -> String {
         "this node was isolated: {} of the down members may be alive; check its network",
         members.doubted
     );
-    format!("{counts}; {}", Tone::Doubtful.paint(&text))
+    format!("{counts}; {}", Tone::Warning.paint(&text))
 }
 
 /// Returns the first count, and the others that are not zero.

@@ -249,7 +249,7 @@ fn owner(owner: NodeId, ours: bool, names: &Names) -> String {
 fn show_state(state: Option<SyncState>) -> String {
     match state {
         Some(SyncState::Synced) => Tone::Faint.paint("-- synced: the list is complete --"),
-        Some(SyncState::Syncing) => Tone::Doubtful.paint("-- syncing: entries may be missing --"),
+        Some(SyncState::Syncing) => Tone::Warning.paint("-- syncing: entries may be missing --"),
         Some(SyncState::Degraded) => {
             Tone::Bad.paint("-- degraded: a member does not answer, entries may be missing --")
         }

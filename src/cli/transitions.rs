@@ -91,7 +91,7 @@ fn show_transition(transition: &Transition) -> String {
 fn tone(what: What) -> Tone {
     match what {
         What::Joined | What::Refuted | What::Returned => Tone::Good,
-        What::Suspected | What::Restarted => Tone::Doubtful,
+        What::Suspected | What::Restarted => Tone::Warning,
         What::Down => Tone::Bad,
         What::Left | What::Forgotten => Tone::Faint,
     }
@@ -251,7 +251,7 @@ mod tests {
             by_name: None,
             ..transition(What::Joined, Why::Listed)
         };
-        for (transition, said) in [
+        for (transition, reported) in [
             (
                 transition(What::Suspected, Why::NoAnswer),
                 "suspected n3: n1 received no ack to a probe, and no response on a stream",
@@ -273,7 +273,7 @@ mod tests {
             let shown = show_event(&MemberEvent::Transition(transition), Vec::new());
 
             let shown = anstream::adapter::strip_str(&shown).to_string();
-            assert_eq!(shown, format!("19:41:51.042Z {said}  (revision 7)"));
+            assert_eq!(shown, format!("19:41:51.042Z {reported}  (revision 7)"));
         }
     }
 

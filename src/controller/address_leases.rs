@@ -132,13 +132,13 @@ impl AddressLeases {
                 LeaseStep::Allocated { address, .. } | LeaseStep::Transferred(address) => {
                     return Ok(Some(address));
                 }
-                LeaseStep::Rejected(refused) => return Err(not_to_be_had(network, refused)),
+                LeaseStep::Rejected(refused) => return Err(address_error(network, refused)),
                 LeaseStep::Done => return Ok(None),
             };
             let used = self.used_addresses(network.id).await?;
             let (answer, refused) = match self.propose_lease(question).await {
                 Ok(outcome) => (LeaseAnswer::Applied(outcome), None),
-                Err(error) => (what_it_means(&error), Some(error)),
+                Err(error) => (lease_answer(&error), Some(error)),
             };
             step = leases.handle_answer(
                 (network, node),
@@ -331,7 +331,7 @@ impl AddressLeases {
 }
 
 /// Converts the error of a proposal to its meaning for the leases of this node.
-fn what_it_means(error: &ControllerError) -> LeaseAnswer {
+fn lease_answer(error: &ControllerError) -> LeaseAnswer {
     if let ControllerError::Refused(AllocatorError::NoFreeAddress(_)) = error {
         LeaseAnswer::NothingFree
     } else if changes_nothing(error) {
@@ -374,7 +374,7 @@ fn alone(
     }
 }
 
-fn not_to_be_had(network: &NetworkRecord, refused: AddressError) -> ControllerError {
+fn address_error(network: &NetworkRecord, refused: AddressError) -> ControllerError {
     match refused {
         AddressError::InUse(address) => ControllerError::AddressInUse { address },
         AddressError::OutOfRange { address, .. } => {

@@ -11,8 +11,8 @@ use bincode::{Decode, Encode};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    AddressLeases, ControllerError, EngineEndpoints, address_leases::APPLIED_WITHIN, engine::has,
-    keys::Request, pools::blocks_table,
+    AddressLeases, ControllerError, EngineEndpoints, address_leases::APPLIED_WITHIN, keys::Request,
+    lookups::has_address, table_names::blocks_table,
 };
 use crate::{
     core::{
@@ -137,7 +137,7 @@ impl AddressLeases {
     ) -> Result<Option<String>, ControllerError> {
         let endpoints = self.context.endpoints_of(network).await?;
         let mut endpoints = endpoints.into_iter();
-        let found = endpoints.find(|endpoint| has(&endpoint.record, network, address));
+        let found = endpoints.find(|endpoint| has_address(&endpoint.record, network, address));
         let Some(found) = found else { return Ok(None) };
         let node = self.node_name(found.node).await?;
         Ok(Some(format!(

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Context, ControllerError, Setup, attachment::ignore_refusal, ipam::for_driver};
+use super::{Context, ControllerError, Setup, error::ignore_refusal, ipam::for_driver};
 use crate::{
     core::{
         allocator::Action,

@@ -8,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Context, ControllerError, Endpoints, EngineEndpoints, EntryPublisher, IpamDrivers,
     NetworkAllocators, NetworkTables, Setup, encryption,
-    feed::{Fed, Feed},
+    error::ignore_refusal,
+    feed::{Feed, FeedPositions},
     ipam::{Ipam, for_driver},
     ipam_journal::ReleaseScope,
 };
@@ -17,7 +18,7 @@ use crate::{
         model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
         netdb::WriteError,
     },
-    driver::{Driver, DriverError, Kind, NodePlace, Registry, Scope, TableInterest},
+    driver::{Driver, Kind, NodePlace, Registry, Scope, TableInterest},
     runtime::{Backoff, PutError, RetryLog, Stopped},
     store::{NetworkIntent, StoredEndpoint},
 };
@@ -39,7 +40,7 @@ pub struct NetworkAttachments {
     pub(super) engine: Arc<EngineEndpoints>,
     pub(super) tables: NetworkTables,
     /// For each network, the events that its driver has received.
-    pub(super) fed: Fed,
+    pub(super) feed_positions: FeedPositions,
 }
 
 impl NetworkAttachments {
@@ -62,8 +63,8 @@ impl NetworkAttachments {
         self.context.setups.send_modify(|setups| {
             setups.remove(&id);
         });
-        self.fed.send_modify(|fed| {
-            fed.remove(&id);
+        self.feed_positions.send_modify(|feed_positions| {
+            feed_positions.remove(&id);
         });
         self.tables.driver_tables.send_modify(|of| {
             of.remove(&id);
@@ -78,7 +79,7 @@ impl NetworkAttachments {
         let mut feed = Feed::new(
             self.context.parts.handle.clone(),
             record.borrow().id,
-            self.fed.clone(),
+            self.feed_positions.clone(),
         );
         loop {
             let network = &record.borrow_and_update().clone();
@@ -93,19 +94,21 @@ impl NetworkAttachments {
             self.tables.driver_tables.send_modify(|of| {
                 of.insert(network.id, tables);
             });
-            let (told, all_delivered) = oneshot::channel();
-            let fed = async {
+            let (initial_sync, all_delivered) = oneshot::channel();
+            let feed_positions = async {
                 if ready.interests.is_empty() {
-                    drop(told);
+                    drop(initial_sync);
                 } else {
                     // Ends with the node.
-                    let _ = feed.run(&*ready.driver, &ready.interests, told).await;
+                    let _ = feed
+                        .run(&*ready.driver, &ready.interests, initial_sync)
+                        .await;
                 }
                 std::future::pending::<()>().await;
             };
-            let fed = async {
+            let feed_positions = async {
                 tokio::select! {
-                    () = fed => {}
+                    () = feed_positions => {}
                     () = ready.session.cancelled() => {}
                     () = ready.driver.watch_over() => {}
                     Ok(()) = record.changed() => {
@@ -116,14 +119,14 @@ impl NetworkAttachments {
                     _stopped = self.send_node_changes(&*ready.driver) => std::future::pending().await,
                 }
             };
-            let settled = self.settle(&ready, network, all_delivered);
+            let completed = self.complete_setup(&ready, network, all_delivered);
             let sandboxes = async {
                 tokio::select! {
                     () = self.leave_with_sandboxes(&*ready.driver, network) => {}
                     () = ready.session.cancelled() => {}
                 }
             };
-            tokio::join!(fed, settled, sandboxes);
+            tokio::join!(feed_positions, completed, sandboxes);
             if has_changed {
                 tracing::info!(network = %network.name, "turning on the encryption of the network");
                 continue;
@@ -178,20 +181,20 @@ impl NetworkAttachments {
 
     /// Restores the stored endpoints in the driver. Notifies the driver when it also has all entries of other nodes. Ends at the
     /// latest with the driver's session.
-    async fn settle(
+    async fn complete_setup(
         &self,
         ready: &Ready,
         network: &NetworkRecord,
         all_delivered: oneshot::Receiver<()>,
     ) {
         self.restore_with_retries(ready, network).await;
-        let settled = async {
+        let completed = async {
             // A driver without tables of interest receives no entries.
             let _ = all_delivered.await;
             report_initial_sync(&*ready.driver, network).await;
         };
         tokio::select! {
-            () = settled => {}
+            () = completed => {}
             () = ready.session.cancelled() => {}
         }
     }
@@ -288,7 +291,7 @@ impl NetworkAttachments {
                 .await?;
             tracing::info!(network = %network.name, endpoint = %record.name, "deleted an incomplete endpoint of an earlier run");
         }
-        self.ipam.return_asked(network, ReleaseScope::All).await
+        self.ipam.release_intents(network, ReleaseScope::All).await
     }
 
     /// Disconnects endpoints when their sandbox is deleted. Does not end.
@@ -350,7 +353,7 @@ impl NetworkAttachments {
                 let leaving: Vec<Prefix> = record.addresses().collect();
                 let address_owner = (record.id, Some(record.mac));
                 self.ipam
-                    .note_leaving(&ipam, network, (address_owner, &leaving))
+                    .store_release_intents(&ipam, network, (address_owner, &leaving))
                     .await?;
             }
             self.context
@@ -408,8 +411,8 @@ impl NetworkAttachments {
 
     /// For each network, follows the position in this node's history up to which its driver has received the entries of other
     /// nodes. Networks are missing if their driver has no tables of interest.
-    pub fn fed(&self) -> watch::Receiver<BTreeMap<NetworkId, u64>> {
-        self.fed.subscribe()
+    pub fn feed_positions(&self) -> watch::Receiver<BTreeMap<NetworkId, u64>> {
+        self.feed_positions.subscribe()
     }
 
     /// Notifies a driver with cluster-wide connectivity of each node that joins, leaves or fails. Ends only with the node.
@@ -476,17 +479,6 @@ impl Used {
         for (kind, name) in self.0 {
             registry.release(kind, &name);
         }
-    }
-}
-
-/// Ignores a driver's refusal to delete an object: the cluster has removed it.
-pub(super) fn ignore_refusal(outcome: Result<(), DriverError>) -> Result<(), DriverError> {
-    match outcome {
-        Err(error @ DriverError::Refused { .. }) => {
-            tracing::warn!(%error, "a driver refused to delete a removed object, ignored");
-            Ok(())
-        }
-        other => other,
     }
 }
 

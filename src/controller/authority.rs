@@ -18,7 +18,8 @@ use tokio::{
 };
 
 use super::{
-    Certificates, Context, ControllerError, Owner, TrustClient, entropy,
+    Certificates, Context, ControllerError, Owner, TrustClient,
+    context::entropy,
     keys::{ASK_AGAIN, NEWEST_WITHIN, REQUESTS_MAX, Request},
 };
 use crate::{
@@ -40,10 +41,10 @@ use crate::{
 };
 
 /// How often the leader checks whether a rotation is in progress.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a request waits for the end of a rotation. The rotation continues without the caller.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Answer of a voter with the certificate authorities.
 #[derive(Clone, Encode, Decode)]
@@ -118,8 +119,8 @@ impl AuthorityRotation {
         &self,
         skips_unreachable: bool,
     ) -> Result<AuthorityChange, ControllerError> {
-        self.ask_to_succeed(skips_unreachable).await?;
-        let until = Instant::now() + PATIENCE;
+        self.request_rotation(skips_unreachable).await?;
+        let until = Instant::now() + TIME_LIMIT;
         loop {
             let newest = self.newest_authorities().await?;
             if newest.agreed.other.is_none() || Instant::now() >= until {
@@ -155,7 +156,7 @@ impl AuthorityRotation {
     }
 
     /// Asks the leader to start a rotation.
-    async fn ask_to_succeed(&self, skips_unreachable: bool) -> Result<(), ControllerError> {
+    async fn request_rotation(&self, skips_unreachable: bool) -> Result<(), ControllerError> {
         let leader = self
             .context
             .parts
@@ -231,17 +232,17 @@ impl AuthorityRotation {
             let Some(agreed) = under_way else {
                 change = None;
                 self.lacking.send_replace(BTreeSet::new());
-                sleep(LOOK_EVERY).await;
+                sleep(CHECK_INTERVAL).await;
                 continue;
             };
-            let life = self.context.parts.lives.certificate;
+            let life = self.context.parts.lifetimes.certificate;
             let machine = change.get_or_insert_with(|| CaRotationPlanner::new(life));
             match self.take_step(machine, &agreed).await {
                 Ok(true) => {}
                 Ok(false) => change = None,
                 Err(error) => {
                     tracing::warn!(%error, "rotation of the certificate authority failed, retrying");
-                    sleep(LOOK_EVERY).await;
+                    sleep(CHECK_INTERVAL).await;
                 }
             }
         }
@@ -259,7 +260,7 @@ impl AuthorityRotation {
         match change.step(agreed, &present, self.context.parts.clock.now()) {
             CaRotationStep::Distribute(members) => {
                 self.lacking.send_replace(members.clone());
-                for (node, has) in self.have_trusted(members, &others, version).await {
+                for (node, has) in self.distribute_authorities(members, &others, version).await {
                     change.handle_trust(node, has);
                 }
             }
@@ -303,13 +304,13 @@ impl AuthorityRotation {
     }
 
     /// Asks members to trust the committed authorities. Returns the state of the members that answered.
-    async fn have_trusted(
+    async fn distribute_authorities(
         &self,
         members: BTreeSet<NodeId>,
         others: &BTreeMap<NodeId, SocketAddr>,
         version: u64,
     ) -> Vec<(NodeId, MemberTrust)> {
-        let told = stream::iter(members).map(|node| async move {
+        let responses = stream::iter(members).map(|node| async move {
             if node == self.context.parts.node {
                 return Some((node, self.update_trust(version, node).await.ok()?));
             }
@@ -317,8 +318,8 @@ impl AuthorityRotation {
             let answer = self.trust.ask(peer, &Request::Trust(version)).await?;
             Some((node, codec::decode(&answer).ok()?))
         });
-        let told: Vec<_> = told.buffer_unordered(REQUESTS_MAX).collect().await;
-        told.into_iter().flatten().collect()
+        let responses: Vec<_> = responses.buffer_unordered(REQUESTS_MAX).collect().await;
+        responses.into_iter().flatten().collect()
     }
 
     /// Trusts this version of the authorities or a later one, renews the certificate if necessary, and returns the state of this

@@ -37,12 +37,12 @@ impl Context {
         limit: Duration,
     ) -> Result<AppliedView, ControllerError> {
         let began = self.now();
-        let settled = self.removals.settled(network);
-        let settled = tokio::time::timeout(limit, settled).await.is_ok();
+        let until_done = self.removals.until_done(network);
+        let until_done = tokio::time::timeout(limit, until_done).await.is_ok();
         let left = limit.saturating_sub(self.now().saturating_duration_since(began));
         let (version, applied) = self.parts.handle.applied(network, left).await?;
         let lacking: Vec<NodeId> = match applied {
-            BarrierResult::Everywhere if settled => Vec::new(),
+            BarrierResult::Everywhere if until_done => Vec::new(),
             BarrierResult::Everywhere => self.other_members(network).await?,
             BarrierResult::TimedOut(nodes) => nodes.into_iter().collect(),
         };

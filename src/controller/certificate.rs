@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use bincode::{Decode, Encode};
 use tokio::time::timeout;
 
-use super::{Context, ControllerError, TrustClient, entropy, keys::Request};
+use super::{Context, ControllerError, TrustClient, context::entropy, keys::Request};
 use crate::{
     core::{
         allocator::Action,
@@ -183,7 +183,7 @@ impl Certificates {
 
     async fn ask_certificate(&self, csr_der: Vec<u8>) -> Result<Certified, RenewError> {
         let validity = self.context.parts.tls.validity();
-        let is_valid = validity.standing(self.certificate_time()) == CertificateStatus::Valid;
+        let is_valid = validity.status(self.certificate_time()) == CertificateStatus::Valid;
         match self.ask_to_certify(csr_der.clone()).await {
             // There may be a leader that rejects the certificate.
             Err(RenewError::NoLeader) if !is_valid && self.holds_authority() => {
@@ -230,7 +230,7 @@ impl Certificates {
             .await?
             .renewed(ca_cert_der, cert_der)?;
         let validity = Tls::new(&renewed)?.validity();
-        if validity.standing(self.certificate_time()) != CertificateStatus::Valid {
+        if validity.status(self.certificate_time()) != CertificateStatus::Valid {
             return Err(RenewError::Clocks);
         }
         self.trust.replace_credentials(renewed).await?;
@@ -298,7 +298,7 @@ impl Certificates {
             name,
             (
                 self.certificate_time(),
-                self.context.parts.lives.certificate,
+                self.context.parts.lifetimes.certificate,
             ),
         )?;
         Ok(Certified {
@@ -310,7 +310,7 @@ impl Certificates {
 
 /// Logs a failed renewal, with the remaining time.
 fn log_failure(error: &RenewError, validity: Validity, now: UnixMillis) {
-    match validity.standing(now) {
+    match validity.status(now) {
         CertificateStatus::Expired => tracing::warn!(
             %error,
             "this node's certificate has expired and other nodes reject its connections: check the clock, then start the node with --join HOST:PORT --token TOKEN"

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
+use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
@@ -14,6 +15,7 @@ use crate::{
         model::{Instant, NetworkId, NetworkRecord},
     },
     raft::ProposeError,
+    runtime::clock,
     store::{Store, StoreError},
 };
 
@@ -163,4 +165,13 @@ impl Context {
         let reached = setups.wait_for(|setups| wanted(setups.get(&network)));
         matches!(tokio::time::timeout(deadline, reached).await, Ok(Ok(_)))
     }
+}
+
+/// Creates a random number generator for secrets, seeded by the operating system.
+pub(super) fn entropy() -> StdRng {
+    let mut seed = [0; 32];
+    for part in seed.chunks_exact_mut(size_of::<u64>()) {
+        part.copy_from_slice(&clock::seed().to_le_bytes());
+    }
+    StdRng::from_seed(seed)
 }

@@ -17,12 +17,12 @@ use crate::{
 };
 
 /// Interval at which new warnings are logged.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl DriverReports {
     /// Logs each warning when it begins and when it ends.
     pub(super) async fn log_dataplane_warnings(self) -> Result<(), Stopped> {
-        let mut ticks = tokio::time::interval(LOOK_EVERY);
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut logged = Vec::new();
         loop {

@@ -35,12 +35,12 @@ pub enum MessageDirection {
 /// Decodes bytes as every type that a service may receive or return, and encodes each result again.
 ///
 /// Messages of the network database are tested with [`Node::handle_stream`](crate::core::node::Node::handle_stream).
-pub fn decode_any(service: Service, said: MessageDirection, bytes: &[u8]) -> Vec<Vec<u8>> {
+pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -> Vec<Vec<u8>> {
     let of_raft = |service| {
-        let read = raft::decode_any(service, said == MessageDirection::Request, bytes);
+        let read = raft::decode_any(service, direction == MessageDirection::Request, bytes);
         read.map(Vec::from)
     };
-    let read = match (service, said) {
+    let read = match (service, direction) {
         (Service::Sync | Service::Datagrams, _) => vec![],
         (Service::Raft, _) => vec![of_raft(raft::RaftService::Raft)],
         (Service::Propose, _) => vec![of_raft(raft::RaftService::Propose)],
@@ -49,28 +49,30 @@ pub fn decode_any(service: Service, said: MessageDirection, bytes: &[u8]) -> Vec
             vec![request.map(|request| codec::encode(&request))]
         }
         (Service::Join, MessageDirection::Answer) => vec![
-            again::<JoinReply>(bytes),
-            again::<TokenAnswer>(bytes),
-            again::<WholeTokenAnswer>(bytes),
+            round_trip::<JoinReply>(bytes),
+            round_trip::<TokenAnswer>(bytes),
+            round_trip::<WholeTokenAnswer>(bytes),
         ],
         (Service::Reachability, MessageDirection::Request) => {
-            vec![again::<ReachabilityRequest>(bytes)]
+            vec![round_trip::<ReachabilityRequest>(bytes)]
         }
-        (Service::Reachability, MessageDirection::Answer) => vec![again::<Reachability>(bytes)],
-        (Service::Keys, MessageDirection::Request) => vec![again::<Request>(bytes)],
+        (Service::Reachability, MessageDirection::Answer) => {
+            vec![round_trip::<Reachability>(bytes)]
+        }
+        (Service::Keys, MessageDirection::Request) => vec![round_trip::<Request>(bytes)],
         (Service::Keys, MessageDirection::Answer) => vec![
-            again::<VoterAnswer<AgreedRing>>(bytes),
-            again::<VoterAnswer<Authorities>>(bytes),
-            again::<u64>(bytes),
-            again::<CertifyAnswer>(bytes),
-            again::<MemberTrust>(bytes),
-            again::<SucceedAnswer>(bytes),
-            again::<TransferReply>(bytes),
+            round_trip::<VoterAnswer<AgreedRing>>(bytes),
+            round_trip::<VoterAnswer<Authorities>>(bytes),
+            round_trip::<u64>(bytes),
+            round_trip::<CertifyAnswer>(bytes),
+            round_trip::<MemberTrust>(bytes),
+            round_trip::<SucceedAnswer>(bytes),
+            round_trip::<TransferReply>(bytes),
         ],
     };
     read.into_iter().flatten().collect()
 }
 
-fn again<T: Encode + Decode<()>>(bytes: &[u8]) -> Option<Vec<u8>> {
+fn round_trip<T: Encode + Decode<()>>(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(codec::encode(&codec::decode::<T>(bytes).ok()?))
 }

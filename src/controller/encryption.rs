@@ -5,10 +5,11 @@
 use std::{convert::Infallible, time::Duration};
 
 use super::{
-    Context, ControllerError, DriverReports, MemberDirectory, NetworkRequest, entropy,
+    Context, ControllerError, DriverReports, MemberDirectory, NetworkRequest,
+    context::entropy,
     node_records::{self, NodeRecordEvent, NodeRecords},
-    run::cluster_table,
     status::OVERLAY,
+    table_names::cluster_table,
 };
 use crate::{
     core::{

@@ -4,8 +4,8 @@ use std::{net::IpAddr, path::Path, time::Duration, vec};
 
 use super::{
     AddressLeases, AppliedView, Context, ControllerError, EndpointRequest, EndpointView,
-    EntryPublisher, IpamDrivers, SandboxRequest, endpoint_names::with_aliases, entropy, ipam::Ipam,
-    ipam_journal::ReleaseScope, publish::is_names_table,
+    EntryPublisher, IpamDrivers, SandboxRequest, context::entropy, endpoint_names::with_aliases,
+    ipam::Ipam, ipam_journal::ReleaseScope, publish::is_names_table,
 };
 use crate::{
     core::{
@@ -444,14 +444,18 @@ impl Endpoints {
         let driver = self.context.driver_if_there(network).await?;
         let mut leaving = Vec::new();
         for address in stored.record.addresses() {
-            if !self.context.is_held(network.id, address.0.addr()).await? {
+            if !self
+                .context
+                .is_reserved(network.id, address.0.addr())
+                .await?
+            {
                 leaving.push(address);
             }
         }
         if let Some(ipam) = Ipam::of(network) {
             let address_owner = (stored.record.id, Some(stored.record.mac));
             self.ipam
-                .note_leaving(&ipam, network, (address_owner, &leaving))
+                .store_release_intents(&ipam, network, (address_owner, &leaving))
                 .await?;
         }
         self.erase(driver.as_deref(), network, &stored.record)
@@ -494,7 +498,10 @@ impl Endpoints {
         addresses: Vec<Prefix>,
     ) -> Result<(), ControllerError> {
         if Ipam::of(network).is_some() {
-            return self.ipam.return_asked(network, ReleaseScope::Given).await;
+            return self
+                .ipam
+                .release_intents(network, ReleaseScope::Given)
+                .await;
         }
         for address in addresses {
             self.addresses.release_address(leases, address);

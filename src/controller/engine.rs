@@ -15,13 +15,14 @@ use std::{
 use tokio::{sync::watch, time::sleep};
 
 use super::{
-    AddressLeases, Context, ControllerError, EndpointView, Endpoints, EngineView, EntryPublisher,
-    Held, HeldEndpoint, IpamDrivers, MemberDirectory, Networks,
+    AddressLeases, Context, ControllerError, EndpointView, Endpoints, EngineEndpoint, EngineView,
+    EntryPublisher, IpamDrivers, MemberDirectory, Networks, ReservedAddress,
     address_leases::{needs_leader, requests, with_length},
+    context::entropy,
     endpoint::mac_of,
-    entropy,
     ipam::Ipam,
     ipam_journal::ReleaseScope,
+    lookups::has_address,
 };
 use crate::{
     core::model::{
@@ -51,7 +52,7 @@ pub struct EngineEndpoints {
     pub(super) networks: Arc<Networks>,
     pub(super) endpoints: Arc<Endpoints>,
     /// Addresses that the engine has requested since this daemon started.
-    pub(super) held_now: Arc<std::sync::Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
+    pub(super) reserved_since_start: Arc<std::sync::Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
     /// The state of the engine, after the first check.
     pub(super) state: watch::Sender<Option<EngineView>>,
 }
@@ -97,26 +98,26 @@ impl EngineEndpoints {
     ///
     /// An engine does not repeat a request that failed, and a container that it restarts would stay stopped. So a request that only
     /// lacks a leader waits for one.
-    pub async fn hold_address(
+    pub async fn reserve_address(
         &self,
         network: NetworkId,
         wanted: (Family, Option<IpAddr>),
     ) -> Result<Prefix, ControllerError> {
         let is_fixed = wanted.1.is_some();
-        self.hold(network, wanted, is_fixed).await
+        self.reserve(network, wanted, is_fixed).await
     }
 
     /// Reserves the address that a restarted container had before, although a user has not chosen it.
-    pub async fn hold_last_address(
+    pub async fn reserve_last_address(
         &self,
         network: NetworkId,
         address: IpAddr,
     ) -> Result<Prefix, ControllerError> {
         let wanted = (Family::of(address), Some(address));
-        self.hold(network, wanted, false).await
+        self.reserve(network, wanted, false).await
     }
 
-    async fn hold(
+    async fn reserve(
         &self,
         network: NetworkId,
         wanted: (Family, Option<IpAddr>),
@@ -130,7 +131,7 @@ impl EngineEndpoints {
         let attempt = || {
             let (this, of) = (self.clone(), network.clone());
             self.context
-                .finish(async move { this.hold_now(&of, wanted, is_fixed).await })
+                .finish(async move { this.reserve_now(&of, wanted, is_fixed).await })
         };
         loop {
             match self.addresses.with_free_address(&network, attempt).await {
@@ -172,8 +173,8 @@ impl EngineEndpoints {
         network: &NetworkRecord,
         address: IpAddr,
     ) -> Result<(), ControllerError> {
-        let is_new = self.held_now().contains(&(network.id, address));
-        if is_new || !self.context.is_held(network.id, address).await? {
+        let is_new = self.reserved_since_start().contains(&(network.id, address));
+        if is_new || !self.context.is_reserved(network.id, address).await? {
             return Ok(());
         }
         // An address without an endpoint may be an auxiliary address of the engine's network.
@@ -189,10 +190,10 @@ impl EngineEndpoints {
         self.free_address(network.id, address).await
     }
 
-    fn held_now(&self) -> MutexGuard<'_, BTreeSet<(NetworkId, IpAddr)>> {
+    fn reserved_since_start(&self) -> MutexGuard<'_, BTreeSet<(NetworkId, IpAddr)>> {
         // Every change is one insert or remove.
-        let held = self.held_now.lock();
-        held.unwrap_or_else(PoisonError::into_inner)
+        let reserved = self.reserved_since_start.lock();
+        reserved.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Releases a reserved address. Has no effect on other addresses. Rejects an address that an endpoint uses.
@@ -208,21 +209,21 @@ impl EngineEndpoints {
     }
 
     /// Returns all reserved addresses, with the endpoints that use them.
-    pub async fn held(&self) -> Result<Vec<Held>, ControllerError> {
+    pub async fn reserved(&self) -> Result<Vec<ReservedAddress>, ControllerError> {
         self.context
             .disk(|store| {
-                let held = store
+                let reserved = store
                     .engine_addresses()?
                     .into_iter()
                     .map(|(network, address)| {
                         let endpoint = store.endpoint_at(network, address)?;
-                        Ok(Held {
+                        Ok(ReservedAddress {
                             network,
                             address,
                             endpoint: endpoint.map(|found| found.record.id),
                         })
                     });
-                held.collect()
+                reserved.collect()
             })
             .await
     }
@@ -231,7 +232,7 @@ impl EngineEndpoints {
     pub async fn create(
         &self,
         network: NetworkId,
-        requested: HeldEndpoint,
+        requested: EngineEndpoint,
     ) -> Result<EndpointView, ControllerError> {
         let network = self.ready_by_id(network).await?;
         let this = self.clone();
@@ -294,7 +295,7 @@ impl EngineEndpoints {
                 .await
                 .map(drop)
         });
-        gone_is_done(left.await)
+        ignore_missing(left.await)
     }
 
     /// Disconnects and deletes an endpoint; its address remains reserved. Succeeds if the endpoint does not exist.
@@ -312,10 +313,10 @@ impl EngineEndpoints {
                 .remove_now(&network, &endpoint.to_string())
                 .await
         });
-        gone_is_done(removed.await)
+        ignore_missing(removed.await)
     }
 
-    async fn hold_now(
+    async fn reserve_now(
         &self,
         network: &NetworkRecord,
         wanted: (Family, Option<IpAddr>),
@@ -347,36 +348,41 @@ impl EngineEndpoints {
         let written = written.await;
         if ipam.is_some() {
             // Reserved addresses are not released.
-            self.ipam.return_asked(network, ReleaseScope::Given).await?;
+            self.ipam
+                .release_intents(network, ReleaseScope::Given)
+                .await?;
         } else if written.is_err() {
             self.addresses.release_address(&mut leases, prefix);
         }
         written?;
-        self.held_now().insert((id, address));
+        self.reserved_since_start().insert((id, address));
         Ok(prefix)
     }
 
     async fn free_now(&self, network: NetworkId, address: IpAddr) -> Result<(), ControllerError> {
         let mut leases = self.context.locks.lock(network).await;
-        if !self.context.is_held(network, address).await? {
+        if !self.context.is_reserved(network, address).await? {
             return Ok(());
         }
         let own = self.context.own_endpoint_at(network, address).await?;
         if own.is_some() {
             return Err(ControllerError::AddressInUse { address });
         }
-        self.held_now().remove(&(network, address));
+        self.reserved_since_start().remove(&(network, address));
         if let Ok(record) = self.context.network_by_id(network).await
             && let Some(ipam) = Ipam::of(&record)
         {
-            let nobody = (EndpointId::random(&mut entropy()), None);
-            if let Some(asked) = ipam.asked_for(&record, nobody, address) {
-                self.ipam.note_asked(asked).await?;
+            let no_owner = (EndpointId::random(&mut entropy()), None);
+            if let Some(asked) = ipam.intent_for(&record, no_owner, address) {
+                self.ipam.store_intent(asked).await?;
             }
             self.context
                 .disk(move |store| store.remove_engine_address(network, address))
                 .await?;
-            return self.ipam.return_asked(&record, ReleaseScope::Given).await;
+            return self
+                .ipam
+                .release_intents(&record, ReleaseScope::Given)
+                .await;
         }
         self.context
             .disk(move |store| store.remove_engine_address(network, address))
@@ -393,10 +399,10 @@ impl EngineEndpoints {
     async fn create_now(
         &self,
         network: &NetworkRecord,
-        requested: HeldEndpoint,
+        requested: EngineEndpoint,
     ) -> Result<EndpointView, ControllerError> {
         let _lock = self.context.locks.lock(network.id).await;
-        let HeldEndpoint {
+        let EngineEndpoint {
             id,
             name,
             addresses,
@@ -406,7 +412,9 @@ impl EngineEndpoints {
         let same = |stored: &&StoredEndpoint| {
             let record = &stored.record;
             record.addresses().count() == addresses.len()
-                && addresses.iter().all(|ip| has(record, network.id, *ip))
+                && addresses
+                    .iter()
+                    .all(|ip| has_address(record, network.id, *ip))
                 && mac.is_none_or(|mac| mac == record.mac)
         };
         if let Some(there) = same_id.as_ref().filter(same) {
@@ -425,10 +433,10 @@ impl EngineEndpoints {
                 return Err(ControllerError::AddressInUse { address });
             }
             match with_length(network, address) {
-                Some(prefix) if self.context.is_held(network.id, address).await? => {
+                Some(prefix) if self.context.is_reserved(network.id, address).await? => {
                     prefixes.push(prefix);
                 }
-                Some(_) | None => return Err(ControllerError::NotHeld { address }),
+                Some(_) | None => return Err(ControllerError::NotReserved { address }),
             }
         }
         let mac = mac.unwrap_or_else(|| mac_of(prefixes.first()));
@@ -483,11 +491,7 @@ impl EngineEndpoints {
     }
 }
 
-pub(super) fn has(record: &EndpointRecord, network: NetworkId, address: IpAddr) -> bool {
-    record.network == network && record.addresses().any(|has| has.0.addr() == address)
-}
-
-fn gone_is_done(outcome: Result<(), ControllerError>) -> Result<(), ControllerError> {
+fn ignore_missing(outcome: Result<(), ControllerError>) -> Result<(), ControllerError> {
     match outcome {
         Err(ControllerError::NoSuchEndpoint { .. }) => Ok(()),
         other => other,

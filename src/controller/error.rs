@@ -99,7 +99,7 @@ pub enum ControllerError {
     #[error(
         "address {address} was not allocated by Weft; create the Docker network with `--ipam-driver weft`"
     )]
-    NotHeld {
+    NotReserved {
         /// The address.
         address: IpAddr,
     },
@@ -288,5 +288,16 @@ impl From<WriteError> for ControllerError {
             WriteError::Limit(limit) => Self::Limit(limit),
             WriteError::Backpressure => Self::Backpressure,
         }
+    }
+}
+
+/// Ignores a driver's refusal to delete an object: the cluster has removed it.
+pub(super) fn ignore_refusal(outcome: Result<(), DriverError>) -> Result<(), DriverError> {
+    match outcome {
+        Err(error @ DriverError::Refused { .. }) => {
+            tracing::warn!(%error, "a driver refused to delete a removed object, ignored");
+            Ok(())
+        }
+        other => other,
     }
 }

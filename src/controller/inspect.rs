@@ -48,8 +48,8 @@ impl DriverReports {
             ControlFlow::Continue(())
         });
         let leader = using(&|network| ipam_of(network).is_none() && !network.subnets.is_empty());
-        let nobody = using(&|network| network.subnets.is_empty());
-        for (name, networks) in [(DEFAULT_IPAM, leader), (NULL_IPAM, nobody)] {
+        let without_subnets = using(&|network| network.subnets.is_empty());
+        for (name, networks) in [(DEFAULT_IPAM, leader), (NULL_IPAM, without_subnets)] {
             views.push(DriverView {
                 name: Name::new(name).expect("letters are a name"),
                 address: None,

@@ -43,12 +43,12 @@ pub(super) struct Ipam {
     space: String,
     options: BTreeMap<String, String>,
     /// One for each subnet.
-    pools: Vec<HeldPool>,
+    pools: Vec<ReservedPool>,
 }
 
 /// A pool that the driver has allocated for a network.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct HeldPool {
+struct ReservedPool {
     /// The driver's id of the pool.
     id: String,
     /// The requested part of the pool.
@@ -58,7 +58,7 @@ struct HeldPool {
     reserved: Vec<IpAddr>,
 }
 
-impl HeldPool {
+impl ReservedPool {
     /// Returns the reserved addresses and the gateway.
     fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.reserved.iter().copied().chain([self.gateway])
@@ -77,7 +77,7 @@ impl Ipam {
         let pools = pools.filter_map(|(at, subnet)| {
             let reserved = options.get(&format!("{RESERVED}{at}"));
             let reserved = reserved.map(String::as_str).unwrap_or_default();
-            Some(HeldPool {
+            Some(ReservedPool {
                 id: options.get(&format!("{POOL}{at}"))?.clone(),
                 range: options
                     .get(&format!("{RANGE}{at}"))
@@ -133,7 +133,7 @@ impl Ipam {
     }
 
     /// Returns the journal record for an address that an endpoint already has.
-    pub(super) fn asked_for(
+    pub(super) fn intent_for(
         &self,
         network: &NetworkRecord,
         (endpoint, mac): AddressOwner,
@@ -260,7 +260,7 @@ impl IpamDrivers {
             {
                 Ok(address) => given.extend(address),
                 Err(refused) => {
-                    self.return_asked(network, ReleaseScope::Given).await?;
+                    self.release_intents(network, ReleaseScope::Given).await?;
                     return Err(refused);
                 }
             }
@@ -279,7 +279,7 @@ impl IpamDrivers {
         self.replay(&*driver, ipam, network).await?;
         let mut refused = None;
         let pools = network.subnets.iter().zip(&ipam.pools);
-        for (subnet, held) in pools.filter(|(subnet, _)| Family::of(subnet.gateway) == family) {
+        for (subnet, acquired) in pools.filter(|(subnet, _)| Family::of(subnet.gateway) == family) {
             if wanted.is_some_and(|wanted| !subnet.prefix.0.contains(&wanted)) {
                 continue;
             }
@@ -287,26 +287,26 @@ impl IpamDrivers {
                 network: network.id,
                 endpoint,
                 family,
-                pool: held.id.clone(),
+                pool: acquired.id.clone(),
                 wanted,
                 mac,
                 given: None,
             };
-            let pool = ipam.pool(subnet, &held.id);
+            let pool = ipam.pool(subnet, &acquired.id);
             match self
                 .request_address_logged(&*driver, &pool, asked.clone())
                 .await
             {
                 Ok(address) => {
-                    let checked = self.check_given(network, (subnet, held), address).await;
+                    let checked = self.check_given(network, (subnet, acquired), address).await;
                     if checked.is_err() {
                         // The address belongs to another endpoint: it must not be released.
-                        self.forget_asked(asked).await?;
+                        self.remove_intent(asked).await?;
                     }
                     return checked;
                 }
                 // The driver may have allocated an address in this pool. Do not try the next pool before this is resolved.
-                Err(doubtful) if self.has_asked(&asked).await? => return Err(doubtful),
+                Err(uncertain) if self.has_intent(&asked).await? => return Err(uncertain),
                 Err(error) => refused = Some(error),
             }
         }
@@ -320,7 +320,7 @@ impl IpamDrivers {
         }
     }
 
-    async fn has_asked(&self, asked: &AddressIntent) -> Result<bool, ControllerError> {
+    async fn has_intent(&self, asked: &AddressIntent) -> Result<bool, ControllerError> {
         let all = self.context.disk(|store| store.address_intents()).await?;
         Ok(all.contains(asked))
     }
@@ -329,16 +329,16 @@ impl IpamDrivers {
     async fn check_given(
         &self,
         network: &NetworkRecord,
-        (subnet, pool): (&Subnet, &HeldPool),
+        (subnet, pool): (&Subnet, &ReservedPool),
         address: IpAddr,
     ) -> Result<Option<Prefix>, ControllerError> {
         let own = self.context.own_records(network.id).await?;
         let of_endpoints = own.iter().flat_map(EndpointRecord::addresses);
-        let of_endpoints = of_endpoints.map(|held| held.0.addr());
+        let of_endpoints = of_endpoints.map(|acquired| acquired.0.addr());
         if pool
             .own_addresses()
             .chain(of_endpoints)
-            .any(|held| held == address)
+            .any(|acquired| acquired == address)
         {
             return Err(ControllerError::AddressInUse { address });
         }
@@ -356,14 +356,14 @@ impl IpamDrivers {
         if !driver.capability().requires_replay {
             return Ok(());
         }
-        for (subnet, held) in network.subnets.iter().zip(&ipam.pools) {
-            if driver.holds(&held.id) {
+        for (subnet, acquired) in network.subnets.iter().zip(&ipam.pools) {
+            if driver.holds(&acquired.id) {
                 continue;
             }
             let request = PoolRequest {
                 space: ipam.space.clone(),
                 pool: Some(subnet.prefix),
-                range: held.range,
+                range: acquired.range,
                 options: ipam.options.clone(),
                 v6: subnet.gateway.is_ipv6(),
             };
@@ -371,10 +371,10 @@ impl IpamDrivers {
             let own = self.context.own_records(network.id).await?;
             let of_endpoints = own.iter().flat_map(EndpointRecord::addresses);
             let of_endpoints = of_endpoints.map(|address| address.0.addr());
-            for address in of_endpoints.chain(held.own_addresses()) {
+            for address in of_endpoints.chain(acquired.own_addresses()) {
                 let request = AddressRequest {
                     address: Some(address),
-                    is_gateway: address == held.gateway,
+                    is_gateway: address == acquired.gateway,
                     mac: None,
                 };
                 if subnet.prefix.0.contains(&address)
@@ -407,7 +407,7 @@ async fn take_subnet(
     ipam: &Ipam,
     (requested, v6): (SubnetRequest, bool),
     taken: &[Prefix],
-) -> Result<(HeldPool, SubnetRequest), IpamError> {
+) -> Result<(ReservedPool, SubnetRequest), IpamError> {
     let request = PoolRequest {
         space: ipam.space.clone(),
         pool: requested.prefix,
@@ -429,7 +429,7 @@ async fn take_subnet(
     };
     match outcome.await {
         Ok(gateway) => {
-            let held = HeldPool {
+            let acquired = ReservedPool {
                 id: pool.id,
                 range: requested.range,
                 gateway,
@@ -440,7 +440,7 @@ async fn take_subnet(
                 gateway: Some(gateway),
                 ..requested
             };
-            Ok((held, given))
+            Ok((acquired, given))
         }
         Err(error) => {
             release_pool(driver, &pool.id, asked).await;
@@ -465,7 +465,7 @@ async fn take_address(
     Ok(given)
 }
 
-async fn release_pools(driver: &dyn IpamDriver, pools: &[HeldPool]) {
+async fn release_pools(driver: &dyn IpamDriver, pools: &[ReservedPool]) {
     for pool in pools {
         release_pool(driver, &pool.id, pool.own_addresses()).await;
     }

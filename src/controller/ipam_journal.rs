@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use super::{
     ControllerError, IpamDrivers,
-    engine::has,
     ipam::{AddressOwner, Ipam},
+    lookups::has_address,
 };
 use crate::{
     core::model::{NetworkId, NetworkRecord, Prefix},
@@ -45,16 +45,16 @@ impl IpamDrivers {
         pool: &Pool,
         mut asked: AddressIntent,
     ) -> Result<IpAddr, ControllerError> {
-        self.note_asked(asked.clone()).await?;
+        self.store_intent(asked.clone()).await?;
         match driver.request_address(pool, request(&asked)).await {
             Ok(given) => {
                 asked.given = Some(given);
-                self.note_asked(asked).await?;
+                self.store_intent(asked).await?;
                 Ok(given)
             }
             Err(error) => {
                 if is_clear(&error) {
-                    self.forget_asked(asked).await?;
+                    self.remove_intent(asked).await?;
                 }
                 Err(error.into())
             }
@@ -62,7 +62,7 @@ impl IpamDrivers {
     }
 
     /// Stores that an endpoint's addresses will be released, so that they are even if this daemon dies.
-    pub(super) async fn note_leaving(
+    pub(super) async fn store_release_intents(
         &self,
         ipam: &Ipam,
         network: &NetworkRecord,
@@ -70,8 +70,8 @@ impl IpamDrivers {
     ) -> Result<(), ControllerError> {
         for address in addresses {
             let address = address.0.addr();
-            if let Some(asked) = ipam.asked_for(network, address_owner, address) {
-                self.note_asked(asked).await?;
+            if let Some(asked) = ipam.intent_for(network, address_owner, address) {
+                self.store_intent(asked).await?;
             }
         }
         Ok(())
@@ -80,7 +80,7 @@ impl IpamDrivers {
     /// Releases the addresses of a network that were requested and have no endpoint. Failed releases are retried later.
     ///
     /// The caller must prevent concurrent creation of endpoints in the network.
-    pub(super) async fn return_asked(
+    pub(super) async fn release_intents(
         &self,
         network: &NetworkRecord,
         which: ReleaseScope,
@@ -89,7 +89,7 @@ impl IpamDrivers {
         all.retain(|asked| asked.network == network.id && which.has(asked));
         for asked in all {
             match self.return_one(network, &asked).await {
-                Ok(()) => self.forget_asked(asked).await?,
+                Ok(()) => self.remove_intent(asked).await?,
                 Err(error) => {
                     let address = asked.given.or(asked.wanted);
                     let reason = format_args!("{} {address:?} {error}", network.id);
@@ -102,8 +102,8 @@ impl IpamDrivers {
         Ok(())
     }
 
-    /// As [`Self::return_asked`], for all networks.
-    pub(super) async fn return_all_asked(&self) -> Result<(), ControllerError> {
+    /// As [`Self::release_intents`], for all networks.
+    pub(super) async fn release_all_intents(&self) -> Result<(), ControllerError> {
         let asked = self.context.disk(|store| store.address_intents()).await?;
         let mut networks: Vec<NetworkId> = asked.iter().map(|asked| asked.network).collect();
         networks.dedup();
@@ -111,7 +111,7 @@ impl IpamDrivers {
             // Records of removed networks are deleted with the network.
             if let Ok(network) = self.context.network_by_id(network).await {
                 let _lock = self.context.locks.lock(network.id).await;
-                self.return_asked(&network, ReleaseScope::All).await?;
+                self.release_intents(&network, ReleaseScope::All).await?;
             }
         }
         Ok(())
@@ -174,17 +174,19 @@ impl IpamDrivers {
     /// Returns whether an endpoint of this node has the address, or an engine has reserved it.
     async fn is_ours(&self, network: NetworkId, address: IpAddr) -> Result<bool, ControllerError> {
         let own = self.context.own_records(network).await?;
-        let is_had = own.iter().any(|record| has(record, network, address));
-        Ok(is_had || self.context.is_held(network, address).await?)
+        let is_had = own
+            .iter()
+            .any(|record| has_address(record, network, address));
+        Ok(is_had || self.context.is_reserved(network, address).await?)
     }
 
-    pub(super) async fn note_asked(&self, asked: AddressIntent) -> Result<(), ControllerError> {
+    pub(super) async fn store_intent(&self, asked: AddressIntent) -> Result<(), ControllerError> {
         self.context
             .disk(move |store| store.put_address_intent(&asked))
             .await
     }
 
-    pub(super) async fn forget_asked(&self, asked: AddressIntent) -> Result<(), ControllerError> {
+    pub(super) async fn remove_intent(&self, asked: AddressIntent) -> Result<(), ControllerError> {
         self.context
             .disk(move |store| store.remove_address_intent(&asked))
             .await

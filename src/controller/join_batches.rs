@@ -58,7 +58,7 @@ impl JoinService {
             let together = waiting.len().min(TOGETHER_MAX);
             waiting.drain(..together).collect::<Vec<_>>()
         };
-        let (mut newcomers, heard): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+        let (mut newcomers, received): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
         let proposed = match newcomers.len() {
             0 => return Ok(()),
             // Release 0.1.0 only knows the action for one node.
@@ -70,7 +70,7 @@ impl JoinService {
             Ok(_) | Err(ControllerError::Refused(_) | ControllerError::Older(_)) => {}
             Err(error) => return Err(error),
         }
-        for done in heard {
+        for done in received {
             // A receiver may be gone; its node retries the join.
             let _gone = done.send(());
         }

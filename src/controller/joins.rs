@@ -211,7 +211,7 @@ impl JoinService {
     }
 
     /// Returns whether a join request contains the cluster's secret, as far as this node knows it.
-    pub(super) fn shows_secret(&self, request: &[u8]) -> bool {
+    pub(super) fn contains_secret(&self, request: &[u8]) -> bool {
         let Ok(request) = JoinRequest::decode(request) else {
             return false;
         };

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
     AuthorityRotation, Certificates, Context, ControllerError, TrustClient,
-    address_transfers::AddressQuery, entropy, run::cluster_table,
+    address_transfers::AddressQuery, context::entropy, table_names::cluster_table,
 };
 use crate::{
     core::{
@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// Minimum and maximum interval at which the leader checks whether a rotation is due.
-const LOOK_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
+const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
 /// Maximum number of members that are notified concurrently.
 pub(super) const REQUESTS_MAX: usize = 16;
 /// Time limit for the leader's answer with its keyring, and delay before a retry.
@@ -45,8 +45,8 @@ pub(super) const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Interval of the check for missing keys, its maximum after checks without a result, the maximum for a node without live peers,
 /// and the number of peers to ask. These limits apply because any host can send datagrams that cause such a check.
 const LACK_EVERY: Duration = Duration::from_secs(1);
-const LACK_SELDOM: Duration = Duration::from_mins(1);
-const LACK_ALONE: Duration = Duration::from_secs(5);
+const MISSING_KEY_INTERVAL: Duration = Duration::from_mins(1);
+const MISSING_KEY_INTERVAL_ALONE: Duration = Duration::from_secs(5);
 const ASKED_MAX: usize = 8;
 
 /// Request of a member to another one.
@@ -370,7 +370,7 @@ impl DatagramKeys {
                 WatchEvent::Snapshot { .. } | WatchEvent::Change(_) => {}
                 WatchEvent::State { .. } | WatchEvent::Lagged => continue,
             }
-            let mut backoff = Backoff::new((ASK_AGAIN, LACK_ALONE));
+            let mut backoff = Backoff::new((ASK_AGAIN, MISSING_KEY_INTERVAL_ALONE));
             while !self.renew_from_leader().await {
                 backoff.wait().await;
             }
@@ -415,8 +415,12 @@ impl DatagramKeys {
                 pause = LACK_EVERY;
                 continue;
             }
-            let seldom = if is_alone { LACK_ALONE } else { LACK_SELDOM };
-            pause = (pause * 2).min(seldom);
+            let interval = if is_alone {
+                MISSING_KEY_INTERVAL_ALONE
+            } else {
+                MISSING_KEY_INTERVAL
+            };
+            pause = (pause * 2).min(interval);
             let others = members.iter().filter(|member| !member.ours);
             let mut others: Vec<_> = others.map(|member| (member.node, member.addr)).collect();
             let first = usize::try_from(clock::seed() % others.len().max(1) as u64).unwrap_or(0);
@@ -435,9 +439,9 @@ impl DatagramKeys {
     /// Rotates the keys when it is due, while this node leads.
     pub(super) async fn rotate_in_time(self) -> Result<(), Stopped> {
         let since = clock::wall();
-        let life = self.context.parts.lives.datagram_key;
+        let life = self.context.parts.lifetimes.datagram_key;
         loop {
-            sleep((life / 10).clamp(LOOK_EVERY.0, LOOK_EVERY.1)).await;
+            sleep((life / 10).clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1)).await;
             if self.context.parts.raft.leader() != Some(self.context.parts.node) {
                 continue;
             }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{
     ControllerError, MemberDirectory,
-    run::{cluster_table, node_key},
+    table_names::{cluster_table, node_key},
 };
 use crate::{
     core::{
@@ -76,12 +76,12 @@ impl MemberDirectory {
 
     /// Returns the newest version of actions that each live node can decode. Nodes without this capability support version 3.
     pub(super) async fn actions_versions(&self) -> Result<BTreeMap<NodeId, u8>, ControllerError> {
-        let said = self.node_capabilities().await?.into_iter();
+        let announced = self.node_capabilities().await?.into_iter();
         let version = |capabilities: Vec<Name>| {
             let mut capabilities = capabilities.iter();
             capabilities.find_map(|name| name.as_str().strip_prefix(READS_ACTIONS)?.parse().ok())
         };
-        Ok(said
+        Ok(announced
             .map(|(node, capabilities)| (node, version(capabilities).unwrap_or(3)))
             .collect())
     }
@@ -124,10 +124,11 @@ impl MemberDirectory {
 
     /// Stores the labels on disk, except for those from the start options.
     async fn remember_labels(&self, labels: Labels) -> Result<(), ControllerError> {
-        let comes_anew = |key: &str, value: &str| self.context.parts.labels.get(key) == Some(value);
+        let is_configured =
+            |key: &str, value: &str| self.context.parts.labels.get(key) == Some(value);
         let gone: Vec<LabelChange> = labels
             .iter()
-            .filter(|(key, value)| comes_anew(key, value))
+            .filter(|(key, value)| is_configured(key, value))
             .map(|(key, _)| LabelChange::Remove(key.to_owned()))
             .collect();
         let kept = labels.after(&gone)?;

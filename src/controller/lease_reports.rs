@@ -3,13 +3,12 @@
 //! Until all members have reported, the leader leases no addresses in existing networks. So no address of an endpoint is allocated
 //! twice.
 
-use crate::controller::run::cluster_table;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{
     AddressLeases, ControllerError,
     pending_removals::{FIRST_RETRY, LAST_RETRY},
-    run::node_key,
+    table_names::{cluster_table, node_key},
 };
 use crate::{
     core::{
@@ -56,12 +55,12 @@ impl AddressLeases {
     }
 
     async fn report_own_leases(&self, recovered: Hlc) -> Result<(), ControllerError> {
-        let held = self.all_it_has().await?;
+        let owned = self.owned_prefixes().await?;
         let node = self.context.parts.node;
         let claim = Action::ReportLeases {
             node,
             recovered,
-            held,
+            owned,
         };
         self.context.propose(claim).await?;
         // The leases have new numbers now.
@@ -73,11 +72,11 @@ impl AddressLeases {
 
     /// Returns the address blocks of this node, and its used addresses outside of them. The result stays complete: the leader
     /// leases no new blocks before it has the report.
-    async fn all_it_has(&self) -> Result<Vec<(NetworkId, Prefix)>, ControllerError> {
+    async fn owned_prefixes(&self) -> Result<Vec<(NetworkId, Prefix)>, ControllerError> {
         let mut blocks = BTreeSet::new();
         for network in self.context.locks.networks() {
-            let held = self.context.locks.blocks(network).await;
-            blocks.extend(held.into_iter().map(|prefix| (network, prefix)));
+            let owned = self.context.locks.blocks(network).await;
+            blocks.extend(owned.into_iter().map(|prefix| (network, prefix)));
         }
         let endpoints = self.context.disk(|store| store.endpoints()).await?;
         let of_endpoints = endpoints.iter().flat_map(|endpoint| {

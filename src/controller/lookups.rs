@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use super::{
-    Context, ControllerError, EndpointState, EndpointView, Sandbox, network::networks_table,
-    publish::endpoints_table, status::nodes_table,
+    Context, ControllerError, EndpointState, EndpointView, Sandbox,
+    table_names::{endpoints_table, networks_table, nodes_table},
 };
 use crate::{
     core::{
@@ -157,7 +157,7 @@ impl Context {
     }
 
     /// Returns whether an engine has reserved the address. Then it is not free after the removal of its endpoint.
-    pub(super) async fn is_held(
+    pub(super) async fn is_reserved(
         &self,
         network: NetworkId,
         address: IpAddr,
@@ -265,4 +265,8 @@ impl Context {
         });
         Ok(records.collect())
     }
+}
+
+pub(super) fn has_address(record: &EndpointRecord, network: NetworkId, address: IpAddr) -> bool {
+    record.network == network && record.addresses().any(|has| has.0.addr() == address)
 }

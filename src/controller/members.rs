@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Maximum number of transitions to read at once.
-const LOOK_AT: usize = 512;
+const EXAMINED_MAX: usize = 512;
 
 /// A state change of a member, with node names.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ pub struct MemberHistory {
 
 /// Event for a watcher of the members.
 #[derive(Clone, Debug)]
-pub enum MemberNews {
+pub enum MemberWatchEvent {
     /// All members at `revision`. Later changes follow.
     Members {
         /// The members.
@@ -67,22 +67,22 @@ pub struct MemberWatch {
 
 impl MemberWatch {
     /// Waits for the next event. Cancellation loses no event.
-    pub async fn next(&mut self) -> Result<MemberNews, ControllerError> {
+    pub async fn next(&mut self) -> Result<MemberWatchEvent, ControllerError> {
         loop {
             if let Some(transition) = self.read.next() {
-                return Ok(MemberNews::Transition(transition));
+                return Ok(MemberWatchEvent::Transition(transition));
             }
             let Some(at) = self.at else {
                 let (members, revision) = self.members.list_at().await?;
                 self.at = Some(revision);
-                return Ok(MemberNews::Members { members, revision });
+                return Ok(MemberWatchEvent::Members { members, revision });
             };
             // Changes after this line wake the watch again.
             self.changed.mark_unchanged();
             let handle = &self.members.context.parts.handle;
-            let Ok(transitions) = handle.transitions(at, LOOK_AT).await? else {
+            let Ok(transitions) = handle.transitions(at, EXAMINED_MAX).await? else {
                 self.at = None;
-                return Ok(MemberNews::Lagged);
+                return Ok(MemberWatchEvent::Lagged);
             };
             if transitions.is_empty() {
                 let changed = self.changed.changed().await;
@@ -130,7 +130,7 @@ impl MemberDirectory {
             capabilities: capabilities.remove(&member.node).unwrap_or_default(),
             leads: leader == Some(member.node),
             votes: raft.voters.contains(&member.node),
-            last: member.last.map(|last| self.named_one(last, &names)),
+            last: member.last.map(|last| self.with_name(last, &names)),
             member,
         });
         Ok((views.collect(), revision))
@@ -186,10 +186,10 @@ impl MemberDirectory {
     ) -> Result<Vec<TransitionView>, ControllerError> {
         let names = self.member_names().await?;
         let named = transitions.into_iter();
-        Ok(named.map(|view| self.named_one(view, &names)).collect())
+        Ok(named.map(|view| self.with_name(view, &names)).collect())
     }
 
-    fn named_one(
+    fn with_name(
         &self,
         view: runtime::TransitionView,
         names: &BTreeMap<NodeId, Name>,

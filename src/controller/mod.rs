@@ -52,6 +52,7 @@ mod run;
 mod sandboxes;
 mod services;
 mod status;
+mod table_names;
 mod tables;
 mod taps;
 mod trust_client;
@@ -64,7 +65,6 @@ mod tests;
 
 use std::sync::Arc;
 
-use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -78,15 +78,15 @@ pub use error::{ControllerError, Owner};
 pub use faults::Faults;
 pub use keys::{KeysView, Rotated};
 pub use labels::reads_actions;
-pub use members::{MemberHistory, MemberNews, MemberWatch, TransitionView};
+pub use members::{MemberHistory, MemberWatch, MemberWatchEvent, TransitionView};
 pub use node_removal::RemovedNode;
 pub use reachability::Reachability;
 pub use services::{Streams, is_removal_error};
 pub use view::{
     AppliedView, DiskView, DriverCapability, DriverView, EndpointDetail, EndpointRequest,
-    EndpointState, EndpointView, EngineView, EntryDetail, Held, HeldEndpoint, IpamRequest,
-    ListedNetwork, MemberView, NetworkRequest, NetworkView, PluginView, PoolView, Sandbox,
-    SandboxRequest, Setup, StatusView, SubnetRequest, TableView,
+    EndpointState, EndpointView, EngineEndpoint, EngineView, EntryDetail, IpamRequest,
+    ListedNetwork, MemberView, NetworkRequest, NetworkView, PluginView, PoolView, ReservedAddress,
+    Sandbox, SandboxRequest, Setup, StatusView, SubnetRequest, TableView,
 };
 pub use voters::{VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait};
 
@@ -104,7 +104,7 @@ use crate::{
     raft::Raft,
     runtime::{
         Handle,
-        clock::{self, Clock},
+        clock::Clock,
         streams::{Dialer, Tls},
     },
     store::Store,
@@ -136,7 +136,7 @@ pub struct Dependencies {
     /// This node's TLS configuration, with a renewable certificate.
     pub tls: Tls,
     /// Validity periods of certificates and keys that this node creates as the leader.
-    pub lives: Lifetimes,
+    pub lifetimes: Lifetimes,
     /// The clocks.
     pub clock: Clock,
 }
@@ -281,7 +281,7 @@ impl Controller {
             addresses: addresses.clone(),
             networks: Arc::new(networks.clone()),
             endpoints: Arc::new(endpoints.clone()),
-            held_now: Arc::default(),
+            reserved_since_start: Arc::default(),
             state: watch::Sender::default(),
         };
         let tables = NetworkTables {
@@ -296,7 +296,7 @@ impl Controller {
             endpoints: Arc::new(endpoints.clone()),
             engine: Arc::new(engine.clone()),
             tables: tables.clone(),
-            fed: watch::Sender::default(),
+            feed_positions: watch::Sender::default(),
         };
         let drivers = DriverReports {
             context: clone(),
@@ -318,13 +318,4 @@ impl Controller {
             left: CancellationToken::new(),
         }
     }
-}
-
-/// Creates a random number generator for secrets, seeded by the operating system.
-fn entropy() -> StdRng {
-    let mut seed = [0; 32];
-    for part in seed.chunks_exact_mut(size_of::<u64>()) {
-        part.copy_from_slice(&clock::seed().to_le_bytes());
-    }
-    StdRng::from_seed(seed)
 }

@@ -12,9 +12,9 @@ use super::{
 };
 use crate::{
     core::{
-        allocator::{self, Action, NETWORKS_TABLE, NetworkSpec, Outcome, SubnetSpec},
+        allocator::{self, Action, NetworkSpec, Outcome, SubnetSpec},
         ipam::check_range,
-        model::{Name, NetworkId, NetworkRecord, Prefix, TableName},
+        model::{Name, NetworkId, NetworkRecord, Prefix},
         netdb::SyncState,
         overlay::is_encrypted,
     },
@@ -216,7 +216,7 @@ impl Networks {
         if !endpoints.is_empty() {
             return Err(ControllerError::NetworkInUse {
                 network: record.name,
-                by: self.name_them(&endpoints).await?,
+                by: self.endpoint_labels(&endpoints).await?,
             });
         }
         self.context
@@ -229,7 +229,10 @@ impl Networks {
         Ok(())
     }
 
-    async fn name_them(&self, endpoints: &[EndpointView]) -> Result<Vec<String>, ControllerError> {
+    async fn endpoint_labels(
+        &self,
+        endpoints: &[EndpointView],
+    ) -> Result<Vec<String>, ControllerError> {
         let names = self.context.node_names().await?;
         let named = endpoints.iter().take(NAMED_MAX).map(|endpoint| {
             let node = names.get(&endpoint.node).map(Name::to_string);
@@ -317,8 +320,4 @@ fn spec(request: NetworkRequest, allocation: Allocation, avoid: Vec<Prefix>) -> 
         v6: request.ipv6,
         avoid,
     }
-}
-
-pub(super) fn networks_table() -> TableName {
-    TableName::new(NETWORKS_TABLE).expect("letters are a table name")
 }

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::{NetworkAttachments, allocation, network::networks_table, run::cluster_table};
+use super::{
+    NetworkAttachments, allocation,
+    table_names::{cluster_table, networks_table},
+};
 use crate::{
     core::{
         model::{NetworkId, NetworkRecord, Value},

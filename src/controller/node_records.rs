@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::{
     Context,
     pending_removals::FIRST_RETRY,
-    run::{cluster_table, node_key},
+    table_names::{cluster_table, node_key},
 };
 use crate::{
     core::{

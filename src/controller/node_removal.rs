@@ -13,7 +13,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    AuthorityRotation, Context, ControllerError, DatagramKeys, Rotated, run::cluster_table,
+    AuthorityRotation, Context, ControllerError, DatagramKeys, Rotated, table_names::cluster_table,
 };
 use crate::{
     core::{

@@ -26,16 +26,17 @@ pub(super) struct Removals {
 impl Removals {
     /// Adds failed removals.
     pub(super) fn add(&self, places: impl IntoIterator<Item = Place>) {
-        self.places.send_if_modified(|held| {
-            let before = held.len();
-            held.extend(places);
-            held.len() > before
+        self.places.send_if_modified(|pending| {
+            let before = pending.len();
+            pending.extend(places);
+            pending.len() > before
         });
     }
 
     /// Deletes a pending removal: the entry is gone, or it was written again.
-    pub(super) fn settle(&self, place: &Place) {
-        self.places.send_if_modified(|held| held.remove(place));
+    pub(super) fn cancel(&self, place: &Place) {
+        self.places
+            .send_if_modified(|pending| pending.remove(place));
     }
 
     /// Returns whether the removal of an entry is pending.
@@ -59,7 +60,7 @@ impl Removals {
     }
 
     /// Waits until no removal is pending in a network.
-    pub(super) async fn settled(&self, network: NetworkId) {
+    pub(super) async fn until_done(&self, network: NetworkId) {
         self.until(|places| places.iter().all(|(of, ..)| *of != network))
             .await;
     }

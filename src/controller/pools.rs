@@ -4,19 +4,18 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use tokio::time::MissedTickBehavior;
 
-use super::{ControllerError, Networks, PoolView};
+use super::{ControllerError, Networks, PoolView, table_names::blocks_table};
 use crate::{
     core::{
-        allocator::BLOCKS_TABLE,
         ipam::{AddressBlock, Utilisation},
-        model::{BlockRecord, NetworkId, NetworkRecord, NodeId, Prefix, Subnet, TableName},
+        model::{BlockRecord, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
         wire::codec,
     },
     runtime::Stopped,
 };
 
 /// Interval at which the leader checks the usage.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Networks {
     /// Returns the size of each subnet, its leased addresses, and the addresses in use as far as this node knows.
@@ -53,7 +52,7 @@ impl Networks {
 
     /// Logs a warning on the leader for each subnet that is almost full. Repeats it only after the usage has fallen.
     pub(super) async fn watch_pools(self) -> Result<(), Stopped> {
-        let mut ticks = tokio::time::interval(LOOK_EVERY);
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut warned = BTreeSet::new();
         loop {
@@ -120,10 +119,6 @@ fn pool(
     }
 }
 
-pub(super) fn blocks_table() -> TableName {
-    TableName::new(BLOCKS_TABLE).expect("letters are a table name")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,15 +127,15 @@ mod tests {
     #[test]
     fn low_subnet_is_reported_once_until_its_usage_falls() {
         let mut warned = BTreeSet::new();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
 
         for in_use in [79, 80, 95, 100, 79, 79, 81, 80] {
             let pools = [view(in_use)];
             let newly = newly_low(&mut warned, &pools);
-            told.extend(newly.iter().map(|_| in_use));
+            reported.extend(newly.iter().map(|_| in_use));
         }
 
-        assert_eq!(told, [80, 81]);
+        assert_eq!(reported, [80, 81]);
     }
 
     fn view(in_use: u128) -> PoolView {

@@ -3,6 +3,7 @@
 use super::{
     Context, ControllerError,
     pending_removals::{FIRST_RETRY, LAST_RETRY, Place},
+    table_names::endpoints_table,
 };
 use crate::{
     core::{
@@ -99,7 +100,7 @@ impl EntryPublisher {
         let network = endpoint.record.network;
         for entry in entries(endpoint) {
             let place = (network, entry.table.clone(), entry.key.clone());
-            self.context.removals.settle(&place);
+            self.context.removals.cancel(&place);
             let entry = (entry.table, entry.key, entry.value);
             self.context
                 .parts
@@ -161,7 +162,7 @@ impl EntryPublisher {
                     let _lock = self.context.locks.lock(place.0).await;
                     // A join may have written the entry again while this task waited for the lock.
                     if removals.holds(&place) && self.remove(&place).await {
-                        removals.settle(&place);
+                        removals.cancel(&place);
                     }
                 }
             }
@@ -211,10 +212,6 @@ fn check_tables(endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
         Some(entry) => Err(ControllerError::ReservedTable(entry.table.to_string())),
         None => Ok(()),
     }
-}
-
-pub(super) fn endpoints_table() -> TableName {
-    TableName::new("endpoints").expect("letters are a table name")
 }
 
 /// Returns whether a table has names of endpoints.

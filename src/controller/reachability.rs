@@ -190,13 +190,13 @@ impl PeerReachability {
         self.callers.record_check(from, silent);
         if at_advertised {
             // This node may not know the caller yet, or only its former address.
-            let told = self
+            let reported = self
                 .context
                 .parts
                 .handle
                 .apply_members(vec![request.member])
                 .await;
-            told.map_err(|stopped| Refusal(stopped.to_string()))?;
+            reported.map_err(|stopped| Refusal(stopped.to_string()))?;
         }
         Ok(codec::encode(&Reachability {
             at_advertised,

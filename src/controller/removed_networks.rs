@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
-use super::{ControllerError, NetworkAttachments, attachment::ignore_refusal};
+use super::{ControllerError, NetworkAttachments, error::ignore_refusal};
 use crate::{
     core::model::{EndpointId, NetworkId},
     driver::RegistryError,
@@ -24,7 +24,7 @@ impl NetworkAttachments {
             tokio::time::sleep(EVERY).await;
             let swept = async {
                 self.sweep_now().await?;
-                self.ipam.return_all_asked().await
+                self.ipam.release_all_intents().await
             };
             match swept.await {
                 Ok(()) => {}
@@ -186,7 +186,7 @@ impl NetworkAttachments {
         // Their addresses were released with the pools.
         for asked in self.context.disk(|store| store.address_intents()).await? {
             if asked.network == network {
-                self.ipam.forget_asked(asked).await?;
+                self.ipam.remove_intent(asked).await?;
             }
         }
         self.detach(network).await

@@ -13,7 +13,7 @@ use std::{
 use ipnet::{IpNet, Ipv4Net};
 use tokio::time::MissedTickBehavior;
 
-use super::{IpamDrivers, Networks, run::node_key};
+use super::{IpamDrivers, Networks, table_names::node_key};
 use crate::{
     core::{
         allocator::AVOIDED_PREFIXES_MAX,

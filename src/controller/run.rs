@@ -10,13 +10,14 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Controller, ControllerError,
     pending_removals::FIRST_RETRY,
-    status::{VERSION, nodes_table},
+    status::VERSION,
+    table_names::{cluster_table, node_key, nodes_table},
 };
 use crate::{
     core::{
-        model::{Key, Labels, NetworkId, NodeId, NodeRecord, TableEntry, TableName, Value},
+        model::{Labels, NetworkId, NodeId, NodeRecord, TableEntry, TableName, Value},
         netdb::{EntryChangeKind, PutMode, RemovalReason},
-        watch::{RevisedChange, WatchFilter},
+        watch::RevisedChange,
         wire::codec,
     },
     raft::{ClusterLogUpdate, Leadership, RaftHint},
@@ -45,14 +46,14 @@ const DRAIN: Duration = Duration::from_secs(5);
 impl Controller {
     /// Publishes the entries on disk, then follows the cluster until `shutdown`.
     ///
-    /// `news` contains the cluster log entries that Raft has committed.
+    /// `updates` contains the cluster log entries that Raft has committed.
     pub async fn run(
         self,
-        news: mpsc::Receiver<ClusterLogUpdate>,
+        updates: mpsc::Receiver<ClusterLogUpdate>,
         shutdown: CancellationToken,
     ) -> Result<(), ControllerError> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.clone().pass_cluster_log(news));
+        tasks.spawn(self.clone().pass_cluster_log(updates));
         match self.restore_entries().await {
             // Stopped during the start. The cause of the stop is logged elsewhere.
             Err(ControllerError::Stopped) => return Ok(()),
@@ -94,14 +95,14 @@ impl Controller {
 
     async fn pass_cluster_log(
         self,
-        mut news: mpsc::Receiver<ClusterLogUpdate>,
+        mut updates: mpsc::Receiver<ClusterLogUpdate>,
     ) -> Result<(), Stopped> {
         while let Some(ClusterLogUpdate {
             log_entries,
             floor,
             last,
             ..
-        }) = news.recv().await
+        }) = updates.recv().await
         {
             let authority = self.trust.certificates.authority();
             let signer = self.context.parts.tls.signer();
@@ -337,18 +338,6 @@ fn passes(error: ControllerError) -> Result<bool, ControllerError> {
         tracing::warn!(%error, "cannot publish an entry from disk, skipped");
     }
     Ok(passes)
-}
-
-pub(super) fn cluster_table(table: TableName) -> WatchFilter {
-    WatchFilter {
-        network: Some(NetworkId::CLUSTER),
-        table: Some(table),
-        ..WatchFilter::default()
-    }
-}
-
-pub(super) fn node_key(node: NodeId) -> Key {
-    Key::new(node.0.to_be_bytes()).expect("8 bytes are a key")
 }
 
 /// Decodes a leader entry. An invalid one gets the lowest term.

@@ -51,7 +51,7 @@ impl Handler for Controller {
     }
 
     fn is_entitled(&self, request: &[u8]) -> bool {
-        self.trust.joins.shows_secret(request)
+        self.trust.joins.contains_secret(request)
     }
 }
 

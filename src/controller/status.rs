@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Controller, ControllerError, DiskView, StatusView, encryption};
-use crate::core::model::{Name, NetworkId, TableName};
+use crate::core::model::{Name, NetworkId};
 
 /// How long a node keeps running after its leave message, so that all members receive it.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -127,8 +127,4 @@ impl Controller {
         self.left.cancel();
         Ok(is_removed)
     }
-}
-
-pub(super) fn nodes_table() -> TableName {
-    TableName::new("nodes").expect("letters are a table name")
 }

@@ -6,7 +6,8 @@ use tokio::sync::watch;
 
 use super::{
     Context, ControllerError, TableView,
-    publish::{endpoints_table, is_names_table, places},
+    publish::{is_names_table, places},
+    table_names::endpoints_table,
 };
 use crate::{
     core::{
@@ -142,7 +143,7 @@ impl NetworkTables {
             return Err(refused.into());
         }
         let place = (network, entry.table, entry.key);
-        self.context.removals.settle(&place);
+        self.context.removals.cancel(&place);
         Ok(())
     }
 

@@ -6,7 +6,9 @@ use std::{convert::Infallible, sync::Arc};
 use rand::RngExt;
 
 use super::{
-    Context, DriverReports, encryption, entropy,
+    Context, DriverReports,
+    context::entropy,
+    encryption,
     node_records::{self, NodeRecordEvent, NodeRecords},
 };
 use crate::{

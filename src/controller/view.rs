@@ -222,7 +222,7 @@ pub struct SandboxRequest {
 
 /// Request of a container engine for an endpoint. The engine has reserved the address before, and releases it itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct HeldEndpoint {
+pub struct EngineEndpoint {
     /// Its id, which is derived from the engine's id.
     pub id: EndpointId,
     /// A temporary name, until the engine reports the container's name.
@@ -235,7 +235,7 @@ pub struct HeldEndpoint {
 
 /// An address that an engine has reserved.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Held {
+pub struct ReservedAddress {
     /// The network.
     pub network: NetworkId,
     /// The address.

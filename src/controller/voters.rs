@@ -14,12 +14,12 @@ pub struct VoteNeeded(String);
 
 /// Time limit for the replacement of this node's vote, and the interval of the check.
 const VOTE_DEADLINE: Duration = Duration::from_secs(10);
-const VOTE_LOOK_EVERY: Duration = Duration::from_millis(100);
+const VOTE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl MemberDirectory {
     /// Waits until another node has replaced this node's vote. Otherwise a cluster of two could lose its only voter.
     pub(super) async fn hand_over_vote(&self) {
-        let mut ticks = tokio::time::interval(VOTE_LOOK_EVERY);
+        let mut ticks = tokio::time::interval(VOTE_CHECK_INTERVAL);
         let handed_over = async {
             while self
                 .context

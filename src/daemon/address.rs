@@ -203,7 +203,7 @@ pub(super) struct Follower {
     pub(super) controller: Controller,
     pub(super) handle: Handle,
     /// How long no datagram may arrive before a member is asked.
-    pub(super) patience: Duration,
+    pub(super) time_limit: Duration,
 }
 
 /// Evidence that other members reach this node.
@@ -269,7 +269,7 @@ impl Follower {
             evidence.last_presence = Instant::now();
         }
         let is_asked = |at: Instant| at.elapsed() < ASK_EVERY;
-        if evidence.last_datagram.elapsed() < self.patience
+        if evidence.last_datagram.elapsed() < self.time_limit
             || evidence.last_question.is_some_and(is_asked)
         {
             return Ok(Finding::Unknown);

@@ -67,7 +67,7 @@ const ASK_EVERY: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ended {
     /// A signal stopped it; the node is still a member.
-    Told,
+    Signal,
     /// The node has left the cluster.
     Left,
     /// The node was removed from the cluster.
@@ -80,7 +80,7 @@ impl Ended {
     /// Returns whether the node is no longer a member.
     fn is_for_good(self) -> bool {
         match self {
-            Self::Told | Self::Moved(_) => false,
+            Self::Signal | Self::Moved(_) => false,
             Self::Left | Self::Removed => true,
         }
     }
@@ -119,7 +119,7 @@ impl Daemon {
         listeners: Listeners,
         config: &Config,
     ) -> Result<Self, DaemonError> {
-        let tls = Tls::speaking(config.wire_version, &member.credentials);
+        let tls = Tls::with_version(config.wire_version, &member.credentials);
         let tls = tls.map_err(anyhow::Error::from)?;
         let dialer = Dialer::new(tls.clone(), &Limits::default());
         let tasks = TaskTracker::new();
@@ -157,7 +157,7 @@ impl Daemon {
             registry: Arc::new(drivers::registry(overlay.clone(), plugins)),
             dialer: dialer.clone(),
             tls: tls.clone(),
-            lives: lives(config),
+            lifetimes: lifetimes(config),
             clock,
         });
         reject_expired_certificate(&tls, &controller, &raft).await?;
@@ -238,7 +238,7 @@ impl Daemon {
                 handle,
                 sockets,
                 (clients, upstream, ttl),
-                self.controller.attachments.fed(),
+                self.controller.attachments.feed_positions(),
                 stop,
             );
             self.serve("the DNS server", answered);
@@ -261,7 +261,7 @@ impl Daemon {
             advertised: self.advertised,
             controller: self.controller.clone(),
             handle: self.handle.clone(),
-            patience: config.membership.neighbour_silence * 3,
+            time_limit: config.membership.neighbour_silence * 3,
         };
         let stop = self.stop_services.clone();
         let removal = self.controller.trust.removal.clone();
@@ -400,7 +400,7 @@ impl Daemon {
             store.clear()?;
         }
         match ended {
-            Ended::Told | Ended::Left => Ok(()),
+            Ended::Signal | Ended::Left => Ok(()),
             Ended::Moved(next) => known_members::store_address(&store, node, next),
             Ended::Removed => Err(known_members::removed()),
         }
@@ -412,7 +412,7 @@ impl Daemon {
         }
         self.stop_services.cancel();
         match ended {
-            Ended::Told | Ended::Moved(_) => {}
+            Ended::Signal | Ended::Moved(_) => {}
             Ended::Left => {
                 // The drivers were notified before the data was removed.
                 sleep(LEAVE_GRACE).await;
@@ -442,12 +442,12 @@ impl Daemon {
     }
 }
 
-fn lives(config: &Config) -> Lifetimes {
-    let lives = Lifetimes::default();
+fn lifetimes(config: &Config) -> Lifetimes {
+    let lifetimes = Lifetimes::default();
     let rotation = config.key_rotation.map(|rotation| rotation.0);
     Lifetimes {
         certificate: founding::life(config),
-        datagram_key: rotation.unwrap_or(lives.datagram_key),
+        datagram_key: rotation.unwrap_or(lifetimes.datagram_key),
     }
 }
 
@@ -458,7 +458,7 @@ async fn reject_expired_certificate(
     raft: &Raft,
 ) -> Result<(), DaemonError> {
     let (validity, now) = (tls.validity(), clock::wall());
-    let has_expired = |at| validity.standing(at) == CertificateStatus::Expired;
+    let has_expired = |at| validity.status(at) == CertificateStatus::Expired;
     if !has_expired(now) {
         return Ok(());
     }

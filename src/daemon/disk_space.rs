@@ -14,16 +14,16 @@ pub(super) async fn wait_for<T: Send + 'static>(
     work: impl Fn() -> Result<T, StoreError> + Send + Sync + 'static,
 ) -> Result<T, DaemonError> {
     let work = Arc::new(work);
-    let mut is_said = false;
+    let mut is_reported = false;
     loop {
         let once = Arc::clone(&work);
         let done = spawn_blocking(move || once()).await;
         match done.map_err(anyhow::Error::from)? {
             Err(error @ StoreError::Full { .. }) => {
-                if !is_said {
+                if !is_reported {
                     tracing::warn!(%error, "the disk is full; the node starts once there is free space");
                 }
-                is_said = true;
+                is_reported = true;
             }
             done => return Ok(done?),
         }
@@ -45,12 +45,12 @@ mod tests {
         let disk = FaultyDisk::with_content(fs::read(directory.path().join(FILE_NAME)).unwrap());
         let store = disk.store(directory.path()).unwrap();
         disk.set_free_space(Some(0));
-        let (place, held) = (directory.path().to_owned(), store.clone());
+        let (place, stored) = (directory.path().to_owned(), store.clone());
 
         let started = wait_for(move || store.start(7));
         let (started, ()) = tokio::join!(started, async {
             sleep(TRY_EVERY * 3 / 2).await;
-            assert!(held.is_full());
+            assert!(stored.is_full());
             disk.set_free_space(None);
         });
         let again = wait_for(move || Store::open(&place)).await;

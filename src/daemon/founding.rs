@@ -200,7 +200,7 @@ mod tests {
         .await
         .unwrap();
 
-        let found = Recovery::look(&store, identity.node).unwrap();
+        let found = Recovery::inspect(&store, identity.node).unwrap();
         assert_eq!(found.state().pools(), &pools);
     }
 

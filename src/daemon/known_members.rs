@@ -92,8 +92,8 @@ pub(super) async fn reject_duplicate_id(
             Err(error) if is_removal_error(&error) => return Err(removed()),
             Err(_no_answer) => return Ok(None),
         };
-        let told = decode_member_list(&reply).unwrap_or_default();
-        let ours = told.iter().find(|state| state.identity.node == node);
+        let reported = decode_member_list(&reply).unwrap_or_default();
+        let ours = reported.iter().find(|state| state.identity.node == node);
         Ok(ours.map(|state| state.identity.addr))
     });
     let answer = async |addr| {
@@ -103,17 +103,18 @@ pub(super) async fn reject_duplicate_id(
     let before: BTreeSet<SocketAddr> = before.iter().map(|it| it.addr).collect();
     let elsewhere = |addr: &SocketAddr| !advertised.is_here(*addr);
     let at_former = join_all(before.iter().copied().filter(elsewhere).map(answer));
-    let (told, at_former) = tokio::join!(join_all(asked), at_former);
-    let told: Result<Vec<Option<SocketAddr>>, DaemonError> = told.into_iter().collect();
-    let told: BTreeSet<SocketAddr> = told?.into_iter().flatten().collect();
-    let at_told = join_all(
-        told.difference(&before)
+    let (reported, at_former) = tokio::join!(join_all(asked), at_former);
+    let reported: Result<Vec<Option<SocketAddr>>, DaemonError> = reported.into_iter().collect();
+    let reported: BTreeSet<SocketAddr> = reported?.into_iter().flatten().collect();
+    let at_reported = join_all(
+        reported
+            .difference(&before)
             .copied()
             .filter(elsewhere)
             .map(answer),
     )
     .await;
-    let Some(addr) = at_former.into_iter().chain(at_told).flatten().next() else {
+    let Some(addr) = at_former.into_iter().chain(at_reported).flatten().next() else {
         return Ok(());
     };
     let message = format!(
@@ -244,7 +245,7 @@ pub(super) async fn remember(handle: Handle, store: Store, stop: CancellationTok
     while !is_last {
         is_last = tokio::select! {
             () = stop.cancelled() => true,
-            told = changed.changed() => told.is_err(),
+            reported = changed.changed() => reported.is_err(),
         };
         let Ok(members) = handle.member_states().await else {
             return;

@@ -37,7 +37,7 @@ const RESOLVED_WITHIN: Duration = Duration::from_secs(5);
 /// Limits concurrent lookups: each one blocks a thread, for up to half a minute if no name server responds.
 static LOOKUPS: Semaphore = Semaphore::const_new(8);
 /// Interval between checks for a missing token file.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This node as a member of its cluster.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl Member {
                 founding::offer_or_clear(store, config.token_file.as_deref(), &token)?;
                 identity
             }
-            None if config.join.is_empty() => return Err(nowhere(config)),
+            None if config.join.is_empty() => return Err(no_cluster_error(config)),
             None => join_through(config, store, listening).await?,
         };
         let credentials = credentials(&identity)?;
@@ -102,7 +102,7 @@ pub(super) fn refuse_return(config: &Config, store: &Store) -> Result<(), Daemon
     Err(Failure::new(Code::Removed, message).into())
 }
 
-fn nowhere(config: &Config) -> DaemonError {
+fn no_cluster_error(config: &Config) -> DaemonError {
     DaemonError::Usage(format!(
         "{} does not belong to a cluster yet. To initialise one: weft up --init. To join one: weft up --join HOST:PORT --token TOKEN (`weft token` on a member shows the token)",
         config.data_dir.display()
@@ -133,7 +133,7 @@ struct Certified {
 impl Certified {
     fn has_expired(&self) -> bool {
         let valid = trust::validity(&self.credentials.cert_der);
-        valid.is_ok_and(|valid| valid.standing(clock::wall()) == CertificateStatus::Expired)
+        valid.is_ok_and(|valid| valid.status(clock::wall()) == CertificateStatus::Expired)
     }
 
     /// Returns whether the token contains the fingerprint of a CA that this node trusts, or that issued its certificate.
@@ -237,7 +237,7 @@ async fn token(config: &Config) -> Result<Token, DaemonError> {
             "joining needs a token: pass the one that `weft token` shows on a member with --token or --token-file".to_owned(),
         ));
     };
-    let mut told = false;
+    let mut has_logged = false;
     loop {
         match read_text(path) {
             Ok(text) if !text.trim().is_empty() => return parse_token(&text),
@@ -247,10 +247,10 @@ async fn token(config: &Config) -> Result<Token, DaemonError> {
             }
             Ok(_) | Err(_) => {}
         }
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut has_logged, true) {
             tracing::info!(file = %path.display(), "waiting for the token in this file");
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -277,7 +277,7 @@ async fn join_through(
         match joined.await {
             Ok(admission) => break admission,
             Err(JoinError::GaveUp { .. } | JoinError::NoSeeds) if seeds.is_empty() => {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
             Err(error @ JoinError::GaveUp { .. }) => {
                 if log.is_new(&error) {

@@ -55,7 +55,7 @@ pub(crate) async fn start(
     let directory = config.data_dir.clone();
     let store = disk_space::wait_for(move || Store::open(&directory)).await?;
     #[cfg(any(debug_assertions, feature = "mutations"))]
-    abort_where_a_test_wants(&store);
+    set_test_fault_point(&store);
     if !is_requested && (may_found || !config.join.is_empty()) {
         member::refuse_return(config, &store)?;
     }
@@ -71,7 +71,7 @@ pub(crate) async fn start(
 
 /// Sets a fault point for tests: `before:2` aborts the daemon before its second write of an endpoint, `after:2` after it.
 #[cfg(any(debug_assertions, feature = "mutations"))]
-fn abort_where_a_test_wants(store: &Store) {
+fn set_test_fault_point(store: &Store) {
     use crate::store::FaultSide;
 
     let wanted = std::env::var("WEFT_ABORT_AT").unwrap_or_default();

@@ -176,8 +176,8 @@ pub async fn pick_pool(
 
 /// Returns whether a pool overlaps no used prefix. A pool of length 0 means "any address" and is not checked.
 fn is_free(prefix: Prefix, taken: &[Prefix]) -> bool {
-    let overlaps = |held: &Prefix| {
-        held.0.contains(&prefix.0.network()) || prefix.0.contains(&held.0.network())
+    let overlaps = |existing: &Prefix| {
+        existing.0.contains(&prefix.0.network()) || prefix.0.contains(&existing.0.network())
     };
     prefix.0.prefix_len() == 0 || !taken.iter().any(overlaps)
 }

@@ -11,7 +11,7 @@ pub struct Activations {
     getter: Getter,
     changed: watch::Receiver<u64>,
     capability: Capability,
-    told: u64,
+    delivered: u64,
 }
 
 impl Activations {
@@ -20,7 +20,7 @@ impl Activations {
             changed: getter.activated.subscribe(),
             getter,
             capability,
-            told: 0,
+            delivered: 0,
         }
     }
 
@@ -38,15 +38,15 @@ impl Activations {
 
     /// Returns the next activated plugin, if there is one.
     pub fn try_next(&mut self) -> Option<Plugin> {
-        let (told, capability) = (self.told, self.capability);
+        let (delivered, capability) = (self.delivered, self.capability);
         let (number, plugin) = self.getter.with_state(|state| {
             let later = state
                 .active
                 .values()
-                .filter(|(number, plugin)| *number > told && plugin.can(capability));
+                .filter(|(number, plugin)| *number > delivered && plugin.can(capability));
             later.min_by_key(|(number, _)| *number).cloned()
         })?;
-        self.told = number;
+        self.delivered = number;
         Some(plugin)
     }
 }

@@ -152,7 +152,7 @@ impl CallError {
     }
 
     /// Returns whether the plugin may or may not have executed the call.
-    pub fn is_doubtful(&self) -> bool {
+    pub fn may_have_succeeded(&self) -> bool {
         match self {
             Self::Deadline { .. }
             | Self::TooLarge { .. }

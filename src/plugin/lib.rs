@@ -355,10 +355,12 @@ impl Getter {
             })
             .collect();
         for name in discovery::scan(&self.config.directories).await {
-            if self.config.ignored.contains(&name) || found.iter().any(|held| held.name == name) {
+            if self.config.ignored.contains(&name)
+                || found.iter().any(|existing| existing.name == name)
+            {
                 continue;
             }
-            if let Some(listed) = self.look_at(name).await {
+            if let Some(listed) = self.describe(name).await {
                 found.push(listed);
             }
         }
@@ -366,7 +368,7 @@ impl Getter {
     }
 
     /// Returns the state of a v1 plugin, or `None` if it no longer exists.
-    async fn look_at(&self, name: String) -> Option<Listed> {
+    async fn describe(&self, name: String) -> Option<Listed> {
         let broken = |name, address: Option<&Address>, reason: String| Listed {
             name,
             origin: Origin::Legacy,
@@ -442,7 +444,7 @@ impl Getter {
         let address = found.ok_or_else(|| GetError::NotFound(name.to_owned()))?;
         let plugin = match self.cached(name, &address).await {
             Some(plugin) => plugin,
-            None => self.activate_patiently(name, address).await?,
+            None => self.activate_with_retries(name, address).await?,
         };
         if !plugin.can(capability) {
             let name = plugin.name;
@@ -460,12 +462,18 @@ impl Getter {
     }
 
     /// Activates a v1 plugin. Retries if the connection fails, because the plugin may be starting.
-    async fn activate_patiently(&self, name: &str, address: Address) -> Result<Plugin, GetError> {
+    async fn activate_with_retries(
+        &self,
+        name: &str,
+        address: Address,
+    ) -> Result<Plugin, GetError> {
         let started = Instant::now();
         let timings = self.config.timings;
         let mark = Client::new(address.clone(), timings.call).mark().await;
         let remembered = self.with_state(|state| state.failures.get(name).cloned());
-        if let Some(failure) = remembered.filter(|held| started < held.until && held.mark == mark) {
+        if let Some(failure) =
+            remembered.filter(|existing| started < existing.until && existing.mark == mark)
+        {
             tracing::debug!(
                 plugin = name,
                 until = ?failure.until,

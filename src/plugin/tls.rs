@@ -58,7 +58,7 @@ async fn config(files: &TlsFiles) -> io::Result<ClientConfig> {
     let builder = match &files.ca {
         _ if files.skip_verify => builder
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Anyone(provider))),
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider))),
         Some(path) => {
             let mut roots = RootCertStore::empty();
             for cert in certificates(path).await? {
@@ -114,9 +114,9 @@ async fn read(path: &PathBuf) -> io::Result<Vec<u8>> {
 
 /// Accepts every certificate, for `InsecureSkipVerify`. The server must still prove that it has the private key.
 #[derive(Debug)]
-struct Anyone(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -180,23 +180,23 @@ mod tests {
     /// Without `CAFile`, the verification is only disabled if the file requests it.
     #[tokio::test]
     async fn plugin_certificate_is_verified_unless_disabled() {
-        let (place, stranger) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (place, foreign) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (port, _server) = serve(place.path()).await;
         let other = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        fs::write(stranger.path().join("ca.pem"), other.cert.pem()).unwrap();
+        fs::write(foreign.path().join("ca.pem"), other.cert.pem()).unwrap();
         let ca = |directory: &Path| json!({"CAFile": directory.join("ca.pem")});
 
         let trusted = call(place.path(), port, &ca(place.path())).await;
-        let strange = call(place.path(), port, &ca(stranger.path())).await;
+        let strange = call(place.path(), port, &ca(foreign.path())).await;
         let skipped = call(place.path(), port, &json!({"InsecureSkipVerify": true})).await;
         let missing = call(place.path(), port, &json!({"CAFile": "/nowhere/ca.pem"})).await;
 
         assert_eq!(trusted.unwrap(), json!({"Scope": "local"}));
         assert_eq!(skipped.unwrap(), json!({"Scope": "local"}));
-        for (refused, said) in [(strange, "certificate"), (missing, "/nowhere/ca.pem")] {
+        for (refused, reported) in [(strange, "certificate"), (missing, "/nowhere/ca.pem")] {
             let refused = refused.unwrap_err();
             assert!(matches!(refused, CallError::Untrusted { .. }), "{refused}");
-            assert!(refused.to_string().contains(said), "{refused}");
+            assert!(refused.to_string().contains(reported), "{refused}");
         }
     }
 
@@ -232,7 +232,7 @@ mod tests {
     #[tokio::test]
     async fn invalid_tls_settings_are_rejected() {
         let place = tempfile::tempdir().unwrap();
-        for (tls, addr, said) in [
+        for (tls, addr, reported) in [
             (json!({}), "tcp://localhost:1", "CAFile"),
             (
                 json!({"InsecureSkipVerify": true}),
@@ -247,7 +247,7 @@ mod tests {
             let refused = discovery::find(&directories(place.path()), "net").await;
 
             let refused = refused.unwrap_err().to_string();
-            assert!(refused.contains(said), "{refused}");
+            assert!(refused.contains(reported), "{refused}");
         }
     }
 

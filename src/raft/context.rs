@@ -130,14 +130,14 @@ impl RaftContext {
     pub(super) fn leader(&self) -> Option<NodeId> {
         let hint = self.hint.lock().unwrap_or_else(PoisonError::into_inner);
         let hint = hint.leader;
-        let heard = self.leadership.borrow().leader;
+        let known = self.leadership.borrow().leader;
         // The Raft state of a node with a full disk is stale.
-        let heard = heard.filter(|leader| *leader != self.node || !self.disk.is_full());
+        let known = known.filter(|leader| *leader != self.node || !self.disk.is_full());
         // A node that lost its vote receives no Raft messages, so the hint is more recent.
         if self.is_voter() {
-            heard.or(hint)
+            known.or(hint)
         } else {
-            hint.or(heard)
+            hint.or(known)
         }
     }
 
@@ -196,10 +196,10 @@ pub(super) fn leader(
     quorum_timeout: Duration,
     missed_leader: FailedLeader,
 ) -> Option<NodeId> {
-    let heard = metrics.millis_since_quorum_ack.map(Duration::from_millis);
+    let known = metrics.millis_since_quorum_ack.map(Duration::from_millis);
     let leader = NodeId(metrics.current_leader?);
     let counts = match leader.0 == metrics.id {
-        true => heard.is_some_and(|before| before <= quorum_timeout),
+        true => known.is_some_and(|before| before <= quorum_timeout),
         false => missed_leader != Some((leader, metrics.vote.leader_id.term)),
     };
     counts.then_some(leader)
@@ -209,7 +209,7 @@ pub(super) fn leader(
 pub(super) async fn follow_leadership(
     (raft, mut missed_leader): (openraft::Raft<RaftTypes>, watch::Receiver<FailedLeader>),
     quorum_timeout: Duration,
-    tell: watch::Sender<Leadership>,
+    sender: watch::Sender<Leadership>,
     stop: CancellationToken,
 ) {
     let mut metrics = raft.metrics();
@@ -221,7 +221,7 @@ pub(super) async fn follow_leadership(
                 term: metrics.vote.leader_id.term,
             }
         };
-        tell.send_if_modified(|known| {
+        sender.send_if_modified(|known| {
             let is_new = *known != leadership;
             *known = leadership;
             is_new

@@ -187,8 +187,8 @@ impl Raft {
     }
 
     /// Reads the applied state. It is meaningful on voters and learners only; a follower may be slightly behind the leader.
-    pub fn read<T>(&self, look: impl FnOnce(&Allocator) -> T) -> T {
-        look(&self.inner.context.shared.lock().allocator)
+    pub fn read<T>(&self, query: impl FnOnce(&Allocator) -> T) -> T {
+        query(&self.inner.context.shared.lock().allocator)
     }
 
     /// Returns the leader that this node knows.

@@ -76,7 +76,7 @@ pub struct Recovery {
 
 impl Recovery {
     /// Loads the state from disk. Changes nothing except that missing tables are created.
-    pub fn look(store: &Store, node: NodeId) -> Result<Self, RecoverError> {
+    pub fn inspect(store: &Store, node: NodeId) -> Result<Self, RecoverError> {
         log_store::create_tables(store)?;
         let state = replayed_state(store)?;
         let vote: Option<WireVote> = store.read(|transaction| {
@@ -138,8 +138,8 @@ impl Recovery {
         keep: &BTreeSet<NodeId>,
         (at, request): (Hlc, u128),
     ) -> Result<Vec<NodeId>, RecoverError> {
-        if let Some(stranger) = keep.difference(&self.others).next() {
-            return Err(RecoverError::NotVoting(*stranger));
+        if let Some(foreign) = keep.difference(&self.others).next() {
+            return Err(RecoverError::NotVoting(*foreign));
         }
         let lost: Vec<NodeId> = self.others.difference(keep).copied().collect();
         self.allocator.recover(at, request, &lost);

@@ -55,7 +55,7 @@ impl Voters {
             target,
             every: timings.autopilot,
             gone_after: timings.voter_down_timeout,
-            settled_after: timings.voter_min_uptime,
+            min_uptime: timings.voter_min_uptime,
             autopilot_view: view_sender,
             transfer_requested,
             stop: context.stop.clone(),

@@ -362,16 +362,16 @@ impl RaftReply {
 
 /// Decodes a request or an answer and encodes it again, for fuzzing. `None` if the bytes are invalid. The request is not executed.
 pub fn decode_any(service: RaftService, is_request: bool, bytes: &[u8]) -> Option<Bytes> {
-    fn again<T: Encode + Decode<()>>(bytes: &[u8]) -> Option<Bytes> {
+    fn round_trip<T: Encode + Decode<()>>(bytes: &[u8]) -> Option<Bytes> {
         Some(encode(&decode::<T>(bytes).ok()?))
     }
     match (service, is_request) {
         (RaftService::Raft, true) => {
             Some(encode(&decode::<RaftMessage>(bytes).ok()?.via_openraft()))
         }
-        (RaftService::Raft, false) => again::<RaftReply>(bytes),
-        (RaftService::Propose, true) => again::<Command>(bytes),
-        (RaftService::Propose, false) => again::<ProposeReply>(bytes),
+        (RaftService::Raft, false) => round_trip::<RaftReply>(bytes),
+        (RaftService::Propose, true) => round_trip::<Command>(bytes),
+        (RaftService::Propose, false) => round_trip::<ProposeReply>(bytes),
     }
 }
 

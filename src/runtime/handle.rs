@@ -68,7 +68,7 @@ pub struct NodeStatus {
     /// The attached networks, including the cluster scope.
     pub networks: Vec<(NetworkId, SyncState)>,
     /// Number of stored entries and tombstones.
-    pub held: usize,
+    pub stored: usize,
     /// Number of live members, including this node.
     pub alive: usize,
     /// Time since the loop was started.
@@ -317,7 +317,7 @@ impl Handle {
         self.ask(|node, now| NodeStatus {
             stats: node.stats(),
             networks: node.netdb().networks().collect(),
-            held: node.netdb().len(),
+            stored: node.netdb().len(),
             alive: node.membership().alive().count() + 1,
             uptime: now.instant.since_start(),
         })

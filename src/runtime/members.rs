@@ -131,20 +131,20 @@ impl Handle {
 fn view(membership: &Membership, node: NodeId, now: Now) -> Option<MemberView> {
     let us = membership.as_member();
     let ours = us.identity.node == node;
-    let (told, since) = match membership.member(node).filter(|_| !ours) {
+    let (reported, since) = match membership.member(node).filter(|_| !ours) {
         Some(member) => (member.to_update(), member.since),
         None if ours => (us, Instant::default()),
         None => return None,
     };
     Some(MemberView {
         node,
-        addr: told.identity.addr,
-        state: told.state,
+        addr: reported.identity.addr,
+        state: reported.state,
         doubted: membership.is_unconfirmed(node),
         since: wall(since, now),
-        boot: told.identity.boot,
-        rejoin: told.identity.rejoin,
-        incarnation: told.incarnation,
+        boot: reported.identity.boot,
+        rejoin: reported.identity.rejoin,
+        incarnation: reported.incarnation,
         health: membership.health(node),
         last: membership.history().last(node).map(|last| dated(last, now)),
         ours,

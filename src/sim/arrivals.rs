@@ -175,8 +175,8 @@ impl Observer for ArrivalObserver {
             return;
         }
         match node.changes(read, &WatchFilter::default(), usize::MAX) {
-            Ok(heard) => {
-                for revised in heard.changes {
+            Ok(received) => {
+                for revised in received.changes {
                     let change = revised.change;
                     let address = (change.network, change.table, change.key);
                     self.note(at, now, &address, change.value.as_ref());

@@ -119,11 +119,11 @@ impl<O: Observer> Simulation<O> {
     pub fn send_unknown_record(&mut self, at: usize) {
         let others: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
         let me = self.machines[at].id;
-        let said = self.with(at, |node, _| {
+        let sent = self.with(at, |node, _| {
             for to in others.into_iter().filter(|to| *to != me) {
                 node.send_record(to, UNKNOWN, b"from a later version".to_vec());
             }
         });
-        self.counts.unknown_records += u64::from(said.is_some());
+        self.counts.unknown_records += u64::from(sent.is_some());
     }
 }

@@ -192,11 +192,11 @@ mod tests {
 
     #[test]
     fn all_events_arrive_and_runs_are_reproducible() {
-        let mut heard = 0;
+        let mut received = 0;
 
-        let outcome = load().run(|events| heard = events);
+        let outcome = load().run(|events| received = events);
 
-        assert_eq!(heard, 200);
+        assert_eq!(received, 200);
         assert_eq!((outcome.missing, outcome.diverged), (0, 0));
         assert_eq!(outcome.all.len(), 200);
         assert_eq!(outcome.each.len(), 200 * 9);

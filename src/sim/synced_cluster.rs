@@ -143,23 +143,26 @@ impl<O: Observer> Simulation<O> {
     }
 
     /// Lets one machine sync completely with another, without virtual time passing.
-    fn exchange(&mut self, asker: usize, asked: usize) {
-        let now = self.now_at(asker);
-        let Some(mut node) = self.machines[asker].node.take() else {
+    fn exchange(&mut self, requester: usize, asked: usize) {
+        let now = self.now_at(requester);
+        let Some(mut node) = self.machines[requester].node.take() else {
             return;
         };
         node.sync_with(now, id_of(asked));
         while let Some(call) = node.poll_stream() {
             let answering = self.machines[machine_of(call.id.to)].node.as_mut();
-            let reply = answering
-                .and_then(|other| other.handle_stream(now, id_of(asker), &call.request).ok());
+            let reply = answering.and_then(|other| {
+                other
+                    .handle_stream(now, id_of(requester), &call.request)
+                    .ok()
+            });
             match reply {
                 Some(reply) => drop(node.handle_stream_reply(now, call.id, &reply)),
                 None => node.handle_stream_failed(now, call.id),
             }
         }
         discard_output(&mut node);
-        self.machines[asker].node = Some(node);
+        self.machines[requester].node = Some(node);
     }
 
     /// Gives all machines the member list and the state of the first machine.

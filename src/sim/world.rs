@@ -516,8 +516,8 @@ impl<O: Observer> Simulation<O> {
         self.trace.note(request);
         let open = self.reaches(from.0, to);
         // The receiver knows the caller from its certificate.
-        let asker = self.machines[from.0].id;
-        let asked = |node: &mut Node, now| node.handle_stream(now, asker, request).ok();
+        let requester = self.machines[from.0].id;
+        let asked = |node: &mut Node, now| node.handle_stream(now, requester, request).ok();
         let answer = open.then(|| self.with(machine_of(to), asked));
         let answer = answer.flatten().flatten();
         let sent = answer.as_ref().map_or(0, Vec::len);

@@ -21,7 +21,7 @@ use crate::core::{
 const NETWORKS: TableDefinition<'_, &str, u32> = TableDefinition::new("weft_engine_networks");
 
 /// Addresses that an engine uses, by (network, address).
-const HELD: TableDefinition<'_, &[u8], ()> = TableDefinition::new("weft_held_addresses");
+const RESERVED: TableDefinition<'_, &[u8], ()> = TableDefinition::new("weft_held_addresses");
 
 /// Addresses of removed endpoints that are still leased to this node, by (network, address). Limited by the leases.
 const FORMER: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("weft_former_addresses");
@@ -62,7 +62,7 @@ pub struct StoredSandbox {
 /// Creates the tables if they do not exist.
 pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(NETWORKS)?;
-    transaction.open_table(HELD)?;
+    transaction.open_table(RESERVED)?;
     transaction.open_table(FORMER)?;
     transaction.open_table(FIXED)?;
     transaction.open_table(SANDBOXES)?;
@@ -143,12 +143,12 @@ impl Store {
     /// Returns the addresses that an engine uses.
     pub fn engine_addresses(&self) -> Result<BTreeSet<(NetworkId, IpAddr)>, StoreError> {
         self.read(|transaction| {
-            let table = transaction.open_table(HELD)?;
-            let mut held = BTreeSet::new();
+            let table = transaction.open_table(RESERVED)?;
+            let mut reserved = BTreeSet::new();
             for row in table.iter()? {
-                held.insert(codec::decode(row?.0.value())?);
+                reserved.insert(codec::decode(row?.0.value())?);
             }
-            Ok(held)
+            Ok(reserved)
         })
     }
 
@@ -160,7 +160,7 @@ impl Store {
     ) -> Result<bool, StoreError> {
         self.read(|transaction| {
             let key = codec::encode(&(network, address));
-            let found = transaction.open_table(HELD)?.get(key.as_slice())?;
+            let found = transaction.open_table(RESERVED)?.get(key.as_slice())?;
             Ok(found.is_some())
         })
     }
@@ -174,7 +174,9 @@ impl Store {
     ) -> Result<(), StoreError> {
         self.write(|transaction| {
             let key = codec::encode(&(network, address));
-            transaction.open_table(HELD)?.insert(key.as_slice(), ())?;
+            transaction
+                .open_table(RESERVED)?
+                .insert(key.as_slice(), ())?;
             let mut fixed = transaction.open_table(FIXED)?;
             match is_fixed {
                 true => fixed.insert(key.as_slice(), ())?,
@@ -192,7 +194,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         self.write(|transaction| {
             let key = codec::encode(&(network, address));
-            transaction.open_table(HELD)?.remove(key.as_slice())?;
+            transaction.open_table(RESERVED)?.remove(key.as_slice())?;
             Ok(())
         })
     }

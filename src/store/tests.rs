@@ -126,8 +126,8 @@ fn engine_state_is_stored_until_it_is_removed() {
 
     let networks = [("abc".to_owned(), NetworkId(3))].into();
     assert_eq!(store.engine_networks().unwrap(), networks);
-    let held = [(NetworkId(3), address(3))].into();
-    assert_eq!(store.engine_addresses().unwrap(), held);
+    let reserved = [(NetworkId(3), address(3))].into();
+    assert_eq!(store.engine_addresses().unwrap(), reserved);
     store.clear().unwrap();
     assert!(store.engine_networks().unwrap().is_empty());
     assert!(store.engine_addresses().unwrap().is_empty());

@@ -103,11 +103,13 @@ fn instructions(work: Work) -> anyhow::Result<f64> {
         .args(["--work", work.id()])
         .output()
         .context("cannot run valgrind (install it with apt-get install valgrind)")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{said}");
-    let collected = said.lines().find_map(|line| line.split_once("Collected :"));
+    let printed = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{printed}");
+    let collected = printed
+        .lines()
+        .find_map(|line| line.split_once("Collected :"));
     let (_, count) =
-        collected.with_context(|| format!("the output of Callgrind has no count: {said}"))?;
+        collected.with_context(|| format!("the output of Callgrind has no count: {printed}"))?;
     let count: f64 = count.trim().parse()?;
     let (_, _, units) = work.describe();
     Ok(count / units as f64)

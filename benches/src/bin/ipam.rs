@@ -43,13 +43,13 @@ fn main() -> anyhow::Result<()> {
     let address = address_from_a_block()?;
     let full = address_from_a_full_subnet()?;
     let pools = pools()?;
-    let (in_use, resting) = memory_of_a_subnet()?;
+    let (in_use, quarantined) = memory_of_a_subnet()?;
     let (encoded, decoded, len) = snapshot()?;
     println!("allocate an address from a block:     {address:?} (at most {ADDRESS_MAX:?})");
     println!("allocate the last address of a /16:   {full:?} (at most {ADDRESS_MAX:?})");
     println!("create {POOLS} networks with a subnet: {pools:?} (at most {POOLS_MAX:?})");
     println!(
-        "memory of a /16, used / in cool-down: {in_use} B / {resting} B (at most {SUBNET_BYTES_MAX} B)"
+        "memory of a /16, used / in cool-down: {in_use} B / {quarantined} B (at most {SUBNET_BYTES_MAX} B)"
     );
     println!(
         "snapshot of {NETWORKS} networks and {} leases: {encoded:?} to encode, {decoded:?} to decode, {len} B (at most {SNAPSHOT_MAX:?})",
@@ -65,7 +65,7 @@ fn main() -> anyhow::Result<()> {
             "the creation of networks exceeds its time limit"
         );
         ensure!(
-            in_use.max(resting) <= SUBNET_BYTES_MAX,
+            in_use.max(quarantined) <= SUBNET_BYTES_MAX,
             "the memory of a subnet exceeds its limit"
         );
         ensure!(
@@ -90,23 +90,23 @@ fn address_from_a_block() -> anyhow::Result<Duration> {
         gateway: "10.0.0.1".parse()?,
         vni: None,
     };
-    let mut hand = NodeAddressPool::default();
+    let mut pool = NodeAddressPool::default();
     for (number, net) in (1..).zip(["10.0.1.0/28", "10.0.1.32/27", "10.0.1.64/27"]) {
         let lease = Lease {
             prefix: prefix(net)?,
             number,
         };
-        hand.adopt(lease, &subnet, [], LeaseOrigin::New(Instant::default()));
+        pool.adopt(lease, &subnet, [], LeaseOrigin::New(Instant::default()));
     }
     let mut had: std::collections::VecDeque<IpAddr> = std::collections::VecDeque::new();
     let (_, took) = timed(|| {
         for round in 0..u64::from(ROUNDS) {
             // One container every ten seconds.
             let now = Instant::from_start(Duration::from_secs(round * 10));
-            had.push_back(hand.take(Family::V4, now)?);
+            had.push_back(pool.take(Family::V4, now)?);
             if had.len() > 30 {
                 let oldest = had.pop_front().context("the queue has thirty addresses")?;
-                hand.release(oldest, now);
+                pool.release(oldest, now);
             }
         }
         Ok(())
@@ -146,18 +146,18 @@ fn pools() -> anyhow::Result<Duration> {
 fn memory_of_a_subnet() -> anyhow::Result<(isize, isize)> {
     let region = Region::new(ALLOCATOR);
     let mut block = full()?;
-    let held = |region: &Region<'_, System>| {
+    let allocated = |region: &Region<'_, System>| {
         let change = region.change();
         let (more, less) = (change.bytes_allocated, change.bytes_deallocated);
         isize::try_from(more).and_then(|more| Ok(more - isize::try_from(less)?))
     };
-    let in_use = held(&region)?;
+    let in_use = allocated(&region)?;
     let all: Vec<IpAddr> = block.prefix().0.hosts().collect();
     let list = isize::try_from(all.capacity() * size_of::<IpAddr>())?;
     for address in &all {
         block.release(*address, Instant::default());
     }
-    Ok((in_use, held(&region)? - list))
+    Ok((in_use, allocated(&region)? - list))
 }
 
 fn full() -> anyhow::Result<AddressBlock> {

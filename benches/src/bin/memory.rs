@@ -11,7 +11,7 @@ use std::{alloc::System, io, process::Command};
 
 use anyhow::{Context, ensure};
 use benches::{
-    corpus::{Corpus, KEY_LEN, READER, VALUE_LEN, WRITER, db, settle, take},
+    corpus::{Corpus, KEY_LEN, READER, VALUE_LEN, WRITER, db, deliver_all, take},
     process::{Process, resident},
 };
 use clap::Parser;
@@ -46,7 +46,7 @@ struct Args {
 
 /// The memory use of both databases.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Held {
+struct MemoryUse {
     writer: Taken,
     reader: Taken,
 }
@@ -129,7 +129,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn in_a_process(entries: usize) -> anyhow::Result<Held> {
+fn in_a_process(entries: usize) -> anyhow::Result<MemoryUse> {
     let output = Command::new(std::env::current_exe()?)
         .args(["--hold", &entries.to_string()])
         .output()?;
@@ -143,16 +143,16 @@ fn in_a_process(entries: usize) -> anyhow::Result<Held> {
 
 /// Stores the entries first in the writer and then in the reader, and measures the memory of each. Temporary data is
 /// allocated before and freed after the measurement, so that neither database can reuse its memory.
-fn hold(entries: usize) -> anyhow::Result<Held> {
+fn hold(entries: usize) -> anyhow::Result<MemoryUse> {
     let corpus = Corpus::new(entries);
     let mut writer = db(WRITER, &[READER]);
     let mut reader = db(READER, &[WRITER]);
     let before = taken()?;
     let pushes = corpus.write(&mut writer, READER);
-    settle(&mut writer);
+    deliver_all(&mut writer);
     let between = taken()?;
     take(&mut reader, &pushes);
-    settle(&mut reader);
+    deliver_all(&mut reader);
     let after = taken()?;
     ensure!(
         reader.len() == writer.len(),
@@ -161,7 +161,7 @@ fn hold(entries: usize) -> anyhow::Result<Held> {
 
     let pushed: usize = pushes.iter().map(Vec::capacity).sum();
     let pushed = i64::try_from(pushed + pushes.capacity() * size_of::<Vec<u8>>())?;
-    Ok(Held {
+    Ok(MemoryUse {
         writer: Taken {
             asked: between.asked - before.asked - pushed,
             resident: between.resident - before.resident - pushed,

@@ -23,7 +23,7 @@ const AT_ONCE: usize = 50;
 /// Duration of an idle measurement.
 const IDLE: Duration = Duration::from_secs(20);
 /// Time for background work after many changes.
-const CALM: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_secs(5);
 /// Time limit for a node that joins a large network.
 const JOIN_MAX: Duration = Duration::from_secs(60);
 const NETWORK: &str = "app";
@@ -116,7 +116,7 @@ async fn networks(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
                     .await?;
             }
         }
-        sleep(CALM).await;
+        sleep(PAUSE).await;
         let before = processor_ms(&cluster, 0)?;
         sleep(IDLE).await;
         let percent = (processor_ms(&cluster, 0)? - before) / IDLE.as_secs_f64() / 10.0;
@@ -170,7 +170,7 @@ async fn changes(
     created: &mut usize,
     concurrently: usize,
 ) -> anyhow::Result<[f64; 2]> {
-    sleep(CALM).await;
+    sleep(PAUSE).await;
     let times = || anyhow::Ok([processor_ms(cluster, 0)?, processor_ms(cluster, 1)?]);
     let before = times()?;
     let count = *created + CHANGES;

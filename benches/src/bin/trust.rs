@@ -292,19 +292,19 @@ async fn handshakes(count: usize, report: &mut Report) -> anyhow::Result<()> {
     };
     let (called, caller) = (NodeId(2), NodeId(1));
     let tls = Tls::new(&authority.certify(called)?)?;
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let stop = CancellationToken::new();
     let stopped = stop.clone();
     let serving = thread::spawn(move || -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread();
         { runtime }.enable_all().build()?.block_on(async move {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-            let _who_asked_has_gone = tell.send(listener.local_addr()?);
+            let _who_asked_has_gone = sender.send(listener.local_addr()?);
             serve(listener, tls, Arc::new(Spent), stopped).await;
             Ok(())
         })
     });
-    let addr = told.await.context("the called node did not start")?;
+    let addr = receiver.await.context("the called node did not start")?;
     // Each connection is used only once.
     let limits = Limits {
         idle_per_node: 0,

@@ -18,7 +18,7 @@ const PAGE_BITS: u32 = 6;
 #[derive(Arbitrary, Clone, Copy, Debug)]
 pub enum Claim {
     /// The correct head after the sent entries are applied, with this floor.
-    Sound(Number),
+    Valid(Number),
     /// Arbitrary position, floor and number of entries.
     Any([Number; 3]),
 }
@@ -27,26 +27,26 @@ pub enum Claim {
 type State = (u64, u64, u64, Hash);
 
 impl Claim {
-    /// Returns the signed claim for a node that has `held` and receives `log_entries`. Below the floor only the entries in
+    /// Returns the signed claim for a node that has `stored` and receives `log_entries`. Below the floor only the entries in
     /// `kept` remain.
     pub(crate) fn seal(
         self,
         log: LogId,
-        held: &[LogView],
+        stored: &[LogView],
         log_entries: &[LogEntry],
         kept: Option<&[(u64, u64)]>,
     ) -> (State, Signature) {
         let state = match self {
-            Self::Sound(floor) => {
-                let held = held.iter().find(|view| view.log == log);
-                state_after(held, log_entries, (floor.get(), kept))
+            Self::Valid(floor) => {
+                let stored = stored.iter().find(|view| view.log == log);
+                state_after(stored, log_entries, (floor.get(), kept))
             }
             Self::Any([through, floor, log_entries]) => {
                 (through.get(), floor.get(), log_entries.get(), [7; 16])
             }
         };
-        let said = encode(&("weft log", log, state));
-        let signature = Unsigned.sign(log.owner, &said);
+        let message = encode(&("weft log", log, state));
+        let signature = Unsigned.sign(log.owner, &message);
         (
             state,
             signature.expect("the test signer signs for every node"),
@@ -55,20 +55,20 @@ impl Claim {
 }
 
 fn state_after(
-    held: Option<&LogView>,
+    stored: Option<&LogView>,
     log_entries: &[LogEntry],
     (floor, kept): (u64, Option<&[(u64, u64)]>),
 ) -> State {
-    let stands = |seq| {
+    let is_live = |seq| {
         let is_kept = |kept: &[(u64, u64)]| {
             kept.iter()
                 .any(|(first, last)| (*first..=*last).contains(&seq))
         };
         seq > floor || kept.is_none_or(is_kept)
     };
-    let stored_log_entries = held.into_iter().flat_map(|view| &view.entries);
+    let stored_log_entries = stored.into_iter().flat_map(|view| &view.entries);
     let stored_log_entries = stored_log_entries
-        .filter(|log_entry| stands(log_entry.seq))
+        .filter(|log_entry| is_live(log_entry.seq))
         .map(|log_entry| LogEntry {
             seq: log_entry.seq,
             written: log_entry.written,
@@ -88,12 +88,12 @@ fn state_after(
     for log_entry in all {
         newest.insert((log_entry.table.clone(), log_entry.key.clone()), log_entry);
     }
-    let standing = newest.into_values();
-    let standing = standing.filter(|log_entry| log_entry.value.is_some() || log_entry.seq > floor);
-    let hashes: BTreeMap<u64, Hash> = standing
+    let live = newest.into_values();
+    let live = live.filter(|log_entry| log_entry.value.is_some() || log_entry.seq > floor);
+    let hashes: BTreeMap<u64, Hash> = live
         .map(|log_entry| (log_entry.seq, hash(&encode(&log_entry))))
         .collect();
-    let through = through.max(held.map_or(0, |view| view.through));
+    let through = through.max(stored.map_or(0, |view| view.through));
     (through, floor, hashes.len() as u64, root(hashes))
 }
 

@@ -46,14 +46,14 @@ fn write_frames(directory: &Path) -> io::Result<()> {
         secret: [7; 16],
         listen: ([0, 0, 0, 0], 9_338).into(),
     };
-    let said = [
+    let messages = [
         (Service::Join, codec::encode(&join)),
         (Service::Keys, vec![0]),
         (Service::Raft, vec![1, 0]),
         (Service::Propose, vec![1]),
         (Service::Sync, Request::Members.encode()),
     ];
-    for (service, body) in said {
+    for (service, body) in messages {
         let len = u32::try_from(body.len()).expect("the body is short");
         let mut input = vec![NEWEST - OLDEST, 200, 0, NEWEST, service as u8];
         input.extend(len.to_be_bytes());
@@ -74,7 +74,7 @@ fn write_certificates(directory: &Path) -> io::Result<()> {
         .csr(peer(0))
         .expect("the signing request can be created");
     let kept = credentials(peer(0));
-    let said = [
+    let messages = [
         ("node", 2, signed_part(&kept.cert_der)),
         ("authority", 2, signed_part(&ca.cert_der)),
         ("successor", 2, signed_part(&cross)),
@@ -82,7 +82,7 @@ fn write_certificates(directory: &Path) -> io::Result<()> {
         ("whole", 0, &request),
         ("kept", 0, &kept.to_bytes()),
     ];
-    for (name, signer, bytes) in said {
+    for (name, signer, bytes) in messages {
         let input = [&[signer, 0], bytes].concat();
         fs::write(directory.join(name), input)?;
     }

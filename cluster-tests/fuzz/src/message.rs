@@ -190,8 +190,8 @@ pub enum Record {
 }
 
 impl Record {
-    /// Returns the record's type and encoding, for a receiver with the logs `held`.
-    pub fn encode(&self, held: &[LogView]) -> (u8, Vec<u8>) {
+    /// Returns the record's type and encoding, for a receiver with the logs `stored`.
+    pub fn encode(&self, stored: &[LogView]) -> (u8, Vec<u8>) {
         match self {
             Self::Push {
                 log,
@@ -199,7 +199,7 @@ impl Record {
                 claim,
             } => {
                 let log_entries = wire(*log, log_entries);
-                let seal = claim.map(|claim| claim.seal(log.id(), held, &log_entries, None));
+                let seal = claim.map(|claim| claim.seal(log.id(), stored, &log_entries, None));
                 let mut body = encode(&(log.id(), seal));
                 body.extend(encode_all(&log_entries));
                 (3, body)
@@ -352,12 +352,12 @@ pub struct Delta {
 }
 
 impl Delta {
-    fn encode(&self, held: &[LogView]) -> Vec<u8> {
+    fn encode(&self, stored: &[LogView]) -> Vec<u8> {
         let log = self.log.id();
         let log_entries = wire(self.log, &self.log_entries);
         let whole = self.whole.as_ref().map(|(claim, kept)| {
             let kept = kept.as_ref().map(ranges);
-            let seal = claim.seal(log, held, &log_entries, kept.as_deref());
+            let seal = claim.seal(log, stored, &log_entries, kept.as_deref());
             (seal, kept)
         });
         encode(&(log, encode_all(&log_entries), whole))
@@ -384,8 +384,8 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Returns the encoding of the response, for a receiver with the logs `held`.
-    pub fn encode(&self, held: &[LogView]) -> Vec<u8> {
+    /// Returns the encoding of the response, for a receiver with the logs `stored`.
+    pub fn encode(&self, stored: &[LogView]) -> Vec<u8> {
         let of = |network: &u8| {
             let mut bytes = vec![0];
             bytes.extend(encode(&NETWORKS[usize::from(*network) % NETWORKS.len()]));
@@ -416,7 +416,7 @@ impl Reply {
                     next.map(Log::id),
                     logs.len() as u64,
                 )));
-                bytes.extend(logs.iter().flat_map(|delta| delta.encode(held)));
+                bytes.extend(logs.iter().flat_map(|delta| delta.encode(stored)));
                 bytes
             }
             Self::Raw(bytes) => bytes.clone(),

@@ -21,13 +21,13 @@ const MEMBERS_MAX: usize = 16;
 #[expect(missing_docs, reason = "the fields are described by the variants")]
 pub enum Step {
     /// The node receives a datagram.
-    Hear { from: u8, records: Vec<Record> },
+    Receive { from: u8, records: Vec<Record> },
     /// A peer sends a request on a stream.
     Ask { from: u8, request: Request },
     /// The oldest request of the node gets a response.
     Answer { reply: Reply },
     /// The node receives a response that it did not request, or that belongs to another request.
-    Unasked { from: u8, reply: Reply },
+    Unsolicited { from: u8, reply: Reply },
     /// The oldest request of the node fails.
     Fail,
     /// A peer reports members: node, boot, state.
@@ -67,11 +67,11 @@ fn network_of(at: u8) -> NetworkId {
 fn take(world: &mut World, step: &Step) {
     let now = world.now;
     match step {
-        Step::Hear { from, records } => {
+        Step::Receive { from, records } => {
             world.brought += records.iter().map(Record::weight).sum::<usize>();
-            let held = world.node.netdb().view_logs();
-            let records: Vec<_> = records.iter().map(|record| record.encode(&held)).collect();
-            world.hear(peer(*from), &records);
+            let stored = world.node.netdb().view_logs();
+            let records: Vec<_> = records.iter().map(|record| record.encode(&stored)).collect();
+            world.receive(peer(*from), &records);
         }
         Step::Ask { from, request } => {
             let request = request.encode();
@@ -84,7 +84,7 @@ fn take(world: &mut World, step: &Step) {
                 drop(world.node.handle_stream_reply(now, call.id, &reply));
             }
         }
-        Step::Unasked { from, reply } => {
+        Step::Unsolicited { from, reply } => {
             world.brought += reply.weight();
             let reply = reply.encode(&world.node.netdb().view_logs());
             drop(world.node.handle_stream_reply(

@@ -21,7 +21,7 @@ pub(crate) const DIRECTORY: &str = "WEFT_FUZZ_SEEDS";
 /// Maximum number of messages of each type, with different lengths.
 const A_KIND_MAX: usize = 6;
 /// Duration of the exchange, in milliseconds.
-const SPEAK_FOR: u16 = 4_000;
+const RUN_FOR: u16 = 4_000;
 
 /// Writes the seeds if the environment variable is set.
 pub fn write_if_asked() {
@@ -33,21 +33,21 @@ pub fn write_if_asked() {
 
 fn write(directory: &Path) -> io::Result<()> {
     let mut pair = Pair::new();
-    pair.speak();
+    pair.run_peers();
     let kinds = ["record", "stream", "datagram"];
     for kind in kinds {
         fs::create_dir_all(directory.join(kind))?;
     }
-    for ((kind, len), bytes) in pair.heard {
+    for ((kind, len), bytes) in pair.received {
         let name = format!("{kind:?}-{len}");
         match kind {
-            Said::Records(_) => {
+            InputKind::Records(_) => {
                 let mut input = vec![0];
                 input.extend(bytes);
                 fs::write(directory.join("record").join(name), input)?;
             }
-            Said::Datagram => fs::write(directory.join("datagram").join(name), bytes)?,
-            Said::Request | Said::Reply => fs::write(directory.join("stream").join(name), bytes)?,
+            InputKind::Datagram => fs::write(directory.join("datagram").join(name), bytes)?,
+            InputKind::Request | InputKind::Reply => fs::write(directory.join("stream").join(name), bytes)?,
         }
     }
     Ok(())
@@ -55,7 +55,7 @@ fn write(directory: &Path) -> io::Result<()> {
 
 /// The type of a recorded message: a record type, or the channel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Said {
+enum InputKind {
     Records(u8),
     Datagram,
     Request,
@@ -66,7 +66,7 @@ enum Said {
 struct Pair {
     nodes: [World; 2],
     openers: [Opener; 2],
-    heard: BTreeMap<(Said, usize), Vec<u8>>,
+    received: BTreeMap<(InputKind, usize), Vec<u8>>,
 }
 
 impl Pair {
@@ -75,19 +75,19 @@ impl Pair {
         Self {
             nodes: [World::new(), World::of(peer(0))],
             openers: [opener(ME), opener(peer(0))],
-            heard: BTreeMap::new(),
+            received: BTreeMap::new(),
         }
     }
 
-    fn note(&mut self, said: Said, bytes: &[u8]) {
-        let of_kind = self.heard.keys().filter(|(kind, _)| *kind == said);
+    fn note(&mut self, input_kind: InputKind, bytes: &[u8]) {
+        let of_kind = self.received.keys().filter(|(kind, _)| *kind == input_kind);
         if of_kind.count() < A_KIND_MAX {
-            self.heard.insert((said, bytes.len()), bytes.to_vec());
+            self.received.insert((input_kind, bytes.len()), bytes.to_vec());
         }
     }
 
-    fn speak(&mut self) {
-        for millis in 0..SPEAK_FOR {
+    fn run_peers(&mut self) {
+        for millis in 0..RUN_FOR {
             for at in 0..2 {
                 self.write(at, millis);
                 let now = self.nodes[at].now;
@@ -125,9 +125,9 @@ impl Pair {
             let Ok(opened) = self.openers[other].open(&transmit.datagram) else {
                 continue;
             };
-            self.note(Said::Datagram, &transmit.datagram);
+            self.note(InputKind::Datagram, &transmit.datagram);
             for (kind, _) in records(&opened.payload).flatten() {
-                self.note(Said::Records(kind.0), &opened.payload);
+                self.note(InputKind::Records(kind.0), &opened.payload);
             }
             let now = self.nodes[other].now;
             drop(
@@ -150,8 +150,8 @@ impl Pair {
             match reply {
                 Some(reply) => {
                     drop(node.handle_stream_reply(now, call.id, &reply));
-                    self.note(Said::Request, &call.request);
-                    self.note(Said::Reply, &reply);
+                    self.note(InputKind::Request, &call.request);
+                    self.note(InputKind::Reply, &reply);
                 }
                 None => node.handle_stream_failed(now, call.id),
             }
@@ -176,11 +176,11 @@ fn check_words() {
         key: seq,
         value: Some(5),
     };
-    let said = [
+    let input_kind = [
         Record::Push {
             log,
             log_entries: vec![log_entry(1)],
-            claim: Some(Claim::Sound(number(0))),
+            claim: Some(Claim::Valid(number(0))),
         },
         Record::Ihave {
             log,
@@ -204,15 +204,15 @@ fn check_words() {
             prefix: number(1),
         },
     ];
-    let said: Vec<_> = said.iter().map(|record| record.encode(&[])).collect();
-    world.hear(peer(0), &said);
+    let input_kind: Vec<_> = input_kind.iter().map(|record| record.encode(&[])).collect();
+    world.receive(peer(0), &input_kind);
     world.drain();
     let call = std::iter::from_fn(|| world.calls.pop_front()).find(|call| call.request[0] == 0);
     let call = call.expect("the digest differs");
     let delta = Delta {
         log,
         log_entries: vec![log_entry(2), log_entry(3)],
-        whole: Some((Claim::Sound(number(2)), Some(vec![(number(1), number(2))]))),
+        whole: Some((Claim::Valid(number(2)), Some(vec![(number(1), number(2))]))),
     };
     let reply = Reply::Deltas {
         network: 1,

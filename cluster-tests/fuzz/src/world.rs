@@ -210,7 +210,7 @@ impl World {
     }
 
     /// Delivers a datagram with these records to the node.
-    pub fn hear(&mut self, from: NodeId, records: &[(u8, Vec<u8>)]) {
+    pub fn receive(&mut self, from: NodeId, records: &[(u8, Vec<u8>)]) {
         let mut batch = Batch::new();
         for (kind, body) in records {
             // Records that do not fit into a datagram cannot be sent.
@@ -284,10 +284,10 @@ impl World {
             stats.netdb.queued
         );
         assert!(stats.netdb.faulty.len() <= 16);
-        let held = self.node.netdb().len();
+        let stored = self.node.netdb().len();
         assert!(
-            held <= self.brought,
-            "{held} entries are stored, but only {} were received",
+            stored <= self.brought,
+            "{stored} entries are stored, but only {} were received",
             self.brought
         );
         let logs = self.node.netdb().view_logs();
@@ -332,8 +332,8 @@ impl World {
     fn check_watch(&mut self) {
         let all = WatchFilter::default();
         let (entries, revision) = self.node.list(&all);
-        if let Ok(heard) = self.node.changes(self.revision, &all, usize::MAX) {
-            for revised in heard.changes {
+        if let Ok(received) = self.node.changes(self.revision, &all, usize::MAX) {
+            for revised in received.changes {
                 let change = revised.change;
                 let address = (change.network, change.table, change.key);
                 let before = match change.value {

@@ -54,7 +54,7 @@ fn certificate(shown: &[u8], at: UnixMillis, by_authority: bool) {
     let is_valid = || {
         valid
             .as_ref()
-            .map_or(true, |valid| in_time(valid.standing(at)))
+            .map_or(true, |valid| in_time(valid.status(at)))
     };
     if let Ok(node) = caller {
         assert!(by_authority && names(node) && valid.is_ok() && is_valid());
@@ -72,8 +72,8 @@ fn certificate(shown: &[u8], at: UnixMillis, by_authority: bool) {
     assert_eq!(with_authority.is_ok(), caller.is_ok());
 }
 
-fn in_time(standing: CertificateStatus) -> bool {
-    match standing {
+fn in_time(status: CertificateStatus) -> bool {
+    match status {
         // Differences below one second are accepted, because X.509 times have whole seconds.
         CertificateStatus::Valid | CertificateStatus::NotYetValid => true,
         CertificateStatus::Expired => false,

@@ -19,16 +19,16 @@ use weft::{
     runtime::{
         join::{JoinRequest, VERSION},
         streams::{
-            BODY_MAX, STRANGER_BODY_MAX, Service,
+            BODY_MAX, ANONYMOUS_BODY_MAX, Service,
             frame::{Frame, FrameError, FrameReader},
         },
     },
 };
 
 fuzz_target!(init: fuzz::daemon_seeds::write_if_asked(), |input: (u8, u8, bool, &[u8])| {
-    let (version, piece, is_stranger, bytes) = input;
+    let (version, piece, is_anonymous, bytes) = input;
     let version = OLDEST + version % (NEWEST - OLDEST + 1);
-    let limit = if is_stranger { STRANGER_BODY_MAX } else { BODY_MAX };
+    let limit = if is_anonymous { ANONYMOUS_BODY_MAX } else { BODY_MAX };
     let mut pieces = Pieces { rest: bytes, piece: usize::from(piece).max(1) };
     let mut reader = FrameReader::new(version);
     let mut spelled = Spelled { version, limit, rest: bytes };
@@ -64,9 +64,9 @@ fn serve(frame: &Frame) {
 }
 
 /// Checks that a decoded value can be encoded and decoded again.
-fn keeps(service: Service, said: MessageDirection, bytes: &[u8]) {
-    for written in decode_any(service, said, bytes) {
-        let again = decode_any(service, said, &written);
+fn keeps(service: Service, direction: MessageDirection, bytes: &[u8]) {
+    for written in decode_any(service, direction, bytes) {
+        let again = decode_any(service, direction, &written);
         assert!(again.contains(&written), "{service}: {bytes:?}");
     }
 }

@@ -11,9 +11,10 @@ use weft_core::{
 use weft_sim::SimulationSettings;
 
 use super::{
-    Simulation, SimulationCounters, Trace, calm,
+    Simulation, SimulationCounters, Trace,
     check::{self, Barriers, Checkers, Claims, Connections, Violation},
     fault::Faults,
+    recovery,
     schedule::{self, Action, KEY_SPREADS_WITHIN, Schedule, Size},
 };
 
@@ -46,7 +47,7 @@ pub struct Seen {
     /// Applied snapshots below a floor.
     pub snapshots: u64,
     /// Generations that replaced one that was still visible.
-    pub settled: u64,
+    pub generations_replaced: u64,
     /// Barriers that completed because all nodes had the write.
     pub barriers_everywhere: u64,
     /// Barriers that timed out.
@@ -65,7 +66,7 @@ pub struct Seen {
     pub unknown_keys: u64,
     /// Skipped records of unknown types.
     pub unknown_records: u64,
-    /// Time until all nodes detected the crash in the calm phase; the maximum if several runs are added.
+    /// Time until all nodes detected the crash in the recovery phase; the maximum if several runs are added.
     pub hidden_after: Duration,
 }
 
@@ -78,7 +79,7 @@ pub struct Report {
     pub counts: SimulationCounters,
     /// Events that the checkers counted.
     pub seen: Seen,
-    /// Time until the nodes converged in the calm phase.
+    /// Time until the nodes converged in the recovery phase.
     pub converged_after: Duration,
 }
 
@@ -130,7 +131,7 @@ impl Chaos {
             run.check(turn % self.size.machines)?;
             tracing::info!(%action, "chaos");
             run.act(action);
-            run.note_trouble(action);
+            run.record_fault(action);
         }
         run.check_recovery()
     }
@@ -174,8 +175,8 @@ impl Run {
         world.observer.histories.check()?;
         world.observer.written.check()?;
         check::only_the_living_show(world)?;
-        check::logs_are_sound(world, at)?;
-        check::nothing_comes_back(world, at)?;
+        check::logs_are_valid(world, at)?;
+        check::no_entry_reappears(world, at)?;
         check::queues_are_short(world, at)?;
         check::nothing_is_malformed(world, at)
     }
@@ -224,30 +225,30 @@ impl Run {
             Action::Clock(at, skew) => world.step_clock(at, skew - world.machines[at].skew),
             Action::AddKey => world.add_key(),
             Action::PromoteKey => world.promote_key(),
-            Action::HandKeys(at) => world.update_keys(at),
-            Action::SayUnknown(at) => world.send_unknown_record(at),
+            Action::DistributeKeys(at) => world.update_keys(at),
+            Action::SendUnknown(at) => world.send_unknown_record(at),
         }
     }
 
     /// Records which nodes are affected by an action.
-    fn note_trouble(&mut self, action: &Action) {
+    fn record_fault(&mut self, action: &Action) {
         let now = self.world.now();
         let machines = self.world.machines.len();
         let connections = &mut self.world.observer.connections;
         if let Action::Pause(at, duration) = *action {
-            connections.note_trouble(at, machines, now + duration);
+            connections.record_fault(at, machines, now + duration);
         }
         // A node without the new key cannot read datagrams encrypted with it until it receives the key.
         let until = if let Action::AddKey = action {
             Some(now + KEY_SPREADS_WITHIN)
-        } else if let Action::PromoteKey | Action::HandKeys(_) = action {
+        } else if let Action::PromoteKey | Action::DistributeKeys(_) = action {
             Some(now)
         } else {
             None
         };
         if let Some(until) = until {
             for at in 0..machines {
-                connections.note_trouble(at, machines, until);
+                connections.record_fault(at, machines, until);
             }
         }
         Connections::note(&mut self.world);
@@ -271,7 +272,7 @@ impl Run {
             ))
         });
         if let Some(asked) = asked.flatten() {
-            Barriers::note_asked(&mut self.world, at, asked);
+            Barriers::store_intent(&mut self.world, at, asked);
         }
     }
 
@@ -287,10 +288,10 @@ impl Run {
         }
     }
 
-    /// Stops the program of a machine in the calm phase.
+    /// Stops the program of a machine in the recovery phase.
     pub(super) fn crash(&mut self, at: usize) {
         self.end(at, Simulation::crash);
-        self.note_trouble(&Action::Crash(at));
+        self.record_fault(&Action::Crash(at));
     }
 
     /// Adds the statistics of a machine before its program ends.
@@ -300,7 +301,7 @@ impl Run {
             self.seen += Seen {
                 floors_raised: stats.netdb.floors_raised,
                 snapshots: stats.netdb.snapshots,
-                settled: stats.netdb.settled,
+                generations_replaced: stats.netdb.generations_replaced,
                 refuted: stats.membership.refuted,
                 unknown_keys: stats.rejections.unknown_key,
                 unknown_records: stats.unknown_records,
@@ -322,12 +323,12 @@ impl Run {
             self.world.free_disk(at);
             self.start(at);
             self.world.update_keys(at);
-            self.note_trouble(&Action::HandKeys(at));
+            self.record_fault(&Action::DistributeKeys(at));
         }
     }
 
     fn check_recovery(mut self) -> Result<Report, Violation> {
-        let converged_after = calm::check_recovery(&mut self)?;
+        let converged_after = recovery::check_recovery(&mut self)?;
         for at in 0..self.world.machines.len() {
             self.count(at);
         }
@@ -351,7 +352,7 @@ impl AddAssign for Seen {
     fn add_assign(&mut self, other: Self) {
         self.floors_raised += other.floors_raised;
         self.snapshots += other.snapshots;
-        self.settled += other.settled;
+        self.generations_replaced += other.generations_replaced;
         self.barriers_everywhere += other.barriers_everywhere;
         self.barriers_late += other.barriers_late;
         self.synced_claims += other.synced_claims;

@@ -1,20 +1,20 @@
 //! Random faults in the simulator, and the properties that must hold.
 //!
 //! A run in [`weft_sim`] has two phases. In the chaos phase the actions of its [`Schedule`] disturb the working nodes.
-//! The length of the calm phase is computed from the configuration of the nodes; after it every property in [`check`]
+//! The length of the recovery phase is computed from the configuration of the nodes; after it every property in [`check`]
 //! must hold. Properties that must always hold are checked during the run. A schedule that violates a property is
 //! [shortened](shrink) before it is printed.
 //!
 //! [`measure`] measures speed and network traffic without checkers.
 
 pub mod addresses;
-pub mod calm;
 pub mod chaos;
 pub mod check;
 pub mod clock;
 pub mod fault;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 pub mod measure;
+pub mod recovery;
 pub mod schedule;
 pub mod shrink;
 

@@ -74,9 +74,9 @@ pub enum Action {
     /// The newest key becomes the encryption key.
     PromoteKey,
     /// A node receives the current keyring.
-    HandKeys(usize),
+    DistributeKeys(usize),
     /// A node sends a record of an unknown type.
-    SayUnknown(usize),
+    SendUnknown(usize),
 }
 
 impl fmt::Display for Action {
@@ -259,7 +259,7 @@ impl Drawing {
                 self.end(Action::Crash(at), at);
             }
             Fault::KeyRotation => self.change_key(),
-            Fault::MixedVersions => self.at_once(Action::SayUnknown(at)),
+            Fault::MixedVersions => self.at_once(Action::SendUnknown(at)),
         }
     }
 
@@ -290,9 +290,9 @@ impl Drawing {
         self.add(promoted, Action::PromoteKey);
         for at in 0..self.size.machines {
             let first = self.millis(0..KEY_STEP_MAX);
-            self.add(first, Action::HandKeys(at));
+            self.add(first, Action::DistributeKeys(at));
             let second = promoted + self.millis(0..KEY_STEP_MAX);
-            self.add(second, Action::HandKeys(at));
+            self.add(second, Action::DistributeKeys(at));
         }
     }
 }

@@ -37,7 +37,7 @@ const TRIES: usize = 4;
 /// Time limit of a call: longer than a node searches for a leader.
 const CALL_MAX: Duration = Duration::from_secs(13);
 /// Interval between two lists of a node's endpoints.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// State shared by all clients.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(super) struct Shared {
     /// Records the calls.
     pub(super) recorder: Recorder,
     /// Networks that no client removes.
-    pub(super) lasting: Vec<Network>,
+    pub(super) show_millis: Vec<Network>,
     /// Number of remaining calls.
     pub(super) left: AtomicU64,
     /// Set at the end of the run.
@@ -57,10 +57,10 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Creates the state for a number of calls.
-    pub(super) fn new(recorder: Recorder, lasting: Vec<Network>, calls: u64) -> Self {
+    pub(super) fn new(recorder: Recorder, show_millis: Vec<Network>, calls: u64) -> Self {
         Self {
             recorder,
-            lasting,
+            show_millis,
             left: AtomicU64::new(calls),
             over: AtomicBool::new(false),
             next: AtomicU64::new(1),
@@ -293,14 +293,14 @@ impl Worker {
     }
 
     async fn create_endpoint(&mut self, listed: &[MadeNetwork]) {
-        let lasting = &self.shared.lasting;
+        let show_millis = &self.shared.show_millis;
         let (id, prefix) = match self.rng.random_range(0..100) {
             0..15 if !listed.is_empty() => {
                 let made = listed.choose(&mut self.rng).expect("it is not empty");
                 (made.id, None)
             }
             _ => {
-                let network = lasting.choose(&mut self.rng).expect("there are some");
+                let network = show_millis.choose(&mut self.rng).expect("there are some");
                 (network.id, Some(network.subnets[0].prefix))
             }
         };
@@ -391,8 +391,8 @@ impl Worker {
 
     async fn try_to_remove(&self, own: &Own) -> Outcome {
         let (network, name) = (own.network.to_string(), name_of(own.request));
-        let mut lasting = self.shared.lasting.iter();
-        let lasts = lasting.any(|lasting| lasting.id == own.network);
+        let mut show_millis = self.shared.show_millis.iter();
+        let lasts = show_millis.any(|show_millis| show_millis.id == own.network);
         let mut lost = String::new();
         for _ in 0..TRIES {
             let removed = self.place.client.endpoint_remove(&network, &name).await;
@@ -415,17 +415,17 @@ impl Worker {
 }
 
 /// Lists the endpoints of a node periodically until the run ends.
-pub(super) async fn look(place: Place, shared: Arc<Shared>) {
+pub(super) async fn observe(place: Place, shared: Arc<Shared>) {
     while !shared.is_over() {
         let life = place.life.clone().read_owned().await;
-        let _ = look_once(&place, &shared.recorder).await;
+        let _ = observe_once(&place, &shared.recorder).await;
         drop(life);
-        sleep(LOOK_EVERY).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Records the endpoints that a node has on its disk.
-pub(super) async fn look_once(place: &Place, recorder: &Recorder) -> Result<(), ClientError> {
+pub(super) async fn observe_once(place: &Place, recorder: &Recorder) -> Result<(), ClientError> {
     let called = recorder.now();
     let node = place.client.status().await?.node;
     let mut endpoints = place.client.endpoints(None).await?;

@@ -16,7 +16,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use weft::core::model::{Name, NetworkId, Prefix, Vni};
 
-use super::linear::{Deed, Operation, Violation, check};
+use super::linear::{LockOperation, Operation, Violation, check};
 
 /// A resource that only one network or endpoint may use at a time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
@@ -231,7 +231,7 @@ impl Derivation {
         let removals = std::mem::take(&mut all.removals);
         for (request, (called, answered)) in removals {
             if let Some((_, lock)) = all.seen_endpoints.get(&request).cloned() {
-                all.add(lock, Deed::Free(request), (called, answered));
+                all.add(lock, LockOperation::Free(request), (called, answered));
             }
         }
         all
@@ -304,7 +304,7 @@ impl Derivation {
                 self.network_made(*request, record);
             }
             (Call::CreateNetwork { name, .. }, Outcome::NameTaken) => {
-                self.add(Lock::Name(name.clone()), Deed::Held, span);
+                self.add(Lock::Name(name.clone()), LockOperation::Held, span);
             }
             (
                 Call::CreateNetwork {
@@ -312,7 +312,7 @@ impl Derivation {
                     ..
                 },
                 Outcome::InUse,
-            ) => self.add(wanted.clone(), Deed::Held, span),
+            ) => self.add(wanted.clone(), LockOperation::Held, span),
             (Call::RemoveNetwork { request }, Outcome::Done) => self.network_gone(*request, span),
             (Call::RemoveNetwork { request }, Outcome::Unknown(_)) => {
                 self.network_gone(*request, (record.called, None));
@@ -321,13 +321,17 @@ impl Derivation {
             (Call::CreateEndpoint { request, .. }, Outcome::Endpoint(_) | Outcome::Unknown(_)) => {
                 // An endpoint that was never seen gives no information.
                 if let Some((seen, lock)) = self.seen_endpoints.get(request).cloned() {
-                    self.add(lock, Deed::Take(*request), (record.called, Some(seen)));
+                    self.add(
+                        lock,
+                        LockOperation::Take(*request),
+                        (record.called, Some(seen)),
+                    );
                 }
             }
             (Call::ListEndpoints, Outcome::Endpoints(listed)) => {
                 for (request, network, address) in listed {
                     let lock = Lock::Address(*network, *address);
-                    self.add(lock, Deed::HeldBy(*request), span);
+                    self.add(lock, LockOperation::HeldBy(*request), span);
                 }
             }
             _ => {}
@@ -338,7 +342,7 @@ impl Derivation {
         let Call::CreateNetwork { name, wanted, .. } = &record.call else {
             return;
         };
-        let take = Deed::Take(request);
+        let take = LockOperation::Take(request);
         match self.seen_networks.get(&request).cloned() {
             Some((seen, made)) => {
                 let span = (record.called, Some(seen));
@@ -362,31 +366,36 @@ impl Derivation {
             return;
         };
         let all = made.has.into_iter().chain([Lock::Name(made.name)]);
-        all.for_each(|lock| self.add(lock, Deed::Free(request), span));
+        all.for_each(|lock| self.add(lock, LockOperation::Free(request), span));
     }
 
     /// At the end of the run the common list of all nodes is exact: the listed networks exist, and no others.
     fn agreed(&mut self, listed: &[MadeNetwork], span: (u64, Option<u64>)) {
-        let mut held: BTreeMap<Lock, u64> = BTreeMap::new();
+        let mut locked: BTreeMap<Lock, u64> = BTreeMap::new();
         for made in listed {
-            held.insert(Lock::Name(made.name.clone()), made.request);
-            held.extend(made.has.iter().map(|lock| (lock.clone(), made.request)));
+            locked.insert(Lock::Name(made.name.clone()), made.request);
+            locked.extend(made.has.iter().map(|lock| (lock.clone(), made.request)));
         }
         let known: Vec<Lock> = self.operations.keys().cloned().collect();
         for lock in known {
-            match (held.remove(&lock), &lock) {
-                (Some(request), _) => self.add(lock, Deed::HeldBy(request), span),
+            match (locked.remove(&lock), &lock) {
+                (Some(request), _) => self.add(lock, LockOperation::HeldBy(request), span),
                 (None, Lock::Address(..)) => {}
                 (None, Lock::Name(_) | Lock::Vni(_) | Lock::Subnet(_)) => {
-                    self.add(lock, Deed::IsFree, span);
+                    self.add(lock, LockOperation::IsFree, span);
                 }
             }
         }
     }
 
-    fn add(&mut self, lock: Lock, deed: Deed, (called, answered): (u64, Option<u64>)) {
+    fn add(
+        &mut self,
+        lock: Lock,
+        lock_operation: LockOperation,
+        (called, answered): (u64, Option<u64>),
+    ) {
         self.operations.entry(lock).or_default().push(Operation {
-            deed,
+            lock_operation,
             called,
             answered,
         });

@@ -19,7 +19,7 @@ pub type Holder = u64;
 
 /// An operation on a lock, or an observation of its state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Deed {
+pub enum LockOperation {
     /// The lock was free and is now held by this holder.
     Take(Holder),
     /// The lock was held by this holder and is now free.
@@ -32,7 +32,7 @@ pub enum Deed {
     IsFree,
 }
 
-impl Deed {
+impl LockOperation {
     /// Returns the holder after the operation, or `None` if the operation is not possible while `holder` has the lock.
     fn apply(self, holder: Option<Holder>) -> Option<Option<Holder>> {
         match (self, holder) {
@@ -53,7 +53,7 @@ impl Deed {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Operation {
     /// The operation.
-    pub deed: Deed,
+    pub lock_operation: LockOperation,
     /// Time of the call.
     pub called: u64,
     /// Time of the response; `None` if it is unknown whether the operation took effect.
@@ -179,7 +179,7 @@ impl<'a> Search<'a> {
     /// Appends an operation to the order. Returns `false` if the lock does not allow it or the resulting state was
     /// already visited.
     fn put(&mut self, call: usize, operation: usize) -> bool {
-        let Some(next) = self.operations[operation].deed.apply(self.holder) else {
+        let Some(next) = self.operations[operation].lock_operation.apply(self.holder) else {
             return false;
         };
         self.flip(operation);
@@ -235,12 +235,12 @@ mod tests {
     #[test]
     fn sequential_history_is_accepted() {
         let history = [
-            done(Deed::Take(1), 0, 1),
-            done(Deed::Held, 2, 3),
-            done(Deed::HeldBy(1), 2, 3),
-            done(Deed::Free(1), 4, 5),
-            done(Deed::IsFree, 6, 7),
-            done(Deed::Take(2), 8, 9),
+            done(LockOperation::Take(1), 0, 1),
+            done(LockOperation::Held, 2, 3),
+            done(LockOperation::HeldBy(1), 2, 3),
+            done(LockOperation::Free(1), 4, 5),
+            done(LockOperation::IsFree, 6, 7),
+            done(LockOperation::Take(2), 8, 9),
         ];
 
         assert_eq!(check(&history), Ok(()));
@@ -250,11 +250,11 @@ mod tests {
     #[test]
     fn concurrent_operations_may_have_any_order() {
         let history = [
-            done(Deed::Take(2), 0, 10),
-            done(Deed::Free(1), 1, 9),
-            done(Deed::Held, 2, 8),
-            done(Deed::Take(1), 3, 7),
-            done(Deed::HeldBy(1), 4, 6),
+            done(LockOperation::Take(2), 0, 10),
+            done(LockOperation::Free(1), 1, 9),
+            done(LockOperation::Held, 2, 8),
+            done(LockOperation::Take(1), 3, 7),
+            done(LockOperation::HeldBy(1), 4, 6),
         ];
 
         assert_eq!(check(&history), Ok(()));
@@ -262,22 +262,31 @@ mod tests {
 
     #[test]
     fn two_holders_at_the_same_time_are_detected() {
-        let history = [done(Deed::Take(1), 0, 1), done(Deed::Take(2), 2, 3)];
+        let history = [
+            done(LockOperation::Take(1), 0, 1),
+            done(LockOperation::Take(2), 2, 3),
+        ];
 
         let stuck = history[1];
         assert_eq!(
             check(&history),
             Err(Violation::NotLinearizable { ordered: 1, stuck })
         );
-        let at_once = [done(Deed::Take(1), 0, 9), done(Deed::Take(2), 0, 9)];
+        let at_once = [
+            done(LockOperation::Take(1), 0, 9),
+            done(LockOperation::Take(2), 0, 9),
+        ];
         assert!(check(&at_once).is_err());
     }
 
     #[test]
     fn stale_read_after_confirmed_removal_is_detected() {
-        let before = [done(Deed::Take(1), 0, 1), done(Deed::Free(1), 2, 3)];
+        let before = [
+            done(LockOperation::Take(1), 0, 1),
+            done(LockOperation::Free(1), 2, 3),
+        ];
 
-        for read in [Deed::HeldBy(1), Deed::Held] {
+        for read in [LockOperation::HeldBy(1), LockOperation::Held] {
             let [take, free] = before;
             assert!(check(&[take, free, done(read, 4, 5)]).is_err());
             assert_eq!(
@@ -290,24 +299,32 @@ mod tests {
 
     #[test]
     fn operation_without_response_may_take_effect_late_or_never() {
-        let take = open(Deed::Take(1), 0);
+        let take = open(LockOperation::Take(1), 0);
 
         for history in [
-            [take, done(Deed::Take(2), 1, 2), done(Deed::Free(2), 8, 9)],
-            [take, done(Deed::HeldBy(1), 5, 6), done(Deed::Free(1), 7, 8)],
             [
                 take,
-                done(Deed::IsFree, 5, 6),
-                done(Deed::HeldBy(1), 10, 11),
+                done(LockOperation::Take(2), 1, 2),
+                done(LockOperation::Free(2), 8, 9),
+            ],
+            [
+                take,
+                done(LockOperation::HeldBy(1), 5, 6),
+                done(LockOperation::Free(1), 7, 8),
+            ],
+            [
+                take,
+                done(LockOperation::IsFree, 5, 6),
+                done(LockOperation::HeldBy(1), 10, 11),
             ],
         ] {
             assert_eq!(check(&history), Ok(()));
         }
         let gone_and_back = [
             take,
-            done(Deed::HeldBy(1), 1, 2),
-            done(Deed::Free(1), 3, 4),
-            done(Deed::HeldBy(1), 5, 6),
+            done(LockOperation::HeldBy(1), 1, 2),
+            done(LockOperation::Free(1), 3, 4),
+            done(LockOperation::HeldBy(1), 5, 6),
         ];
         assert!(
             check(&gone_and_back).is_err(),
@@ -318,11 +335,11 @@ mod tests {
     #[test]
     fn removal_without_response_allows_one_more_holder() {
         let begun = [
-            done(Deed::Take(1), 0, 1),
-            open(Deed::Free(1), 2),
-            done(Deed::Take(2), 3, 4),
+            done(LockOperation::Take(1), 0, 1),
+            open(LockOperation::Free(1), 2),
+            done(LockOperation::Take(2), 3, 4),
         ];
-        let third = done(Deed::Take(3), 5, 6);
+        let third = done(LockOperation::Take(3), 5, 6);
 
         assert_eq!(check(&begun), Ok(()));
         let [first, second, last] = begun;
@@ -338,13 +355,17 @@ mod tests {
 
             // Add a read that returns a holder that had released the lock before the read began.
             let gone = history.iter().find_map(|operation| {
-                let Deed::Free(holder) = operation.deed else {
+                let LockOperation::Free(holder) = operation.lock_operation else {
                     return None;
                 };
                 Some((holder, operation.answered?))
             });
             let (holder, answered) = gone.expect("the history has a release");
-            history.push(done(Deed::HeldBy(holder), answered + 1, answered + 2));
+            history.push(done(
+                LockOperation::HeldBy(holder),
+                answered + 1,
+                answered + 2,
+            ));
             assert!(check(&history).is_err(), "seed {seed}");
         }
     }
@@ -354,16 +375,16 @@ mod tests {
         let mut holder = None;
         let mut history = Vec::new();
         for moment in (1..=count).map(|n| n * 100) {
-            let deed = match holder {
-                None if rng.random_bool(0.7) => Deed::Take(moment),
-                None => Deed::IsFree,
+            let lock_operation = match holder {
+                None if rng.random_bool(0.7) => LockOperation::Take(moment),
+                None => LockOperation::IsFree,
                 Some(holder) => match rng.random_range(0..3) {
-                    0 => Deed::Free(holder),
-                    1 => Deed::HeldBy(holder),
-                    _ => Deed::Held,
+                    0 => LockOperation::Free(holder),
+                    1 => LockOperation::HeldBy(holder),
+                    _ => LockOperation::Held,
                 },
             };
-            holder = deed
+            holder = lock_operation
                 .apply(holder)
                 .expect("the operation was selected for this state");
             let reach = 400;
@@ -372,7 +393,7 @@ mod tests {
             let is_known = rng.random_bool(0.95);
             let answered = is_known.then_some(answered);
             history.push(Operation {
-                deed,
+                lock_operation,
                 called,
                 answered,
             });
@@ -380,16 +401,16 @@ mod tests {
         history
     }
 
-    fn done(deed: Deed, called: u64, answered: u64) -> Operation {
+    fn done(lock_operation: LockOperation, called: u64, answered: u64) -> Operation {
         Operation {
             answered: Some(answered),
-            ..open(deed, called)
+            ..open(lock_operation, called)
         }
     }
 
-    fn open(deed: Deed, called: u64) -> Operation {
+    fn open(lock_operation: LockOperation, called: u64) -> Operation {
         Operation {
-            deed,
+            lock_operation,
             called,
             answered: None,
         }

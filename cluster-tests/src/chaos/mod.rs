@@ -147,9 +147,9 @@ async fn run_on(cluster: &mut Cluster, plan: &Plan, report: &mut Report) -> anyh
     };
     let shared = Arc::new(Shared::new(Recorder::begin(), lasting, calls));
     let mut workers = workers(&places, &shared, plan.seed);
-    let mut lookers = JoinSet::new();
+    let mut observers = JoinSet::new();
     for place in &places {
-        lookers.spawn(clients::look(place.clone(), shared.clone()));
+        observers.spawn(clients::observe(place.clone(), shared.clone()));
     }
     let mut nemesis = Nemesis {
         cluster,
@@ -172,7 +172,7 @@ async fn run_on(cluster: &mut Cluster, plan: &Plan, report: &mut Report) -> anyh
     }
     while workers.join_next().await.is_some() {}
     shared.over.store(true, Ordering::Relaxed);
-    while lookers.join_next().await.is_some() {}
+    while observers.join_next().await.is_some() {}
     report.faults = done.faults;
     report.whole_ms = spread(done.led_again);
     if report.violations.is_empty() {
@@ -217,9 +217,9 @@ fn workers(places: &[Place], shared: &Arc<Shared>, seed: u64) -> JoinSet<()> {
 /// Lists all endpoints and networks after the last fault, and stops the nodes.
 async fn end(cluster: &mut Cluster, places: &[Place], shared: &Shared, report: &mut Report) {
     let recorder = &shared.recorder;
-    let looked = async {
+    let observed = async {
         for place in places {
-            clients::look_once(place, recorder).await?;
+            clients::observe_once(place, recorder).await?;
         }
         let (called, networks) = agreed(cluster, recorder).await?;
         let listed = networks.iter().filter_map(clients::made).collect();
@@ -227,7 +227,7 @@ async fn end(cluster: &mut Cluster, places: &[Place], shared: &Shared, report: &
         recorder.keep(0, call, Outcome::Networks(listed));
         cluster.stop().await
     };
-    if let Err(error) = looked.await {
+    if let Err(error) = observed.await {
         report.violations.push(format!("{error:#}"));
     }
 }

@@ -48,7 +48,7 @@ impl Docker {
     #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
     pub async fn find() -> anyhow::Result<Option<Self>> {
         let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
-        match Self::look(must).await {
+        match Self::check(must).await {
             Ok(found) => Ok(Some(found)),
             Err(missing) if must => Err(missing.context("WEFT_REQUIRE_DOCKER=1")),
             Err(missing) => {
@@ -58,7 +58,7 @@ impl Docker {
         }
     }
 
-    async fn look(must: bool) -> anyhow::Result<Self> {
+    async fn check(must: bool) -> anyhow::Result<Self> {
         busybox()?;
         docker(&["info", "--format", "{{.ServerVersion}}"]).await?;
         for compose in [&["docker-compose"][..], &["docker", "compose"]] {
@@ -180,18 +180,18 @@ impl Compose {
         self.weft(on, &[&["--json"], args].concat()).await?.json()
     }
 
-    /// Repeats a command until `look` accepts its output on each of these nodes.
+    /// Repeats a command until `check` accepts its output on each of these nodes.
     pub async fn until_on<T: DeserializeOwned>(
         &self,
         nodes: &[Service],
         args: &[&str],
-        look: impl Fn(&T) -> Seen<()>,
+        check: impl Fn(&T) -> Seen<()>,
     ) -> anyhow::Result<()> {
         let names: Vec<&str> = nodes.iter().map(|node| node.name()).collect();
         let what = format!("`weft {}` on {}", args.join(" "), names.join(", "));
         until(&what, async || {
             for node in nodes {
-                if let Seen::NotYet(other) = look(&self.ask(*node, args).await?) {
+                if let Seen::NotYet(other) = check(&self.ask(*node, args).await?) {
                     return Ok(Seen::NotYet(format!("on {}, {other}", node.name())));
                 }
             }

@@ -93,7 +93,7 @@ impl Engines {
     /// With `WEFT_REQUIRE_DOCKER=1` it returns an error instead of `false`.
     #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
     pub fn can_be() -> anyhow::Result<bool> {
-        let Err(missing) = look() else {
+        let Err(missing) = check() else {
             return Ok(true);
         };
         if std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1") {
@@ -270,11 +270,11 @@ impl EngineHost {
     /// Writes the engine's configuration. Containers without `--dns` use the daemon's DNS server, which listens on the
     /// host's address.
     fn configure_engine(&self, live_restore: bool) -> anyhow::Result<()> {
-        let told = format!(
+        let text = format!(
             "{{\"dns\": [\"{}\"], \"live-restore\": {live_restore}}}",
             self.address
         );
-        Ok(fs::write(self.directory.join("daemon.json"), told)?)
+        Ok(fs::write(self.directory.join("daemon.json"), text)?)
     }
 
     /// Configures whether the running engine leaves its containers running when it stops.
@@ -284,10 +284,10 @@ impl EngineHost {
         kill(Pid::from_raw(engine.id().try_into()?), Signal::SIGHUP)?;
         let wanted = on.to_string();
         until("the engine has reloaded its configuration", async || {
-            let told = ["info", "--format", "{{.LiveRestoreEnabled}}"];
-            let told = self.docker(&told).await?;
-            Ok(Seen::when(told.done()?.trim() == wanted, || {
-                told.stdout.clone()
+            let text = ["info", "--format", "{{.LiveRestoreEnabled}}"];
+            let text = self.docker(&text).await?;
+            Ok(Seen::when(text.done()?.trim() == wanted, || {
+                text.stdout.clone()
             }))
         })
         .await
@@ -655,7 +655,7 @@ impl Drop for EngineHost {
     }
 }
 
-fn look() -> anyhow::Result<()> {
+fn check() -> anyhow::Result<()> {
     let is_root = fs::metadata("/proc/self")?.uid() == 0;
     ensure!(is_root, "network namespaces need root");
     for program in ["dockerd", "docker", "nsenter", "unshare", "ip", "tar"] {

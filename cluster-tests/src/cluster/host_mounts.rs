@@ -34,11 +34,11 @@ pub(super) fn keep_mounts(
     command.args(["sh", "-c", &script]);
     command.stdin(Stdio::null()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
-    let mut told = String::new();
+    let mut text = String::new();
     if let Some(output) = child.stdout.take() {
-        BufReader::new(output).read_line(&mut told)?;
+        BufReader::new(output).read_line(&mut text)?;
     }
-    ensure!(told == "done\n", "cannot create the mount namespace");
+    ensure!(text == "done\n", "cannot create the mount namespace");
     Ok(child)
 }
 

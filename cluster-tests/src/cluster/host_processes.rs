@@ -17,7 +17,7 @@ use nix::{
 /// Time limit for an engine to stop with its containers, before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(20);
 /// Interval of the checks whether it has stopped.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn logged_to(mut command: Command, path: &Path) -> anyhow::Result<Child> {
     let log = File::options().create(true).append(true).open(path)?;
@@ -58,12 +58,12 @@ pub(super) fn stop<'a>(
 }
 
 fn wait_or_kill(mut running: Child, name: &str) -> anyhow::Result<()> {
-    for _ in 0..STOP_MAX.as_millis() / LOOK_EVERY.as_millis() {
+    for _ in 0..STOP_MAX.as_millis() / CHECK_INTERVAL.as_millis() {
         if let Some(status) = running.try_wait()? {
             ensure!(status.success(), "{name} stopped with {status}");
             return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_INTERVAL);
     }
     running.kill()?;
     running.wait()?;

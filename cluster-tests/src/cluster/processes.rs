@@ -271,18 +271,18 @@ impl Cluster {
         running
     }
 
-    /// Repeats `look` until it succeeds on all of these nodes in the same pass.
+    /// Repeats `check` until it succeeds on all of these nodes in the same pass.
     pub async fn until_on(
         &self,
         nodes: &[usize],
         what: &str,
-        look: impl AsyncFn(&Node) -> anyhow::Result<Seen<()>>,
+        check: impl AsyncFn(&Node) -> anyhow::Result<Seen<()>>,
     ) -> anyhow::Result<()> {
         until(what, async || {
             for at in nodes {
                 let node = &self.nodes[*at];
                 let on = || format!("on {}", node.name());
-                if let Seen::NotYet(other) = look(node).await.with_context(on)? {
+                if let Seen::NotYet(other) = check(node).await.with_context(on)? {
                     return Ok(Seen::NotYet(format!("{}, {other}", on())));
                 }
             }

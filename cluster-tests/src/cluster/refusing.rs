@@ -25,10 +25,10 @@ impl Refusing {
         let listener = UnixListener::bind(&socket)?;
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            while let Ok((mut asks, _)) = listener.accept().await {
+            while let Ok((mut connection, _)) = listener.accept().await {
                 // One request per connection: the engine opens a new one for the next.
-                let _ = asks.read(&mut [0; 4096]).await;
-                let _ = asks.write_all(REFUSED.as_bytes()).await;
+                let _ = connection.read(&mut [0; 4096]).await;
+                let _ = connection.write_all(REFUSED.as_bytes()).await;
             }
         });
         let _tasks = tasks;

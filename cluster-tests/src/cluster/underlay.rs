@@ -199,7 +199,7 @@ fn program(name: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output = command
         .output()
         .with_context(|| format!("cannot run {name}"))?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "{name} {arguments:?}: {said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "{name} {arguments:?}: {printed}");
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

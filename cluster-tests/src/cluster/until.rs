@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// Default time limit. Only a failing test reaches it, so it is much longer than a slow machine needs.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// Pause between two checks.
-const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of one check.
 #[derive(Debug)]
@@ -33,22 +33,22 @@ impl Seen<()> {
 /// Repeats a check until it succeeds. An error counts as not satisfied.
 pub async fn until<T>(
     what: &str,
-    look: impl AsyncFnMut() -> anyhow::Result<Seen<T>>,
+    check: impl AsyncFnMut() -> anyhow::Result<Seen<T>>,
 ) -> anyhow::Result<T> {
-    until_within(DEADLINE, what, look).await
+    until_within(DEADLINE, what, check).await
 }
 
 /// The same with a given time limit.
 pub async fn until_within<T>(
     within: Duration,
     what: &str,
-    mut look: impl AsyncFnMut() -> anyhow::Result<Seen<T>>,
+    mut check: impl AsyncFnMut() -> anyhow::Result<Seen<T>>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + within;
     let mut last = "no result".to_owned();
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        last = match timeout(left, look()).await {
+        last = match timeout(left, check()).await {
             Ok(Ok(Seen::Good(seen))) => return Ok(seen),
             Ok(Ok(Seen::NotYet(other))) => other,
             Ok(Err(error)) => format!("{error:#}"),
@@ -57,6 +57,6 @@ pub async fn until_within<T>(
         if Instant::now() >= deadline {
             bail!("timeout after {within:?} while waiting for: {what}; last state: {last}");
         }
-        sleep(BETWEEN_LOOKS).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }

@@ -71,16 +71,16 @@ async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() 
         one.until_reaches(other).await?;
     }
     // The networks have different subnets, but a sandbox can send to any address.
-    let stranger = join(&cluster, 1, "six", "stranger").await?;
+    let in_other_network = join(&cluster, 1, "six", "stranger").await?;
     let route = ["route", "add", "10.0.0.0/8", "dev", "eth0"];
-    stranger.sandbox.ip(&route)?;
-    stranger
+    in_other_network.sandbox.ip(&route)?;
+    in_other_network
         .sandbox
         .ip(&["address", "add", "10.0.0.200/32", "dev", "eth0"])?;
-    let foreign = stranger.sandbox.udp("10.0.0.200".parse()?)?;
+    let foreign = in_other_network.sandbox.udp("10.0.0.200".parse()?)?;
     for target in [&here, &there] {
         ensure!(
-            !asks(&foreign, target.echo).await?,
+            !is_answered(&foreign, target.echo).await?,
             "a packet reached another network"
         );
     }
@@ -101,7 +101,7 @@ async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() 
     // A namespace exists as long as a socket in it. The kernel removes its links later, in the order of their deletion.
     let place = cluster[1].namespaces().join(six.id.to_string());
     let links = inside(&place, &["ip", "-o", "link"])?.lines().count();
-    drop((stranger, foreign));
+    drop((in_other_network, foreign));
     until("the kernel has removed the link", async || {
         let left = inside(&place, &["ip", "-o", "link"])?;
         Ok(Seen::when(left.lines().count() < links, || left))
@@ -287,7 +287,10 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
     let (address, _length) = address.split_once('/').context("no length")?;
     let socket = sandbox.udp(address.parse()?)?;
     until_within(SOON, "the containers are connected", async || {
-        Ok(Seen::when(asks(&socket, there.echo).await?, String::new))
+        Ok(Seen::when(
+            is_answered(&socket, there.echo).await?,
+            String::new,
+        ))
     })
     .await?;
     let mut checked = plain.clone();
@@ -300,13 +303,13 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
     valid["cni.dev/valid-attachments"] = json!([{ "containerID": CONTAINER, "ifname": "net1" }]);
     call("GC", &valid).await?.done()?;
     ensure!(
-        asks(&socket, there.echo).await?,
+        is_answered(&socket, there.echo).await?,
         "GC removed an attachment in use"
     );
     valid["cni.dev/valid-attachments"] = json!([]);
     call("GC", &valid).await?.done()?;
     ensure!(
-        !asks(&socket, there.echo).await?,
+        !is_answered(&socket, there.echo).await?,
         "GC did not remove an unused attachment"
     );
     for _again in 0..2 {
@@ -319,19 +322,19 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
 /// Breaks the kernel state and waits for its restoration. One of the attempts must need at most [`REPAIRED`].
 async fn repaired_after(
     (namespace, broken): (&Path, &[&str]),
-    mut look: impl AsyncFnMut() -> anyhow::Result<Seen<()>>,
+    mut check: impl AsyncFnMut() -> anyhow::Result<Seen<()>>,
 ) -> anyhow::Result<()> {
     let what = format!("the kernel state is restored after {broken:?}");
     for _attempt in 1..ATTEMPTS {
         inside(namespace, broken)?;
         let begun = Instant::now();
-        until(&what, &mut look).await?;
+        until(&what, &mut check).await?;
         if begun.elapsed() <= REPAIRED {
             return Ok(());
         }
     }
     inside(namespace, broken)?;
-    until_within(REPAIRED, &what, look).await
+    until_within(REPAIRED, &what, check).await
 }
 
 /// An endpoint in a sandbox with an echo server.
@@ -348,7 +351,7 @@ struct Member {
 
 impl Member {
     async fn reaches(&self, other: &Self) -> anyhow::Result<bool> {
-        asks(&self.ask, other.echo).await
+        is_answered(&self.ask, other.echo).await
     }
 
     async fn until_reaches(&self, other: &Self) -> anyhow::Result<()> {
@@ -429,11 +432,11 @@ async fn join_in(
 }
 
 /// Sends a packet to an echo server and returns whether the response arrives.
-async fn asks(socket: &UdpSocket, target: SocketAddr) -> anyhow::Result<bool> {
-    asks_within(ANSWER, socket, target).await
+async fn is_answered(socket: &UdpSocket, target: SocketAddr) -> anyhow::Result<bool> {
+    is_answered_within(ANSWER, socket, target).await
 }
 
-async fn asks_within(
+async fn is_answered_within(
     limit: Duration,
     socket: &UdpSocket,
     target: SocketAddr,
@@ -496,7 +499,7 @@ impl Traffic {
             while !stopped.load(Ordering::Relaxed) {
                 let number = count.fetch_add(1, Ordering::Relaxed);
                 // On a busy machine, a response may be late without being lost.
-                if !asks_within(10 * ANSWER, &socket, target).await? {
+                if !is_answered_within(10 * ANSWER, &socket, target).await? {
                     lost.push(number);
                 }
                 tokio::time::sleep(PACE).await;

@@ -12,10 +12,10 @@ pub(super) async fn conflicting_swarm_is_reported(engines: &Engines) -> anyhow::
     third.docker(&init).await?.done()?;
 
     until_reported(third, "is in a swarm", true).await?;
-    let told = third.client().status().await?.docker.unwrap_or_default();
-    let said = told.problems.join(" ");
+    let problem_state = third.client().status().await?.docker.unwrap_or_default();
+    let reported = problem_state.problems.join(" ");
     for part in ["4789", "app", "vxlan_port"] {
-        anyhow::ensure!(said.contains(part), "{part} is missing: {said}");
+        anyhow::ensure!(reported.contains(part), "{part} is missing: {reported}");
     }
     let checked = third.weft(&["status", "--check"]).await?;
     anyhow::ensure!(checked.code == Some(5), "{checked:?}");
@@ -23,13 +23,15 @@ pub(super) async fn conflicting_swarm_is_reported(engines: &Engines) -> anyhow::
     Ok(())
 }
 
-async fn until_reported(host: &EngineHost, what: &str, is_told: bool) -> anyhow::Result<()> {
+async fn until_reported(host: &EngineHost, what: &str, is_reported: bool) -> anyhow::Result<()> {
     until(
-        &format!("problem {what:?} is reported: {is_told}"),
+        &format!("problem {what:?} is reported: {is_reported}"),
         async || {
             let docker = host.client().status().await?.docker.unwrap_or_default();
-            let told = docker.problems.iter().any(|problem| problem.contains(what));
-            Ok(Seen::when(told == is_told, || format!("{docker:?}")))
+            let problem_state = docker.problems.iter().any(|problem| problem.contains(what));
+            Ok(Seen::when(problem_state == is_reported, || {
+                format!("{docker:?}")
+            }))
         },
     )
     .await

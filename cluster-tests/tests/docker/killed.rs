@@ -10,10 +10,10 @@ use tokio::{
 
 use super::until_joined;
 
-/// `LOOKS` on host 2 sends DNS queries. `KILLED` on host 1 is killed. `HEARS` on host 1 receives a signal and continues to run.
-const LOOKS: &str = "looks";
+/// `CHECKS` on host 2 sends DNS queries. `KILLED` on host 1 is killed. `RECEIVER` on host 1 receives a signal and continues to run.
+const CHECKS: &str = "looks";
 const KILLED: &str = "killed";
-const HEARS: &str = "hears";
+const RECEIVER: &str = "hears";
 
 pub(super) async fn name_is_removed_when_its_container_is_killed(
     engines: &Engines,
@@ -21,18 +21,18 @@ pub(super) async fn name_is_removed_when_its_container_is_killed(
     let [first, second, ..] = engines.hosts() else {
         anyhow::bail!("expected at least two hosts")
     };
-    for (host, name) in [(second, LOOKS), (first, KILLED), (first, HEARS)] {
+    for (host, name) in [(second, CHECKS), (first, KILLED), (first, RECEIVER)] {
         let options = ["run", "--detach", "--network", "app", "--name", name];
         let command = ["--stop-signal", "KILL", IMAGE, "sleep", "600"];
         let run = [&options[..], &command].concat();
         host.docker(&run).await?.done()?;
     }
     until_named(second, KILLED, true).await?;
-    until_named(second, HEARS, true).await?;
+    until_named(second, RECEIVER, true).await?;
 
-    let mut held = hold(first, KILLED).await?;
+    let mut process = hold(first, KILLED).await?;
     // The kernel drops a signal for process 1 of a container if that process has no handler for it.
-    let hup = ["kill", "--signal", "HUP", HEARS];
+    let hup = ["kill", "--signal", "HUP", RECEIVER];
     first.docker(&hup).await?.done()?;
     let kill = ["kill", "--signal", "KILL", KILLED];
     let killed = async { first.docker(&kill).await?.done().map(drop) };
@@ -44,20 +44,20 @@ pub(super) async fn name_is_removed_when_its_container_is_killed(
         anyhow::ensure!(running.done()?.trim() == "true", "{running:?}");
         // Weft has processed the earlier HUP too.
         anyhow::ensure!(
-            is_named(second, HEARS).await?,
-            "{HEARS} still runs, but its name was removed"
+            is_named(second, RECEIVER).await?,
+            "{RECEIVER} still runs, but its name was removed"
         );
-        Ok(held.kill().await?)
+        Ok(process.kill().await?)
     };
     tokio::try_join!(killed, seen)?;
 
     first.docker(&["start", KILLED]).await?.done()?;
     until_named(second, KILLED, true).await?;
-    first.docker(&["restart", HEARS]).await?.done()?;
-    until_named(second, HEARS, true).await?;
-    let remove = ["rm", "--force", KILLED, HEARS];
+    first.docker(&["restart", RECEIVER]).await?.done()?;
+    until_named(second, RECEIVER, true).await?;
+    let remove = ["rm", "--force", KILLED, RECEIVER];
     first.docker(&remove).await?.done()?;
-    second.docker(&["rm", "--force", LOOKS]).await?.done()?;
+    second.docker(&["rm", "--force", CHECKS]).await?.done()?;
     until_joined(second, &["web"]).await
 }
 
@@ -73,11 +73,14 @@ async fn hold(host: &EngineHost, container: &str) -> anyhow::Result<Child> {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let mut said = String::new();
+    let mut printed = String::new();
     if let Some(output) = holder.stdout.take() {
-        BufReader::new(output).read_line(&mut said).await?;
+        BufReader::new(output).read_line(&mut printed).await?;
     }
-    anyhow::ensure!(said == "inside\n", "no process was started in {container}");
+    anyhow::ensure!(
+        printed == "inside\n",
+        "no process was started in {container}"
+    );
     Ok(holder)
 }
 
@@ -92,6 +95,6 @@ async fn until_named(host: &EngineHost, name: &str, is_named_then: bool) -> anyh
 /// With the network's name appended, the name belongs to Weft, and no upstream DNS server is asked.
 async fn is_named(host: &EngineHost, name: &str) -> anyhow::Result<bool> {
     let name = format!("{name}.app");
-    let asked = host.docker(&["exec", LOOKS, "nslookup", &name]).await?;
+    let asked = host.docker(&["exec", CHECKS, "nslookup", &name]).await?;
     Ok(asked.code == Some(0))
 }

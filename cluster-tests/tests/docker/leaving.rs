@@ -90,25 +90,25 @@ async fn leave(first: &EngineHost, second: &EngineHost) -> anyhow::Result<usize>
         let still = Still::keep(second)?;
         let disconnect = ["network", "disconnect", "app", LEAVES];
         let disconnected = async { first.docker(&disconnect).await?.done().map(drop) };
-        let heard = async {
+        let received = async {
             until_left(first).await?;
             until_sent(&sent).await?;
             drop(still);
             Ok(())
         };
-        tokio::try_join!(disconnected, heard)?;
+        tokio::try_join!(disconnected, received)?;
         until_sent(&sent).await
     };
     tokio::select! {
         never = sending => never,
         left = leaving => left?,
     }
-    let (came, reached) = (counted(&host)?, counted(&container)?);
+    let (arrived, reached) = (counted(&host)?, counted(&container)?);
     anyhow::ensure!(
         reached >= PACKETS,
         "only {reached} packets reached the container"
     );
-    Ok(came.abs_diff(reached))
+    Ok(arrived.abs_diff(reached))
 }
 
 /// Waits until [`PACKETS`] more packets are sent.

@@ -5,7 +5,7 @@ use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, inside, until};
 use super::until_joined;
 
 /// The container that sends queries on host 2, and its target on host 3.
-const ASKS: &str = "asks";
+const CLIENT: &str = "asks";
 const FAR: &str = "far";
 
 pub(super) async fn partitioned_host_is_removed_and_rediscovered(
@@ -14,7 +14,7 @@ pub(super) async fn partitioned_host_is_removed_and_rediscovered(
     let [_, second, third] = engines.hosts() else {
         anyhow::bail!("expected three hosts")
     };
-    for (host, name) in [(second, ASKS), (third, FAR)] {
+    for (host, name) in [(second, CLIENT), (third, FAR)] {
         let options = ["run", "--detach", "--restart", "always", "--network", "app"];
         let named = ["--name", name, "--stop-signal", "KILL"];
         let command = [IMAGE, "sleep", "600"];
@@ -50,7 +50,7 @@ pub(super) async fn failed_host_is_removed_and_returns(
         anyhow::bail!("expected three hosts")
     };
     until_reached(second, third).await?;
-    for (host, name) in [(second, ASKS), (third, FAR)] {
+    for (host, name) in [(second, CLIENT), (third, FAR)] {
         host.docker(&["rm", "--force", name]).await?.done()?;
     }
     until_joined(second, &[]).await
@@ -59,7 +59,7 @@ pub(super) async fn failed_host_is_removed_and_returns(
 /// Waits until a container on the second host can ping the container on the third host by name.
 async fn until_reached(second: &EngineHost, third: &EngineHost) -> anyhow::Result<()> {
     until("the container is reachable by name", async || {
-        let asked = ["exec", ASKS, "ping", "-c", "1", "-W", "1", FAR];
+        let asked = ["exec", CLIENT, "ping", "-c", "1", "-W", "1", FAR];
         let asked = second.docker(&asked).await?;
         let fdb = routes(second).await?;
         let is_so = asked.done().is_ok() && fdb.contains(third.address());
@@ -77,7 +77,7 @@ async fn until_forgotten(second: &EngineHost, third: &EngineHost) -> anyhow::Res
         }
         // With the network's name appended, the name belongs to Weft, and no upstream DNS server is asked.
         let name = format!("{FAR}.app");
-        let asked = ["exec", ASKS, "nslookup", &name];
+        let asked = ["exec", CLIENT, "nslookup", &name];
         let asked = second.docker(&asked).await?;
         Ok(Seen::when(asked.done().is_err(), || asked.stdout.clone()))
     })

@@ -109,8 +109,8 @@ async fn network_is_created_on_every_engine(engines: &Engines) -> anyhow::Result
         "weft reports that the engine has another network of this name",
         async || {
             let shown = first.weft(&["network", "inspect", "mine"]).await?;
-            let is_said = shown.done()?.contains("another network of this name");
-            Ok(Seen::when(is_said, || shown.stdout.clone()))
+            let is_reported = shown.done()?.contains("another network of this name");
+            Ok(Seen::when(is_reported, || shown.stdout.clone()))
         },
     )
     .await?;

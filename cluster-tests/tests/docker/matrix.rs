@@ -13,7 +13,7 @@ const ENDS_WITHIN: Duration = Duration::from_secs(20);
 /// Number of containers to start concurrently on each host.
 const AT_ONCE: usize = 50;
 /// The container that sends pings, on the second host.
-const ASKS: &str = "asks";
+const CLIENT: &str = "asks";
 /// A container that exits immediately when it is stopped.
 const SLEEPER: [&str; 5] = ["--stop-signal", "KILL", IMAGE, "sleep", "600"];
 
@@ -22,7 +22,7 @@ pub(super) async fn containers_connect_and_disconnect(engines: &Engines) -> anyh
         anyhow::bail!("expected at least two hosts")
     };
     first.docker(&["rm", "--force", "web"]).await?.done()?;
-    make_by_hand(first).await?;
+    create_manually(first).await?;
     let quiet = ["run", "--detach", "--name", "quiet", "--network", "inside"];
     let run = [&quiet[..], &SLEEPER].concat();
     first.docker(&run).await?.done()?;
@@ -46,13 +46,13 @@ pub(super) async fn containers_connect_and_disconnect(engines: &Engines) -> anyh
     until_joined(second, &["quiet"]).await?;
     let gone = ["rm", "--force", "quiet", "mover"];
     first.docker(&gone).await?.done()?;
-    let by_hand = ["network", "rm", "inside"];
-    first.docker(&by_hand).await?.done()?;
+    let manual = ["network", "rm", "inside"];
+    first.docker(&manual).await?.done()?;
     until_nothing_is_left(engines).await
 }
 
 /// Creates a second engine network for the same Weft network.
-async fn make_by_hand(host: &EngineHost) -> anyhow::Result<()> {
+async fn create_manually(host: &EngineHost) -> anyhow::Result<()> {
     let create = ["network", "create", "--driver", "weft", "--internal"];
     let ipam = ["--ipam-driver", "weft", "--ipam-opt", "weft.network=app"];
     let subnet = ["--subnet", "10.0.0.0/24", "--aux-address", "box=10.0.0.9"];
@@ -98,14 +98,14 @@ pub(super) async fn containers_restart_after_engine_and_daemon_were_killed(
         first.until_engine().await?;
 
         let second = &engines.hosts()[1];
-        until_joined(second, &["always", ASKS]).await?;
+        until_joined(second, &["always", CLIENT]).await?;
         until_reached(second, "always").await?;
     }
     let [first, second, ..] = engines.hosts() else {
         anyhow::bail!("expected at least two hosts")
     };
     first.docker(&["rm", "--force", "always"]).await?.done()?;
-    second.docker(&["rm", "--force", ASKS]).await?.done()?;
+    second.docker(&["rm", "--force", CLIENT]).await?.done()?;
     until_nothing_is_left(engines).await
 }
 
@@ -132,7 +132,7 @@ pub(super) async fn live_restored_containers_keep_their_endpoints(
             first.kill_weft()?;
             first.start_weft(&[])?;
             first.until_up().await?;
-            until_joined(first, &[ASKS, "steady"]).await?;
+            until_joined(first, &[CLIENT, "steady"]).await?;
         }
         // Only the kernel and Weft are running.
         until_reached(&engines.hosts()[1], "steady").await?;
@@ -153,7 +153,7 @@ pub(super) async fn live_restored_containers_keep_their_endpoints(
     anyhow::ensure!(started.done()?.trim() == "true", "{started:?}");
     first.live_restore(false).await?;
     first.docker(&["rm", "--force", "steady"]).await?.done()?;
-    second.docker(&["rm", "--force", ASKS]).await?.done()?;
+    second.docker(&["rm", "--force", CLIENT]).await?.done()?;
     until_nothing_is_left(engines).await
 }
 
@@ -180,20 +180,20 @@ pub(super) async fn deleted_interface_is_recreated(engines: &Engines) -> anyhow:
         "the interface was not deleted: {links}"
     );
     until_reached(second, "careless").await?;
-    for (host, name) in [(first, "careless"), (second, ASKS)] {
+    for (host, name) in [(first, "careless"), (second, CLIENT)] {
         host.docker(&["rm", "--force", name]).await?.done()?;
     }
     until_nothing_is_left(engines).await
 }
 
 async fn run_client_container(host: &EngineHost) -> anyhow::Result<()> {
-    let run = ["run", "--detach", "--name", ASKS, "--network", "app"];
+    let run = ["run", "--detach", "--name", CLIENT, "--network", "app"];
     host.docker(&[&run[..], &SLEEPER].concat()).await?.done()?;
     Ok(())
 }
 
 async fn ask(host: &EngineHost, name: &str) -> anyhow::Result<Ran> {
-    let ping = ["exec", ASKS, "ping", "-c", "1", "-W", "2", name];
+    let ping = ["exec", CLIENT, "ping", "-c", "1", "-W", "2", name];
     host.docker(&ping).await
 }
 

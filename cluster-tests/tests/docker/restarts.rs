@@ -12,7 +12,7 @@ use super::{WEFT, step, until_driver, until_joined};
 const FIXED: &str = "fixed";
 const ADDRESS: &str = "10.0.0.50";
 /// The container that sends packets to it, on every host.
-const ASKS: &str = "asks";
+const CLIENT: &str = "asks";
 /// A container that `docker stop` ends immediately.
 const SLEEPER: [&str; 5] = ["--stop-signal", "KILL", IMAGE, "sleep", "600"];
 /// How long a restarted container may stay unreachable. The target is 0.3 s on an idle machine; a stale neighbour entry lasts 30 s.
@@ -29,7 +29,7 @@ async fn containers_come_back_after_restarts_and_reboots() -> anyhow::Result<()>
     first.weft(&["network", "create", "app"]).await?.done()?;
     for host in engines.hosts() {
         until_driver(host, "app", "weft").await?;
-        run(host, ASKS, &[]).await?;
+        run(host, CLIENT, &[]).await?;
     }
 
     step(fixed_address_is_reachable_after_restart_and_move(&engines)).await?;
@@ -71,12 +71,12 @@ async fn restarted_container_keeps_its_address(engines: &Engines) -> anyhow::Res
     for name in ["kept", "other"] {
         run(first, name, &["--restart", "always"]).await?;
     }
-    until_joined(first, &[ASKS, ASKS, ASKS, FIXED, "kept", "other"]).await?;
+    until_joined(first, &[CLIENT, CLIENT, CLIENT, FIXED, "kept", "other"]).await?;
     let before = address(first, "kept").await?;
 
     first.docker(&["restart", "kept"]).await?.done()?;
     let restarted = address(first, "kept").await?;
-    until_joined(first, &[ASKS, ASKS, ASKS, FIXED, "kept", "other"]).await?;
+    until_joined(first, &[CLIENT, CLIENT, CLIENT, FIXED, "kept", "other"]).await?;
     first.docker(&["stop", "kept"]).await?.done()?;
     run(first, "new", &[]).await?;
     let of_new = address(first, "new").await?;
@@ -104,7 +104,7 @@ async fn fixed_address_is_free_after_lost_release(engines: &mut Engines) -> anyh
 
     first.docker(&["start", FIXED]).await?.done()?;
 
-    for name in [ASKS, "kept", "other"] {
+    for name in [CLIENT, "kept", "other"] {
         first.docker(&["start", name]).await?.done()?;
     }
     until_reached(engines, REACHED_WITHIN).await
@@ -145,7 +145,7 @@ async fn first_host_that_boots_starts_its_containers(engines: &mut Engines) -> a
         host.until_engine().await?;
     }
     for host in engines.hosts() {
-        host.docker(&["start", ASKS]).await?.done()?;
+        host.docker(&["start", CLIENT]).await?.done()?;
     }
     until_reached(engines, DEADLINE).await
 }
@@ -169,7 +169,7 @@ async fn until_reached(engines: &Engines, within: Duration) -> anyhow::Result<()
     for host in engines.hosts() {
         let what = format!("{} reaches {ADDRESS}", host.name());
         until_within(within.saturating_sub(begun.elapsed()), &what, async || {
-            let ping = ["exec", ASKS, "ping", "-c", "1", "-W", "1", ADDRESS];
+            let ping = ["exec", CLIENT, "ping", "-c", "1", "-W", "1", ADDRESS];
             let answered = host.docker(&ping).await?;
             Ok(Seen::when(answered.done().is_ok(), || {
                 answered.stdout.clone()

@@ -23,7 +23,7 @@ use crate::{WEFT, plugins::Wire};
 
 /// The index of the crashing node, and of the observing one.
 const DIES: usize = 1;
-const LOOKS: usize = 0;
+const CHECKS: usize = 0;
 /// Time limit for the setup of a network.
 const SOON: Duration = Duration::from_secs(20);
 /// Seed and number of the kills at random times.
@@ -82,17 +82,17 @@ impl Step {
 )]
 async fn crash_at_any_write_leaves_no_orphan_and_loses_no_endpoint() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 2).await?;
-    cluster.create_network(LOOKS, "app").await?;
+    cluster.create_network(CHECKS, "app").await?;
     let (mut points, mut kept) = (0, 0);
     for (step, writes) in Step::ALL {
         for write in 1..=writes {
             for side in ["before", "after"] {
-                bring_to(&cluster[DIES], step.before()).await?;
-                settle(&cluster).await?;
+                advance_to(&cluster[DIES], step.before()).await?;
+                until_consistent(&cluster).await?;
                 die_at(&mut cluster, DIES, (step, side, write)).await?;
                 cluster[DIES].start()?;
                 cluster[DIES].until_ready().await?;
-                settle(&cluster).await?;
+                until_consistent(&cluster).await?;
                 let there = state(&cluster[DIES]).await?;
                 let allowed = allowed(step, side, write);
                 assert_eq!(there, allowed, "{step:?} {side}:{write}");
@@ -125,7 +125,7 @@ async fn plugin_and_daemon_have_equal_endpoints_after_crash_at_any_write() -> an
     for (step, writes) in Step::OF_PLUGINS {
         for write in 1..=writes {
             for side in ["before", "after"] {
-                bring_to(&cluster[0], step.before()).await?;
+                advance_to(&cluster[0], step.before()).await?;
                 die_at(&mut cluster, 0, (step, side, write)).await?;
                 let left = wire.state()?;
                 cluster[0].start()?;
@@ -158,7 +158,7 @@ async fn plugin_and_daemon_have_equal_endpoints_after_crash_at_any_write() -> an
 )]
 async fn daemon_killed_at_any_time_leaves_no_orphan() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 2).await?;
-    cluster.create_network(LOOKS, "app").await?;
+    cluster.create_network(CHECKS, "app").await?;
     let mut rng = StdRng::seed_from_u64(SEED);
     let mut steps = 0;
     for _ in 0..KILLS {
@@ -179,7 +179,7 @@ async fn daemon_killed_at_any_time_leaves_no_orphan() -> anyhow::Result<()> {
         cluster[DIES].kill().await?;
         cluster[DIES].start()?;
         cluster[DIES].until_ready().await?;
-        settle(&cluster).await?;
+        until_consistent(&cluster).await?;
     }
     eprintln!("{KILLS} kills (seed {SEED}), after {steps} successful operations");
     assert!(steps > 0, "no operation succeeded before a kill");
@@ -270,7 +270,7 @@ async fn state(node: &Node) -> anyhow::Result<Option<EndpointState>> {
 }
 
 /// Brings the endpoint into the initial state of an operation.
-async fn bring_to(node: &Node, wanted: Option<EndpointState>) -> anyhow::Result<()> {
+async fn advance_to(node: &Node, wanted: Option<EndpointState>) -> anyhow::Result<()> {
     if state(node).await?.is_some() {
         node.client().endpoint_remove("app", "web").await?;
     }
@@ -294,7 +294,7 @@ async fn until_set_up(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Waits until both nodes have exactly the entries of the endpoints that have joined on the crashed node.
-async fn settle(cluster: &Cluster) -> anyhow::Result<()> {
+async fn until_consistent(cluster: &Cluster) -> anyhow::Result<()> {
     until_set_up(cluster).await?;
     cluster.until_members(2).await?;
     let id = cluster[DIES].id().await?;
@@ -307,7 +307,7 @@ async fn settle(cluster: &Cluster) -> anyhow::Result<()> {
         .collect();
     let what = "the entries equal the joined endpoints";
     cluster
-        .until_on(&[LOOKS, DIES], what, async |node| {
+        .until_on(&[CHECKS, DIES], what, async |node| {
             for table in ["endpoints", "overlay_peers"] {
                 let entries = node.client().entries("app", table).await?;
                 let theirs = entries.iter().filter(|entry| entry.owner == id);

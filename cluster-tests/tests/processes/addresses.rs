@@ -60,10 +60,17 @@ async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -
         "--address",
         "10.0.0.200",
     ];
-    let unled = "the cluster has no leader at the moment: try again, or start the missing voters";
-    cluster[alone].run(&fixed).await?.refused(6, &[unled])?;
+    let leaderless =
+        "the cluster has no leader at the moment: try again, or start the missing voters";
+    cluster[alone]
+        .run(&fixed)
+        .await?
+        .refused(6, &[leaderless])?;
     let network = ["network", "create", "b"];
-    cluster[alone].run(&network).await?.refused(6, &[unled])?;
+    cluster[alone]
+        .run(&network)
+        .await?
+        .refused(6, &[leaderless])?;
     cluster[alone].kill().await?;
     cluster[alone].start()?;
     cluster[alone].until_ready().await?;

@@ -69,8 +69,8 @@ async fn non_voter_lists_networks_without_a_leader() -> anyhow::Result<()> {
         let refused = cluster[asked].run(&["network", "create", "more"]).await?;
         refused.refused(6, &["no leader"])?;
     }
-    let unled = cluster[silent].run(&["status", "--check"]).await?;
-    assert_eq!(unled.code, Some(6), "{}", unled.stdout);
+    let leaderless = cluster[silent].run(&["status", "--check"]).await?;
+    assert_eq!(leaderless.code, Some(6), "{}", leaderless.stdout);
     let token = "weft-1-".to_owned() + &"0".repeat(64) + "-" + &"0".repeat(32);
     let at = cluster.add()?;
     let mut up = cluster[at].up();
@@ -136,7 +136,7 @@ async fn leader_without_majority_steps_down() -> anyhow::Result<()> {
         cluster[*at].kill().await?;
     }
 
-    until_unled(&cluster, leader).await?;
+    until_leaderless(&cluster, leader).await?;
     // The disk says that this node was the leader. A restart must not make it leader again.
     cluster[leader].kill().await?;
     cluster[leader].start()?;
@@ -145,7 +145,7 @@ async fn leader_without_majority_steps_down() -> anyhow::Result<()> {
         .run(&["network", "create", "app"])
         .await?
         .refused(6, &["no leader"])?;
-    until_unled(&cluster, leader).await?;
+    until_leaderless(&cluster, leader).await?;
     for at in &others {
         cluster[*at].start()?;
         cluster[*at].until_ready().await?;
@@ -156,7 +156,7 @@ async fn leader_without_majority_steps_down() -> anyhow::Result<()> {
     cluster.end().await
 }
 
-async fn until_unled(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
+async fn until_leaderless(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
     cluster
         .until_on(&[at], "the node knows no leader", async |node| {
             let checked = node.run(&["status", "--check"]).await?;

@@ -66,10 +66,10 @@ async fn authority_is_replaced_twice_under_load_without_loss() -> anyhow::Result
     };
     let refused = run(up(&cluster, &token).into(), b"").await?;
     refused.refused(1, &["was replaced after the token was created"])?;
-    let told = "its token belongs to another cluster or to a replaced certificate authority";
+    let expected = "its token belongs to another cluster or to a replaced certificate authority";
     until("the seed has logged the reason", async || {
         let logged = cluster[1].logged();
-        Ok(Seen::when(logged.contains(told), || logged.clone()))
+        Ok(Seen::when(logged.contains(expected), || logged.clone()))
     })
     .await?;
     let token = cluster[2].client().token().await?.token;
@@ -139,10 +139,10 @@ async fn node_stopped_during_the_whole_rotation_rejoins_with_a_token() -> anyhow
 
     cluster[sleeper].start()?;
     cluster[sleeper].until_ready().await?;
-    let told = "has replaced the one that this node trusts";
+    let expected = "has replaced the one that this node trusts";
     until("the log explains what to do", async || {
         let logged = cluster[sleeper].logged();
-        Ok(Seen::when(logged.contains(told), || logged.clone()))
+        Ok(Seen::when(logged.contains(expected), || logged.clone()))
     })
     .await?;
     cluster[sleeper].stop().await?;

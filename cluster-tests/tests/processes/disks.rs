@@ -109,7 +109,7 @@ async fn reports_full_disk(cluster: &Cluster, full: usize) -> anyhow::Result<()>
     let checked = cluster[full].run(&["status", "--check"]).await?;
     assert_eq!(checked.code, Some(6), "{checked:?}");
     let file = cluster[full].data_dir().join("weft.redb");
-    let said = format!("no space left for {}: free some space", file.display());
-    assert!(checked.stdout.contains(&said), "{}", checked.stdout);
+    let reported = format!("no space left for {}: free some space", file.display());
+    assert!(checked.stdout.contains(&reported), "{}", checked.stdout);
     Ok(())
 }

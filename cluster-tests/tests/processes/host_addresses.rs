@@ -41,8 +41,11 @@ async fn nodes_and_containers_follow_the_addresses_of_their_hosts() -> anyhow::R
     cluster[0].start_as(up)?;
     let chosen = cluster[0].until_ready().await?.address;
     assert_eq!(chosen, SocketAddr::new("10.0.2.15".parse()?, PORT));
-    let said = cluster[0].logged();
-    ensure!(said.contains(&format!("--advertise {first}")), "{said}");
+    let reported = cluster[0].logged();
+    ensure!(
+        reported.contains(&format!("--advertise {first}")),
+        "{reported}"
+    );
     let token = cluster[0].client().token().await?.token;
     cluster.add()?;
     cluster[1].listen_at(ANY.parse()?);

@@ -63,14 +63,14 @@ async fn ipam_plugin_allocates_and_releases_pools_and_addresses() -> anyhow::Res
 
     node.client().endpoint_remove("app", "web").await?;
     let state = pools.state()?;
-    let mut held: Vec<&str> = state["pools"]["10.0.1.0/24"]
+    let mut reserved: Vec<&str> = state["pools"]["10.0.1.0/24"]
         .as_array()
         .context("no pool")?
         .iter()
         .filter_map(Value::as_str)
         .collect();
-    held.sort_unstable();
-    assert_eq!(held, ["10.0.1.1", "10.0.1.3"]);
+    reserved.sort_unstable();
+    assert_eq!(reserved, ["10.0.1.1", "10.0.1.3"]);
     node.client().endpoint_remove("app", "db").await?;
     node.client().network_remove("app").await?;
     assert_eq!(pools.state()?["pools"], serde_json::json!({}));
@@ -205,10 +205,10 @@ async fn pool_that_overlaps_a_route_is_used_only_on_request() -> anyhow::Result<
     node.run(&named).await?.done()?;
 
     assert_eq!(prefix(node, "named").await?, "10.0.1.0/24");
-    let held = pools.state()?["pools"].clone();
-    let held: Vec<&String> = held.as_object().context("pools")?.keys().collect();
+    let reserved = pools.state()?["pools"].clone();
+    let reserved: Vec<&String> = reserved.as_object().context("pools")?.keys().collect();
     assert_eq!(
-        held,
+        reserved,
         ["10.0.1.0/24", "10.0.2.0/24"],
         "the rejected pools are released"
     );
@@ -251,7 +251,7 @@ async fn address_requested_before_a_crash_is_released() -> anyhow::Result<()> {
     let create = ["network", "create", "app", "--ipam-driver", "pools"];
     cluster[0].run(&create).await?.done()?;
     let (make, remove) = (["create", "app", "web"], ["rm", "app", "web"]);
-    let (mut points, mut astray) = (0, 0);
+    let (mut points, mut unused) = (0, 0);
     for (step, writes) in [(make, 3), (remove, 3)] {
         for write in 1..=writes {
             for side in ["before", "after"] {
@@ -262,7 +262,7 @@ async fn address_requested_before_a_crash_is_released() -> anyhow::Result<()> {
                     cluster[0].client().endpoint_remove("app", "web").await?;
                 }
                 die_at(&mut cluster, &step, (side, write)).await?;
-                let left = held(&pools)?;
+                let left = reserved(&pools)?;
                 cluster[0].start()?;
                 // After the setup the daemon has released the remaining addresses, so the next crash counts only its own
                 // writes.
@@ -271,18 +271,18 @@ async fn address_requested_before_a_crash_is_released() -> anyhow::Result<()> {
                 let has = used(&cluster[0]).await?;
                 pools
                     .until("the plugin has only used addresses", |_| {
-                        held(&pools).is_ok_and(|held| held == has)
+                        reserved(&pools).is_ok_and(|reserved| reserved == has)
                     })
                     .await?;
                 points += 1;
-                astray += usize::from(left != has);
+                unused += usize::from(left != has);
             }
         }
     }
-    eprintln!("{points} fault points passed: after {astray} the addresses of the plugin differed");
+    eprintln!("{points} fault points passed: after {unused} the addresses of the plugin differed");
     // They differ from the plugin's response until the endpoint is stored, and from its removal until the release of the
     // address.
-    assert_eq!((points, astray), (12, 4));
+    assert_eq!((points, unused), (12, 4));
     cluster.end().await
 }
 
@@ -303,16 +303,16 @@ async fn unrecoverable_plugin_address_is_logged() -> anyhow::Result<()> {
     cluster[0].start()?;
     cluster[0].until_ready().await?;
 
-    let told = "may have reserved an unused address";
+    let expected = "may have reserved an unused address";
     until("the log reports the address", async || {
         let logged = cluster[0].logged();
-        Ok(Seen::when(logged.contains(told), || logged))
+        Ok(Seen::when(logged.contains(expected), || logged))
     })
     .await?;
     // No second address is allocated.
     pools
         .until("exactly one address is allocated", |_| {
-            held(&pools).is_ok_and(|held| held.len() == 1)
+            reserved(&pools).is_ok_and(|reserved| reserved.len() == 1)
         })
         .await?;
     cluster.end().await
@@ -346,11 +346,11 @@ async fn docker_engine_gets_addresses_from_the_networks_ipam_plugin() -> anyhow:
     let given: Value = engine.call(request, &asked).await?;
     let given = given["Address"].as_str().context("no address")?;
     let bare = given.split('/').next().unwrap_or_default().to_owned();
-    assert_eq!(held(&pools)?, BTreeSet::from([bare.clone()]));
+    assert_eq!(reserved(&pools)?, BTreeSet::from([bare.clone()]));
     asked["Address"] = Value::String(bare);
     let _: Value = engine.call(release, &asked).await?;
 
-    assert_eq!(held(&pools)?, BTreeSet::new());
+    assert_eq!(reserved(&pools)?, BTreeSet::new());
     cluster.end().await
 }
 
@@ -388,7 +388,7 @@ async fn until_set_up(cluster: &mut Cluster) -> anyhow::Result<()> {
 }
 
 /// Returns the allocated addresses of the plugin, without the gateway's.
-fn held(pools: &Plugin) -> anyhow::Result<BTreeSet<String>> {
+fn reserved(pools: &Plugin) -> anyhow::Result<BTreeSet<String>> {
     let state = pools.state()?;
     let pools = state["pools"].as_object().context("no pools")?;
     let all = pools.values().filter_map(Value::as_array).flatten();

@@ -18,9 +18,9 @@ use crate::{WEFT, trust::voterless};
 /// Number of concurrent joins with a valid token: far more than the limit without one.
 const NEWCOMERS: u64 = 300;
 /// Number of concurrent joins with an invalid token.
-const STRANGERS: u64 = 200;
+const UNAUTHORISED: u64 = 200;
 /// Time limit of a join with a valid token.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 /// Time limit of a join with an invalid token.
 const SHORT: Duration = Duration::from_secs(3);
 
@@ -39,38 +39,38 @@ async fn joins_with_valid_token_are_not_rate_limited() -> anyhow::Result<()> {
     let mut first = 0;
     for seed in [leader, voterless(&cluster).await?] {
         let node = &cluster[seed];
-        come(node.address(), &token, first..first + 1, PATIENCE).await?;
+        join_all_at(node.address(), &token, first..first + 1, TIME_LIMIT).await?;
         let before = refused(node).await?;
         let begun = Instant::now();
-        let came = come(
+        let arrived = join_all_at(
             node.address(),
             &token,
             first + 1..first + NEWCOMERS,
-            PATIENCE,
+            TIME_LIMIT,
         )
         .await?;
         println!("{NEWCOMERS} through {}: {:?}", node.name(), begun.elapsed());
         first += NEWCOMERS;
-        assert!(came.iter().all(Result::is_ok), "{came:?}");
+        assert!(arrived.iter().all(Result::is_ok), "{arrived:?}");
         assert_eq!(refused(node).await?, before, "by {}", node.name());
 
-        let strangers = first..first + STRANGERS;
-        let came = come(node.address(), &wrong, strangers, SHORT).await?;
-        assert!(came.iter().all(Result::is_err));
+        let unauthorised = first..first + UNAUTHORISED;
+        let arrived = join_all_at(node.address(), &wrong, unauthorised, SHORT).await?;
+        assert!(arrived.iter().all(Result::is_err));
         assert!(refused(node).await? > before, "by {}", node.name());
     }
     cluster.end().await
 }
 
 /// Starts the given joins at the same time.
-async fn come(
+async fn join_all_at(
     seed: SocketAddr,
     token: &Token,
-    who: std::ops::Range<u64>,
-    patience: Duration,
+    node_ids: std::ops::Range<u64>,
+    time_limit: Duration,
 ) -> anyhow::Result<Vec<Result<Admission, JoinError>>> {
     let mut newcomers = Vec::new();
-    for number in who {
+    for number in node_ids {
         newcomers.push(Newcomer {
             member_of: None,
             replaces: false,
@@ -85,7 +85,7 @@ async fn come(
         let token = token.clone();
         joining.spawn(async move {
             let mut rng = StdRng::seed_from_u64(newcomer.node.0);
-            join(&[seed], &token, &newcomer, patience, &mut rng).await
+            join(&[seed], &token, &newcomer, time_limit, &mut rng).await
         });
     }
     Ok(joining.join_all().await)

@@ -104,15 +104,15 @@ async fn of_n3(node: &Node) -> anyhow::Result<Option<Member>> {
 async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
     let victim = cluster[2].id().await?;
-    let mut people = Following::of(&cluster[0], &["members", "--watch"])?;
+    let mut as_text = Following::of(&cluster[0], &["members", "--watch"])?;
     let mut programs = Following::of(&cluster[0], &["members", "--watch", "--json"])?;
-    people.until(|line| line.starts_with("n3 ")).await?;
+    as_text.until(|line| line.starts_with("n3 ")).await?;
     programs.until(|line| line.contains("synced")).await?;
 
     cluster[2].kill().await?;
     let suspected = programs.transition(What::Suspected).await?;
     let down = programs.transition(What::Down).await?;
-    people
+    as_text
         .until(|line| line.contains(" down ") && line.contains(" n3: "))
         .await?;
 
@@ -138,7 +138,7 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
     let returned = programs.transition(What::Returned).await?;
     assert_eq!(returned.state, Some(MemberState::Alive));
     assert!(returned.boot > down.boot);
-    people.interrupt().await?;
+    as_text.interrupt().await?;
     programs.interrupt().await?;
 
     // A watch can continue from the last revision of an earlier one. With a revision that is too old, it reports the gap
@@ -168,8 +168,8 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
     let by_id = cluster[0]
         .run(&["debug", "member", &victim.to_string()])
         .await?;
-    for said in ["suspected", "down", "returned"] {
-        assert!(by_id.done()?.contains(said), "{}", by_id.stdout);
+    for reported in ["suspected", "down", "returned"] {
+        assert!(by_id.done()?.contains(reported), "{}", by_id.stdout);
     }
     let own = cluster[0].run(&["debug", "member", "n1", "--json"]).await?;
     assert_eq!(own.json::<MemberDetail>()?.history[0].why, Why::Started);
@@ -226,7 +226,7 @@ async fn members_are_listed_with_their_round_trip_time() -> anyhow::Result<()> {
 async fn membership_settings_are_applied_shown_and_validated() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     let at = cluster.add()?;
-    for (given, said) in [
+    for (given, reported) in [
         (
             "suspect-for=1h",
             "suspect-for=1h is out of range: 50ms to 10m",
@@ -238,7 +238,7 @@ async fn membership_settings_are_applied_shown_and_validated() -> anyhow::Result
         up.args(["--init", "--membership", given]);
         let ran = run(up.into(), b"").await?;
         assert_eq!(ran.code, Some(2), "{given}: {}", ran.stderr);
-        assert!(ran.stderr.contains(said), "{given}: {}", ran.stderr);
+        assert!(ran.stderr.contains(reported), "{given}: {}", ran.stderr);
     }
     let mut up = cluster[at].up();
     up.args(["--init", "--membership", "probe-period=200ms"]);
@@ -290,7 +290,7 @@ impl Following {
     }
 
     async fn until(&mut self, is_it: impl Fn(&str) -> bool) -> anyhow::Result<String> {
-        let told = timeout(REPORTED_WITHIN, async {
+        let reported = timeout(REPORTED_WITHIN, async {
             loop {
                 let line = self.lines.next_line().await?;
                 let line = line.context("the command has exited")?;
@@ -299,7 +299,7 @@ impl Following {
                 }
             }
         });
-        told.await.context("timeout: no matching output")?
+        reported.await.context("timeout: no matching output")?
     }
 
     /// Waits for a transition of this type. Each line is one event.

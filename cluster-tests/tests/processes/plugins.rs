@@ -98,13 +98,16 @@ async fn restarted_plugin_continues_from_its_stored_position() -> anyhow::Result
     assert!(after["revision"].as_u64() > before["revision"].as_u64());
 
     // This plugin has no stored state: it receives all entries again, and publishes a new value for its own endpoint.
-    let said = far.network()?["heard"].clone();
+    let reported = far.network()?["heard"].clone();
     drop(near);
     let near = Wire::start(&python, &cluster[0], false).await?;
     near.until_received(&[db.id]).await?;
     far.until("the entry has another value", |state| {
-        let heard = &network_of(state)["heard"];
-        heard.as_object().is_some_and(|heard| heard.len() == 2) && *heard != said
+        let received = &network_of(state)["heard"];
+        received
+            .as_object()
+            .is_some_and(|received| received.len() == 2)
+            && *received != reported
     })
     .await?;
     until_ready(&cluster).await?;
@@ -126,8 +129,8 @@ async fn endpoints_and_network_can_be_removed_without_their_plugin() -> anyhow::
         cluster.create_endpoint(0, "app", name).await?;
     }
     far.until("the plugin has received both entries", |state| {
-        let heard = network_of(state)["heard"].as_object();
-        heard.is_some_and(|heard| heard.len() == 2)
+        let received = network_of(state)["heard"].as_object();
+        received.is_some_and(|received| received.len() == 2)
     })
     .await?;
 
@@ -356,12 +359,8 @@ async fn endpoint_is_shown_with_its_table_entries() -> anyhow::Result<()> {
         );
         assert_eq!(shown["applied"].is_null(), at == 1, "{shown}");
     }
-    let for_people = node.run(&["endpoint", "inspect", "app", "web"]).await?;
-    assert!(
-        for_people.done()?.contains("port: "),
-        "{}",
-        for_people.stdout
-    );
+    let as_text = node.run(&["endpoint", "inspect", "app", "web"]).await?;
+    assert!(as_text.done()?.contains("port: "), "{}", as_text.stdout);
     cluster.end().await
 }
 
@@ -429,8 +428,8 @@ impl Wire {
         wanted.sort();
         let what = format!("the plugin has received {wanted:?}");
         self.until(&what, |state| {
-            let heard = network_of(state)["heard"].as_object();
-            let keys = heard.map(|heard| heard.keys().cloned().collect::<Vec<_>>());
+            let received = network_of(state)["heard"].as_object();
+            let keys = received.map(|received| received.keys().cloned().collect::<Vec<_>>());
             keys.is_some_and(|mut keys| {
                 keys.sort();
                 keys == wanted

@@ -23,9 +23,9 @@ async fn commands_report_a_missing_daemon() -> anyhow::Result<()> {
         refused.refused(3, &["no weft daemon answers", "weft up"])?;
     }
     let in_json = cluster[at].run(&["--json", "status"]).await?;
-    let said: Value = serde_json::from_str(&in_json.stderr)?;
+    let reported: Value = serde_json::from_str(&in_json.stderr)?;
     assert_eq!(in_json.code, Some(3));
-    assert_eq!(said["error"]["code"], "no_daemon");
+    assert_eq!(reported["error"]["code"], "no_daemon");
     let alone = run(cluster[at].up().into(), b"").await?;
     alone.refused(2, &["does not belong to a cluster yet", "--init", "--join"])?;
     cluster.end().await
@@ -73,13 +73,16 @@ async fn existing_and_missing_objects_have_different_errors() -> anyhow::Result<
     ];
 
     for asked in [0, 1] {
-        for (command, code, said) in cases {
+        for (command, code, reported) in cases {
             let elsewhere = asked == 1 && command[..2] == ["endpoint", "create"];
             if elsewhere && command[2] == "app" {
                 // Endpoint names are unique only on their node.
                 continue;
             }
-            cluster[asked].run(command).await?.refused(code, &[said])?;
+            cluster[asked]
+                .run(command)
+                .await?
+                .refused(code, &[reported])?;
         }
     }
     cluster[0]
@@ -121,15 +124,17 @@ async fn refused_connection_to_a_seed_is_logged_at_once_and_only_once() -> anyho
 
     cluster[at].start_as(up)?;
 
-    let said = |node: &Node| node.logged().matches("Connection refused").count();
+    let reported = |node: &Node| node.logged().matches("Connection refused").count();
     let soon = Duration::from_secs(5);
     until_within(soon, "the refused connection is logged", async || {
-        Ok(Seen::when(said(&cluster[at]) > 0, || cluster[at].logged()))
+        Ok(Seen::when(reported(&cluster[at]) > 0, || {
+            cluster[at].logged()
+        }))
     })
     .await?;
     // It is retried several times a second at first.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    ensure!(said(&cluster[at]) == 1, "{}", cluster[at].logged());
+    ensure!(reported(&cluster[at]) == 1, "{}", cluster[at].logged());
     cluster[0].start()?;
     cluster[at].until_ready().await?;
     cluster.end().await
@@ -208,9 +213,9 @@ async fn rejected_join_reports_the_reason() -> anyhow::Result<()> {
         ("weft-1-abc".to_owned(), "n3", 2, "token"),
         (token.clone(), "n2", 5, "already named n2"),
     ];
-    for (token, name, code, said) in cases {
+    for (token, name, code, reported) in cases {
         let refused = run(up(&cluster, &token, name).into(), b"").await?;
-        refused.refused(code, &[said])?;
+        refused.refused(code, &[reported])?;
         assert!(!refused.stderr.contains(&token), "{}", refused.stderr);
     }
     // The log of the seed node contains the reasons too.

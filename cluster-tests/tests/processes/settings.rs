@@ -53,13 +53,13 @@ async fn invalid_configuration_file_is_reported_with_its_line() -> anyhow::Resul
         ("name = \"\"\n", ":1:"),
     ];
 
-    for (text, said) in refusals {
+    for (text, reported) in refusals {
         fs::write(&file, text)?;
         let mut up = cluster[at].weft();
         up.args(["up", "--init", "--config"]).arg(&file);
         run(up.into(), b"")
             .await?
-            .refused(2, &["weft.toml", said])?;
+            .refused(2, &["weft.toml", reported])?;
     }
     fs::remove_file(&file)?;
     let mut up = cluster[at].weft();

@@ -13,7 +13,7 @@ use weft::api::{
 use crate::WEFT;
 
 /// Time in which a state must not change: shorter than the detection of a failed node.
-const LOOK_ON: Duration = Duration::from_millis(500);
+const OBSERVE_FOR: Duration = Duration::from_millis(500);
 
 #[tokio::test]
 async fn key_rotation_under_load_rejects_no_datagram() -> anyhow::Result<()> {
@@ -68,7 +68,7 @@ async fn new_key_is_used_only_when_all_live_members_have_it() -> anyhow::Result<
     let refused_before = refused(&cluster[slow]).await?;
     cluster[slow].signal(Signal::SIGSTOP)?;
 
-    let look = async {
+    let check = async {
         let added = until("the new key is in the keyring", async || {
             let ring = asked.keys().await?;
             Ok(Seen::when(ring.version > before.version, || {
@@ -77,12 +77,12 @@ async fn new_key_is_used_only_when_all_live_members_have_it() -> anyhow::Result<
         });
         added.await?;
         // Enough time for a leader that does not wait for the paused node.
-        tokio::time::sleep(LOOK_ON).await;
+        tokio::time::sleep(OBSERVE_FOR).await;
         let later = asked.keys().await?;
         cluster[slow].signal(Signal::SIGCONT)?;
         anyhow::Ok(later)
     };
-    let (later, rotated) = tokio::join!(look, asked.keys_rotate(false));
+    let (later, rotated) = tokio::join!(check, asked.keys_rotate(false));
 
     assert_eq!(later?.primary, before.primary);
     let rotated = rotated?;
@@ -238,8 +238,8 @@ async fn removed_node_is_excluded_and_logs_the_reason() -> anyhow::Result<()> {
     // Its stored credentials are invalid: the first node that it contacts reports the removal, and it exits again.
     cluster[3].start()?;
     assert!(!cluster[3].until_ended().await?.success());
-    let told = "this node was removed from the cluster";
-    assert_eq!(cluster[3].logged().matches(told).count(), 2);
+    let expected = "this node was removed from the cluster";
+    assert_eq!(cluster[3].logged().matches(expected).count(), 2);
     let status = cluster[0].client().status().await?;
     assert_eq!(status.members.alive, 3);
     cluster.end().await

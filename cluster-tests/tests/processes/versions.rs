@@ -11,12 +11,12 @@ const NEW: &str = "3";
 #[tokio::test]
 async fn each_pair_of_nodes_uses_the_newest_common_protocol_version() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_set(WEFT, 4, &[("WEFT_WIRE_VERSION", OLD)]).await?;
-    until_spoken(&cluster, &ALL, [(OLD, 3), (NEW, 0)]).await?;
+    until_negotiated(&cluster, &ALL, [(OLD, 3), (NEW, 0)]).await?;
     for at in [0, 1] {
         restart(&mut cluster, at, NEW).await?;
     }
-    until_spoken(&cluster, &[0, 1], [(OLD, 2), (NEW, 1)]).await?;
-    until_spoken(&cluster, &[2, 3], [(OLD, 3), (NEW, 0)]).await?;
+    until_negotiated(&cluster, &[0, 1], [(OLD, 2), (NEW, 1)]).await?;
+    until_negotiated(&cluster, &[2, 3], [(OLD, 3), (NEW, 0)]).await?;
 
     // All functions of a cluster work with mixed versions.
     cluster.create_network(2, "app").await?;
@@ -44,7 +44,7 @@ async fn cluster_is_upgraded_and_downgraded_one_node_at_a_time() -> anyhow::Resu
             write(&cluster, &format!("{table}{at}")).await?;
         }
         let other = if version == NEW { OLD } else { NEW };
-        until_spoken(&cluster, &ALL, [(version, 3), (other, 0)]).await?;
+        until_negotiated(&cluster, &ALL, [(version, 3), (other, 0)]).await?;
     }
 
     cluster.until_led().await?;
@@ -61,7 +61,7 @@ async fn restart(cluster: &mut Cluster, at: usize, version: &str) -> anyhow::Res
 }
 
 /// Waits until the nodes use each version with this number of peers.
-async fn until_spoken(
+async fn until_negotiated(
     cluster: &Cluster,
     nodes: &[usize],
     wanted: [(&str, u64); 2],
@@ -72,10 +72,10 @@ async fn until_spoken(
             "the protocol versions are negotiated",
             async |node| {
                 for (version, peers) in wanted {
-                    let spoken = spoken(node, version).await?;
-                    if spoken != peers {
+                    let negotiated = negotiated(node, version).await?;
+                    if negotiated != peers {
                         let seen =
-                            format!("version {version} with {spoken} peers, expected {peers}");
+                            format!("version {version} with {negotiated} peers, expected {peers}");
                         return Ok(Seen::NotYet(seen));
                     }
                 }
@@ -86,7 +86,7 @@ async fn until_spoken(
     Ok(())
 }
 
-async fn spoken(node: &Node, version: &str) -> anyhow::Result<u64> {
+async fn negotiated(node: &Node, version: &str) -> anyhow::Result<u64> {
     let counters = node.client().status().await?.counters;
     let name = format!("wire_peers.{version}");
     Ok(counters.get(&name).copied().unwrap_or_default())

@@ -31,7 +31,7 @@ async fn leave_with_wait_reports_members_that_may_lack_it() -> anyhow::Result<()
     }
 
     cluster[2].signal(Signal::SIGSTOP)?;
-    let told = cluster[0]
+    let waited = cluster[0]
         .run(&[
             "endpoint",
             "leave",
@@ -58,15 +58,15 @@ async fn leave_with_wait_reports_members_that_may_lack_it() -> anyhow::Result<()
     let applied = cluster[0]
         .run(&["network", "applied", "app", "--timeout", "500ms"])
         .await?;
-    for told in [&told, &put, &applied] {
-        assert_eq!(told.code, Some(6), "{told:?}");
-        assert!(told.stderr.starts_with("weft: "), "{told:?}");
+    for waited in [&waited, &put, &applied] {
+        assert_eq!(waited.code, Some(6), "{waited:?}");
+        assert!(waited.stderr.starts_with("weft: "), "{waited:?}");
         assert!(
-            told.stderr.contains("have not confirmed it: n3\n"),
-            "{told:?}"
+            waited.stderr.contains("have not confirmed it: n3\n"),
+            "{waited:?}"
         );
     }
-    assert!(told.stdout.contains("created"), "{told:?}");
+    assert!(waited.stdout.contains("created"), "{waited:?}");
     assert_eq!(put.stdout, "k put\n");
     assert_eq!(cluster[1].client().endpoints(Some("app")).await?, []);
 
@@ -164,14 +164,14 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
             Ok(Seen::when(degraded, || format!("{shown:?}")))
         })
         .await?;
-    let told = cluster[2].run(&["network", "inspect", "app"]).await?;
+    let waited = cluster[2].run(&["network", "inspect", "app"]).await?;
     let status: Value = cluster[2].run(&["--json", "status"]).await?.json()?;
     inside(&host, &["nft", "delete table inet no_streams"])?;
     let late = cluster[2]
         .run(&["network", "inspect", "app", "--wait", "--timeout", "60s"])
         .await?;
 
-    assert!(told.done()?.contains("degraded"), "{told:?}");
+    assert!(waited.done()?.contains("degraded"), "{waited:?}");
     assert_eq!(status["sync"]["degraded"], 1);
     late.done()?;
     let got = cluster[2].run(&["table", "get", "app", "t", "k"]).await?;

@@ -161,13 +161,13 @@ impl NetworkClient {
     /// Returns whether an endpoint has the addresses that the runtime received.
     fn has_reported_addresses(&self, endpoint: &Endpoint) -> bool {
         let previous = self.configuration.previous.as_ref();
-        let told = previous.and_then(|previous| previous["ips"].as_array());
+        let listed = previous.and_then(|previous| previous["ips"].as_array());
         let mut addresses = endpoint.address.into_iter().chain(endpoint.second_address);
-        told.is_none_or(|told| {
+        listed.is_none_or(|listed| {
             addresses.all(|address| {
                 let address = address.to_string();
-                let mut told = told.iter();
-                told.any(|ip| ip["address"].as_str() == Some(&address))
+                let mut listed = listed.iter();
+                listed.any(|ip| ip["address"].as_str() == Some(&address))
             })
         })
     }

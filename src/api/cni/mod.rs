@@ -126,9 +126,9 @@ pub async fn answer(
         Err(refusal) => return refused(newest, &refusal),
     };
     // The field was added in version 0.2.0; its absence means 0.1.0.
-    let spoken = configuration.version.clone();
-    let spoken = spoken.unwrap_or_else(|| "0.1.0".to_owned());
-    match decide(&variable, &spoken, configuration, socket).await {
+    let requested = configuration.version.clone();
+    let requested = requested.unwrap_or_else(|| "0.1.0".to_owned());
+    match decide(&variable, &requested, configuration, socket).await {
         Ok(answer) => Reply {
             json: answer.map(|answer| answer.to_string()).unwrap_or_default(),
             is_error: false,
@@ -136,7 +136,7 @@ pub async fn answer(
         Err(refusal) => {
             let version = VERSIONS
                 .iter()
-                .find(|version| **version == spoken)
+                .find(|version| **version == requested)
                 .unwrap_or(&newest);
             refused(version, &refusal)
         }
@@ -155,7 +155,7 @@ fn read(input: impl Read) -> Result<Configuration, Refusal> {
 
 async fn decide(
     variable: &impl Fn(&str) -> Option<String>,
-    spoken: &str,
+    requested: &str,
     configuration: Configuration,
     socket: PathBuf,
 ) -> Result<Option<Value>, Refusal> {
@@ -163,13 +163,13 @@ async fn decide(
     if matches!(command, Command::Version) {
         // VERSION accepts any version, because a runtime uses it to find the supported ones.
         let versions = Versions {
-            cni_version: spoken,
+            cni_version: requested,
             supported_versions: VERSIONS,
         };
         return Ok(Some(serde_json::to_value(&versions)?));
     }
-    if !VERSIONS.contains(&spoken) {
-        return Err(Refusal::Version(spoken.to_owned()));
+    if !VERSIONS.contains(&requested) {
+        return Err(Refusal::Version(requested.to_owned()));
     }
     let network_client = NetworkClient::new(configuration, socket)?;
     match command {

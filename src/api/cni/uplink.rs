@@ -211,11 +211,11 @@ async fn execute(
 
 /// Returns the message of a failed plugin, from its error object or its output.
 fn message(answer: Option<&Value>, output: &std::process::Output) -> String {
-    let told = answer.and_then(|answer| answer["msg"].as_str());
+    let summary = answer.and_then(|answer| answer["msg"].as_str());
     let details = answer.and_then(|answer| answer["details"].as_str());
-    match (told, details) {
-        (Some(told), Some(details)) if !details.is_empty() => format!("{told}: {details}"),
-        (Some(told), _) => told.to_owned(),
+    match (summary, details) {
+        (Some(summary), Some(details)) if !details.is_empty() => format!("{summary}: {details}"),
+        (Some(summary), _) => summary.to_owned(),
         (None, _) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
     }
 }

@@ -6,7 +6,9 @@ use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{error::Failure, extract::Ask, route_table::Routes, routes::limit, types::WaitQuery};
+use super::{
+    error::Failure, extract::QueryString, route_table::Routes, routes::limit, types::WaitQuery,
+};
 use crate::{
     controller::{self, Controller, VoterReason, VoterReport, VotersReport, VotersWait},
     core::model::{Name, NodeId},
@@ -171,7 +173,7 @@ pub(super) fn routes() -> Routes {
 
 async fn confirm(
     State(controller): State<Controller>,
-    Ask(query): Ask<WaitQuery>,
+    QueryString(query): QueryString<WaitQuery>,
 ) -> Result<Json<Freshness>, Failure> {
     let wait = limit(query)?.unwrap_or(CONFIRM_WITHIN);
     let controller::Freshness {

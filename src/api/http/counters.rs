@@ -17,7 +17,7 @@ const REFUSED_STREAMS: &str = "streams_refused_total";
 const FAULTY_MESSAGES: &str = "netdb_faulty_messages_total";
 
 /// Number of nodes by the wire protocol version that is used with them.
-const SPOKEN: &str = "wire_peers";
+const NEGOTIATED: &str = "wire_peers";
 
 /// A counter or gauge.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Count {
     pub(super) fn label(name: &str) -> &'static str {
         match name {
             FAULTY_MESSAGES => "node",
-            SPOKEN => "version",
+            NEGOTIATED => "version",
             _ => "reason",
         }
     }
@@ -90,7 +90,7 @@ pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<Count> {
         Count::new("stream_connections_dialed_total", streams.dialed),
         Count::new("stream_connections", streams.open),
         Count::new("stream_calls_answered_total", streams.answered),
-        Count::new("entries", node.held as u64),
+        Count::new("entries", node.stored as u64),
         Count::new("dots_applied_total", netdb.applied),
         Count::new("dots_duplicate_total", netdb.duplicates),
         Count::new("syncs_total", netdb.syncs),
@@ -104,9 +104,10 @@ pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<Count> {
         Count::new("swim_stalls_total", membership.stalls),
         Count::new("swim_overflows_total", membership.overflows),
     ];
-    let spoken = stats.spoken.iter();
+    let negotiated = stats.negotiated.iter();
     counts.extend(
-        spoken.map(|(version, nodes)| Count::of(SPOKEN, version.to_string(), *nodes as u64)),
+        negotiated
+            .map(|(version, nodes)| Count::of(NEGOTIATED, version.to_string(), *nodes as u64)),
     );
     counts.extend(rejected(stats));
     let refused = netdb.refused.iter();
@@ -153,13 +154,13 @@ mod tests {
     fn docs_list_every_counter_and_reason() {
         let page = include_str!("../../../docs/metrics.md");
         let mut stats = NodeStats::default();
-        stats.spoken.insert(1, 1);
+        stats.negotiated.insert(1, 1);
         stats.netdb.faulty.insert(NodeId(1), 1);
         stats.netdb.refused = RejectReason::ALL.map(|reason| (reason, 1)).into();
         let node = NodeStatus {
             stats,
             networks: Vec::new(),
-            held: 0,
+            stored: 0,
             alive: 1,
             uptime: Duration::ZERO,
         };

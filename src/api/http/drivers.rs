@@ -169,8 +169,8 @@ fn scope(scope: driver::Scope) -> Scope {
 
 pub(super) fn driver(view: DriverView) -> Driver {
     let words = |all: &[(bool, &str)]| {
-        let said = all.iter().filter(|(is_said, _)| *is_said);
-        said.map(|(_, word)| (*word).to_owned()).collect()
+        let enabled = all.iter().filter(|(is_enabled, _)| *is_enabled);
+        enabled.map(|(_, word)| (*word).to_owned()).collect()
     };
     let (kind, scopes, needs) = match view.capability {
         DriverCapability::Network(can) => {

@@ -5,7 +5,7 @@ use axum::{Json, extract::State, response::NoContent};
 use super::{
     drivers as show,
     error::{Code, Failure},
-    extract::{Ask, At, Body},
+    extract::{At, Body, QueryString},
     responses::Created,
     route_table::Routes,
     routes::{Answer, Api, limit},
@@ -81,7 +81,7 @@ async fn endpoint_create(
 async fn endpoint_join(
     State(api): State<Api>,
     At((network, endpoint)): At<(String, String)>,
-    Ask(query): Ask<JoinQuery>,
+    QueryString(query): QueryString<JoinQuery>,
 ) -> Answer<Endpoint> {
     let controller = &api.controller;
     let joined = match (query.tap.clone(), sandbox(query)?) {
@@ -137,7 +137,7 @@ fn sandbox(query: JoinQuery) -> Result<Option<SandboxRequest>, Failure> {
 async fn endpoint_leave(
     State(api): State<Api>,
     At((network, endpoint)): At<(String, String)>,
-    Ask(query): Ask<WaitQuery>,
+    QueryString(query): QueryString<WaitQuery>,
 ) -> Answer<LeftEndpoint> {
     let controller = &api.controller;
     let (left, applied) = match limit(query)? {

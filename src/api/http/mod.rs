@@ -38,5 +38,5 @@ pub use blob::NotBase64;
 pub use error::Exit;
 pub use routes::{metrics_routes, routes};
 pub(crate) use tcp_server::TcpServer;
-pub(crate) use unix_server::serve_as_is;
+pub(crate) use unix_server::serve_without_fallbacks;
 pub use unix_server::{Purpose, UnixServer, UnixServerError, serve};

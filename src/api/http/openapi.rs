@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     error::{ErrorBody, Failure},
-    extract::{Ask, At, Body},
+    extract::{At, Body, QueryString},
     responses::{Created, Events, Exposition},
 };
 
@@ -156,7 +156,7 @@ impl<T: JsonSchema> Describe for At<T> {
     }
 }
 
-impl<T: JsonSchema> Describe for Ask<T> {
+impl<T: JsonSchema> Describe for QueryString<T> {
     fn add_to(description: &mut Description<'_>) {
         let schema = T::json_schema(description.requests);
         description.add_query(&schema);

@@ -45,7 +45,7 @@ fn code(refused: &ControllerError) -> Code {
         ControllerError::NoSubnet { .. }
         | ControllerError::NoAddresses(_)
         | ControllerError::ReservedRange(_)
-        | ControllerError::NotHeld { .. } => Code::Invalid,
+        | ControllerError::NotReserved { .. } => Code::Invalid,
         ControllerError::NotOwner { .. } => Code::NotOwner,
         ControllerError::EntryExists { .. } => Code::EntryExists,
         ControllerError::NoSuchMember(_) => Code::NoSuchMember,

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     cluster, drivers as show,
     error::{Code, Failure},
-    extract::{Ask, At, Body},
+    extract::{At, Body, QueryString},
     ipam::{self, Pool},
     metrics,
     responses::{Created, Events, Exposition},
@@ -198,7 +198,7 @@ async fn network_create(
 async fn network_inspect(
     State(api): State<Api>,
     At(network): At<String>,
-    Ask(query): Ask<WaitQuery>,
+    QueryString(query): QueryString<WaitQuery>,
 ) -> Answer<NetworkDetail> {
     let view = match limit(query)? {
         Some(limit) => {
@@ -215,7 +215,7 @@ async fn network_inspect(
 async fn applied(
     State(api): State<Api>,
     At(network): At<String>,
-    Ask(query): Ask<WaitQuery>,
+    QueryString(query): QueryString<WaitQuery>,
 ) -> Answer<Applied> {
     let limit = limit(query)?.unwrap_or(WAIT.0);
     let view = api.controller.context.applied(&network, limit).await?;
@@ -286,7 +286,7 @@ async fn entries(
 async fn entry_get(
     State(api): State<Api>,
     At((network, table)): At<(String, TableName)>,
-    Ask(query): Ask<KeyQuery>,
+    QueryString(query): QueryString<KeyQuery>,
 ) -> Answer<Entry> {
     let entry = api
         .controller
@@ -299,7 +299,7 @@ async fn entry_get(
 async fn entry_put(
     State(api): State<Api>,
     At((network, table)): At<(String, TableName)>,
-    Ask(query): Ask<KeyQuery>,
+    QueryString(query): QueryString<KeyQuery>,
     Body(requested): Body<PutEntry>,
 ) -> Result<NoContent, Failure> {
     let entry = TableEntry {
@@ -317,7 +317,7 @@ async fn entry_put(
 async fn entry_remove(
     State(api): State<Api>,
     At((network, table)): At<(String, TableName)>,
-    Ask(query): Ask<KeyQuery>,
+    QueryString(query): QueryString<KeyQuery>,
 ) -> Result<NoContent, Failure> {
     let key = key(&query)?;
     api.controller.tables.remove(&network, table, key).await?;
@@ -349,7 +349,7 @@ const LAST_EVENT_ID: &str = "last-event-id";
 async fn watch(
     State(api): State<Api>,
     headers: HeaderMap,
-    Ask(query): Ask<WatchQuery>,
+    QueryString(query): QueryString<WatchQuery>,
 ) -> Result<Events<WatchEvent>, Failure> {
     let slot = slot(&api)?;
     let prefix = bytes(query.prefix.as_deref().unwrap_or_default(), query.encoding)?;
@@ -366,7 +366,7 @@ async fn watch(
 async fn watch_members(
     State(api): State<Api>,
     headers: HeaderMap,
-    Ask(query): Ask<MemberWatchQuery>,
+    QueryString(query): QueryString<MemberWatchQuery>,
 ) -> Result<Events<MemberEvent>, Failure> {
     let slot = slot(&api)?;
     let from = last_seen(&headers).or(query.from);

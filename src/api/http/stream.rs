@@ -20,7 +20,7 @@ struct Pending {
     synced: Option<u64>,
 }
 
-struct Following {
+struct WatchState {
     watcher: Watcher,
     pending: Pending,
     stop: CancellationToken,
@@ -34,7 +34,7 @@ pub(super) fn events(
     from: Option<u64>,
     (slot, stop): (OwnedSemaphorePermit, CancellationToken),
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let following = Following {
+    let following = WatchState {
         watcher,
         pending: Pending {
             synced: from,
@@ -49,7 +49,7 @@ pub(super) fn events(
     })
 }
 
-impl Following {
+impl WatchState {
     async fn next(&mut self) -> Option<WatchEvent> {
         loop {
             if let Some(entry) = self.pending.entries.next() {
@@ -58,11 +58,11 @@ impl Following {
             if let Some(revision) = self.pending.synced.take() {
                 return Some(WatchEvent::Synced { revision });
             }
-            let heard = tokio::select! {
-                heard = self.watcher.next() => heard.ok()?,
+            let received = tokio::select! {
+                received = self.watcher.next() => received.ok()?,
                 () = self.stop.cancelled() => return None,
             };
-            match heard {
+            match received {
                 runtime::WatchEvent::Snapshot { entries, revision } => {
                     self.pending = Pending {
                         entries: entries.into_iter(),

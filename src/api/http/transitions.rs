@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::members::{self, Member, MemberState};
 use crate::{
-    controller::{MemberNews, MemberWatch, TransitionView},
+    controller::{MemberWatch, MemberWatchEvent, TransitionView},
     core::{
         membership::{TransitionCause, TransitionKind},
         model::{Name, NodeId},
@@ -205,7 +205,7 @@ fn why(why: TransitionCause) -> Why {
     }
 }
 
-struct Following {
+struct WatchState {
     watch: MemberWatch,
     pending: vec::IntoIter<Member>,
     synced: Option<u64>,
@@ -220,7 +220,7 @@ pub(super) fn events(
     from: Option<u64>,
     (slot, stop): (OwnedSemaphorePermit, CancellationToken),
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let following = Following {
+    let following = WatchState {
         watch,
         pending: Vec::new().into_iter(),
         synced: from,
@@ -233,7 +233,7 @@ pub(super) fn events(
     })
 }
 
-impl Following {
+impl WatchState {
     async fn next(&mut self) -> Option<MemberEvent> {
         loop {
             if let Some(member) = self.pending.next() {
@@ -242,20 +242,20 @@ impl Following {
             if let Some(revision) = self.synced.take() {
                 return Some(MemberEvent::Synced { revision });
             }
-            let news = tokio::select! {
-                news = self.watch.next() => news.ok()?,
+            let update = tokio::select! {
+                update = self.watch.next() => update.ok()?,
                 () = self.stop.cancelled() => return None,
             };
-            match news {
-                MemberNews::Members { members, revision } => {
+            match update {
+                MemberWatchEvent::Members { members, revision } => {
                     let members: Vec<Member> = members.into_iter().map(members::member).collect();
                     self.pending = members.into_iter();
                     self.synced = Some(revision);
                 }
-                MemberNews::Transition(named) => {
+                MemberWatchEvent::Transition(named) => {
                     return Some(MemberEvent::Transition(transition(named)));
                 }
-                MemberNews::Lagged => return Some(MemberEvent::Lagged),
+                MemberWatchEvent::Lagged => return Some(MemberEvent::Lagged),
             }
         }
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     error::Failure,
-    extract::{Ask, At, Body},
+    extract::{At, Body, QueryString},
     route_table::Routes,
 };
 use crate::{
@@ -126,7 +126,7 @@ async fn rotate(
 async fn remove(
     State(controller): State<Controller>,
     At(member): At<String>,
-    Ask(requested): Ask<RemoveMember>,
+    QueryString(requested): QueryString<RemoveMember>,
 ) -> Result<Json<RemovedMember>, Failure> {
     let gone = controller
         .trust

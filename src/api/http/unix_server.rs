@@ -177,7 +177,7 @@ async fn refuse_if_taken(at: &Path, option: &'static str) -> Result<(), UnixServ
             }
         }
         // Other errors are reported when the socket is created.
-        Err(_nobody_answers) => Ok(()),
+        Err(_unanswered) => Ok(()),
     }
 }
 
@@ -213,11 +213,15 @@ fn group_id(groups: &str, name: &str) -> Option<u32> {
 
 /// Serves the control API until `stop`. Open requests then have a short time to finish, and the socket is removed.
 pub async fn serve(listening: UnixServer, routes: Router, stop: CancellationToken) {
-    serve_as_is(listening, extract::with_fallbacks(routes), stop).await;
+    serve_without_fallbacks(listening, extract::with_fallbacks(routes), stop).await;
 }
 
 /// Serves routes without the fallbacks of the control API.
-pub(crate) async fn serve_as_is(listening: UnixServer, routes: Router, stop: CancellationToken) {
+pub(crate) async fn serve_without_fallbacks(
+    listening: UnixServer,
+    routes: Router,
+    stop: CancellationToken,
+) {
     let routes = with_body_limit(routes);
     let socket = listening.path.display().to_string();
     // axum does not close open connections at the end; this token does.

@@ -15,11 +15,13 @@ pub(super) async fn show(client: &Client, output: Output) -> Result<(), CliError
 
 pub(super) async fn rotate(client: &Client, output: Output, now: bool) -> Result<(), CliError> {
     output.answer(&client.authority_rotate(now).await?, |authority| {
-        let stands = describe(authority);
+        let description = describe(authority);
         if authority.next.is_none() {
-            format!("{stands}\njoin tokens contain its fingerprint: `weft token` shows the new one")
+            format!(
+                "{description}\njoin tokens contain its fingerprint: `weft token` shows the new one"
+            )
         } else {
-            stands
+            description
         }
     })?;
     Ok(())

@@ -63,7 +63,7 @@ pub(super) async fn run(
     let Some(identity) = store.identity()? else {
         return Err(nothing(&config));
     };
-    let found = Recovery::look(&store, identity.node).map_err(refused)?;
+    let found = Recovery::inspect(&store, identity.node).map_err(refused)?;
     let keep = kept(&found, keep)?;
     let mut answer = describe(&found, identity.name, &keep);
     if !found.is_done() && yes {

@@ -43,8 +43,8 @@ fn show(voters: &Voters) -> String {
             name.to_owned(),
             voter.node.to_string(),
             role(voter.role).to_owned(),
-            lasting(voter.role_for_ms),
-            format!("{state} {}", lasting(voter.state_for_ms)),
+            show_millis(voter.role_for_ms),
+            format!("{state} {}", show_millis(voter.state_for_ms)),
             voter
                 .behind
                 .map_or("-".to_owned(), |entries| entries.to_string()),
@@ -87,7 +87,7 @@ fn role(role: VoterRole) -> &'static str {
     }
 }
 
-fn lasting(millis: Option<u64>) -> String {
+fn show_millis(millis: Option<u64>) -> String {
     millis.map_or("-".to_owned(), |millis| {
         show_duration(Duration::from_millis(millis))
     })

@@ -107,13 +107,13 @@ pub(super) async fn run(
         }
         Some(Ok(Err(error))) => {
             fail(&mut report, &mut nodes, &error.to_string()).await?;
-            Err(CliError::Told(Exit::Failed))
+            Err(CliError::Reported(Exit::Failed))
         }
         Some(Err(_elapsed)) => {
             let limit = SCENARIO_TIMEOUT.as_secs();
             let reason = format!("the demo exceeded its time limit of {limit} s");
             fail(&mut report, &mut nodes, &reason).await?;
-            Err(CliError::Told(Exit::Failed))
+            Err(CliError::Reported(Exit::Failed))
         }
         None => {
             report.clear();

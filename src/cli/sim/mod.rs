@@ -92,7 +92,7 @@ pub(super) async fn run(args: SimArgs, output: Output) -> Result<(), CliError> {
     let answer = answer(&args, &outcome);
     output.answer(&answer, |answer| show(&args, answer, &outcome))?;
     if outcome.missing + outcome.diverged > 0 {
-        return Err(CliError::Told(Exit::Failed));
+        return Err(CliError::Reported(Exit::Failed));
     }
     Ok(())
 }

@@ -14,13 +14,13 @@ use crate::{
 };
 
 /// How often to ask for the engine's version, which is requested from the engine during the start.
-const ENGINE_LOOKS: usize = 20;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const ENGINE_CHECKS: usize = 20;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prints the address, the data plane, the engine and the firewall of this host, and the next command.
 pub(super) async fn describe(client: Client, output: Output, is_founder: bool) {
     let mut status = client.status().await;
-    for _ in 0..ENGINE_LOOKS {
+    for _ in 0..ENGINE_CHECKS {
         let engine = status
             .as_ref()
             .ok()
@@ -28,7 +28,7 @@ pub(super) async fn describe(client: Client, output: Output, is_founder: bool) {
         if engine.is_none_or(|engine| engine.version.is_some()) {
             break;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(CHECK_INTERVAL).await;
         status = client.status().await;
     }
     let firewall = firewall(Path::new("/"));

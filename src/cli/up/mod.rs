@@ -68,7 +68,7 @@ pub(super) async fn run(args: UpArgs, global: &Global, output: Output) -> Result
         ended = daemon.until_ended() => ended,
         why = &mut stopped => {
             tracing::info!(signal = why, "stopping");
-            Ok(Ended::Told)
+            Ok(Ended::Signal)
         }
     };
     if let Ok(ended @ Ended::Moved(_)) = ended {

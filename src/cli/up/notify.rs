@@ -71,9 +71,9 @@ mod tests {
 
         notify.ready("n1 is up");
 
-        let mut heard = [0; 64];
-        let length = systemd.recv(&mut heard).unwrap();
-        assert_eq!(&heard[..length], b"READY=1\nSTATUS=n1 is up\n");
+        let mut received = [0; 64];
+        let length = systemd.recv(&mut received).unwrap();
+        assert_eq!(&received[..length], b"READY=1\nSTATUS=n1 is up\n");
     }
 
     #[test]

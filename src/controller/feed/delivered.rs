@@ -122,13 +122,13 @@ mod tests {
     #[test]
     fn own_entries_and_other_tables_are_not_sent() {
         let mut delivered = delivered();
-        let stranger = EntryView {
+        let foreign = EntryView {
             table: TableName::new("other").unwrap(),
             ..entry("a", "1", 2)
         };
 
         assert_eq!(delivered.handle_snapshot(vec![entry("a", "1", OWN)]), []);
-        assert_eq!(delivered.handle_snapshot(vec![stranger]), []);
+        assert_eq!(delivered.handle_snapshot(vec![foreign]), []);
         assert_eq!(delivered.handle_change(change("a", Some("1"), OWN)), None);
         assert_eq!(delivered.handle_change(change("a", None, OWN)), None);
     }

@@ -45,15 +45,15 @@ pub(super) struct Feed {
     outbox: Outbox,
     /// Position in the node's history up to which changes were read; `None` if a snapshot is due.
     read: Option<u64>,
-    fed: Fed,
+    feed_positions: FeedPositions,
 }
 
 /// For each network, the position in the node's history up to which its driver has received events.
-pub(super) type Fed = watch::Sender<BTreeMap<NetworkId, u64>>;
+pub(super) type FeedPositions = watch::Sender<BTreeMap<NetworkId, u64>>;
 
 impl Feed {
-    /// Creates the feed of a network for a driver that knows no entries. The feed publishes its position in `fed`.
-    pub(super) fn new(handle: Handle, network: NetworkId, fed: Fed) -> Self {
+    /// Creates the feed of a network for a driver that knows no entries. The feed publishes its position in `feed_positions`.
+    pub(super) fn new(handle: Handle, network: NetworkId, feed_positions: FeedPositions) -> Self {
         Self {
             handle,
             network,
@@ -61,7 +61,7 @@ impl Feed {
             delivered: DeliveredEntries::new(network, BTreeSet::new()),
             outbox: Outbox::new(clock::seed()),
             read: None,
-            fed,
+            feed_positions,
         }
     }
 
@@ -93,7 +93,7 @@ impl Feed {
                 self.read = Some(revision);
             }
             self.deliver(driver).await;
-            self.show_fed();
+            self.publish_position();
             self.follow(driver, &mut initial_sync).await?;
         }
     }
@@ -139,7 +139,7 @@ impl Feed {
             self.outbox.push(events);
             self.read = Some(read.batch.next);
             self.deliver(driver).await;
-            self.show_fed();
+            self.publish_position();
             if self.read.is_none() {
                 return Ok(());
             }
@@ -152,10 +152,11 @@ impl Feed {
         }
     }
 
-    fn show_fed(&self) {
+    fn publish_position(&self) {
         if let Some(read) = self.read {
-            self.fed
-                .send_if_modified(|fed| fed.insert(self.network, read) != Some(read));
+            self.feed_positions.send_if_modified(|feed_positions| {
+                feed_positions.insert(self.network, read) != Some(read)
+            });
         }
     }
 

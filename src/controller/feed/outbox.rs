@@ -156,8 +156,8 @@ mod tests {
         let at = |stream, revision| Some(Position { stream, revision });
         assert_eq!(outbox.resume(at(9, 3)), Ok(()));
         assert_eq!(numbers(&mut outbox), (3, vec![4, 5]));
-        for stranger in [None, at(8, 3), at(9, 6)] {
-            assert_eq!(outbox.resume(stranger), Err(Lost));
+        for foreign in [None, at(8, 3), at(9, 6)] {
+            assert_eq!(outbox.resume(foreign), Err(Lost));
         }
     }
 

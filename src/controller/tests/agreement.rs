@@ -125,12 +125,12 @@ async fn join_needs_the_token_and_a_unique_name_and_id() {
         a.controller
             .trust
             .joins
-            .admit(newcomer(node, called, secret), stranger())
+            .admit(newcomer(node, called, secret), anonymous())
     };
 
     let first = newcomer(5, "n5", SECRET);
 
-    let joined = a.controller.trust.joins.admit(first.clone(), stranger());
+    let joined = a.controller.trust.joins.admit(first.clone(), anonymous());
     let joined = joined.await.unwrap();
 
     let certified = CertifiedName::of(&joined.cert_der).unwrap();
@@ -150,7 +150,7 @@ async fn join_needs_the_token_and_a_unique_name_and_id() {
         a.controller
             .trust
             .joins
-            .admit(first, stranger())
+            .admit(first, anonymous())
             .await
             .is_ok()
     );
@@ -164,7 +164,7 @@ async fn certificate_is_renewed_only_for_members_and_their_own_key() {
     let node = NodeId(5);
     let member = newcomer(5, "n5", SECRET);
     let other_key = NodeKey::generate().unwrap().csr(node).unwrap();
-    let admitted = a.controller.trust.joins.admit(member.clone(), stranger());
+    let admitted = a.controller.trust.joins.admit(member.clone(), anonymous());
     admitted.await.unwrap();
 
     let renewed = a
@@ -244,7 +244,7 @@ async fn rotated_token_replaces_the_previous_one() {
         .controller
         .trust
         .joins
-        .admit(newcomer(5, "n5", SECRET), stranger());
+        .admit(newcomer(5, "n5", SECRET), anonymous());
     assert_eq!(old.await, Err(JoinRefusal::WrongToken));
 }
 
@@ -257,7 +257,7 @@ async fn follower_forwards_joins_and_requests_once() {
         .controller
         .trust
         .joins
-        .admit(newcomer(5, "n5", SECRET), stranger());
+        .admit(newcomer(5, "n5", SECRET), anonymous());
     assert_eq!(joined.await.unwrap().leader, Some(NodeId(1)));
     assert_eq!(
         b.controller.trust.joins.token(false).await.unwrap().secret,
@@ -265,7 +265,7 @@ async fn follower_forwards_joins_and_requests_once() {
     );
     let from_a_member = Caller {
         node: Some(NodeId(3)),
-        ..stranger()
+        ..anonymous()
     };
     let twice = b
         .controller
@@ -366,7 +366,7 @@ async fn two(rig: &Rig, disks: &(tempfile::TempDir, tempfile::TempDir)) -> (Node
         .controller
         .trust
         .joins
-        .admit(newcomer(2, "n2", SECRET), stranger());
+        .admit(newcomer(2, "n2", SECRET), anonymous());
     admitted.await.unwrap();
     let b = rig.start(2, &disks.1, Spy::new().0).await;
     b.meet(&a).await;
@@ -395,7 +395,7 @@ fn newcomer(node: u64, called: &str, secret: [u8; 16]) -> JoinRequest {
     }
 }
 
-fn stranger() -> Caller {
+fn anonymous() -> Caller {
     Caller {
         node: None,
         addr: SocketAddr::from(([127, 0, 0, 1], 9)),

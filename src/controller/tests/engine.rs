@@ -6,7 +6,7 @@ use tempfile::tempdir;
 
 use super::rig::{Rig, Spy, name};
 use crate::{
-    controller::{ControllerError, EndpointNames, Held, HeldEndpoint},
+    controller::{ControllerError, EndpointNames, EngineEndpoint, ReservedAddress},
     core::model::{DNS_NAMES_TABLE, DnsName, EndpointId, Family},
 };
 
@@ -20,16 +20,16 @@ async fn names_of_a_container_are_published_until_its_endpoint_is_removed() {
     let b = rig.start(2, &disks.1, Spy::new().0).await;
     b.meet(&a).await;
     let network = rig.network("app", &[&a, &b]).await.id;
-    let held = a
+    let reserved = a
         .controller
         .engine
-        .hold_address(network, (Family::V4, None))
+        .reserve_address(network, (Family::V4, None))
         .await
         .unwrap();
-    let requested = HeldEndpoint {
+    let requested = EngineEndpoint {
         id: ENDPOINT,
         name: name("0a1b2c3d4e5f"),
-        addresses: vec![held.0.addr()],
+        addresses: vec![reserved.0.addr()],
         mac: None,
     };
     let create = a.controller.engine.create(network, requested);
@@ -68,14 +68,14 @@ async fn endpoints_can_exchange_their_names() {
     let controller = &node.controller;
     let (first, second) = (EndpointId(5), EndpointId(6));
     for id in [first, second] {
-        let held = controller
+        let reserved = controller
             .engine
-            .hold_address(network, (Family::V4, None))
+            .reserve_address(network, (Family::V4, None))
             .await;
-        let requested = HeldEndpoint {
+        let requested = EngineEndpoint {
             id,
             name: name(&format!("e{id}")),
-            addresses: vec![held.unwrap().0.addr()],
+            addresses: vec![reserved.unwrap().0.addr()],
             mac: None,
         };
         let made = controller.engine.create(network, requested).await;
@@ -125,12 +125,12 @@ async fn reserved_address_is_free_after_its_release_and_without_an_endpoint() {
     let controller = &node.controller;
     let address = controller
         .engine
-        .hold_address(network, (Family::V4, None))
+        .reserve_address(network, (Family::V4, None))
         .await
         .unwrap()
         .0
         .addr();
-    let requested = |id| HeldEndpoint {
+    let requested = |id| EngineEndpoint {
         id,
         name: name(&format!("e{id}")),
         addresses: vec![address],
@@ -148,10 +148,10 @@ async fn reserved_address_is_free_after_its_release_and_without_an_endpoint() {
         .unwrap_err();
     let remove = controller.engine.remove(network, ENDPOINT);
     remove.await.unwrap();
-    let held = controller.engine.held().await.unwrap();
+    let reserved = controller.engine.reserved().await.unwrap();
     let again = controller
         .engine
-        .hold_address(network, (Family::V4, Some(address)))
+        .reserve_address(network, (Family::V4, Some(address)))
         .await;
     controller
         .engine
@@ -163,17 +163,17 @@ async fn reserved_address_is_free_after_its_release_and_without_an_endpoint() {
 
     let in_use = |error: &ControllerError| matches!(error, ControllerError::AddressInUse { .. });
     assert!(in_use(&second) && in_use(&early), "{second} {early}");
-    let without = Held {
+    let without = ReservedAddress {
         network,
         address,
         endpoint: None,
     };
-    assert_eq!(held, [without]);
+    assert_eq!(reserved, [without]);
     assert!(in_use(&again.unwrap_err()));
-    assert!(matches!(foreign, ControllerError::NotHeld { .. }));
+    assert!(matches!(foreign, ControllerError::NotReserved { .. }));
     let free = controller
         .engine
-        .hold_address(network, (Family::V4, Some(address)))
+        .reserve_address(network, (Family::V4, Some(address)))
         .await;
     assert_eq!(free.unwrap().0.addr(), address);
     // Removing a removed endpoint succeeds.

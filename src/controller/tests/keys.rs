@@ -10,7 +10,7 @@ use super::rig::{Node, Rig, Spy};
 use crate::{
     controller::{
         authority::Authorities,
-        entropy,
+        context::entropy,
         keys::{Request, VoterAnswer},
     },
     core::{
@@ -29,15 +29,15 @@ use crate::{
 };
 
 const CLUSTER: ClusterId = ClusterId(7);
-const LIAR: NodeId = NodeId(3);
+const ATTACKER: NodeId = NodeId(3);
 
 /// A member with a valid certificate that claims to be a voter and sends false data.
-struct Liar {
+struct Attacker {
     ring: CaSigned<AgreedRing>,
     authorities: CaSigned<Authorities>,
 }
 
-impl Handler for Liar {
+impl Handler for Attacker {
     fn call(
         &self,
         _caller: Caller,
@@ -63,7 +63,7 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
     let voter = rig.start(1, &disks.0, Spy::new().0).await;
     let member = rig.start(2, &disks.1, Spy::new().0).await;
     rig.found(&voter).await;
-    settle(&rig, &member, 2).await;
+    finish_rotation(&rig, &member, 2).await;
     let before = member.controller.trust.keys.own_ring().await.unwrap();
     let own = Ca::create(CLUSTER).unwrap();
     let forged = AgreedRing {
@@ -77,23 +77,23 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
         other: None,
         skips_unreachable: false,
     });
-    let liar = Arc::new(Liar {
+    let attacker = Arc::new(Attacker {
         ring: CaSigned::sign(&own, CLUSTER, forged).unwrap(),
         authorities: CaSigned::sign(&own, CLUSTER, settled).unwrap(),
     });
-    let address = rig.answer_as(LIAR, liar);
+    let address = rig.answer_as(ATTACKER, attacker);
 
     let given = member
         .controller
         .trust
         .keys
-        .fetch_from((LIAR, address))
+        .fetch_from((ATTACKER, address))
         .await;
     let trusted = member
         .controller
         .trust
         .authorities
-        .fetch_authorities_from((LIAR, address));
+        .fetch_authorities_from((ATTACKER, address));
     trusted.await.unwrap();
 
     assert!(!given.unwrap());
@@ -118,7 +118,7 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
     let voter = rig.start(1, &disks.0, Spy::new().0).await;
     let member = rig.start(2, &disks.1, Spy::new().0).await;
     rig.found(&voter).await;
-    settle(&rig, &member, 2).await;
+    finish_rotation(&rig, &member, 2).await;
     let own = &voter.controller.context.parts;
     let old = own.raft.read(|state| state.ring()).unwrap();
     let key = ClusterKey::random(&mut entropy());
@@ -135,16 +135,16 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
     let newest = member.controller.trust.keys.own_ring().await.unwrap();
     // A member can replay an older keyring that it received from a voter.
     let settled = Authorities::new(own.raft.read(|state| state.authorities()).unwrap());
-    let again = Arc::new(Liar {
+    let again = Arc::new(Attacker {
         ring: CaSigned::sign(rig.ca(), CLUSTER, old).unwrap(),
         authorities: CaSigned::sign(rig.ca(), CLUSTER, settled).unwrap(),
     });
-    let address = rig.answer_as(LIAR, again);
+    let address = rig.answer_as(ATTACKER, again);
     member
         .controller
         .trust
         .keys
-        .fetch_from((LIAR, address))
+        .fetch_from((ATTACKER, address))
         .await
         .unwrap();
 
@@ -158,7 +158,7 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
 }
 
 /// Stores the identity that makes a node a member.
-async fn settle(rig: &Rig, node: &Node, number: u64) {
+async fn finish_rotation(rig: &Rig, node: &Node, number: u64) {
     let identity = rig.identity(NodeId(number));
     let written = node
         .controller

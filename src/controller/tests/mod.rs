@@ -32,10 +32,10 @@ use crate::{
 async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
     let mut rig = Rig::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let (spies, mut ears) = (Spy::new(), Spy::new());
-    let (ours, mut our_ear) = spies;
+    let (spies, mut receivers) = (Spy::new(), Spy::new());
+    let (ours, mut our_receiver) = spies;
     let a = rig.start(1, &disks.0, ours).await;
-    let b = rig.start(2, &disks.1, ears.0.clone()).await;
+    let b = rig.start(2, &disks.1, receivers.0.clone()).await;
     b.meet(&a).await;
     rig.network("app", &[&a, &b]).await;
     let web = a
@@ -47,17 +47,17 @@ async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
 
     a.controller.endpoints.join("app", "web").await.unwrap();
 
-    let created = ears.1.next().await;
+    let created = receivers.1.next().await;
     assert_eq!(created.previous, None);
     assert_eq!(created.key, key("web"));
     assert_eq!(created.owner, web.node);
 
     a.controller.endpoints.leave("app", "web").await.unwrap();
 
-    let deleted = ears.1.next().await;
+    let deleted = receivers.1.next().await;
     assert_eq!((deleted.previous, deleted.value), (created.value, None));
-    assert!(ears.1.received_no_event());
-    assert!(our_ear.received_no_event());
+    assert!(receivers.1.received_no_event());
+    assert!(our_receiver.received_no_event());
 }
 
 /// The entries of a stopped node are removed. A node that joins later receives the existing entries.
@@ -68,22 +68,22 @@ async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;
     join(&a, "web").await;
-    let (spy, mut ear) = Spy::new();
+    let (spy, mut receiver) = Spy::new();
     let b = rig.start(2, &disks.1, spy).await;
     b.meet(&a).await;
     rig.publish(&[&b]).await;
-    let existing = ear.next().await;
+    let existing = receiver.next().await;
     assert_eq!((existing.key, existing.previous), (key("web"), None));
 
     a.stop().await;
 
-    assert_eq!(ear.next().await.value, None);
+    assert_eq!(receiver.next().await.value, None);
 
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     a.meet(&b).await;
     rig.publish(&[&a]).await;
 
-    let back = ear.next().await;
+    let back = receiver.next().await;
     assert_eq!((back.previous, back.value), (None, existing.value));
     b.until(network.id, "endpoints", |entries| entries == 1)
         .await;
@@ -99,23 +99,23 @@ async fn driver_that_accepts_single_events_receives_each_once() {
     for name in ["a", "b", "c"] {
         join(&a, name).await;
     }
-    let (spy, mut ear) = Spy::new();
+    let (spy, mut receiver) = Spy::new();
     let slow = Spy { takes: 1, ..spy };
     let b = rig.start(2, &disks.1, slow).await;
     b.meet(&a).await;
     rig.publish(&[&b]).await;
 
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     for _ in 0..3 {
-        heard.push(ear.next().await.key);
+        received.push(receiver.next().await.key);
     }
     a.controller.endpoints.leave("app", "b").await.unwrap();
-    let gone = ear.next().await;
+    let gone = receiver.next().await;
 
-    heard.sort();
-    assert_eq!(heard, [key("a"), key("b"), key("c")]);
+    received.sort();
+    assert_eq!(received, [key("a"), key("b"), key("c")]);
     assert_eq!((gone.key, gone.value), (key("b"), None));
-    assert!(ear.received_no_event());
+    assert!(receiver.received_no_event());
 }
 
 /// A restart before the failure detection causes no events.
@@ -124,12 +124,12 @@ async fn quick_restart_causes_no_events() {
     let mut rig = Rig::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
-    let (spy, mut ear) = Spy::new();
+    let (spy, mut receiver) = Spy::new();
     let b = rig.start(2, &disks.1, spy).await;
     b.meet(&a).await;
     let network = rig.network("app", &[&a, &b]).await;
     join(&a, "web").await;
-    ear.next().await;
+    receiver.next().await;
 
     a.stop().await;
     let a = rig.start(1, &disks.0, Spy::new().0).await;
@@ -139,15 +139,15 @@ async fn quick_restart_causes_no_events() {
     join(&a, "db").await;
 
     // The next event belongs to the next operation.
-    assert_eq!(ear.next().await.key, key("db"));
-    assert!(ear.received_no_event());
+    assert_eq!(receiver.next().await.key, key("db"));
+    assert!(receiver.received_no_event());
 }
 
 #[tokio::test]
 async fn driver_with_local_scope_publishes_no_entries() {
     let mut rig = Rig::new();
     let disk = tempdir().unwrap();
-    let (spy, _ear) = Spy::new();
+    let (spy, _receiver) = Spy::new();
     let local = Spy {
         scope: Scope::Local,
         ..spy
@@ -168,7 +168,7 @@ async fn driver_with_local_scope_publishes_no_entries() {
 async fn join_with_a_rejected_entry_publishes_no_entries() {
     let mut rig = Rig::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let (spy, _ear) = Spy::new();
+    let (spy, _receiver) = Spy::new();
     let a = rig.start(1, &disks.0, spy.clone()).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
     b.meet(&a).await;
@@ -201,7 +201,7 @@ async fn join_with_a_rejected_entry_publishes_no_entries() {
 async fn driver_cannot_write_the_endpoints_table() {
     let mut rig = Rig::new();
     let disk = tempdir().unwrap();
-    let (spy, _ear) = Spy::new();
+    let (spy, _receiver) = Spy::new();
     let greedy = Spy {
         table: "endpoints",
         ..spy
@@ -277,7 +277,7 @@ async fn names_and_addresses_are_unique_and_only_the_owner_changes_an_endpoint()
 async fn removed_network_deletes_its_endpoints() {
     let mut rig = Rig::new();
     let disk = tempdir().unwrap();
-    let (spy, _ear) = Spy::new();
+    let (spy, _receiver) = Spy::new();
     let a = rig.start(1, &disk, spy.clone()).await;
     let network = rig.network("app", &[&a]).await;
     join(&a, "web").await;

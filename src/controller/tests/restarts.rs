@@ -6,7 +6,7 @@ use tempfile::tempdir;
 
 use super::rig::{Node, Rig, Spy, name};
 use crate::{
-    controller::{EndpointState, HeldEndpoint},
+    controller::{EndpointState, EngineEndpoint},
     core::model::{EndpointId, Family, Mac, NetworkId, Prefix},
 };
 
@@ -28,12 +28,12 @@ async fn restarted_node_assigns_its_former_addresses_without_a_leader() {
 
     let node = rig.start(1, &disk, Spy::new().0).await;
     rig.publish(&[&node]).await;
-    let held = node
+    let reserved = node
         .controller
         .engine
-        .hold_address(network, (Family::V4, None));
+        .reserve_address(network, (Family::V4, None));
 
-    assert_eq!(held.await.unwrap().0.addr(), address);
+    assert_eq!(reserved.await.unwrap().0.addr(), address);
     let last = node
         .controller
         .engine
@@ -58,8 +58,12 @@ async fn restarted_node_keeps_fixed_addresses_for_their_containers() {
     rig.publish(&[&node]).await;
     for (wanted, expected) in [(None, any), (Some(fixed), fixed)] {
         let wanted = (Family::V4, wanted);
-        let held = node.controller.engine.hold_address(network, wanted).await;
-        assert_eq!(held.unwrap().0.addr(), expected);
+        let reserved = node
+            .controller
+            .engine
+            .reserve_address(network, wanted)
+            .await;
+        assert_eq!(reserved.unwrap().0.addr(), expected);
     }
 }
 
@@ -94,8 +98,12 @@ async fn endpoint_without_sandbox_is_not_published_and_its_address_is_free() {
     }
 
     let wanted = (Family::V4, Some(address));
-    let held = node.controller.engine.hold_address(network, wanted).await;
-    assert_eq!(held.unwrap().0.addr(), address);
+    let reserved = node
+        .controller
+        .engine
+        .reserve_address(network, wanted)
+        .await;
+    assert_eq!(reserved.unwrap().0.addr(), address);
     assert_eq!(
         node.controller.endpoints.list(Some("app")).await.unwrap(),
         []
@@ -109,16 +117,16 @@ async fn endpoint_has_the_mac_address_of_its_ip_address() {
     let network = rig.network("app", &[&node]).await.id;
 
     let address = make(&node, network).await;
-    let by_hand = node.controller.endpoints.create("app", name("db"), None);
-    let by_hand = by_hand.await.unwrap().record;
+    let manual = node.controller.endpoints.create("app", name("db"), None);
+    let manual = manual.await.unwrap().record;
 
     let listed = node.controller.endpoints.list(Some("app")).await.unwrap();
     let web = listed
         .iter()
         .find(|endpoint| endpoint.record.id == ENDPOINT);
     assert_eq!(web.unwrap().record.mac, Mac::from_ip(address));
-    let Prefix(second) = by_hand.address.unwrap();
-    assert_eq!(by_hand.mac, Mac::from_ip(second.addr()));
+    let Prefix(second) = manual.address.unwrap();
+    assert_eq!(manual.mac, Mac::from_ip(second.addr()));
 }
 
 /// Removes the endpoint as an engine does. The next one is removed at a later time.
@@ -135,12 +143,12 @@ async fn make(node: &Node, network: NetworkId) -> IpAddr {
 }
 
 async fn make_at(node: &Node, network: NetworkId, wanted: Option<IpAddr>) -> IpAddr {
-    let held = node
+    let reserved = node
         .controller
         .engine
-        .hold_address(network, (Family::V4, wanted));
-    let address = held.await.unwrap().0.addr();
-    let requested = HeldEndpoint {
+        .reserve_address(network, (Family::V4, wanted));
+    let address = reserved.await.unwrap().0.addr();
+    let requested = EngineEndpoint {
         id: ENDPOINT,
         name: name("web"),
         addresses: vec![address],

@@ -72,7 +72,7 @@ impl Rig {
     pub(super) fn new() -> Self {
         let cluster = ClusterId(7);
         let ca = Ca::create(cluster).unwrap();
-        let key = ClusterKey::random(&mut crate::controller::entropy());
+        let key = ClusterKey::random(&mut crate::controller::context::entropy());
         let mut rig = Self {
             cluster,
             keyring: Keyring::new(KeyId(1), key),
@@ -159,13 +159,13 @@ impl Rig {
             family: Family::V4,
         });
         let id = node.controller.context.parts.node;
-        let told = Outcome::Leases {
+        let expected = Outcome::Leases {
             network: network.id,
             node: id,
             blocks: Vec::new(),
         };
         let mut leases = node.controller.context.locks.lock(network.id).await;
-        for outcome in [told, leased] {
+        for outcome in [expected, leased] {
             let answer = (LeaseRequest::Confirm, LeaseAnswer::Applied(outcome));
             leases.handle_answer((network, id), answer, &[], Instant::default());
         }
@@ -253,7 +253,7 @@ impl Rig {
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let (handle, _ended) =
             runtime::start(config, sockets.udp, dialer.clone(), &tasks, stop.clone());
-        let (raft, news) = Raft::start(RaftConfig {
+        let (raft, updates) = Raft::start(RaftConfig {
             node: id,
             store: store.clone(),
             transport: Arc::new(Streams::new(handle.clone(), dialer.clone())),
@@ -277,12 +277,12 @@ impl Rig {
             registry: Arc::new(registry(spy)),
             dialer,
             tls: tls.clone(),
-            lives: Lifetimes::default(),
+            lifetimes: Lifetimes::default(),
             clock: Clock::start(),
         });
         let handler = Arc::new(controller.clone());
         tasks.spawn(streams::serve(sockets.tcp, tls, handler, stop.clone()));
-        tasks.spawn(controller.clone().run(news, stop.clone()));
+        tasks.spawn(controller.clone().run(updates, stop.clone()));
         Node {
             controller,
             tasks,
@@ -385,7 +385,7 @@ impl Node {
 /// A driver that publishes one entry for each endpoint in the table `spied`, and records its calls and events.
 #[derive(Clone)]
 pub(super) struct Spy {
-    pub(super) heard: mpsc::Sender<TableEvent>,
+    pub(super) received: mpsc::Sender<TableEvent>,
     pub(super) scope: Scope,
     pub(super) table: &'static str,
     /// Whether it outlives the daemon, like a plugin.
@@ -396,17 +396,17 @@ pub(super) struct Spy {
 }
 
 impl Spy {
-    pub(super) fn new() -> (Self, Ear) {
-        let (heard, events) = mpsc::channel(1024);
+    pub(super) fn new() -> (Self, EventReceiver) {
+        let (received, events) = mpsc::channel(1024);
         let spy = Self {
-            heard,
+            received,
             scope: Scope::Global,
             table: "spied",
             is_older: false,
             takes: usize::MAX,
             calls: Arc::default(),
         };
-        (spy, Ear { events })
+        (spy, EventReceiver { events })
     }
 
     fn note(&self, call: &str) {
@@ -420,11 +420,11 @@ impl Spy {
 }
 
 /// Receiver of the events that a spy records.
-pub(super) struct Ear {
+pub(super) struct EventReceiver {
     events: mpsc::Receiver<TableEvent>,
 }
 
-impl Ear {
+impl EventReceiver {
     pub(super) async fn next(&mut self) -> TableEvent {
         let event = tokio::time::timeout(SOON, self.events.recv());
         event
@@ -516,7 +516,7 @@ impl Driver for Spy {
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         for event in events {
             // The test may have dropped the receiver.
-            let _ = self.heard.try_send(event.clone());
+            let _ = self.received.try_send(event.clone());
         }
         done()
     }

@@ -24,7 +24,7 @@ const SHORT: Duration = Duration::from_millis(20);
 #[tokio::test]
 async fn confirmed_leave_is_visible_on_all_nodes() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let (spy, _ear) = Spy::new();
+    let (spy, _receiver) = Spy::new();
     let (a, b, network) = two(&disks, &spy).await;
     super::join(&a, "web").await;
     b.until(network.id, "endpoints", |entries| entries == 1)
@@ -45,7 +45,7 @@ async fn confirmed_leave_is_visible_on_all_nodes() {
 #[tokio::test]
 async fn leave_succeeds_and_names_nodes_that_do_not_answer() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let (spy, _ear) = Spy::new();
+    let (spy, _receiver) = Spy::new();
     let (a, b, _network) = two(&disks, &spy).await;
     super::join(&a, "web").await;
     a.controller.context.applied("app", LONG).await.unwrap();
@@ -98,7 +98,7 @@ async fn barrier_fails_while_a_removal_is_pending() {
 #[tokio::test]
 async fn endpoint_that_joins_again_during_its_leave_stays_joined() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let (spy, _ear) = Spy::new();
+    let (spy, _receiver) = Spy::new();
     let (a, b, network) = two(&disks, &spy).await;
     super::join(&a, "web").await;
     a.controller.context.applied("app", LONG).await.unwrap();
@@ -149,10 +149,10 @@ async fn watch_reports_synced_after_all_entries() {
     b.meet(&a).await;
     rig.publish(&[&b]).await;
 
-    let mut told = 0;
+    let mut reported = 0;
     loop {
         match next(&mut watch).await {
-            WatchEvent::Change(_) => told += 1,
+            WatchEvent::Change(_) => reported += 1,
             WatchEvent::State {
                 state: Some(SyncState::Synced),
                 ..
@@ -164,7 +164,7 @@ async fn watch_reports_synced_after_all_entries() {
             }
         }
     }
-    assert_eq!(told, ENTRIES);
+    assert_eq!(reported, ENTRIES);
     let seen = b.controller.networks.until_synced("app", LONG).await;
     let seen = seen.unwrap();
     assert_eq!(

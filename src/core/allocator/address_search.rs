@@ -55,7 +55,7 @@ pub enum SearchStep {
 pub struct AddressSearch {
     family: Family,
     /// Nodes that have not been asked for an idle address yet.
-    unasked: VecDeque<NodeId>,
+    remaining: VecDeque<NodeId>,
     has_asked_leader: bool,
     /// Time since the oldest release on each node; `None` is this node.
     released: Vec<(Duration, Option<NodeId>)>,
@@ -73,7 +73,7 @@ impl AddressSearch {
     ) -> Self {
         Self {
             family,
-            unasked: nodes.into_iter().collect(),
+            remaining: nodes.into_iter().collect(),
             has_asked_leader: false,
             released: own.map(|age| (age, None)).into_iter().collect(),
             is_incomplete: false,
@@ -82,7 +82,7 @@ impl AddressSearch {
 
     /// Returns the next step. The search ends when a step succeeds.
     pub fn step(&mut self) -> SearchStep {
-        if let Some(node) = self.unasked.pop_front() {
+        if let Some(node) = self.remaining.pop_front() {
             return SearchStep::Ask(node, WantedAddress::Idle(self.family));
         }
         self.released.sort_unstable();

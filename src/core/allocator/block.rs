@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 
 use super::{
-    Action, AllocatorError, Outcome, SubnetSpec, blocks_table, log::LogWriter,
+    Action, AllocatorError, Outcome, SubnetSpec,
+    log::{LogWriter, blocks_table},
     recover::MissingReports,
 };
 use crate::{
@@ -57,8 +58,8 @@ impl Blocks {
     }
 
     pub(super) fn remove(&mut self, prefix: Prefix, node: NodeId) -> bool {
-        let is_held = self.holders.get(&prefix) == Some(&node);
-        if is_held {
+        let is_leased = self.holders.get(&prefix) == Some(&node);
+        if is_leased {
             self.holders.remove(&prefix);
             self.space.release(prefix);
             if let Some(count) = self.counts.get_mut(&node).filter(|_| !is_single(prefix)) {
@@ -68,7 +69,7 @@ impl Blocks {
                 }
             }
         }
-        is_held
+        is_leased
     }
 
     /// Returns by how many bits the next block is larger than usual: the size doubles when the number of blocks has doubled.
@@ -80,8 +81,8 @@ impl Blocks {
     /// Finds a free block in any subnet: `growth` bits larger than usual, otherwise a half, a quarter, … of that, down to one
     /// address. Recently returned blocks are used only if there is no other, and never if a removed node may still use them.
     pub(super) fn find(&self, subnets: &[Subnet], growth: u8) -> Option<Prefix> {
-        let resting = self.quarantine.prefixes();
-        let found = self.find_clear(subnets, growth, &resting);
+        let quarantined = self.quarantine.prefixes();
+        let found = self.find_clear(subnets, growth, &quarantined);
         found.or_else(|| self.find_clear(subnets, growth, &self.quarantine.fenced_prefixes()))
     }
 
@@ -102,7 +103,12 @@ impl Blocks {
         find_until(returned.get(first)?)
     }
 
-    fn find_clear(&self, subnets: &[Subnet], growth: u8, resting: &AddressSpace) -> Option<Prefix> {
+    fn find_clear(
+        &self,
+        subnets: &[Subnet],
+        growth: u8,
+        quarantined: &AddressSpace,
+    ) -> Option<Prefix> {
         let longest = subnets
             .iter()
             .map(|subnet| subnet.prefix.0.max_prefix_len())
@@ -113,7 +119,7 @@ impl Blocks {
                 let usual = block_length(whole);
                 let largest = usual.min(whole.0.prefix_len().saturating_add(4));
                 let first = usual.saturating_sub(growth).max(largest);
-                self.find_in(subnet, first.checked_add(shorter_by)?, resting)
+                self.find_in(subnet, first.checked_add(shorter_by)?, quarantined)
             })
         })
     }
@@ -124,14 +130,14 @@ impl Blocks {
         range.copied().unwrap_or(subnet.prefix)
     }
 
-    fn find_in(&self, subnet: &Subnet, length: u8, resting: &AddressSpace) -> Option<Prefix> {
+    fn find_in(&self, subnet: &Subnet, length: u8, quarantined: &AddressSpace) -> Option<Prefix> {
         let net = self.whole(subnet).0;
         if length > net.max_prefix_len() {
             return None;
         }
         let first = net.network();
         let start = self.next.filter(|next| net.contains(next)).unwrap_or(first);
-        let mut obstacles = resting.clone();
+        let mut obstacles = quarantined.clone();
         self.find_from(subnet, start, length, &mut obstacles)
             .or_else(|| self.find_from(subnet, first, length, &mut obstacles))
     }
@@ -324,11 +330,11 @@ impl LeaseTable {
             let key = block_key(network, record.prefix);
             Some((record.prefix, number(key)?))
         };
-        let held = self.blocks_of(network, node);
+        let owned = self.blocks_of(network, node);
         Outcome::Leases {
             network,
             node,
-            blocks: held.into_iter().filter_map(number).collect(),
+            blocks: owned.into_iter().filter_map(number).collect(),
         }
     }
 

@@ -195,7 +195,7 @@ pub enum Action {
         /// The recovery that requested the report.
         recovered: Hlc,
         /// The node's blocks, and single addresses of its endpoints.
-        held: Vec<(NetworkId, Prefix)>,
+        owned: Vec<(NetworkId, Prefix)>,
     },
     /// Creates a network with local scope in a separate address space: its subnets may overlap those of networks with global
     /// scope.

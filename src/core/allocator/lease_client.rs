@@ -167,7 +167,7 @@ impl LeaseClient {
                 if !std::mem::take(&mut self.may_cut_short) {
                     return None;
                 }
-                let address = self.pool.take_resting(family)?;
+                let address = self.pool.take_quarantined(family)?;
                 Some(self.taken(address, true))
             }
             LeaseRequest::Specific(address) => Some(match self.pool.claim(address)? {
@@ -306,7 +306,7 @@ impl LeaseClient {
         let LeaseRequest::Any(family) = request else {
             return LeaseStep::Done;
         };
-        match self.pool.take_resting(family) {
+        match self.pool.take_quarantined(family) {
             Some(address) => self.taken(address, true),
             None => LeaseStep::Done,
         }
@@ -449,8 +449,11 @@ mod tests {
         let next = client.step((NetworkId(1), NODE), request, at(2));
 
         let idle = COOL_DOWN.as_millis() as u64;
-        let asks = |step: &LeaseStep| matches!(step, LeaseStep::Send(Action::LeaseIdleBlock { idle: of, .. }) if *of == idle);
-        assert!(asks(&before) && asks(&next), "{before:?} {next:?}");
+        let is_request = |step: &LeaseStep| matches!(step, LeaseStep::Send(Action::LeaseIdleBlock { idle: of, .. }) if *of == idle);
+        assert!(
+            is_request(&before) && is_request(&next),
+            "{before:?} {next:?}"
+        );
         let (address, cut_short) = (used[0], true);
         assert_eq!(after, LeaseStep::Allocated { address, cut_short });
     }

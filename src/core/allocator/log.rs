@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::{BLOCKS_TABLE, MEMBERS_TABLE, NETWORKS_TABLE};
 use crate::model::{Hlc, Key, OwnedLogEntry, TableName, Value};
 
 /// Maximum number of tombstones. A replica that missed more is below the floor and gets the complete log.
@@ -160,6 +161,18 @@ impl ClusterLog {
         }
         log
     }
+}
+
+pub(super) fn networks_table() -> TableName {
+    TableName::new(NETWORKS_TABLE).expect("a constant within the limits")
+}
+
+pub(super) fn members_table() -> TableName {
+    TableName::new(MEMBERS_TABLE).expect("a constant within the limits")
+}
+
+pub(super) fn blocks_table() -> TableName {
+    TableName::new(BLOCKS_TABLE).expect("a constant within the limits")
 }
 
 #[cfg(test)]

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bincode::{Decode, Encode};
 
-use super::{AllocatorError, NodeAdmission, Outcome, REMOVED_TABLE, log::LogWriter, members_table};
+use super::{
+    AllocatorError, NodeAdmission, Outcome, REMOVED_TABLE,
+    log::{LogWriter, members_table},
+};
 use crate::{
     model::{Hlc, Key, Name, NodeId, TableName, Value},
     wire::codec,

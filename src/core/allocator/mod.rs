@@ -58,7 +58,7 @@ use super::{
     ipam::DefaultPools,
     model::{
         BlockRecord, ClusterId, Family, Hlc, Name, NetworkId, NetworkRecord, NodeId, OwnedLogEntry,
-        Prefix, Subnet, TableName, UnixMillis,
+        Prefix, Subnet, UnixMillis,
     },
     wire::{ca_rotation::AgreedAuthorities, keyring::AgreedRing},
 };
@@ -206,10 +206,10 @@ impl Allocator {
             Action::ReportLeases {
                 node,
                 recovered,
-                held,
+                owned,
             } => {
                 self.members.check(*node)?;
-                let report = (*node, *recovered, held.as_slice());
+                let report = (*node, *recovered, owned.as_slice());
                 self.leases
                     .handle_report(log, &self.networks.networks, report);
                 Ok(Outcome::Done)
@@ -374,16 +374,4 @@ fn subnets_for<'a>(
         true => Err(AllocatorError::NoSubnet(network)),
         false => Ok(&record.subnets),
     }
-}
-
-fn networks_table() -> TableName {
-    TableName::new(NETWORKS_TABLE).expect("a constant within the limits")
-}
-
-fn members_table() -> TableName {
-    TableName::new(MEMBERS_TABLE).expect("a constant within the limits")
-}
-
-fn blocks_table() -> TableName {
-    TableName::new(BLOCKS_TABLE).expect("a constant within the limits")
 }

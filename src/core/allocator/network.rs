@@ -7,8 +7,7 @@ use std::{
 
 use super::{
     AVOIDED_PREFIXES_MAX, AllocatorError, ENCRYPTION_TABLE, NetworkSpec, Outcome, SubnetSpec,
-    log::LogWriter,
-    networks_table,
+    log::{LogWriter, networks_table},
     overlay::{network_allocate, network_free},
     pools::publish_pools,
     vni::VniSet,
@@ -85,7 +84,7 @@ impl NetworkRegistry {
             vnis: &mut self.vnis,
             pools,
             avoid: union(&spec.avoid),
-            resting: self.quarantine.prefixes(),
+            quarantined: self.quarantine.prefixes(),
             last_vni: 0,
             prefixes: Vec::new(),
             taken_vnis: Vec::new(),
@@ -126,13 +125,13 @@ impl NetworkRegistry {
         id: NetworkId,
         (was, options): (&BTreeMap<String, String>, &BTreeMap<String, String>),
     ) -> Result<Outcome, AllocatorError> {
-        let held = self.get(id)?;
-        if held.options != *was {
+        let existing = self.get(id)?;
+        if existing.options != *was {
             return Err(AllocatorError::NetworkChanged(id));
         }
         let record = NetworkRecord {
             options: options.clone(),
-            ..held.clone()
+            ..existing.clone()
         };
         let value = encode_record(&record)?;
         self.networks.insert(id, record.clone());
@@ -218,7 +217,7 @@ struct NetworkAllocation<'a> {
     /// Prefixes that nodes have routes for.
     avoid: AddressSpace,
     /// Subnets of recently removed networks.
-    resting: AddressSpace,
+    quarantined: AddressSpace,
     last_vni: u32,
     prefixes: Vec<Prefix>,
     taken_vnis: Vec<Vni>,
@@ -283,9 +282,9 @@ impl NetworkAllocation<'_> {
         let length = asked.map(|sized| sized.0.prefix_len());
         // Use the subnet of a recently removed network only if there is no other.
         let mut obstacles = self.avoid.clone();
-        self.resting
+        self.quarantined
             .iter()
-            .for_each(|resting| obstacles.cover(resting));
+            .for_each(|quarantined| obstacles.cover(quarantined));
         let found = self.space.take_from(pools, length, &obstacles);
         let found = found.or_else(|_full| self.space.take_from(pools, length, &self.avoid));
         found.map_err(|error| match error {

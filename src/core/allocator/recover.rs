@@ -7,8 +7,7 @@ use bincode::{Decode, Encode};
 use super::{
     Action, Allocator, AllocatorError, CLAIMS_TABLE, Command, VNI_FIRST,
     block::{LeaseTable, block_key},
-    blocks_table,
-    log::LogWriter,
+    log::{LogWriter, blocks_table},
     member::member_key,
     reply::StoredReplies,
 };
@@ -131,13 +130,13 @@ impl LeaseTable {
         &mut self,
         log: &mut LogWriter<'_>,
         networks: &BTreeMap<NetworkId, NetworkRecord>,
-        (node, recovered, held): (NodeId, Hlc, &[(NetworkId, Prefix)]),
+        (node, recovered, owned): (NodeId, Hlc, &[(NetworkId, Prefix)]),
     ) {
         let is_asked = self.missing_reports.recovered == recovered;
         if !is_asked || self.missing_reports.silent.remove(&node).is_none() {
             return;
         }
-        for (network, prefix) in held {
+        for (network, prefix) in owned {
             let Some(record) = networks.get(network) else {
                 continue;
             };

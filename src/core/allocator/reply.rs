@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bincode::{Decode, Encode};
 
-use super::{Allocator, AllocatorError, Outcome, blocks_table};
+use super::{Allocator, AllocatorError, Outcome, log::blocks_table};
 use crate::{
     model::{BlockRecord, NetworkId, NodeId},
     wire::keyring::KeyId,

@@ -67,8 +67,8 @@ enum SnapshotPart {
     End,
     /// A network, one of its subnets, and the range that its blocks come from.
     Range(NetworkId, Prefix, Prefix),
-    RestingSubnet(UnixMillis, Prefix),
-    RestingBlock(NetworkId, UnixMillis, Prefix, bool),
+    QuarantinedSubnet(UnixMillis, Prefix),
+    QuarantinedBlock(NetworkId, UnixMillis, Prefix, bool),
     /// Version of the keyring, and time of the last new key.
     Rotated(u64, Hlc),
     /// SHA-256 of a member's public key.
@@ -178,12 +178,14 @@ impl Allocator {
             parts.extend(ranges.map(|(subnet, range)| SnapshotPart::Range(*id, *subnet, *range)));
         }
         parts.extend(self.leases.records().map(SnapshotPart::Block));
-        let resting = self.networks.quarantine.iter();
-        parts.extend(resting.map(|(since, prefix, _)| SnapshotPart::RestingSubnet(since, prefix)));
+        let quarantined = self.networks.quarantine.iter();
+        parts.extend(
+            quarantined.map(|(since, prefix, _)| SnapshotPart::QuarantinedSubnet(since, prefix)),
+        );
         for (id, blocks) in &self.leases.blocks {
-            let resting = blocks.quarantine.iter();
-            parts.extend(resting.map(|(since, prefix, fenced)| {
-                SnapshotPart::RestingBlock(*id, since, prefix, fenced)
+            let quarantined = blocks.quarantine.iter();
+            parts.extend(quarantined.map(|(since, prefix, fenced)| {
+                SnapshotPart::QuarantinedBlock(*id, since, prefix, fenced)
             }));
         }
         let entries = self.log.log_entries().into_iter();
@@ -268,10 +270,10 @@ impl SnapshotDecoder {
                 let blocks = self.state.leases.blocks.entry(network).or_default();
                 blocks.ranges.insert(subnet, range);
             }
-            SnapshotPart::RestingSubnet(since, prefix) => {
+            SnapshotPart::QuarantinedSubnet(since, prefix) => {
                 self.state.networks.quarantine.add(since, prefix, false);
             }
-            SnapshotPart::RestingBlock(network, since, prefix, fenced) => {
+            SnapshotPart::QuarantinedBlock(network, since, prefix, fenced) => {
                 let blocks = self.state.leases.blocks.entry(network).or_default();
                 blocks.quarantine.add(since, prefix, fenced);
             }

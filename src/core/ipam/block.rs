@@ -36,12 +36,12 @@ pub struct AddressBlock {
     prefix: Prefix,
     subnet: Prefix,
     /// Addresses that are in use, in cool-down, or reserved.
-    held: OffsetSet,
-    /// The part of `held` that is never allocated.
+    used: OffsetSet,
+    /// The part of `used` that is never allocated.
     reserved: OffsetSet,
-    /// The part of `held` that was released less than [`COOL_DOWN`] ago.
-    resting: OffsetSet,
-    /// Release times of `resting`, the oldest first; at most one for each address of the block.
+    /// The part of `used` that was released less than [`COOL_DOWN`] ago.
+    quarantined: OffsetSet,
+    /// Release times of `quarantined`, the oldest first; at most one for each address of the block.
     queue: VecDeque<(Instant, [u64; 2])>,
     /// Every free address counts as released at this time, until the cool-down has ended: the block was in use before this
     /// program started, and releases were not recorded.
@@ -56,9 +56,9 @@ impl AddressBlock {
         let mut block = Self {
             prefix: Prefix(prefix.0.trunc()),
             subnet: Prefix(subnet.0.trunc()),
-            held: OffsetSet::default(),
+            used: OffsetSet::default(),
             reserved: OffsetSet::default(),
-            resting: OffsetSet::default(),
+            quarantined: OffsetSet::default(),
             queue: VecDeque::new(),
             sealed_since: None,
             next: 0,
@@ -78,7 +78,7 @@ impl AddressBlock {
             return false;
         };
         self.reserved.insert(offset);
-        self.held.insert(offset)
+        self.used.insert(offset)
     }
 
     /// Starts a cool-down of all free addresses: the block was in use until `since`, and releases were not recorded.
@@ -93,7 +93,7 @@ impl AddressBlock {
 
     /// Returns the number of addresses in use.
     pub fn in_use(&self) -> usize {
-        self.held.len() - self.resting.len() - self.reserved.len()
+        self.used.len() - self.quarantined.len() - self.reserved.len()
     }
 
     /// Returns the number of addresses that can be allocated.
@@ -104,12 +104,12 @@ impl AddressBlock {
     /// Returns whether every address is free and past its cool-down.
     pub fn is_idle(&mut self, now: Instant) -> bool {
         self.end_cool_downs(now);
-        self.sealed_since.is_none() && self.held.len() == self.reserved.len()
+        self.sealed_since.is_none() && self.used.len() == self.reserved.len()
     }
 
     /// Allocates the next free address, or else the one with the oldest release.
     pub fn take(&mut self, now: Instant) -> Result<IpAddr, AddressError> {
-        self.take_free(now).or_else(|_none| self.take_resting())
+        self.take_free(now).or_else(|_none| self.take_quarantined())
     }
 
     /// Allocates the next address that is free and past its cool-down.
@@ -118,25 +118,25 @@ impl AddressBlock {
         if self.sealed_since.is_some() {
             return Err(AddressError::Exhausted(self.prefix));
         }
-        self.take_unheld()
+        self.take_unused()
     }
 
     /// Allocates an address before the end of its cool-down: the one with the oldest release.
-    pub fn take_resting(&mut self) -> Result<IpAddr, AddressError> {
-        if let Ok(address) = self.take_unheld() {
+    pub fn take_quarantined(&mut self) -> Result<IpAddr, AddressError> {
+        if let Ok(address) = self.take_unused() {
             return Ok(address);
         }
         let oldest = self.queue.pop_front();
         let (_, offset) = oldest.ok_or(AddressError::Exhausted(self.prefix))?;
         let offset = join(offset);
-        self.resting.remove(offset);
+        self.quarantined.remove(offset);
         self.assign_offset(offset)
     }
 
     /// Returns the address in cool-down with the oldest release, and the time of that release.
     pub fn oldest_release(&self) -> Option<(Instant, IpAddr)> {
-        let unheld = || self.held.first_absent(0, self.last());
-        let sealed = self.sealed_since.and_then(|since| Some((since, unheld()?)));
+        let unused = || self.used.first_absent(0, self.last());
+        let sealed = self.sealed_since.and_then(|since| Some((since, unused()?)));
         let released = || {
             let (since, offset) = self.queue.front()?;
             Some((*since, join(*offset)))
@@ -148,11 +148,11 @@ impl AddressBlock {
     /// Returns the time at which an address in cool-down was released.
     pub fn released_at(&self, address: IpAddr) -> Option<Instant> {
         let offset = self.offset(address)?;
-        if !self.held.contains(offset) {
+        if !self.used.contains(offset) {
             return self.sealed_since;
         }
         let mut queue = self.queue.iter();
-        let (since, _) = queue.find(|(_, resting)| join(*resting) == offset)?;
+        let (since, _) = queue.find(|(_, quarantined)| join(*quarantined) == offset)?;
         Some(*since)
     }
 
@@ -162,17 +162,17 @@ impl AddressBlock {
         if self.sealed_since.is_some() {
             return None;
         }
-        let mut held = AddressSpace::default();
-        for offset in self.held.iter() {
+        let mut used = AddressSpace::default();
+        for offset in self.used.iter() {
             let address = add(self.prefix.0.network(), offset)?;
-            held.take(Prefix(address.into())).ok()?;
+            used.take(Prefix(address.into())).ok()?;
         }
         let net = self.prefix.0;
         let host_bits = limit.checked_ilog2()? as u8;
         let longest = net.max_prefix_len();
         let first = longest.saturating_sub(host_bits).max(net.prefix_len());
         (first..=longest).find_map(|length| {
-            held.first_fit(self.prefix, net.network(), length, &AddressSpace::default())
+            used.first_fit(self.prefix, net.network(), length, &AddressSpace::default())
         })
     }
 
@@ -183,18 +183,17 @@ impl AddressBlock {
         for address in self.reserved.iter().filter_map(address) {
             part.reserve(address);
         }
-        let used = self
-            .held
-            .iter()
-            .filter(|offset| !self.resting.contains(*offset) && !self.reserved.contains(*offset));
+        let used = self.used.iter().filter(|offset| {
+            !self.quarantined.contains(*offset) && !self.reserved.contains(*offset)
+        });
         for address in used.filter_map(address) {
             // An error means that the address is outside the part.
             let _ = part.claim(address);
         }
         for (since, offset) in &self.queue {
             if let Some(offset) = address(join(*offset)).and_then(|address| part.offset(address)) {
-                part.held.insert(offset);
-                part.resting.insert(offset);
+                part.used.insert(offset);
+                part.quarantined.insert(offset);
                 part.queue.push_back((*since, split(offset)));
             }
         }
@@ -209,9 +208,10 @@ impl AddressBlock {
             .offset(address)
             .filter(|_| self.is_assignable(address))
             .ok_or(AddressError::OutOfRange { address, block })?;
-        if self.resting.remove(offset) {
-            self.queue.retain(|(_, resting)| join(*resting) != offset);
-        } else if !self.held.insert(offset) {
+        if self.quarantined.remove(offset) {
+            self.queue
+                .retain(|(_, quarantined)| join(*quarantined) != offset);
+        } else if !self.used.insert(offset) {
             return Err(AddressError::InUse(address));
         }
         Ok(())
@@ -222,21 +222,21 @@ impl AddressBlock {
         let Some(offset) = self.offset(address).filter(|_| self.is_in_use(address)) else {
             return false;
         };
-        self.resting.insert(offset);
+        self.quarantined.insert(offset);
         self.queue.push_back((now, split(offset)));
         true
     }
 
     /// Returns whether no address is in use, and none was released recently as far as recorded.
     pub fn is_unused(&self) -> bool {
-        self.held.len() == self.reserved.len()
+        self.used.len() == self.reserved.len()
     }
 
     /// Returns whether `address` is in use.
     pub fn is_in_use(&self, address: IpAddr) -> bool {
         self.offset(address).is_some_and(|offset| {
-            self.held.contains(offset)
-                && !self.resting.contains(offset)
+            self.used.contains(offset)
+                && !self.quarantined.contains(offset)
                 && !self.reserved.contains(offset)
         })
     }
@@ -247,16 +247,16 @@ impl AddressBlock {
         offset.is_some_and(|offset| !self.reserved.contains(offset))
     }
 
-    fn take_unheld(&mut self) -> Result<IpAddr, AddressError> {
+    fn take_unused(&mut self) -> Result<IpAddr, AddressError> {
         let last = self.last();
-        if self.held.len() as u128 > last {
+        if self.used.len() as u128 > last {
             return Err(AddressError::Exhausted(self.prefix));
         }
         let (start, end) = (self.next.min(last), last);
-        let found = self.held.first_absent(start, end);
-        let found = found.or_else(|| self.held.first_absent(0, start));
+        let found = self.used.first_absent(start, end);
+        let found = found.or_else(|| self.used.first_absent(0, start));
         let offset = found.ok_or(AddressError::Exhausted(self.prefix))?;
-        self.held.insert(offset);
+        self.used.insert(offset);
         self.assign_offset(offset)
     }
 
@@ -271,12 +271,12 @@ impl AddressBlock {
 
     /// Frees the addresses whose cool-down has ended.
     fn end_cool_downs(&mut self, now: Instant) {
-        let rested = |released: Instant| now.saturating_duration_since(released) >= COOL_DOWN;
-        while let Some((_, offset)) = self.queue.pop_front_if(|(at, _)| rested(*at)) {
-            self.resting.remove(join(offset));
-            self.held.remove(join(offset));
+        let cooled_down = |released: Instant| now.saturating_duration_since(released) >= COOL_DOWN;
+        while let Some((_, offset)) = self.queue.pop_front_if(|(at, _)| cooled_down(*at)) {
+            self.quarantined.remove(join(offset));
+            self.used.remove(join(offset));
         }
-        self.sealed_since = self.sealed_since.filter(|since| !rested(*since));
+        self.sealed_since = self.sealed_since.filter(|since| !cooled_down(*since));
     }
 
     fn offset(&self, address: IpAddr) -> Option<u128> {
@@ -448,7 +448,7 @@ mod tests {
 
         assert!(block.take_free(at(309)).is_err());
         assert!(!block.is_idle(at(309)));
-        assert_eq!(block.take_resting(), Ok(address("10.0.0.1")));
+        assert_eq!(block.take_quarantined(), Ok(address("10.0.0.1")));
         assert_eq!(block.take_free(at(310)), Ok(address("10.0.0.2")));
         assert_eq!(block.take_free(at(310)), Ok(address("10.0.0.4")));
     }

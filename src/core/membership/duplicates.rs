@@ -17,7 +17,7 @@ pub(super) struct DuplicateFilter {
 
 #[derive(Debug)]
 struct SeenRecord {
-    came: Instant,
+    arrived: Instant,
     from: NodeId,
     digest: u64,
 }
@@ -35,7 +35,8 @@ impl DuplicateFilter {
     /// Records a received record. Returns whether the same node sent the same bytes a moment ago.
     pub(super) fn is_duplicate(&mut self, now: Instant, from: NodeId, body: &[u8]) -> bool {
         let memory = self.memory;
-        let is_over = |record: &mut SeenRecord| now.saturating_duration_since(record.came) > memory;
+        let is_over =
+            |record: &mut SeenRecord| now.saturating_duration_since(record.arrived) > memory;
         while self.recent.pop_front_if(is_over).is_some() {}
         let digest = digest(body);
         let mut recent = self.recent.iter();
@@ -46,7 +47,7 @@ impl DuplicateFilter {
             self.recent.pop_front();
         }
         self.recent.push_back(SeenRecord {
-            came: now,
+            arrived: now,
             from,
             digest,
         });

@@ -90,12 +90,12 @@ impl Outbox {
 
     /// Returns whether a node may be sent a correction now. The next one is allowed a second later.
     pub(super) fn may_correct(&mut self, now: Instant, node: NodeId) -> bool {
-        let lately = |at: &Instant| now.saturating_duration_since(*at) < CORRECTION_INTERVAL;
-        if self.corrected.get(&node).is_some_and(lately) {
+        let recent = |at: &Instant| now.saturating_duration_since(*at) < CORRECTION_INTERVAL;
+        if self.corrected.get(&node).is_some_and(recent) {
             return false;
         }
         if self.corrected.len() >= CORRECTED_MAX {
-            self.corrected.retain(|_, at| lately(at));
+            self.corrected.retain(|_, at| recent(at));
         }
         if self.corrected.len() >= CORRECTED_MAX {
             return false;

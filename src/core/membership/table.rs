@@ -82,7 +82,7 @@ pub(super) struct MemberTable {
     /// Members that were removed from the cluster for good.
     removed: BTreeSet<NodeId>,
     /// XOR of the hashes of all live identities.
-    lives: u64,
+    identities_hash: u64,
 }
 
 impl MemberTable {
@@ -213,7 +213,7 @@ impl MemberTable {
         }
         if update.state.is_alive() {
             self.ring.insert(place(node));
-            self.lives ^= hash_of_life(&update.identity);
+            self.identities_hash ^= hash_of_identity(&update.identity);
         }
         RowChange {
             before: before.map(|row| row.member),
@@ -242,7 +242,7 @@ impl MemberTable {
             let node = member.identity.node;
             self.suspects.remove(&node);
             self.ring.remove(&place(node));
-            self.lives ^= hash_of_life(&member.identity);
+            self.identities_hash ^= hash_of_identity(&member.identity);
         }
     }
 
@@ -351,11 +351,11 @@ impl MemberTable {
 
     /// Returns a hash that is equal on all nodes that see the same members alive with the same identities.
     pub(super) fn hash_with(&self, us: Option<&Identity>) -> u64 {
-        self.lives ^ us.map_or(0, hash_of_life)
+        self.identities_hash ^ us.map_or(0, hash_of_identity)
     }
 }
 
-fn hash_of_life(identity: &Identity) -> u64 {
+fn hash_of_identity(identity: &Identity) -> u64 {
     let life = (u64::from(identity.boot.0) << 16) | u64::from(identity.rejoin);
     mix(mix(identity.node.0) ^ life)
 }

@@ -330,11 +330,11 @@ impl Swim {
 
     /// Sends recently failed and departed members to a known member that asks for the member list. foca's own reply
     /// only contains live members.
-    pub(super) fn send_departed_members(&mut self, now: Instant, asker: Identity) {
+    pub(super) fn send_departed_members(&mut self, now: Instant, requester: Identity) {
         let since = Instant::from_start(now.since_start().saturating_sub(DEPARTED_MAX_AGE));
         let gone = self.table.departed_since(since, PUSH_MEMBERS_MAX);
         if !gone.is_empty() {
-            let to = (asker.node, asker.addr);
+            let to = (requester.node, requester.addr);
             self.outbox.send_members(now, &mut self.rng, to, &gone);
         }
     }

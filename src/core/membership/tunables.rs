@@ -488,7 +488,7 @@ mod tests {
 
     #[test]
     fn invalid_setting_is_rejected_with_value_and_limits() {
-        for (given, said) in [
+        for (given, reported) in [
             (
                 "probe-period=0ms",
                 "probe-period=0s is out of range: 20ms to 1m",
@@ -528,7 +528,7 @@ mod tests {
         ] {
             let refused = set(Profile::Lan, &[given]).unwrap_err();
 
-            assert_eq!(refused.to_string(), said, "{given}");
+            assert_eq!(refused.to_string(), reported, "{given}");
         }
         let unknown = set(Profile::Lan, &["period=1s"]).unwrap_err().to_string();
         assert!(

@@ -46,6 +46,7 @@
 //! Sources: state-based CRDTs (Shapiro et al., 2011), dotted version sets (Preguiça et al., 2012), bimodal multicast
 //! (Birman et al., 1999).
 
+mod attach_keys;
 mod barrier;
 mod change;
 mod clone_state;
@@ -220,7 +221,7 @@ pub struct NetDbStats {
     /// Applied snapshots: responses that list which log entries below the floor still exist.
     pub snapshots: u64,
     /// Generations that replaced a former generation that was still visible.
-    pub settled: u64,
+    pub generations_replaced: u64,
     /// Sync requests sent.
     pub syncs: u64,
     /// Bytes of sync requests sent.
@@ -417,7 +418,7 @@ impl NetDb {
             faulty: self.store.rejections.faulty(),
             floors_raised: logs.floors_raised,
             snapshots: logs.snapshots,
-            settled: logs.settled,
+            generations_replaced: logs.generations_replaced,
             syncs,
             sync_bytes,
             overflows,

@@ -3,7 +3,7 @@
 //! Such entries win every conflict until the time that they show, and release 0.1.0 rejects them until then, together
 //! with the log that contains them.
 
-use super::{ATTACH_TABLE, LogId, NetDb, READY_TABLE, WriteError, write::attached_network};
+use super::{ATTACH_TABLE, LogId, NetDb, READY_TABLE, WriteError, attach_keys::attached_network};
 use crate::model::{NetworkId, Now};
 
 impl NetDb {

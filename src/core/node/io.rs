@@ -113,7 +113,7 @@ pub struct NodeStats {
     /// Datagrams received and decrypted.
     pub datagrams_opened: u64,
     /// Number of peers for each negotiated version of the wire protocol.
-    pub spoken: BTreeMap<u8, usize>,
+    pub negotiated: BTreeMap<u8, usize>,
     /// Datagrams that failed authentication.
     pub rejections: Rejections,
     /// Datagrams from nodes that were removed from the cluster. Their content was ignored.

@@ -484,9 +484,9 @@ impl Node {
 
     /// Announces that the current generation has written all of this node's entries again after a restart.
     pub fn ready(&mut self, now: Now) -> Result<(), WriteError> {
-        let said = self.netdb.ready(now);
+        let written = self.netdb.ready(now);
         self.process_outputs(now);
-        said
+        written
     }
 
     /// Waits until all live members of the version's network have applied it. [`NodeEvent::Barrier`] reports the result,
@@ -586,7 +586,7 @@ impl Node {
         NodeStats {
             datagrams_opened: self.opener.opened(),
             rejections: *self.opener.rejections(),
-            spoken: self.versions.spoken(),
+            negotiated: self.versions.negotiated(),
             blocked_udp: self.udp_paths.blocked(),
             clocks: self.clocks.compare(),
             netdb: self.netdb.stats(),

@@ -35,13 +35,13 @@ fn replayed_datagrams_of_former_boot_are_ignored() {
     }
     assert_eq!(reader.netdb().len(), 1);
 
-    let mut anew = node(2, 2);
+    let mut restarted = node(2, 2);
     for datagram in &recorded {
-        anew.handle_datagram(at(100), datagram).unwrap();
+        restarted.handle_datagram(at(100), datagram).unwrap();
     }
 
-    let stats = anew.stats();
-    assert_eq!((anew.netdb().len(), stats.netdb.applied), (0, 0));
+    let stats = restarted.stats();
+    assert_eq!((restarted.netdb().len(), stats.netdb.applied), (0, 0));
     assert!(stats.for_former_start > 0);
 }
 

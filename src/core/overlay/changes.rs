@@ -118,7 +118,7 @@ impl OverlayState {
     }
 
     /// Requires a comparison of the complete state, because all items may have changed.
-    pub(super) fn change_everything(&mut self) {
+    pub(super) fn require_full_comparison(&mut self) {
         self.changed = None;
     }
 

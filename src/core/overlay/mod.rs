@@ -204,7 +204,7 @@ impl OverlayState {
     /// [`Self::drop_adopted`], or until an event replaces it: a restarted node must not disconnect peers that it has not received
     /// yet.
     pub fn adopt(&mut self, left: DataplaneState) {
-        self.change_everything();
+        self.require_full_comparison();
         self.adopted = left;
         self.adopted.degraded.clear();
         self.drop_unreachable_adopted();
@@ -226,15 +226,15 @@ impl OverlayState {
     pub fn drop_adopted(&mut self) {
         if self.adopted != DataplaneState::default() {
             self.adopted = DataplaneState::default();
-            self.change_everything();
+            self.require_full_comparison();
         }
     }
 
     /// Handles the peer record of another node's endpoint; `None` when it is removed.
     pub fn handle_peer(&mut self, endpoint: EndpointId, peer: Option<PeerRecord>) {
         let before = self.replace_peer(endpoint, peer.clone());
-        for told in before.iter().chain(&peer) {
-            self.drop_adopted_peer(told);
+        for version in before.iter().chain(&peer) {
+            self.drop_adopted_peer(version);
         }
     }
 
@@ -263,12 +263,12 @@ impl OverlayState {
     /// Replaces the tunnel settings after a change of the underlay.
     pub fn set_settings(&mut self, settings: TunnelSettings) {
         self.settings = settings;
-        self.change_everything();
+        self.require_full_comparison();
     }
 
     /// Replaces the tunnel endpoint of this node, when the network becomes encrypted.
     pub fn set_vtep(&mut self, vtep: Vtep) {
-        self.change_everything();
+        self.require_full_comparison();
         let peers = self.peers.clone();
         for endpoint in peers.keys() {
             self.replace_peer(*endpoint, None);
@@ -290,7 +290,7 @@ impl OverlayState {
     pub fn set_mtu_limit(&mut self, limit: u32) {
         if self.mtu_limit != limit {
             self.mtu_limit = limit;
-            self.change_everything();
+            self.require_full_comparison();
         }
     }
 

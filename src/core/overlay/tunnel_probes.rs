@@ -91,7 +91,7 @@ struct TunnelState {
     /// Whether the last check found no fault.
     is_healthy: bool,
     /// The last request of the other node. Requests before a fault began do not count.
-    heard: Option<Instant>,
+    last_received: Option<Instant>,
     /// Result of the last thorough check.
     suspected: Option<Finding>,
     /// The suspicion that a second check confirmed.
@@ -147,7 +147,7 @@ impl TunnelProbes {
                 size: *size,
                 checked: None,
                 is_healthy: false,
-                heard: None,
+                last_received: None,
                 suspected: None,
                 fault: None,
             });
@@ -163,7 +163,7 @@ impl TunnelProbes {
         let Some(state) = self.tunnels.get_mut(&tunnel) else {
             return;
         };
-        state.heard = Some(now);
+        state.last_received = Some(now);
         // The other node gets no responses: check now whether the packets of this node arrive.
         let is_recent = |checked: Instant| now.saturating_duration_since(checked) < HEALTHY_EVERY;
         if is_thorough && !state.checked.is_some_and(is_recent) {
@@ -211,7 +211,7 @@ impl TunnelProbes {
             if let Some(state) = self.tunnels.get_mut(&tunnel)
                 && std::mem::take(&mut state.is_healthy)
             {
-                state.heard = None;
+                state.last_received = None;
             }
             return self.start(now, tunnel, true);
         }
@@ -226,9 +226,10 @@ impl TunnelProbes {
     /// Returns the confirmed faults.
     pub fn faults(&self, now: Instant) -> impl Iterator<Item = (Tunnel, TunnelFault)> {
         self.tunnels.iter().filter_map(move |(tunnel, state)| {
-            let has_propagated = |heard| now.saturating_duration_since(heard) < REACHABLE_FOR;
+            let has_propagated =
+                |last_received| now.saturating_duration_since(last_received) < REACHABLE_FOR;
             let fault = match state.fault? {
-                Finding::NoResponse if state.heard.is_some_and(has_propagated) => {
+                Finding::NoResponse if state.last_received.is_some_and(has_propagated) => {
                     TunnelFault::NotDelivered
                 }
                 Finding::NoResponse => TunnelFault::NoResponse,

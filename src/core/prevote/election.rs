@@ -219,9 +219,9 @@ impl Election {
         }
         let may = |voter: &NodeId| round.granted.contains(voter) || round.waiting.contains(voter);
         let left = round.until.saturating_duration_since(view.now);
-        let is_hopeless = !is_joint_majority(&view.voters, may);
-        if left.is_zero() || is_hopeless {
-            self.late |= !is_hopeless && !round.waiting.iter().all(is_last);
+        let cannot_win = !is_joint_majority(&view.voters, may);
+        if left.is_zero() || cannot_win {
+            self.late |= !cannot_win && !round.waiting.iter().all(is_last);
             return self.end_round(view, rng);
         }
         self.round = Some(round);

@@ -19,7 +19,7 @@ use crate::model::{Instant, Now, UnixMillis};
 const RENEW_AFTER: std::ops::Range<f64> = 0.617..0.717;
 
 /// Longest interval between checks, because the clock may have stepped or the host may have been suspended.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Retry delays after the first and after repeated failures, as fractions of the lifetime, with their limits.
 const RETRY_FIRST: u32 = 64;
@@ -50,7 +50,7 @@ pub enum CertificateStatus {
 
 impl Validity {
     /// Returns the validity at the time `wall`.
-    pub fn standing(&self, wall: UnixMillis) -> CertificateStatus {
+    pub fn status(&self, wall: UnixMillis) -> CertificateStatus {
         if wall < self.from {
             CertificateStatus::NotYetValid
         } else if wall > self.until {
@@ -122,15 +122,15 @@ impl Renewal {
     pub fn due(&self, now: Now) -> RenewalAction {
         let wait = self.not_before.saturating_duration_since(now.instant);
         if !wait.is_zero() {
-            return RenewalAction::After(wait.min(LOOK_EVERY));
+            return RenewalAction::After(wait.min(CHECK_INTERVAL));
         }
         let left = Duration::from_millis(self.at.0.saturating_sub(now.wall.0));
         // The clock was ahead when a certificate was issued that is not valid yet.
-        let is_from_future = self.validity.standing(now.wall) == CertificateStatus::NotYetValid;
+        let is_from_future = self.validity.status(now.wall) == CertificateStatus::NotYetValid;
         if left.is_zero() || is_from_future {
             RenewalAction::Now
         } else {
-            RenewalAction::After(left.min(LOOK_EVERY))
+            RenewalAction::After(left.min(CHECK_INTERVAL))
         }
     }
 }
@@ -173,9 +173,12 @@ mod tests {
     fn clock_step_affects_only_the_current_check() {
         let renewal = renewal(0, 90 * DAY, 1);
 
-        assert_eq!(renewal.due(now(0, DAY)), RenewalAction::After(LOOK_EVERY));
+        assert_eq!(
+            renewal.due(now(0, DAY)),
+            RenewalAction::After(CHECK_INTERVAL)
+        );
         assert_eq!(renewal.due(now(1, 4000 * DAY)), RenewalAction::Now);
-        assert_eq!(renewal.due(now(2, 0)), RenewalAction::After(LOOK_EVERY));
+        assert_eq!(renewal.due(now(2, 0)), RenewalAction::After(CHECK_INTERVAL));
     }
 
     #[test]
@@ -190,7 +193,7 @@ mod tests {
         ));
         assert_eq!(
             renewal.due(now(90_000, 10 * DAY)),
-            RenewalAction::After(LOOK_EVERY)
+            RenewalAction::After(CHECK_INTERVAL)
         );
     }
 
@@ -237,7 +240,7 @@ mod tests {
                 }
             }
 
-            prop_assert_eq!(renewal.validity().standing(UnixMillis(at)), CertificateStatus::Valid);
+            prop_assert_eq!(renewal.validity().status(UnixMillis(at)), CertificateStatus::Valid);
         }
     }
 }

@@ -30,13 +30,13 @@ pub trait Signer: Debug + Send + Sync {
     fn identity(&self) -> Option<Arc<[u8]>>;
 
     /// Signs as this node or as the [cluster](NodeId::CLUSTER). Returns `None` if this node may not.
-    fn sign(&self, signer: NodeId, said: &[u8]) -> Option<Signature>;
+    fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature>;
 
     /// Returns the public key of a node if `identity` is its valid [identity](Self::identity).
     fn key_of(&self, node: NodeId, identity: Option<&[u8]>) -> Option<PublicKey>;
 
     /// Verifies a signature of the node with this key, or of the cluster.
-    fn has_signed(&self, by: (NodeId, &PublicKey), said: &[u8], signature: &Signature) -> bool;
+    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signature: &Signature) -> bool;
 }
 
 /// Accepts every signer, for benchmarks and tests with correct nodes. Its signatures have the size of real ones but
@@ -49,9 +49,9 @@ impl Signer for Unsigned {
         None
     }
 
-    fn sign(&self, _: NodeId, said: &[u8]) -> Option<Signature> {
+    fn sign(&self, _: NodeId, message: &[u8]) -> Option<Signature> {
         let mut signature = [0; 64];
-        signature[..16].copy_from_slice(&hash(said));
+        signature[..16].copy_from_slice(&hash(message));
         Some(signature)
     }
 
@@ -59,7 +59,7 @@ impl Signer for Unsigned {
         Some(Arc::default())
     }
 
-    fn has_signed(&self, by: (NodeId, &PublicKey), said: &[u8], signature: &Signature) -> bool {
-        self.sign(by.0, said).as_ref() == Some(signature)
+    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signature: &Signature) -> bool {
+        self.sign(by.0, message).as_ref() == Some(signature)
     }
 }

@@ -83,12 +83,12 @@ impl PeerVersions {
     }
 
     /// Returns the number of known nodes for each negotiated version.
-    pub fn spoken(&self) -> BTreeMap<u8, usize> {
-        let mut spoken = BTreeMap::new();
+    pub fn negotiated(&self) -> BTreeMap<u8, usize> {
+        let mut negotiated = BTreeMap::new();
         for peer in self.peers.values() {
-            *spoken.entry(peer.common).or_default() += 1;
+            *negotiated.entry(peer.common).or_default() += 1;
         }
-        spoken
+        negotiated
     }
 
     /// Returns the state of a peer, which is reset when the peer has restarted, because its version may have changed.
@@ -116,18 +116,18 @@ mod tests {
     const PEER: NodeId = NodeId(2);
 
     /// Sends one datagram. Returns its version.
-    fn say(from: &PeerVersions, to: &mut PeerVersions) -> u8 {
+    fn announce(from: &PeerVersions, to: &mut PeerVersions) -> u8 {
         let version = from.common_with(PEER);
         to.handle_sealed(PEER, Boot(1), version);
-        if let Some(said) = from.to_announce(PEER) {
-            to.handle_announced(PEER, Boot(1), said);
+        if let Some(announced) = from.to_announce(PEER) {
+            to.handle_announced(PEER, Boot(1), announced);
         }
         version
     }
 
     /// Sends datagrams between two nodes in turn. Returns their versions.
-    fn talk(one: &mut PeerVersions, other: &mut PeerVersions, rounds: usize) -> Vec<u8> {
-        let both = (0..rounds).map(|_| [say(one, other), say(other, one)]);
+    fn exchange(one: &mut PeerVersions, other: &mut PeerVersions, rounds: usize) -> Vec<u8> {
+        let both = (0..rounds).map(|_| [announce(one, other), announce(other, one)]);
         both.flatten().collect()
     }
 
@@ -135,7 +135,7 @@ mod tests {
     fn newest_common_version_is_used_from_the_second_datagram() {
         let (mut one, mut other) = (PeerVersions::new(NEWEST), PeerVersions::new(NEWEST));
 
-        let sealed = talk(&mut one, &mut other, 3);
+        let sealed = exchange(&mut one, &mut other, 3);
 
         assert_eq!(sealed[0], OLDEST);
         assert_eq!(sealed[1..], [NEWEST; 5]);
@@ -149,7 +149,7 @@ mod tests {
     fn old_node_gets_the_oldest_version() {
         let (mut new, mut old) = (PeerVersions::new(NEWEST), PeerVersions::new(OLDEST));
 
-        let sealed = talk(&mut new, &mut old, 5);
+        let sealed = exchange(&mut new, &mut old, 5);
 
         assert_eq!(sealed, [OLDEST; 10]);
         assert_eq!(old.to_announce(PEER), None);

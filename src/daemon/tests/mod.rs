@@ -167,7 +167,7 @@ async fn networks_endpoints_and_entries_are_available_through_the_api() {
     assert_eq!(entry.value, "80".into());
     assert!(client.metrics().await.unwrap().contains("weft_endpoints 1"));
     client.healthy().await.unwrap();
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +222,7 @@ async fn each_invalid_request_has_its_error_code() {
         .await;
     assert_eq!(refused(put), Code::TooLarge);
     assert_eq!(refused(client.leave(false).await), Code::LastMember);
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -246,7 +246,7 @@ async fn watches_are_limited_and_a_closed_one_frees_its_slot() {
 
     assert_eq!(refusal, Code::Busy);
     eventually(async || node.client.watch(&query).await.is_ok()).await;
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -298,7 +298,7 @@ async fn second_node_joins_watches_and_leaves() {
             .all(|member| member.ours || member.state == MemberState::Left)
     })
     .await;
-    first.daemon.stop(Ended::Told).await.unwrap();
+    first.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -315,7 +315,7 @@ async fn restarted_node_restores_its_endpoints_and_entries() {
         .put("app", "t", &"k".into(), "v".into())
         .await
         .unwrap();
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
 
     let node = Node::start(&directory, named("n1")).await.unwrap();
 
@@ -328,7 +328,7 @@ async fn restarted_node_restores_its_endpoints_and_entries() {
     );
     let entry = node.client.entry("app", "t", &"k".into()).await.unwrap();
     assert_eq!(entry.value, "v".into());
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -365,7 +365,7 @@ async fn rejected_join_names_the_reason() {
         code == 2 && message.contains("copy the complete token"),
         "{code} {message}"
     );
-    first.daemon.stop(Ended::Told).await.unwrap();
+    first.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test]
@@ -439,7 +439,7 @@ async fn joined_endpoint_resolves_by_name_until_it_leaves() {
     // Forwarded: the code of the resolver is in the low half of the fourth byte (RFC 1035 §4.1.1).
     eventually(async || ask_for_web(&dns)[3] & 0xf == REFUSED).await;
 
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 /// The response code of a DNS server that refuses a query.
@@ -485,7 +485,7 @@ async fn docker_plugin_is_served_at_the_configured_path_until_the_node_stops() {
     let activation: serde_json::Value = engine.call("Plugin.Activate", &()).await.unwrap();
 
     assert_eq!(activation["Implements"][0], "NetworkDriver");
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
     assert!(!path.exists());
 }
 

@@ -35,8 +35,8 @@ pub(super) async fn add(netlink: &Netlink, link: u32, address: Prefix) -> io::Re
             message.attributes.push(broadcast);
         }
         IpNet::V6(_) => {
-            let unasked = AddressAttribute::Flags(AddressFlags::Nodad);
-            message.attributes.push(unasked);
+            let no_dad = AddressAttribute::Flags(AddressFlags::Nodad);
+            message.attributes.push(no_dad);
         }
     }
     let added = Change::create(RouteNetlinkMessage::NewAddress(message));

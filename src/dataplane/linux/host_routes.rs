@@ -11,7 +11,10 @@ use rtnetlink::packet_route::{
     route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType},
 };
 
-use super::{link, netlink::Netlink, refused};
+use super::{
+    link,
+    netlink::{Netlink, refused},
+};
 use crate::{DataplaneError, core::model::Prefix};
 
 /// A route of the host.

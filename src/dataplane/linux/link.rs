@@ -26,9 +26,9 @@ use super::{
     netlink::{
         Change, Netlink, errno,
         libc_errno::{EADDRINUSE, EEXIST, ENODEV},
-        refused_in,
+        refused, refused_in,
     },
-    others, refused,
+    others,
 };
 use crate::{
     DataplaneError,
@@ -332,14 +332,14 @@ impl LinkFactory<'_> {
         let LinkId::Endpoint(endpoint) = id else {
             return Ok(self.name(id));
         };
-        let mut strangers = BTreeSet::new();
+        let mut foreign_names = BTreeSet::new();
         loop {
-            let name = self.names.give((self.network, endpoint), &strangers);
+            let name = self.names.give((self.network, endpoint), &foreign_names);
             if find(self.host, &name).await?.is_none() {
                 return Ok(name);
             }
             self.names.take_back(self.network, id);
-            strangers.insert(name);
+            foreign_names.insert(name);
         }
     }
 

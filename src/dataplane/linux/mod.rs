@@ -7,6 +7,7 @@
 
 mod address;
 mod announce;
+mod changed_networks;
 mod expected;
 mod fdb;
 mod filter_rules;
@@ -24,7 +25,6 @@ mod probe;
 mod remembered;
 mod sandbox;
 mod tap;
-mod touched;
 mod tunnel_probes;
 mod underlay;
 mod virtual_hosts;
@@ -53,12 +53,12 @@ pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 
 use self::{
     announce::UnusualMacs,
+    changed_networks::ChangedNetworks,
     expected::{Expected, LinkState, Object},
     link::LinkFactory,
     name::Names,
-    netlink::{Change, Netlink},
+    netlink::{Change, Netlink, refused},
     remembered::Remembered,
-    touched::Touched,
     vtep_allowlist::VtepAllowlists,
 };
 use super::{Dataplane, DataplaneError, Placement, ProbePath, SandboxAttachment, SandboxId, Step};
@@ -83,7 +83,7 @@ pub struct Kernel {
     _watcher: JoinSet<()>,
     names: Names,
     spaces: Mutex<BTreeMap<NetworkId, Arc<NetworkNamespace>>>,
-    touched: Arc<Touched>,
+    changed_networks: Arc<ChangedNetworks>,
     /// Tunnel probes that the networks have received.
     probes: mpsc::Sender<tunnel_probes::Received>,
     received_probes: AsyncMutex<mpsc::Receiver<tunnel_probes::Received>>,
@@ -102,7 +102,7 @@ impl Kernel {
     /// Opens the data plane. The namespaces are mounted in `directory`. If the host lacks a requirement, returns
     /// everything that is missing.
     pub async fn open(directory: PathBuf) -> Result<Self, Vec<Missing>> {
-        let features = probe::look(&directory).await?;
+        let features = probe::detect(&directory).await?;
         if !features.isolates {
             tracing::warn!(
                 "this kernel cannot isolate bridge ports, which Linux 4.18 and later can: packets for removed endpoints may pass this host"
@@ -119,13 +119,15 @@ impl Kernel {
         let host = Netlink::open().map_err(no_netlink)?;
         let underlay = underlay::Watch::start().map_err(no_netlink)?;
         let (allowlists, works) = VtepAllowlists::open().await;
-        let touched = Arc::<Touched>::default();
+        let changed_networks = Arc::<ChangedNetworks>::default();
         let mut watcher = JoinSet::new();
         match works {
             Ok(()) => {
-                let (allowlists, touched) = (allowlists.clone(), touched.clone());
+                let (allowlists, changed_networks) = (allowlists.clone(), changed_networks.clone());
                 watcher.spawn(async move {
-                    allowlists.watch(|network| touched.add(network, true)).await;
+                    allowlists
+                        .watch(|network| changed_networks.add(network, true))
+                        .await;
                 });
             }
             Err(error) => tracing::warn!(
@@ -146,7 +148,7 @@ impl Kernel {
             _watcher: watcher,
             names: Names::default(),
             spaces: Mutex::default(),
-            touched,
+            changed_networks,
         })
     }
 
@@ -365,13 +367,14 @@ impl Kernel {
     ) -> Result<Arc<NetworkNamespace>, DataplaneError> {
         let failed = "enter the namespace of a network";
         let again = namespace.try_clone().map_err(refused(failed))?;
-        let (touched, expected) = (self.touched.clone(), Arc::<Expected>::default());
+        let (changed_networks, expected) =
+            (self.changed_networks.clone(), Arc::<Expected>::default());
         let (known, objects) = (expected.clone(), expected.clone());
         let opened = namespace::inside(again, move || {
             let handle = move |message: Option<&_>| match message {
-                Some(message) if objects.handle(message) => touched.add(network, false),
+                Some(message) if objects.handle(message) => changed_networks.add(network, false),
                 Some(_) => {}
-                None => touched.add(network, true),
+                None => changed_networks.add(network, true),
             };
             let listener = notifications::listen(move |link| known.has_link(link), handle)?;
             Ok((Netlink::open()?, listener))
@@ -393,9 +396,9 @@ impl Kernel {
     /// Waits until another program has probably changed a network.
     async fn next_touched(&self) -> NetworkId {
         loop {
-            self.touched.wait().await;
+            self.changed_networks.wait().await;
             tokio::time::sleep(DEBOUNCE).await;
-            let Some((network, is_certain)) = self.touched.take() else {
+            let Some((network, is_certain)) = self.changed_networks.take() else {
                 continue;
             };
             let space = self.spaces().get(&network).cloned();
@@ -679,13 +682,6 @@ fn change_entry(tunnel: u32, step: &Step) -> Option<(Change, Object, bool)> {
         | Step::AddLink(..)
         | Step::UpdateLink(..)
         | Step::RemoveLink(_) => None,
-    }
-}
-
-fn refused(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> DataplaneError {
-    move |error| DataplaneError::Refused {
-        what: what.into(),
-        reason: error.to_string(),
     }
 }
 

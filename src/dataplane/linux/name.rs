@@ -65,17 +65,18 @@ impl Names {
         }
     }
 
-    /// Assigns a unique name to an endpoint's link that is not in `strangers`. An existing name is kept.
+    /// Assigns a unique name to an endpoint's link that is not in `foreign_names`. An existing name is kept.
     pub(super) fn give(
         &self,
         (network, endpoint): (NetworkId, EndpointId),
-        strangers: &BTreeSet<String>,
+        foreign_names: &BTreeSet<String>,
     ) -> String {
         let mut assigned = self.assigned();
         if let Some(name) = assigned.names.get(&(network, endpoint)) {
             return name.clone();
         }
-        let is_free = |name: &String| !strangers.contains(name) && !assigned.in_use.contains(name);
+        let is_free =
+            |name: &String| !foreign_names.contains(name) && !assigned.in_use.contains(name);
         // There are fewer links than names, so this search ends.
         let mut names = (0..).map(|after| nth_name(endpoint, after));
         let name = names.find(is_free).unwrap_or_else(|| link_name(endpoint));
@@ -352,9 +353,9 @@ mod tests {
             (network, EndpointId(u128::MAX - 2)),
             (NetworkId(2), EndpointId(7)),
         ];
-        let stranger = BTreeSet::from(["weft00000000001".to_owned()]);
+        let foreign = BTreeSet::from(["weft00000000001".to_owned()]);
 
-        let given = ids.map(|id| names.give(id, &stranger));
+        let given = ids.map(|id| names.give(id, &foreign));
 
         let expected = [
             "weftfffffffffff",
@@ -363,10 +364,10 @@ mod tests {
             "weft00000000003",
         ];
         assert_eq!(given, expected);
-        assert_eq!(ids.map(|id| names.give(id, &stranger)), given);
+        assert_eq!(ids.map(|id| names.give(id, &foreign)), given);
         names.take_back(network, LinkId::Endpoint(ids[1].1));
         assert_eq!(names.of_endpoint(network, ids[1].1), link_name(ids[1].1));
-        assert_eq!(names.give(ids[1], &stranger), given[1]);
+        assert_eq!(names.give(ids[1], &foreign), given[1]);
         names.note(network, [(ids[0].1, given[2].clone())]);
         assert_eq!(names.of_endpoint(network, ids[0].1), given[2]);
         assert_eq!(names.of_endpoint(NetworkId(2), ids[3].1), given[3]);
@@ -374,7 +375,7 @@ mod tests {
 
     #[test]
     fn links_of_other_programs_are_ignored() {
-        for stranger in [
+        for foreign in [
             "lo",
             "eth0",
             "br-lan",
@@ -383,7 +384,7 @@ mod tests {
             "weftzzzzzzzzzzz",
             "vx-0",
         ] {
-            assert_eq!(read(stranger, Some("weft"), 1500), None, "{stranger}");
+            assert_eq!(read(foreign, Some("weft"), 1500), None, "{foreign}");
         }
     }
 

@@ -161,8 +161,8 @@ pub(super) fn keep(path: &Path, namespace: &File) -> io::Result<()> {
     }
     tracing::info!(path = %path.display(), "restored the missing mount of a network namespace");
     File::create(path)?;
-    let held = format!("/proc/self/fd/{}", namespace.as_raw_fd());
-    bind(Path::new(&held), path)
+    let fd_path = format!("/proc/self/fd/{}", namespace.as_raw_fd());
+    bind(Path::new(&fd_path), path)
 }
 
 /// Removes the mount of a namespace. The kernel deletes the namespace when no process uses it any more.

@@ -12,8 +12,7 @@ use rtnetlink::packet_route::{
 
 use super::{
     fdb,
-    netlink::{Change, Netlink, libc_errno::ENOENT},
-    refused,
+    netlink::{Change, Netlink, libc_errno::ENOENT, refused},
 };
 use crate::{
     DataplaneError,

@@ -17,7 +17,6 @@ use rtnetlink::{
 };
 use tokio::{sync::Mutex, task::yield_now};
 
-use super::refused;
 use crate::{DataplaneError, core::model::NetworkId};
 
 /// Maximum number of changes in one system call. Their errors fit into the default receive buffer.
@@ -311,4 +310,11 @@ pub(super) mod libc_errno {
     pub(in crate::linux) const ENODEV: i32 = Errno::ENODEV as i32;
     pub(in crate::linux) const EADDRINUSE: i32 = Errno::EADDRINUSE as i32;
     pub(in crate::linux) const EADDRNOTAVAIL: i32 = Errno::EADDRNOTAVAIL as i32;
+}
+
+pub(super) fn refused(what: impl Into<String>) -> impl FnOnce(io::Error) -> DataplaneError {
+    move |error| DataplaneError::Refused {
+        what: what.into(),
+        reason: error.to_string(),
+    }
 }

@@ -188,8 +188,8 @@ pub(super) fn listen(table: &'static str, changed: Arc<Notify>) -> io::Result<Jo
     socket.socket_ref().set_rx_buf_sz(NOTIFICATION_BUFFER)?;
     let mut listener = JoinSet::new();
     listener.spawn(async move {
-        while let Ok((news, _kernel)) = socket.recv_from_full().await {
-            if tables(&news).any(|changed| changed == table) {
+        while let Ok((notification, _kernel)) = socket.recv_from_full().await {
+            if tables(&notification).any(|changed| changed == table) {
                 changed.notify_one();
             }
         }
@@ -241,18 +241,26 @@ mod tests {
     #[test]
     fn notifications_contain_the_changed_tables() {
         let named = |name: &str| Attributes::default().text(3, "x").text(TABLE, name);
-        let mut news = Vec::new();
-        write(&mut news, (about(Kind::NewRule), 0), &named("weft"));
+        let mut notification = Vec::new();
+        write(&mut notification, (about(Kind::NewRule), 0), &named("weft"));
         let generation = Attributes::default().number(TABLE, 9);
-        write(&mut news, (about(Kind::NewElements), 0), &generation);
-        write(&mut news, (0x0106, 0), &named("weft"));
-        write(&mut news, (about(Kind::NewSet), 0), &named("filter"));
+        write(
+            &mut notification,
+            (about(Kind::NewElements), 0),
+            &generation,
+        );
+        write(&mut notification, (0x0106, 0), &named("weft"));
+        write(
+            &mut notification,
+            (about(Kind::NewSet), 0),
+            &named("filter"),
+        );
 
-        let found: Vec<_> = tables(&news).collect();
+        let found: Vec<_> = tables(&notification).collect();
 
         assert_eq!(found, ["weft", "filter"]);
-        for cut in 0..news.len() {
-            assert!(tables(&news[..cut]).count() <= 1);
+        for cut in 0..notification.len() {
+            assert!(tables(&notification[..cut]).count() <= 1);
         }
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct Features {
 }
 
 /// Returns the optional features, or the missing requirements.
-pub(super) async fn look(directory: &Path) -> Result<Features, Vec<Missing>> {
+pub(super) async fn detect(directory: &Path) -> Result<Features, Vec<Missing>> {
     let mut missing = Vec::new();
     if let Err(error) = fs::create_dir_all(directory) {
         missing.push(Missing {

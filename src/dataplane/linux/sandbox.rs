@@ -18,8 +18,7 @@ use rtnetlink::{
 
 use super::{
     address, link, namespace,
-    netlink::{Change, Netlink, libc_errno::EEXIST},
-    refused,
+    netlink::{Change, Netlink, libc_errno::EEXIST, refused},
 };
 use crate::{
     DataplaneError, Placement, SandboxAttachment, SandboxId,

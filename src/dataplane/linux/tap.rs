@@ -25,8 +25,8 @@ use super::{
     netlink::{
         Change, Netlink, errno,
         libc_errno::{EEXIST, ENODEV, ENOENT},
+        refused,
     },
-    refused,
 };
 use crate::{DataplaneError, core::model::EndpointId};
 

@@ -313,12 +313,12 @@ fn links_of_other_programs_are_not_changed() {
         let kernel = open(&place).await;
         reconcile(&kernel, NETWORK, &plane(2, 1450)).await.unwrap();
         let space = kernel.find(NETWORK).await.unwrap().unwrap();
-        let strangers = [
+        let foreign_names = [
             rtnetlink::LinkBridge::new("br-lan").mtu(1400).build(),
             rtnetlink::LinkVeth::new("veth0", "veth1").mtu(1400).build(),
         ];
-        for stranger in strangers {
-            link::add(&space.netlink, stranger).await.unwrap();
+        for foreign in foreign_names {
+            link::add(&space.netlink, foreign).await.unwrap();
         }
         let lan = link::find(&space.netlink, "br-lan").await.unwrap().unwrap();
         let address = prefix("10.9.9.9/24");

@@ -36,7 +36,7 @@ impl Watch {
     pub(super) fn start() -> std::io::Result<Self> {
         let (interface, has_changed) = (Arc::<AtomicU32>::default(), Arc::<Notify>::default());
         let plugged_in = Arc::<AtomicBool>::default();
-        let (of, told, plug) = (interface.clone(), has_changed.clone(), plugged_in.clone());
+        let (of, reported, plug) = (interface.clone(), has_changed.clone(), plugged_in.clone());
         let underlay = interface.clone();
         let address = Arc::<OnceLock<IpAddr>>::default();
         let vtep = address.clone();
@@ -44,12 +44,12 @@ impl Watch {
         let listener = notifications::listen(is_relevant, move |message| {
             let interface = of.load(Ordering::Relaxed);
             let Some(message) = message else {
-                told.notify_one();
+                reported.notify_one();
                 return;
             };
             if concerns(message, interface, vtep.get()) {
                 plug.fetch_or(reports_carrier(message, interface), Ordering::Relaxed);
-                told.notify_one();
+                reported.notify_one();
             }
         })?;
         Ok(Self {

@@ -12,7 +12,11 @@ use rtnetlink::{
     packet_route::link::{InfoData, InfoKind, InfoVeth},
 };
 
-use super::{address, link, namespace, netlink::Netlink, probe, refused};
+use super::{
+    address, link, namespace,
+    netlink::{Netlink, refused},
+    probe,
+};
 use crate::{DataplaneError, core::model::Prefix};
 
 /// The bridge that connects the hosts.
@@ -43,7 +47,7 @@ impl VirtualHost {
         directory: &Path,
         addresses: &[Prefix],
     ) -> Result<Vec<Self>, DataplaneError> {
-        let missing = probe::look(directory).await;
+        let missing = probe::detect(directory).await;
         if let Err(missing) = missing {
             let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
             return Err(DataplaneError::Refused {

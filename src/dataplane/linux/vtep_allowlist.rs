@@ -16,8 +16,8 @@ use tokio::sync::{Mutex, Notify};
 
 use super::{
     filter_rules::{self, Direction, list, value},
+    netlink::refused,
     nftables::{self, Attributes, Kind, TABLE as IN_TABLE, attribute, attributes, text},
-    refused,
 };
 use crate::{
     DataplaneError,
@@ -47,7 +47,7 @@ pub(super) struct VtepAllowlists {
     /// Whether the kernel supports nftables. If not, the filters are only stored here.
     is_enforced: bool,
     /// The filters in the kernel. `None` if they must be read again.
-    held: Mutex<Option<FilterTable>>,
+    cached: Mutex<Option<FilterTable>>,
 }
 
 impl VtepAllowlists {
@@ -64,7 +64,7 @@ impl VtepAllowlists {
         let works = works.map_err(refused("filter tunnelled packets"));
         let allowlists = Self {
             is_enforced: works.is_ok(),
-            held: Mutex::new(works.is_err().then(FilterTable::new)),
+            cached: Mutex::new(works.is_err().then(FilterTable::new)),
         };
         (Arc::new(allowlists), works)
     }
@@ -76,8 +76,8 @@ impl VtepAllowlists {
 
     /// Returns whether an encrypted network has tunnels.
     pub(super) async fn has_encrypted(&self) -> Result<bool, DataplaneError> {
-        let mut held = self.held.lock().await;
-        Ok(encrypted(self.known(&mut held).await?).next().is_some())
+        let mut cached = self.cached.lock().await;
+        Ok(encrypted(self.known(&mut cached).await?).next().is_some())
     }
 
     /// Returns the filters of a network by VNI.
@@ -85,9 +85,9 @@ impl VtepAllowlists {
         &self,
         network: NetworkId,
     ) -> Result<BTreeMap<Vni, VtepAllowlist>, DataplaneError> {
-        let mut held = self.held.lock().await;
-        let held = self.known(&mut held).await?;
-        let of_network = held.iter().filter(|((of, _), _)| *of == network);
+        let mut cached = self.cached.lock().await;
+        let cached = self.known(&mut cached).await?;
+        let of_network = cached.iter().filter(|((of, _), _)| *of == network);
         Ok(of_network
             .map(|((_, vni), allowlist)| (*vni, allowlist.clone()))
             .collect())
@@ -100,10 +100,10 @@ impl VtepAllowlists {
         vni: Vni,
         allowlist: Option<VtepAllowlist>,
     ) -> Result<(), DataplaneError> {
-        self.change(|held| {
+        self.change(|cached| {
             match allowlist {
-                Some(allowlist) => held.insert((network, vni), allowlist),
-                None => held.remove(&(network, vni)),
+                Some(allowlist) => cached.insert((network, vni), allowlist),
+                None => cached.remove(&(network, vni)),
             };
         })
         .await
@@ -114,14 +114,14 @@ impl VtepAllowlists {
         &self,
         networks: &BTreeSet<NetworkId>,
     ) -> Result<(), DataplaneError> {
-        self.change(|held| held.retain(|(network, _), _| networks.contains(network)))
+        self.change(|cached| cached.retain(|(network, _), _| networks.contains(network)))
             .await
     }
 
     /// Invalidates the cache, because another program may have changed the table.
     pub(super) async fn forget(&self) {
         if self.is_enforced {
-            *self.held.lock().await = None;
+            *self.cached.lock().await = None;
         }
     }
 
@@ -137,7 +137,7 @@ impl VtepAllowlists {
         };
         loop {
             changed.notified().await;
-            let differing = self.look().await.unwrap_or_else(|error| {
+            let differing = self.changed_networks().await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the nftables table {TABLE}, retrying after the next change");
                 BTreeSet::new()
             });
@@ -152,10 +152,10 @@ impl VtepAllowlists {
     }
 
     /// Reads the filters from the kernel and returns the networks whose filters differ from the cached ones.
-    async fn look(&self) -> Result<BTreeSet<NetworkId>, DataplaneError> {
-        let mut held = self.held.lock().await;
-        let before = held.take();
-        let now = held.insert(ask().await?);
+    async fn changed_networks(&self) -> Result<BTreeSet<NetworkId>, DataplaneError> {
+        let mut cached = self.cached.lock().await;
+        let before = cached.take();
+        let now = cached.insert(ask().await?);
         let before = before.unwrap_or_else(|| now.clone());
         let places = before.keys().chain(now.keys());
         let differing = places.filter(|place| before.get(place) != now.get(place));
@@ -163,60 +163,60 @@ impl VtepAllowlists {
     }
 
     async fn change(&self, work: impl FnOnce(&mut FilterTable)) -> Result<(), DataplaneError> {
-        let mut held = self.held.lock().await;
-        let mut wanted = self.known(&mut held).await?.clone();
+        let mut cached = self.cached.lock().await;
+        let mut wanted = self.known(&mut cached).await?.clone();
         work(&mut wanted);
-        if held.as_ref() == Some(&wanted) {
+        if cached.as_ref() == Some(&wanted) {
             return Ok(());
         }
         if self.is_enforced {
             // Unknown until the transaction has succeeded.
-            *held = None;
+            *cached = None;
             put(&wanted).await?;
         } else if encrypted(&wanted).next().is_some() {
             return Err(refused("reject plain text without nftables")(
                 io::ErrorKind::Unsupported.into(),
             ));
         }
-        *held = Some(wanted);
+        *cached = Some(wanted);
         Ok(())
     }
 
     async fn known<'a>(
         &self,
-        held: &'a mut Option<FilterTable>,
+        cached: &'a mut Option<FilterTable>,
     ) -> Result<&'a FilterTable, DataplaneError> {
-        let known = match held.take() {
+        let known = match cached.take() {
             Some(known) => known,
             None => ask().await?,
         };
-        Ok(held.insert(known))
+        Ok(cached.insert(known))
     }
 }
 
-async fn put(held: &FilterTable) -> Result<(), DataplaneError> {
-    let put = nftables::change(&table(held)).await;
+async fn put(cached: &FilterTable) -> Result<(), DataplaneError> {
+    let put = nftables::change(&table(cached)).await;
     put.map_err(refused("write the nftables table of tunnels"))
 }
 
 /// Returns the changes that replace the table by one with these filters. The attribute numbers here and below are those
 /// of the kernel's `nf_tables.h`.
-fn table(held: &FilterTable) -> Vec<(Kind, Attributes)> {
+fn table(cached: &FilterTable) -> Vec<(Kind, Attributes)> {
     let in_table = Attributes::default().text(IN_TABLE, TABLE);
     // Create the table first, because deleting a missing table is an error.
     let mut changes = vec![
         (Kind::NewTable, in_table.clone()),
         (Kind::DeleteTable, in_table.clone()),
     ];
-    if held.is_empty() {
+    if cached.is_empty() {
         return changes;
     }
     changes.push((Kind::NewTable, in_table.clone()));
     changes.push((Kind::NewChain, chain(in_table.clone(), INPUT)));
-    if encrypted(held).next().is_some() {
+    if encrypted(cached).next().is_some() {
         changes.push((Kind::NewChain, chain(in_table.clone(), OUTPUT)));
     }
-    for tunnel in encrypted(held) {
+    for tunnel in encrypted(cached) {
         for ((chain, _), direction) in [(INPUT, Direction::In), (OUTPUT, Direction::Out)] {
             let rule = filter_rules::drop_plain_text(tunnel, direction);
             changes.push((
@@ -225,7 +225,7 @@ fn table(held: &FilterTable) -> Vec<(Kind, Attributes)> {
             ));
         }
     }
-    let allowlists = held.iter();
+    let allowlists = cached.iter();
     let sets = allowlists.flat_map(|(place, allowlist)| {
         Family::BOTH.map(|family| {
             (
@@ -263,8 +263,10 @@ fn table(held: &FilterTable) -> Vec<(Kind, Attributes)> {
 }
 
 /// Returns the VNIs and ports of the encrypted tunnels.
-fn encrypted(held: &FilterTable) -> impl Iterator<Item = (Vni, u16)> {
-    let encrypted = held.iter().filter(|(_, allowlist)| allowlist.is_encrypted);
+fn encrypted(cached: &FilterTable) -> impl Iterator<Item = (Vni, u16)> {
+    let encrypted = cached
+        .iter()
+        .filter(|(_, allowlist)| allowlist.is_encrypted);
     encrypted.map(|((_, vni), allowlist)| (*vni, allowlist.port))
 }
 
@@ -310,7 +312,7 @@ async fn read() -> io::Result<FilterTable> {
     let in_table = Attributes::default().text(IN_TABLE, TABLE);
     let is_ours = |one: &Vec<u8>| text(one, IN_TABLE) == Some(TABLE);
     let sets = nftables::list(Kind::GetSets, &in_table).await?;
-    let (mut held, mut count) = (FilterTable::new(), 0);
+    let (mut cached, mut count) = (FilterTable::new(), 0);
     for set in sets.iter().filter(|set| is_ours(set)) {
         count += 1;
         let Some((name, (place, port))) =
@@ -324,7 +326,7 @@ async fn read() -> io::Result<FilterTable> {
         let members = elements
             .flat_map(attributes)
             .filter_map(|(_, element)| read_element(element));
-        let allowlist = held.entry(place).or_insert_with(|| VtepAllowlist {
+        let allowlist = cached.entry(place).or_insert_with(|| VtepAllowlist {
             port,
             members: BTreeSet::new(),
             is_encrypted: name.ends_with(ENCRYPTED),
@@ -333,9 +335,9 @@ async fn read() -> io::Result<FilterTable> {
     }
     let rules = nftables::list(Kind::GetRules, &in_table).await?;
     let rules = rules.iter().filter(|rule| is_ours(rule)).count();
-    let is_complete = rules == count + 2 * encrypted(&held).count() && count == 2 * held.len();
+    let is_complete = rules == count + 2 * encrypted(&cached).count() && count == 2 * cached.len();
     Ok(if is_complete {
-        held
+        cached
     } else {
         FilterTable::new()
     })

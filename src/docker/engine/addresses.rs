@@ -20,7 +20,7 @@ use tokio::{sync::Notify, time::sleep};
 use super::{
     EngineError,
     listing::{Event, Network},
-    names::UNBORN,
+    names::UNCONNECTED_PREFIX,
 };
 use crate::{
     controller::Controller,
@@ -325,7 +325,7 @@ impl Addresses {
 fn inspect(network: &Network, weft: Option<NetworkId>) -> InspectedNetwork {
     let containers = network.containers.iter();
     let containers = containers
-        .filter(|(id, _)| !id.starts_with(UNBORN))
+        .filter(|(id, _)| !id.starts_with(UNCONNECTED_PREFIX))
         .map(|(id, endpoint)| (id.clone(), endpoint.addresses().collect()));
     InspectedNetwork {
         weft,

@@ -189,11 +189,11 @@ mod tests {
             ("2.0", "newer than"),
             ("", "not one of"),
         ] {
-            let told = version(text).untested().unwrap();
+            let message = version(text).untested().unwrap();
             let expected = format!(
                 "Docker engine 28.2.2 (API {text}) is {is} the versions that Weft is tested with: 20.10 to 28.5 (API 1.41 to 1.51)"
             );
-            assert_eq!(told, expected);
+            assert_eq!(message, expected);
         }
     }
 

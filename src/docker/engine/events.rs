@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::{
     addresses::Addresses,
     listing::{Actor, Event},
-    names::UNBORN,
+    names::UNCONNECTED_PREFIX,
 };
 use crate::{
     controller::Controller,
@@ -34,7 +34,7 @@ pub(super) struct Places {
 impl Places {
     /// Notes that a container has an endpoint.
     pub(super) fn note(&self, container: &str, place: Place) {
-        if !container.starts_with(UNBORN) {
+        if !container.starts_with(UNCONNECTED_PREFIX) {
             let mut all = self.lock();
             all.entry(container.to_owned()).or_default().insert(place);
         }

@@ -53,7 +53,7 @@ pub(super) struct Follower {
     /// The last warning about each network, which is not repeated.
     pub(super) warnings: BTreeMap<String, String>,
     /// The state of the engine in `weft status`.
-    pub(super) standing: EngineView,
+    pub(super) view: EngineView,
     /// Time of the last check for a conflict with a swarm, and the networks of both at that time.
     pub(super) swarm_checked: Option<(Instant, BTreeSet<String>)>,
 }
@@ -165,17 +165,17 @@ impl Follower {
         let version: Version = self.client.get("/version").await?;
         let untested = version.untested();
         if let Some(untested) = &untested
-            && self.standing.untested.as_ref() != Some(untested)
+            && self.view.untested.as_ref() != Some(untested)
         {
             tracing::warn!("{untested}");
         }
-        self.standing = EngineView {
+        self.view = EngineView {
             version: Some(version.version),
             untested,
-            swarm_conflict: self.standing.swarm_conflict.take(),
-            dns_blocked: self.standing.dns_blocked.take(),
+            swarm_conflict: self.view.swarm_conflict.take(),
+            dns_blocked: self.view.dns_blocked.take(),
         };
-        self.controller.engine.set_state(self.standing.clone());
+        self.controller.engine.set_state(self.view.clone());
         Ok(())
     }
 
@@ -185,15 +185,15 @@ impl Follower {
             true => None,
             false => self.dns_probe.problem(),
         };
-        if problem == self.standing.dns_blocked {
+        if problem == self.view.dns_blocked {
             return;
         }
         match &problem {
             Some(problem) => tracing::warn!("{problem}"),
             None => tracing::info!("containers get answers from the DNS server again"),
         }
-        self.standing.dns_blocked = problem;
-        self.controller.engine.set_state(self.standing.clone());
+        self.view.dns_blocked = problem;
+        self.controller.engine.set_state(self.view.clone());
     }
 
     /// Reports that the engine is not running.
@@ -202,7 +202,7 @@ impl Follower {
         self.swarm_checked = None;
         self.controller.engine.set_state(EngineView {
             version: None,
-            ..self.standing.clone()
+            ..self.view.clone()
         });
     }
 
@@ -228,13 +228,13 @@ impl Follower {
         let host: Host = self.client.get("/info").await?;
         let wanted: Vec<&NetworkRecord> = wanted.iter().map(|state| &state.network).collect();
         let swarm_conflict = host.swarm_conflict(listed, &wanted);
-        if let Some(told) = &swarm_conflict
-            && self.standing.swarm_conflict.as_ref() != Some(told)
+        if let Some(message) = &swarm_conflict
+            && self.view.swarm_conflict.as_ref() != Some(message)
         {
-            tracing::warn!("{told}");
+            tracing::warn!("{message}");
         }
-        self.standing.swarm_conflict = swarm_conflict;
-        self.controller.engine.set_state(self.standing.clone());
+        self.view.swarm_conflict = swarm_conflict;
+        self.controller.engine.set_state(self.view.clone());
         self.swarm_checked = host.is_settled(listed).then_some((now, seen));
         Ok(())
     }

@@ -126,7 +126,7 @@ pub async fn run(
         unused: Default::default(),
         seen: BTreeSet::new(),
         warnings: Default::default(),
-        standing: EngineView::default(),
+        view: EngineView::default(),
         swarm_checked: None,
     };
     // The integration is active, although the version of the engine is not known yet.

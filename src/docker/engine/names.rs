@@ -23,7 +23,7 @@ const WAITING_MAX: usize = 4096;
 /// Maximum time for the start of a container.
 const START_MAX: Duration = Duration::from_secs(120);
 /// The engine lists an endpoint under this prefix and its own id until its container is connected.
-pub(super) const UNBORN: &str = "ep-";
+pub(super) const UNCONNECTED_PREFIX: &str = "ep-";
 /// Maximum number of names of an endpoint.
 const NAMES_MAX: usize = 64;
 /// Time for which a renamed container keeps its old name, unless another container gets it. If two containers exchange their names, the
@@ -100,7 +100,7 @@ impl Containers {
 
     /// Inspects a container unless it is known.
     pub(super) fn inspect_if_new(&mut self, client: &Client, id: &str) {
-        if !self.known.contains_key(id) && !id.starts_with(UNBORN) {
+        if !self.known.contains_key(id) && !id.starts_with(UNCONNECTED_PREFIX) {
             self.inspect(client, id);
         }
     }

@@ -249,8 +249,8 @@ impl Follower {
 
     /// Releases addresses and endpoints that the engine no longer has.
     async fn release_unused(&mut self, in_use: &InUse) -> Result<(), EngineError> {
-        let held = self.controller.engine.held().await?;
-        for unused in self.unused.update(held, in_use, Instant::now()) {
+        let reserved = self.controller.engine.reserved().await?;
+        for unused in self.unused.update(reserved, in_use, Instant::now()) {
             if let Some(endpoint) = unused.endpoint {
                 self.controller
                     .engine

@@ -9,7 +9,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    controller::Held,
+    controller::ReservedAddress,
     core::model::{EndpointId, NetworkId},
 };
 
@@ -24,29 +24,42 @@ pub(super) struct InUse {
 }
 
 impl InUse {
-    fn has(&self, held: &Held) -> bool {
-        let endpoint = held.endpoint.is_some_and(|id| self.endpoints.contains(&id));
-        endpoint || self.addresses.contains(&(held.network, held.address))
+    fn has(&self, reserved: &ReservedAddress) -> bool {
+        let endpoint = reserved
+            .endpoint
+            .is_some_and(|id| self.endpoints.contains(&id));
+        endpoint
+            || self
+                .addresses
+                .contains(&(reserved.network, reserved.address))
     }
 }
 
 /// Held addresses that are not in use, and since when. Their number is limited by the held addresses.
 #[derive(Debug, Default)]
 pub(super) struct UnusedAddresses {
-    since: BTreeMap<Held, Instant>,
+    since: BTreeMap<ReservedAddress, Instant>,
 }
 
 impl UnusedAddresses {
     /// Compares held addresses with those in use, and returns the ones to release.
-    pub(super) fn update(&mut self, held: Vec<Held>, in_use: &InUse, now: Instant) -> Vec<Held> {
-        let unused: BTreeSet<Held> = held.into_iter().filter(|held| !in_use.has(held)).collect();
-        self.since.retain(|held, _| unused.contains(held));
-        for held in unused {
-            self.since.entry(held).or_insert(now);
+    pub(super) fn update(
+        &mut self,
+        reserved: Vec<ReservedAddress>,
+        in_use: &InUse,
+        now: Instant,
+    ) -> Vec<ReservedAddress> {
+        let unused: BTreeSet<ReservedAddress> = reserved
+            .into_iter()
+            .filter(|reserved| !in_use.has(reserved))
+            .collect();
+        self.since.retain(|reserved, _| unused.contains(reserved));
+        for reserved in unused {
+            self.since.entry(reserved).or_insert(now);
         }
         let leaked = self.since.iter();
         let leaked = leaked.filter(|(_, since)| now.duration_since(**since) >= UNUSED_MIN);
-        leaked.map(|(held, _)| *held).collect()
+        leaked.map(|(reserved, _)| *reserved).collect()
     }
 
     /// Returns the time at which the first address can be released.
@@ -62,16 +75,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn address_is_released_after_it_was_unused_for_some_seconds() {
-        let held = |last: u8, endpoint: Option<u128>| Held {
+        let reserved = |last: u8, endpoint: Option<u128>| ReservedAddress {
             network: NetworkId(1),
             address: [10, 0, 0, last].into(),
             endpoint: endpoint.map(EndpointId),
         };
         let all = vec![
-            held(2, Some(2)),
-            held(3, None),
-            held(4, Some(4)),
-            held(5, None),
+            reserved(2, Some(2)),
+            reserved(3, None),
+            reserved(4, Some(4)),
+            reserved(5, None),
         ];
         let mut in_use = InUse::default();
         in_use.endpoints.insert(EndpointId(2));
@@ -97,6 +110,6 @@ mod tests {
             (due, still_due),
             (Some(started + UNUSED_MIN), Some(started + UNUSED_MIN))
         );
-        assert_eq!(later, [held(4, Some(4))]);
+        assert_eq!(later, [reserved(4, Some(4))]);
     }
 }

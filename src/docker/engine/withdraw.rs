@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{CALL_MAX, Config, EngineError, listing::Network, names::UNBORN};
+use super::{CALL_MAX, Config, EngineError, listing::Network, names::UNCONNECTED_PREFIX};
 use crate::plugin::{Address, Client};
 
 /// Maximum total time. The engine calls the plugin for each container.
@@ -48,7 +48,7 @@ async fn withdraw_with(client: &Client, driver: &str) -> Result<(), EngineError>
         let disconnected = detail.containers.iter().map(|(container, endpoint)| {
             let (client, path) = (client, format!("{path}/disconnect"));
             // A container that is starting is listed without its id, but with its name.
-            let container = match container.starts_with(UNBORN) {
+            let container = match container.starts_with(UNCONNECTED_PREFIX) {
                 true => endpoint.name.as_str(),
                 false => container,
             };

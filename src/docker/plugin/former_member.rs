@@ -27,5 +27,5 @@ pub async fn serve_releases(server: UnixServer, stop: CancellationToken) {
         .into_iter()
         .fold(capabilities(), |calls, call| calls.route(call, released()));
     let calls: Router = calls.fallback(async || PluginCallError::NoMember);
-    http::serve_as_is(server, calls, stop).await;
+    http::serve_without_fallbacks(server, calls, stop).await;
 }

@@ -183,17 +183,17 @@ async fn request_address(
     if !is_gateway {
         let family = Family::of(gateway);
         if wanted.is_none()
-            && let Some(held) = reserve_last_address(&state, pool.network, family).await?
+            && let Some(reserved) = reserve_last_address(&state, pool.network, family).await?
         {
-            return Ok(answer(held));
+            return Ok(answer(reserved));
         }
         let wanted = (family, wanted);
-        let held = state
+        let reserved = state
             .controller
             .engine
-            .hold_address(pool.network, wanted)
+            .reserve_address(pool.network, wanted)
             .await?;
-        return Ok(answer(held));
+        return Ok(answer(reserved));
     }
     match wanted {
         Some(asked) if asked != gateway => Err(PluginCallError::OtherGateway {
@@ -237,9 +237,12 @@ async fn reserve_last_address(
     let Some((_, address)) = last.into_iter().find(|(name, _)| *name == started) else {
         return Ok(None);
     };
-    let held = state.controller.engine.hold_last_address(network, address);
-    match held.await {
-        Ok(held) => Ok(Some(held)),
+    let reserved = state
+        .controller
+        .engine
+        .reserve_last_address(network, address);
+    match reserved.await {
+        Ok(reserved) => Ok(Some(reserved)),
         Err(error) => {
             tracing::debug!(%address, %error, "container gets another address than before");
             Ok(None)

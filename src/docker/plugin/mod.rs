@@ -46,7 +46,7 @@ pub async fn serve(
     (changes, starting): (ChangeNotifier, Starting),
     stop: CancellationToken,
 ) {
-    http::serve_as_is(server, router(controller, changes, starting), stop).await;
+    http::serve_without_fallbacks(server, router(controller, changes, starting), stop).await;
 }
 
 /// Returns the routes of the plugin socket. Handlers parse the body themselves, because the engine sends no content type, and omits

@@ -14,7 +14,7 @@ use super::{
 use crate::core::overlay::is_encrypted;
 use crate::{
     api::null_as_default,
-    controller::{HeldEndpoint, Sandbox},
+    controller::{EngineEndpoint, Sandbox},
     core::model::{EndpointId, Family, Name, NetworkId, Prefix},
     docker::engine,
 };
@@ -306,7 +306,7 @@ async fn create_endpoint(
 }
 
 /// Decodes a request for a new endpoint. Returns the id of its Docker network, and its properties.
-fn read_create_endpoint(body: &Bytes) -> Result<(String, HeldEndpoint), PluginCallError> {
+fn read_create_endpoint(body: &Bytes) -> Result<(String, EngineEndpoint), PluginCallError> {
     let request: CreateEndpoint = read(body)?;
     let interface = request.interface;
     let mac = match interface.mac_address.as_str() {
@@ -318,7 +318,7 @@ fn read_create_endpoint(body: &Bytes) -> Result<(String, HeldEndpoint), PluginCa
     };
     let first = address(&interface.address)?.ok_or(PluginCallError::OtherIpam)?;
     let second = address(&interface.address_ipv6)?;
-    let endpoint = HeldEndpoint {
+    let endpoint = EngineEndpoint {
         id: endpoint_id(&request.endpoint_id)?,
         name: provisional_name(&request.endpoint_id)?,
         addresses: [first].into_iter().chain(second).collect(),

@@ -359,7 +359,12 @@ impl Overlay {
         Ok(name)
     }
 
-    async fn remember_engines(&self, endpoint: &EndpointRecord, joined: &Joined, path: &Path) {
+    async fn remember_engine_sandbox(
+        &self,
+        endpoint: &EndpointRecord,
+        joined: &Joined,
+        path: &Path,
+    ) {
         if let Ok(network) = self.network(endpoint.network) {
             let link = self.dataplane.link_name(endpoint.network, endpoint.id);
             let placed = sandbox::by_engine((endpoint, joined), (link, path));
@@ -387,9 +392,9 @@ impl Overlay {
         state.apply(Why::Event).await
     }
 
-    async fn next_vanished(&self, id: NetworkId) -> EndpointId {
+    async fn next_lost(&self, id: NetworkId) -> EndpointId {
         match self.network(id) {
-            Ok(network) => network.next_vanished().await,
+            Ok(network) => network.next_lost().await,
             Err(_none) => std::future::pending().await,
         }
     }
@@ -412,7 +417,7 @@ impl Overlay {
         json!({
             "vtep": underlay.vtep,
             "mtu_of_underlay": underlay.mtu,
-            "dataplane": show::in_short(&view),
+            "dataplane": show::summary(&view),
             "not_yet": missing,
             "peers": show::peers(&state.overlay, &actual),
             "refused_records": state.refused,
@@ -444,12 +449,12 @@ impl Driver for Overlay {
 
     fn delete_network(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
-            let Ok(held) = self.network(network) else {
+            let Ok(existing) = self.network(network) else {
                 // An earlier process may have set it up.
                 reconcile(&*self.dataplane, network, &DataplaneState::default()).await?;
                 return Ok(());
             };
-            let mut state = held.state.lock().await;
+            let mut state = existing.state.lock().await;
             state.gone = true;
             // Keep the network until the kernel state is removed, so that a failed call can be repeated.
             state.apply(Why::Removal).await?;
@@ -471,7 +476,7 @@ impl Driver for Overlay {
             let mut state = network.state.lock().await;
             addresses_of(&state.overlay, endpoint)?;
             match state.endpoints.get(&endpoint.id) {
-                Some(held) if !held.is_same(endpoint) => {
+                Some(existing) if !existing.is_same(endpoint) => {
                     Err(DriverError::EndpointExists(endpoint.id))
                 }
                 Some(_) => Ok(Vec::new()),
@@ -490,8 +495,8 @@ impl Driver for Overlay {
     ) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
             self.leave_now(network, endpoint).await?;
-            if let Ok(held) = self.network(network) {
-                held.state.lock().await.endpoints.remove(&endpoint);
+            if let Ok(existing) = self.network(network) {
+                existing.state.lock().await.endpoints.remove(&endpoint);
             }
             Ok(())
         })
@@ -527,11 +532,11 @@ impl Driver for Overlay {
         joined: &'a Joined,
         sandbox: &'a Path,
     ) -> BoxFuture<'a, ()> {
-        Box::pin(self.remember_engines(endpoint, joined, sandbox))
+        Box::pin(self.remember_engine_sandbox(endpoint, joined, sandbox))
     }
 
     fn next_lost_sandbox(&self, network: NetworkId) -> BoxFuture<'_, EndpointId> {
-        Box::pin(self.next_vanished(network))
+        Box::pin(self.next_lost(network))
     }
 
     fn initial_sync_done(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {

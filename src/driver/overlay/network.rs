@@ -30,7 +30,7 @@ pub(super) struct Network {
     /// Held across a reconciliation, so that an older desired state is never applied over a newer one.
     pub(super) state: Mutex<State>,
     /// Notified when the sandbox of an endpoint no longer exists.
-    has_vanished: Arc<Notify>,
+    sandbox_lost: Arc<Notify>,
     failure: Failure,
     tunnels: NetworkTunnels,
 }
@@ -47,7 +47,7 @@ pub(super) struct State {
     pub(super) endpoints: BTreeMap<EndpointId, EndpointRecord>,
     /// Sandboxes that contain endpoints of this network.
     sandboxes: Sandboxes,
-    has_vanished: Arc<Notify>,
+    sandbox_lost: Arc<Notify>,
     /// Number of peer records that were rejected as invalid.
     pub(super) refused: u64,
     /// Whether the kernel state of an earlier process was read and adopted.
@@ -87,7 +87,7 @@ impl Network {
         for placed in dataplane.remembered(record.id) {
             sandboxes.remember(placed);
         }
-        let has_vanished = Arc::<Notify>::default();
+        let sandbox_lost = Arc::<Notify>::default();
         let failure = Failure::default();
         let tunnels = NetworkTunnels::default();
         let underlays = (!has_mtu(&record.options)).then_some(underlays);
@@ -98,7 +98,7 @@ impl Network {
             overlay,
             endpoints: BTreeMap::new(),
             sandboxes,
-            has_vanished: has_vanished.clone(),
+            sandbox_lost: sandbox_lost.clone(),
             refused: 0,
             has_adopted: false,
             gone: false,
@@ -111,7 +111,7 @@ impl Network {
         Self {
             record: record.clone(),
             state: Mutex::new(state),
-            has_vanished,
+            sandbox_lost,
             failure,
             tunnels,
         }
@@ -140,12 +140,12 @@ impl Network {
         self.state.lock().await.repair_state(why).await;
     }
 
-    pub(super) async fn next_vanished(&self) -> EndpointId {
+    pub(super) async fn next_lost(&self) -> EndpointId {
         loop {
-            let next = self.state.lock().await.sandboxes.next_vanished();
+            let next = self.state.lock().await.sandboxes.next_lost();
             match next {
                 Some(endpoint) => return endpoint,
-                None => self.has_vanished.notified().await,
+                None => self.sandbox_lost.notified().await,
             }
         }
     }
@@ -216,7 +216,7 @@ impl State {
     async fn compare_all(&mut self) -> Result<usize, DataplaneError> {
         let (dataplane, id) = (self.dataplane.clone(), self.id);
         reconcile_seen(&*dataplane, id, |actual| {
-            self.see(actual);
+            self.inspect_actual(actual);
             let desired = self.desired();
             self.share_tunnels(&desired);
             desired
@@ -231,15 +231,15 @@ impl State {
 
     /// Inspects the kernel state before it is changed. Afterwards, a missing interface has been recreated and its loss is
     /// invisible.
-    fn see(&mut self, actual: &DataplaneState) {
+    fn inspect_actual(&mut self, actual: &DataplaneState) {
         if !self.has_adopted {
             self.overlay.adopt(actual.clone());
             self.has_adopted = true;
         }
         let is_there = |placed: &SandboxAttachment| is_there(&*self.dataplane, placed);
-        for endpoint in self.sandboxes.look(actual, is_there) {
+        for endpoint in self.sandboxes.find_lost(actual, is_there) {
             tracing::info!(network = %self.name, %endpoint, "sandbox of the endpoint no longer exists");
-            self.has_vanished.notify_one();
+            self.sandbox_lost.notify_one();
         }
     }
 

@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Sandboxes {
     placed: BTreeMap<EndpointId, SandboxAttachment>,
-    /// Endpoints with a deleted sandbox that `next_vanished` has not returned yet.
+    /// Endpoints with a deleted sandbox that `next_lost` has not returned yet.
     vanished: BTreeSet<EndpointId>,
     /// Endpoints that lost only their interface and wait for a new one.
     lost: BTreeSet<EndpointId>,
@@ -35,7 +35,7 @@ impl Sandboxes {
         self.lost.remove(&endpoint);
     }
 
-    pub(super) fn next_vanished(&mut self) -> Option<EndpointId> {
+    pub(super) fn next_lost(&mut self) -> Option<EndpointId> {
         self.vanished.pop_first()
     }
 
@@ -57,7 +57,7 @@ impl Sandboxes {
     }
 
     /// Finds endpoints without an interface in their sandbox. Returns those whose sandbox is gone; the others become `lost`.
-    pub(super) fn look(
+    pub(super) fn find_lost(
         &mut self,
         actual: &DataplaneState,
         is_there: impl Fn(&SandboxAttachment) -> bool,
@@ -97,14 +97,14 @@ mod tests {
         sandboxes.remember(placed(1));
         sandboxes.remember(placed(2));
 
-        let gone = sandboxes.look(&DataplaneState::default(), |placed| {
+        let gone = sandboxes.find_lost(&DataplaneState::default(), |placed| {
             placed.sandbox == Some(SandboxId(1))
         });
 
         assert_eq!(gone, [EndpointId(2)]);
         assert_eq!(sandboxes.lost(), [placed(1)]);
-        assert_eq!(sandboxes.next_vanished(), Some(EndpointId(2)));
-        assert_eq!(sandboxes.next_vanished(), None);
+        assert_eq!(sandboxes.next_lost(), Some(EndpointId(2)));
+        assert_eq!(sandboxes.next_lost(), None);
     }
 
     #[test]
@@ -112,14 +112,17 @@ mod tests {
         let mut sandboxes = Sandboxes::default();
         sandboxes.remember(placed(1));
         sandboxes.remember(placed(2));
-        assert_eq!(sandboxes.look(&DataplaneState::default(), |_| true), []);
+        assert_eq!(
+            sandboxes.find_lost(&DataplaneState::default(), |_| true),
+            []
+        );
 
         let made_again = with_links(&[1, 2]);
         sandboxes.handle_placed(EndpointId(1));
 
-        assert_eq!(sandboxes.look(&made_again, |_| true), []);
+        assert_eq!(sandboxes.find_lost(&made_again, |_| true), []);
         assert_eq!(sandboxes.lost(), [placed(2)]);
-        assert_eq!(sandboxes.look(&made_again, |_| false), [EndpointId(2)]);
+        assert_eq!(sandboxes.find_lost(&made_again, |_| false), [EndpointId(2)]);
         assert_eq!(sandboxes.lost(), []);
     }
 
@@ -132,11 +135,17 @@ mod tests {
         };
         sandboxes.remember(by_engine.clone());
 
-        assert_eq!(sandboxes.look(&DataplaneState::default(), |_| false), []);
+        assert_eq!(
+            sandboxes.find_lost(&DataplaneState::default(), |_| false),
+            []
+        );
         assert_eq!(sandboxes.lost(), []);
-        assert_eq!(sandboxes.look(&DataplaneState::default(), |_| true), []);
+        assert_eq!(
+            sandboxes.find_lost(&DataplaneState::default(), |_| true),
+            []
+        );
         assert_eq!(sandboxes.lost(), [by_engine]);
-        assert_eq!(sandboxes.next_vanished(), None);
+        assert_eq!(sandboxes.next_lost(), None);
     }
 
     #[test]
@@ -146,7 +155,10 @@ mod tests {
 
         sandboxes.forget(EndpointId(1));
 
-        assert_eq!(sandboxes.look(&DataplaneState::default(), |_| false), []);
+        assert_eq!(
+            sandboxes.find_lost(&DataplaneState::default(), |_| false),
+            []
+        );
     }
 
     fn with_links(endpoints: &[u8]) -> DataplaneState {

@@ -34,7 +34,7 @@ pub(super) fn peers(
 }
 
 /// Summarises whether the kernel state is as desired; `weft debug dataplane` shows all details.
-pub(super) fn in_short(view: &DataplaneView) -> serde_json::Value {
+pub(super) fn summary(view: &DataplaneView) -> serde_json::Value {
     let differing = view.compared.iter().filter(|one| one.differs()).count();
     let last = view.last.as_ref();
     let refused = last.and_then(|last| last.outcome.as_ref().err());

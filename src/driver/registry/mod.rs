@@ -329,7 +329,7 @@ impl Registry {
 
     /// Returns a driver. If it is not registered, searches the source.
     pub async fn get(&self, name: &Name, now: Instant) -> Result<Arc<dyn Driver>, RegistryError> {
-        if let Some(driver) = self.living(name) {
+        if let Some(driver) = self.current_driver(name) {
             return Ok(driver);
         }
         let found = self
@@ -376,11 +376,11 @@ impl Registry {
         name: &Name,
         now: Instant,
     ) -> Result<Arc<dyn IpamDriver>, RegistryError> {
-        let held = |contents: &Contents| {
+        let existing = |contents: &Contents| {
             let driver = &contents.ipams.get(name.as_str())?.driver;
             (!driver.session().is_cancelled()).then(|| driver.clone())
         };
-        let known = held(&self.contents());
+        let known = existing(&self.contents());
         if let Some(driver) = known {
             driver.look().await;
             if !driver.session().is_cancelled() {
@@ -392,7 +392,7 @@ impl Registry {
             .await?;
         let mut contents = self.contents();
         // A concurrent call may have registered the driver already.
-        if let Some(first) = held(&contents) {
+        if let Some(first) = existing(&contents) {
             return Ok(first);
         }
         let registration = Registration {
@@ -434,7 +434,7 @@ impl Registry {
     }
 
     /// Returns a registered driver, unless its plugin has lost its state. Then the source provides a new instance.
-    fn living(&self, name: &Name) -> Option<Arc<dyn Driver>> {
+    fn current_driver(&self, name: &Name) -> Option<Arc<dyn Driver>> {
         let driver = self.driver(name)?;
         (!driver.session().is_cancelled()).then_some(driver)
     }
@@ -456,10 +456,10 @@ impl Registry {
         self.announce(name, &*driver)?;
         let mut contents = self.contents();
         contents.misses.remove(&(Kind::Network, name.clone()));
-        if let Some(held) = contents.drivers.get(name.as_str())
-            && !held.driver.session().is_cancelled()
+        if let Some(existing) = contents.drivers.get(name.as_str())
+            && !existing.driver.session().is_cancelled()
         {
-            return Ok(held.driver.clone());
+            return Ok(existing.driver.clone());
         }
         let origin = Origin::Plugin;
         let registration = Registration {
@@ -498,15 +498,15 @@ impl Registry {
     }
 }
 
-fn check_free<T: ?Sized>(held: &Registrations<T>, name: &Name) -> Result<(), RegistryError> {
-    match origin(held, name) {
+fn check_free<T: ?Sized>(existing: &Registrations<T>, name: &Name) -> Result<(), RegistryError> {
+    match origin(existing, name) {
         Some(Origin::BuiltIn) => Err(RegistryError::BuiltIn(name.clone())),
         Some(Origin::Plugin) | None => Ok(()),
     }
 }
 
-fn origin<T: ?Sized>(held: &Registrations<T>, name: &Name) -> Option<Origin> {
-    held.get(name.as_str()).map(|held| held.origin)
+fn origin<T: ?Sized>(existing: &Registrations<T>, name: &Name) -> Option<Origin> {
+    existing.get(name.as_str()).map(|existing| existing.origin)
 }
 
 fn walk<T: ?Sized>(

@@ -48,12 +48,12 @@ impl RemoteAllocator {
 
     async fn allocate_now(&self, network: &NetworkRecord) -> Result<Options, DriverError> {
         let _turn = self.turn.lock().await;
-        let held = self.done().get(&network.id).cloned();
-        if let Some(Some(answered)) = held {
+        let existing = self.done().get(&network.id).cloned();
+        if let Some(Some(answered)) = existing {
             return Ok(answered);
         }
         let undo = NetworkCall::of(network.id);
-        self.link.settle("FreeNetwork", &undo).await?;
+        self.link.revert_pending("FreeNetwork", &undo).await?;
         let mut answer = self.ask(network).await?;
         if let Err(CallError::Failed { message, .. }) = &answer
             && means_already_exists(message)
@@ -69,7 +69,7 @@ impl RemoteAllocator {
             Err(CallError::NotImplemented { .. }) => Options::new(),
             Err(error) => {
                 let failure = self.link.failure(&error);
-                if error.is_doubtful() {
+                if error.may_have_succeeded() {
                     self.link.undo("FreeNetwork", &undo).await;
                 }
                 return Err(failure);
@@ -77,7 +77,7 @@ impl RemoteAllocator {
         };
         if let Err(wrong) = check(&options) {
             self.link.undo("FreeNetwork", &undo).await;
-            return Err(self.link.broke("AllocateNetwork", &wrong));
+            return Err(self.link.protocol_error("AllocateNetwork", &wrong));
         }
         self.done().insert(network.id, Some(options.clone()));
         Ok(options)

@@ -34,7 +34,7 @@ pub struct RemoteIpam {
     link: Link,
     capability: IpamCapability,
     spaces: Spaces,
-    held: Mutex<BTreeSet<String>>,
+    reserved: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -105,28 +105,28 @@ impl RemoteIpam {
     /// Requests the requirements and address spaces of a plugin.
     pub async fn connect(name: &Name, client: Client) -> Result<Self, IpamError> {
         let link = Link::new(name, "IpamDriver", client).await;
-        let said: Capabilities = match link.ask("GetCapabilities", &()).await? {
+        let response: Capabilities = match link.ask("GetCapabilities", &()).await? {
             // The plugin has no requirements.
             Err(CallError::NotImplemented { .. }) => Capabilities::default(),
-            said => said.map_err(|error| link.failure(&error))?,
+            response => response.map_err(|error| link.failure(&error))?,
         };
         let spaces: SpacesReply = link.call("GetDefaultAddressSpaces", &()).await?;
         Ok(Self {
             link,
             capability: IpamCapability {
-                requires_mac: said.requires_mac,
-                requires_replay: said.requires_replay,
+                requires_mac: response.requires_mac,
+                requires_replay: response.requires_replay,
             },
             spaces: Spaces {
                 local: spaces.local_default_address_space,
                 global: spaces.global_default_address_space,
             },
-            held: Mutex::default(),
+            reserved: Mutex::default(),
         })
     }
 
-    fn broke(&self, method: &str, wrong: &str) -> IpamError {
-        self.link.broke(method, wrong).into()
+    fn protocol_error(&self, method: &str, wrong: &str) -> IpamError {
+        self.link.protocol_error(method, wrong).into()
     }
 
     async fn take_pool(&self, request: &PoolRequest) -> Result<Pool, IpamError> {
@@ -140,11 +140,11 @@ impl RemoteIpam {
         };
         let reply: PoolReply = self.link.call("RequestPool", &asked).await?;
         if reply.pool_id.is_empty() {
-            return Err(self.broke("RequestPool", "it returned no PoolID"));
+            return Err(self.protocol_error("RequestPool", "it returned no PoolID"));
         }
         match read_pool(&reply, request) {
             Ok(pool) => {
-                self.held().insert(pool.id.clone());
+                self.reserved().insert(pool.id.clone());
                 Ok(pool)
             }
             Err(wrong) => {
@@ -155,7 +155,7 @@ impl RemoteIpam {
                     },
                 )
                 .await;
-                Err(self.broke("RequestPool", &wrong))
+                Err(self.protocol_error("RequestPool", &wrong))
             }
         }
     }
@@ -207,7 +207,7 @@ impl RemoteIpam {
         let pool = &pool.id;
         self.give_back("ReleaseAddress", &ReleaseAddress { pool, address })
             .await;
-        Err(self.broke("RequestAddress", &wrong))
+        Err(self.protocol_error("RequestAddress", &wrong))
     }
 
     async fn give_back(&self, method: &str, what: &impl Serialize) {
@@ -216,9 +216,9 @@ impl RemoteIpam {
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeSet<String>> {
+    fn reserved(&self) -> MutexGuard<'_, BTreeSet<String>> {
         // Each change is a single insert or remove, so the set of a poisoned lock is valid.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reserved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -278,7 +278,7 @@ impl IpamDriver for RemoteIpam {
     fn release_pool<'a>(&'a self, pool: &'a str) -> BoxFuture<'a, Result<(), IpamError>> {
         Box::pin(async move {
             let _: Nothing = self.link.call("ReleasePool", &PoolCall { pool }).await?;
-            self.held().remove(pool);
+            self.reserved().remove(pool);
             Ok(())
         })
     }
@@ -305,7 +305,7 @@ impl IpamDriver for RemoteIpam {
     }
 
     fn holds(&self, pool: &str) -> bool {
-        self.held().contains(pool)
+        self.reserved().contains(pool)
     }
 
     fn session(&self) -> CancellationToken {

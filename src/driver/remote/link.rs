@@ -119,7 +119,7 @@ impl Link {
     }
 
     /// Like [`Self::undo`], but returns an error if the result is not known.
-    pub(super) async fn undo_for_sure(
+    pub(super) async fn undo_confirmed(
         &self,
         method: &'static str,
         request: &impl Serialize,
@@ -130,7 +130,7 @@ impl Link {
     }
 
     /// Reverts the earlier call with this request, if it is still pending.
-    pub(super) async fn settle(
+    pub(super) async fn revert_pending(
         &self,
         method: &'static str,
         request: &impl Serialize,
@@ -190,7 +190,7 @@ impl Link {
     }
 
     /// Returns the error for an invalid response.
-    pub(super) fn broke(&self, method: &str, wrong: &str) -> DriverError {
+    pub(super) fn protocol_error(&self, method: &str, wrong: &str) -> DriverError {
         DriverError::Protocol {
             driver: self.name.clone(),
             reason: brief(format!("{}: {wrong}", self.full(method))),

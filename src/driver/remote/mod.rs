@@ -52,7 +52,7 @@ use crate::{
 };
 
 /// Interval of the checks whether the plugin's process and the sandboxes still exist.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The objects that a plugin has created in this instance.
 #[derive(Default)]
@@ -67,11 +67,11 @@ struct Done {
 
 /// What to do if the plugin reports that the object already exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Held {
+enum IfExists {
     /// Keep the object. The response is not needed.
-    Stays,
+    Keep,
     /// Revert the call and repeat it, because the response is needed.
-    Anew,
+    Recreate,
 }
 
 /// A driver in another process.
@@ -83,7 +83,7 @@ pub struct Remote {
     checks_gateways: bool,
     done: Mutex<Done>,
     /// The nodes that were reported to the plugin. Locked during the calls.
-    told: tokio::sync::Mutex<BTreeSet<NodePlace>>,
+    notified: tokio::sync::Mutex<BTreeSet<NodePlace>>,
     /// Moves the links that the plugin creates into sandboxes.
     links: Arc<dyn Dataplane>,
 }
@@ -96,17 +96,17 @@ impl Remote {
         has_tables: bool,
     ) -> Result<Self, DriverError> {
         let link = Link::new(name, "NetworkDriver", client).await;
-        let said: Capabilities = link.call("GetCapabilities", &()).await?;
+        let response: Capabilities = link.call("GetCapabilities", &()).await?;
         let scope = |text: &str| match text {
             "local" => Ok(Scope::Local),
             "global" => Ok(Scope::Global),
             other => {
                 let wrong = format!("invalid scope {other:?}: expected local or global");
-                Err(link.broke("GetCapabilities", &wrong))
+                Err(link.protocol_error("GetCapabilities", &wrong))
             }
         };
-        let data_scope = scope(&said.scope)?;
-        let connectivity_scope = match said.connectivity_scope.as_str() {
+        let data_scope = scope(&response.scope)?;
+        let connectivity_scope = match response.connectivity_scope.as_str() {
             "" => data_scope,
             other => scope(other)?,
         };
@@ -117,9 +117,9 @@ impl Remote {
             },
             link: Arc::new(link),
             has_tables,
-            checks_gateways: said.gw_alloc_checker,
+            checks_gateways: response.gw_alloc_checker,
             done: Mutex::default(),
-            told: tokio::sync::Mutex::default(),
+            notified: tokio::sync::Mutex::default(),
             links: Arc::new(Memory::default()),
         })
     }
@@ -146,9 +146,9 @@ impl Remote {
         &self,
         (method, request): (&str, &impl Serialize),
         (undoing, what): (&'static str, &impl Serialize),
-        held: Held,
+        existing: IfExists,
     ) -> Result<T, DriverError> {
-        self.link.settle(undoing, what).await?;
+        self.link.revert_pending(undoing, what).await?;
         match self.link.ask(method, request).await? {
             Ok(answer) => Ok(answer),
             Err(CallError::Failed { message, .. })
@@ -159,13 +159,13 @@ impl Remote {
                 tracing::info!(
                     driver,
                     method,
-                    said = message,
+                    response = message,
                     "the object already exists in the plugin"
                 );
-                match held {
-                    Held::Stays => serde_json::from_value(serde_json::json!({}))
-                        .map_err(|error| self.link.broke(method, &error.to_string())),
-                    Held::Anew => {
+                match existing {
+                    IfExists::Keep => serde_json::from_value(serde_json::json!({}))
+                        .map_err(|error| self.link.protocol_error(method, &error.to_string())),
+                    IfExists::Recreate => {
                         self.link.undo(undoing, what).await;
                         self.link.call(method, request).await
                     }
@@ -173,7 +173,7 @@ impl Remote {
             }
             Err(error) => {
                 let failure = self.link.failure(&error);
-                if error.is_doubtful() {
+                if error.may_have_succeeded() {
                     self.link.undo(undoing, what).await;
                 }
                 Err(failure)
@@ -190,7 +190,7 @@ impl Remote {
         let notice = tables::notice(&batch);
         let reply: EventReply = self.link.call("EventNotify", &notice).await?;
         tables::read_progress(&reply, &batch)
-            .map_err(|wrong| self.link.broke("EventNotify", &wrong))
+            .map_err(|wrong| self.link.protocol_error("EventNotify", &wrong))
     }
 
     async fn ask(&self, entry: &TableEntry) -> Result<Option<Decoded>, DriverError> {
@@ -203,7 +203,7 @@ impl Remote {
             Err(CallError::NotImplemented { .. }) => return Ok(None),
             Err(error) => return Err(self.link.failure(&error)),
         };
-        tables::read_decoded(reply).map_err(|wrong| self.link.broke(method, &wrong))
+        tables::read_decoded(reply).map_err(|wrong| self.link.protocol_error(method, &wrong))
     }
 }
 
@@ -267,7 +267,7 @@ impl Driver for Remote {
     ) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
             let request = EndpointCall::of(network, endpoint);
-            self.link.undo_for_sure("Leave", &request).await
+            self.link.undo_confirmed("Leave", &request).await
         })
     }
 
@@ -278,14 +278,14 @@ impl Driver for Remote {
     ) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
             let request = EndpointCall::of(network, endpoint);
-            self.link.undo_for_sure("DeleteEndpoint", &request).await
+            self.link.undo_confirmed("DeleteEndpoint", &request).await
         })
     }
 
     fn forget_network(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
             let request = NetworkCall::of(network);
-            self.link.undo_for_sure("DeleteNetwork", &request).await
+            self.link.undo_confirmed("DeleteNetwork", &request).await
         })
     }
 
@@ -306,7 +306,7 @@ impl Driver for Remote {
     }
 
     fn next_lost_sandbox(&self, network: NetworkId) -> BoxFuture<'_, EndpointId> {
-        Box::pin(self.next_vanished(network))
+        Box::pin(self.next_lost(network))
     }
 
     fn nodes<'a>(&'a self, nodes: &'a [NodePlace]) -> BoxFuture<'a, Result<(), DriverError>> {
@@ -350,7 +350,7 @@ impl Driver for Remote {
     fn watch_over(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             while self.link.check_session().await.is_ok() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
         })
     }

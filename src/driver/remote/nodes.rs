@@ -12,17 +12,17 @@ impl Remote {
     /// Reports the changes since the last call. An error response of the plugin is logged and not retried, because the
     /// protocol does not define its meaning.
     pub(super) async fn send_node_changes(&self, nodes: &[NodePlace]) -> Result<(), DriverError> {
-        let mut told = self.told.lock().await;
+        let mut notified = self.notified.lock().await;
         let now: BTreeSet<NodePlace> = nodes.iter().copied().collect();
-        let gone: Vec<NodePlace> = told.difference(&now).copied().collect();
+        let gone: Vec<NodePlace> = notified.difference(&now).copied().collect();
         for node in gone {
             self.send_node("DiscoverDelete", node).await?;
-            told.remove(&node);
+            notified.remove(&node);
         }
         for node in now {
-            if !told.contains(&node) {
+            if !notified.contains(&node) {
                 self.send_node("DiscoverNew", node).await?;
-                told.insert(node);
+                notified.insert(node);
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Moves the links of plugins into sandboxes that users have specified. As in libnetwork, the plugin creates and
 //! deletes the link in the host's namespace, and the caller moves it.
 
-use super::{LOOK_EVERY, Remote};
+use super::{CHECK_INTERVAL, Remote};
 use crate::{
     DriverError, Joined, SandboxPlace,
     core::model::{EndpointId, EndpointRecord, NetworkId},
@@ -50,9 +50,9 @@ impl Remote {
     }
 
     /// Waits until the sandbox of an endpoint has been deleted.
-    pub(super) async fn next_vanished(&self, network: NetworkId) -> EndpointId {
+    pub(super) async fn next_lost(&self, network: NetworkId) -> EndpointId {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let all = self.links.remembered(network);
             let mut gone = all.iter().filter(|placed| !is_there(&*self.links, placed));
             if let Some(placed) = gone.next() {

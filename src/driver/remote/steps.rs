@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{
-    Held, Remote,
+    IfExists, Remote,
     message::{
         CreateEndpoint, CreateNetwork, EndpointCall, GwAllocCheck, GwAllocReply, InterfaceReply,
         Join, JoinReply, NetworkCall, NetworkReply, Nothing, Outside,
@@ -21,9 +21,9 @@ impl Remote {
         &self,
         network: &NetworkRecord,
     ) -> Result<Vec<TableInterest>, DriverError> {
-        let held = self.done().networks.get(&network.id).cloned();
-        match held {
-            Some((held, interests)) if held == *network => return Ok(interests.tables),
+        let existing = self.done().networks.get(&network.id).cloned();
+        match existing {
+            Some((existing, interests)) if existing == *network => return Ok(interests.tables),
             Some(_) => return Err(DriverError::NetworkExists(network.id)),
             None => {}
         }
@@ -31,7 +31,7 @@ impl Remote {
         let undo = ("DeleteNetwork", &NetworkCall::of(network.id));
         let request = CreateNetwork::of(network, &skipped);
         let reply: NetworkReply = self
-            .make(("CreateNetwork", &request), undo, Held::Stays)
+            .make(("CreateNetwork", &request), undo, IfExists::Keep)
             .await?;
         let interests = if self.has_tables {
             tables::read_interests(reply)
@@ -42,7 +42,7 @@ impl Remote {
             Ok(interests) => interests,
             Err(wrong) => {
                 self.link.undo(undo.0, undo.1).await;
-                return Err(self.link.broke("CreateNetwork", &wrong));
+                return Err(self.link.protocol_error("CreateNetwork", &wrong));
             }
         };
         let done = (network.clone(), interests.clone());
@@ -61,7 +61,7 @@ impl Remote {
 
     pub(super) async fn delete_network_now(&self, network: NetworkId) -> Result<(), DriverError> {
         let request = NetworkCall::of(network);
-        self.link.settle("DeleteNetwork", &request).await?;
+        self.link.revert_pending("DeleteNetwork", &request).await?;
         if !self.done().networks.contains_key(&network) {
             return Ok(());
         }
@@ -74,11 +74,11 @@ impl Remote {
         &self,
         endpoint: &EndpointRecord,
     ) -> Result<Vec<Prefix>, DriverError> {
-        let held = self.done().endpoints.get(&endpoint.id).cloned();
-        if let Some((held, given)) = held {
+        let existing = self.done().endpoints.get(&endpoint.id).cloned();
+        if let Some((existing, given)) = existing {
             // A repeated call contains either the addresses that the plugin assigned, or the same data as the first
             // call.
-            let is_same = held.is_same(endpoint) || held.with(&given).is_same(endpoint);
+            let is_same = existing.is_same(endpoint) || existing.with(&given).is_same(endpoint);
             return match is_same {
                 true => Ok(given),
                 false => Err(DriverError::EndpointExists(endpoint.id)),
@@ -90,13 +90,13 @@ impl Remote {
             &EndpointCall::of(endpoint.network, endpoint.id),
         );
         let reply: InterfaceReply = self
-            .make(("CreateEndpoint", &request), undo, Held::Stays)
+            .make(("CreateEndpoint", &request), undo, IfExists::Keep)
             .await?;
         let given = match reply.interface.unwrap_or_default().given(endpoint) {
             Ok(given) => given,
             Err(wrong) => {
                 self.link.undo(undo.0, undo.1).await;
-                return Err(self.link.broke("CreateEndpoint", &wrong));
+                return Err(self.link.protocol_error("CreateEndpoint", &wrong));
             }
         };
         let done = (endpoint.clone(), given.clone());
@@ -111,17 +111,17 @@ impl Remote {
         let request = Join::of(endpoint);
         let undo = ("Leave", &EndpointCall::of(endpoint.network, endpoint.id));
         let is_in_use = self.placed(endpoint.network, endpoint.id).is_some();
-        let held = match is_in_use {
+        let existing = match is_in_use {
             // Reverting the join would remove the plugin's link from the sandbox.
-            true => Held::Stays,
-            false => Held::Anew,
+            true => IfExists::Keep,
+            false => IfExists::Recreate,
         };
-        let reply: JoinReply = self.make(("Join", &request), undo, held).await?;
+        let reply: JoinReply = self.make(("Join", &request), undo, existing).await?;
         let joined = match self.read(&reply) {
             Ok(joined) => joined,
             Err(wrong) => {
                 self.link.undo(undo.0, undo.1).await;
-                return Err(self.link.broke("Join", &wrong));
+                return Err(self.link.protocol_error("Join", &wrong));
             }
         };
         self.done().joined.insert(endpoint.id, joined.clone());
@@ -173,7 +173,7 @@ impl Remote {
         endpoint: EndpointId,
     ) -> Result<(), DriverError> {
         let request = EndpointCall::of(network, endpoint);
-        self.link.settle("Leave", &request).await?;
+        self.link.revert_pending("Leave", &request).await?;
         if self.done().joined.contains_key(&endpoint) {
             self.disconnect_outside(&request, endpoint).await;
             self.withdraw(network, endpoint).await;
@@ -203,7 +203,7 @@ impl Remote {
             // Plugins need not support this call.
             Err(CallError::NotImplemented { .. }) => Ok(()),
             Err(error) => {
-                if error.is_doubtful() {
+                if error.may_have_succeeded() {
                     let what = EndpointCall::of(endpoint.network, endpoint.id);
                     self.link.undo("RevokeExternalConnectivity", &what).await;
                 }
@@ -226,7 +226,7 @@ impl Remote {
     ) -> Result<(), DriverError> {
         self.leave_now(network, endpoint).await?;
         let request = EndpointCall::of(network, endpoint);
-        self.link.settle("DeleteEndpoint", &request).await?;
+        self.link.revert_pending("DeleteEndpoint", &request).await?;
         if !self.done().endpoints.contains_key(&endpoint) {
             return Ok(());
         }

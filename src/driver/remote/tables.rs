@@ -103,24 +103,26 @@ pub(super) fn notice(batch: &EventBatch<'_>) -> EventNotify {
         network: network_id(batch.network),
         stream: format!("{:016x}", batch.after.stream),
         after: batch.after.revision,
-        events: numbered.map(|(number, told)| event(number, told)).collect(),
+        events: numbered
+            .map(|(number, change)| event(number, change))
+            .collect(),
     }
 }
 
-fn event(revision: u64, told: &TableEvent) -> Event {
+fn event(revision: u64, change: &TableEvent) -> Event {
     let text = |value: &Option<Value>| Some(BASE64.encode(value.as_ref()?.as_bytes()));
     Event {
         revision,
-        kind: match (&told.previous, &told.value) {
+        kind: match (&change.previous, &change.value) {
             (None, Some(_)) => 1,
             (Some(_), Some(_)) => 2,
             (_, None) => 3,
         },
-        table_name: told.table.to_string(),
-        key: BASE64.encode(told.key.as_bytes()),
-        value: text(&told.value),
-        previous: text(&told.previous),
-        owner: told.owner.to_string(),
+        table_name: change.table.to_string(),
+        key: BASE64.encode(change.key.as_bytes()),
+        value: text(&change.value),
+        previous: text(&change.previous),
+        owner: change.owner.to_string(),
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) struct View {
     pub(super) caught_up: BTreeSet<u64>,
     pub(super) members: Members,
     /// Nodes with the minimum uptime for a vote.
-    pub(super) settled: BTreeSet<u64>,
+    pub(super) stable: BTreeSet<u64>,
     /// Nodes that have been down for too long.
     pub(super) gone: BTreeSet<u64>,
     /// Target number of voters; odd.
@@ -140,7 +140,7 @@ fn next_change(view: &View, voters: &BTreeSet<u64>) -> (Option<Step>, VotersWait
         if let Some(late) = newcomers.iter().find(lacks_log) {
             return (None, VotersWait::Log(NodeId(*late)));
         }
-        if let Some(new) = newcomers.iter().find(|id| !view.settled.contains(id)) {
+        if let Some(new) = newcomers.iter().find(|id| !view.stable.contains(id)) {
             return (None, VotersWait::Settled(NodeId(*new)));
         }
         if voters.is_empty() || !has_majority(view, voters) || !has_majority(view, &view.voters) {
@@ -184,7 +184,7 @@ pub(super) fn reason(view: &View, decision: &Decision, node: u64) -> VoterReason
     match () {
         () if is_down => VoterReason::Absent,
         () if shall_vote && !view.caught_up.contains(&node) => VoterReason::CatchingUp,
-        () if shall_vote && !view.settled.contains(&node) => VoterReason::Settling,
+        () if shall_vote && !view.stable.contains(&node) => VoterReason::Settling,
         () if shall_vote => VoterReason::Chosen,
         () if view.learners.contains(&node) => VoterReason::Standby,
         () => VoterReason::Spare,
@@ -220,7 +220,7 @@ fn candidates(view: &View, beside: &BTreeSet<u64>) -> Vec<u64> {
         let has_log = view.learners.contains(id) || view.voters.contains(id);
         (
             voters_in_zone(view, beside, id),
-            !view.settled.contains(id),
+            !view.stable.contains(id),
             !has_log,
             *id,
         )
@@ -278,8 +278,8 @@ fn least(view: &View, voters: &BTreeSet<u64>) -> Option<u64> {
 
 /// Moves one vote to a zone with fewer voters. Only while all voters are up and no other change is necessary.
 fn spread(view: &View, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
-    let is_calm = voters == view.voters && voters.iter().all(|id| is_up(view, id));
-    if !is_calm {
+    let is_stable = voters == view.voters && voters.iter().all(|id| is_up(view, id));
+    if !is_stable {
         return voters;
     }
     let (Some(from), Some(to)) = (
@@ -289,7 +289,7 @@ fn spread(view: &View, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
         return voters;
     };
     let better = voters_in_zone(view, &voters, &from) >= voters_in_zone(view, &voters, &to) + 2;
-    if from != view.us && better && view.settled.contains(&to) {
+    if from != view.us && better && view.stable.contains(&to) {
         voters.remove(&from);
         voters.insert(to);
     }

@@ -62,7 +62,7 @@ pub(super) struct Autopilot {
     pub(super) target: usize,
     pub(super) every: Duration,
     pub(super) gone_after: Duration,
-    pub(super) settled_after: Duration,
+    pub(super) min_uptime: Duration,
     /// `None` unless this node is the leader.
     pub(super) autopilot_view: watch::Sender<Option<AutopilotView>>,
     /// Notified when this node must transfer its leadership.
@@ -106,9 +106,11 @@ impl Autopilot {
             note_states(&mut since, &members, now);
             let released = self.released.borrow_and_update().clone();
             members.all.retain(|id| !released.contains(*id, now));
-            let look = self.look(members, &since, now);
-            let step = look.as_ref().and_then(|look| look.decision.step.clone());
-            self.autopilot_view.send_replace(look);
+            let current = self.current(members, &since, now);
+            let step = current
+                .as_ref()
+                .and_then(|current| current.decision.step.clone());
+            self.autopilot_view.send_replace(current);
             if let Some(step) = step {
                 self.take(step).await;
             }
@@ -116,7 +118,7 @@ impl Autopilot {
     }
 
     /// Collects the input and decides, if this node is the leader.
-    fn look(
+    fn current(
         &self,
         members: Members,
         since: &BTreeMap<u64, (bool, Instant)>,
@@ -150,7 +152,7 @@ impl Autopilot {
                 .map(|(id, _)| *id)
                 .collect(),
             members,
-            settled: longer_than(true, self.settled_after),
+            stable: longer_than(true, self.min_uptime),
             gone: longer_than(false, self.gone_after),
             target: self.target,
         };
@@ -166,7 +168,7 @@ impl Autopilot {
     /// Returns the role of each node and its start time, which is kept while the role does not change.
     fn roles(&self, view: &View, now: Instant) -> BTreeMap<u64, (VoterRole, Instant)> {
         let before = self.autopilot_view.borrow();
-        let before = before.as_ref().map(|look| &look.roles);
+        let before = before.as_ref().map(|current| &current.roles);
         let of = |id: &u64| {
             let role = report::role(view, *id);
             let known = before.and_then(|roles| roles.get(id));

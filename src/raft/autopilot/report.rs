@@ -74,8 +74,12 @@ pub(super) fn role(view: &View, node: u64) -> VoterRole {
 }
 
 /// Returns the leader's report.
-pub(crate) fn leader_report(look: &AutopilotView, metrics: &Metrics, now: Instant) -> VotersReport {
-    let view = &look.view;
+pub(crate) fn leader_report(
+    current: &AutopilotView,
+    metrics: &Metrics,
+    now: Instant,
+) -> VotersReport {
+    let view = &current.view;
     let for_ms = |since: Instant| millis(now.saturating_duration_since(since));
     let last = metrics.last_log_index.unwrap_or(0);
     let behind = |id: u64| {
@@ -88,19 +92,19 @@ pub(crate) fn leader_report(look: &AutopilotView, metrics: &Metrics, now: Instan
     let report = |id: &u64| VoterReport {
         node: NodeId(*id),
         role: role(view, *id),
-        role_for_ms: look.roles.get(id).map(|(_, since)| for_ms(*since)),
+        role_for_ms: current.roles.get(id).map(|(_, since)| for_ms(*since)),
         up: *id == view.us || view.members.alive.contains(id),
-        state_for_ms: look.since.get(id).map(|(_, since)| for_ms(*since)),
+        state_for_ms: current.since.get(id).map(|(_, since)| for_ms(*since)),
         behind: behind(*id),
         zone: view.members.zones.get(id).cloned(),
-        reason: reason(view, &look.decision, *id),
+        reason: reason(view, &current.decision, *id),
     };
     let nodes = view.members.all.union(&view.voters);
     VotersReport {
         leader: Some(NodeId(view.us)),
         term: metrics.current_term,
         wanted: view.target,
-        wait: look.decision.wait,
+        wait: current.decision.wait,
         nodes: nodes.map(report).collect(),
     }
 }

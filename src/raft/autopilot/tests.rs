@@ -22,7 +22,7 @@ fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> View {
         voters: set(voters),
         learners: set(learners),
         caught_up: set(voters).union(&set(learners)).copied().collect(),
-        settled: set(alive),
+        stable: set(alive),
         members: Members {
             alive: set(alive),
             all: set(all),
@@ -36,10 +36,10 @@ fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> View {
 #[test]
 fn second_node_becomes_learner() {
     let lone = view(&[1], &[], &[1, 2], &[1, 2]);
-    let settled = view(&[1], &[2], &[1, 2], &[1, 2]);
+    let stable = view(&[1], &[2], &[1, 2], &[1, 2]);
 
     assert_eq!(step(&lone), Some(Step::AddLearner(2)));
-    assert_eq!(step(&settled), None);
+    assert_eq!(step(&stable), None);
 }
 
 #[test]
@@ -135,10 +135,10 @@ fn unneeded_learner_is_removed() {
 #[test]
 fn node_becomes_voter_only_after_the_minimum_uptime() {
     let mut view = view(&[1], &[2, 3], &[1, 2, 3], &[1, 2, 3]);
-    view.settled = set(&[1, 2]);
+    view.stable = set(&[1, 2]);
 
     let early = decide(&view);
-    view.settled = set(&[1, 2, 3]);
+    view.stable = set(&[1, 2, 3]);
     let later = decide(&view);
 
     assert_eq!(
@@ -152,7 +152,7 @@ fn node_becomes_voter_only_after_the_minimum_uptime() {
 fn node_with_the_minimum_uptime_is_preferred() {
     let mut view = view(&[1, 2, 3], &[], &[1, 2, 4, 5], &[1, 2, 3, 4, 5]);
     view.gone = set(&[3]);
-    view.settled = set(&[1, 2, 5]);
+    view.stable = set(&[1, 2, 5]);
 
     assert_eq!(step(&view), Some(Step::AddLearner(5)));
 }
@@ -275,7 +275,7 @@ fn disturb(world: &mut View, node: u64, event: u8) {
         }
         1 => {
             world.members.alive.remove(&node);
-            world.settled.remove(&node);
+            world.stable.remove(&node);
         }
         2 if down => {
             world.gone.insert(node);
@@ -287,7 +287,7 @@ fn disturb(world: &mut View, node: u64, event: u8) {
             world.caught_up.insert(node);
         }
         5 if !down => {
-            world.settled.insert(node);
+            world.stable.insert(node);
         }
         _ => {}
     }
@@ -313,7 +313,7 @@ fn take(world: &mut View) -> Result<(), TestCaseError> {
                 prop_assert!(up * 2 > old_or_new.len(), "{:?} of {:?}", up, old_or_new);
             }
             for new in voters.difference(&world.voters) {
-                let ready = world.caught_up.contains(new) && world.settled.contains(new);
+                let ready = world.caught_up.contains(new) && world.stable.contains(new);
                 prop_assert!(ready && !world.gone.contains(new), "{}", new);
             }
             prop_assert!(voters.contains(&world.us) && voters.len() <= world.target);

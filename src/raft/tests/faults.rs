@@ -70,7 +70,7 @@ async fn power_failure_loses_no_acknowledged_vote_or_entry() {
         ] {
             let disk = disk.after_power_cut(kept);
             let store = disk.store(directory.path()).unwrap();
-            let there = look(&store).await;
+            let there = inspect(&store).await;
 
             let is_one_of_two = there == answered || Some(&there) == then.as_ref();
             assert!(
@@ -144,7 +144,7 @@ async fn crash_during_the_installation_of_a_snapshot_keeps_the_log() {
     });
 
     purged.unwrap();
-    let installed = look(&store).await;
+    let installed = inspect(&store).await;
     assert_eq!(installed.log, []);
     assert_eq!(installed.purged, meta.last_log_id);
     assert_eq!(restart(directory, &crashed).await, (10, 10));
@@ -163,7 +163,7 @@ async fn log_is_kept_if_the_installation_of_a_snapshot_fails() {
     let purged = log.purge(log_id(1, 0, 20)).await;
 
     assert!(purged.is_err());
-    assert_eq!(look(&store).await.log, ids(3, 10));
+    assert_eq!(inspect(&store).await.log, ids(3, 10));
 }
 
 /// Release 0.1.0 deletes the log first.
@@ -227,7 +227,7 @@ fn ids(first: u64, last: u64) -> Vec<LogId> {
     (first..=last).map(|index| log_id(1, 0, index)).collect()
 }
 
-async fn look(store: &Store) -> StateOnDisk {
+async fn inspect(store: &Store) -> StateOnDisk {
     let mut log = log_store(store);
     let entries = log.try_get_log_entries(..).await.unwrap();
     StateOnDisk {

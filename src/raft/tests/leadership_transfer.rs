@@ -80,9 +80,9 @@ async fn former_leader_can_become_leader_again() {
     let next = rig.leader().unwrap();
     rig.create(leader, "between").await;
     let again = rig.raft(next).transfer_leadership(NodeId(next)).await;
-    let nobody = rig.raft(other).transfer_leadership(NodeId(99)).await;
+    let unknown = rig.raft(other).transfer_leadership(NodeId(99)).await;
 
-    assert!(transferred && again && nobody);
+    assert!(transferred && again && unknown);
     assert_ne!(next, leader);
     rig.until("the third term has started", || {
         let third = |node: u64| rig.raft(node).status().term == term + 2;

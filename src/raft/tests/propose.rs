@@ -53,12 +53,12 @@ async fn proposal_with_a_lost_answer_is_applied_once_and_reported_as_timeout() {
     rig.propose_within(Duration::from_secs(2));
     rig.found(3).await;
     let leader = rig.leader().unwrap();
-    let asks = (1..=3).find(|node| *node != leader).unwrap();
-    for other in (1..=3).filter(|other| *other != asks) {
-        rig.set_fault(asks, other, Some(ConnectionFault::AnswerLost));
+    let proposer = (1..=3).find(|node| *node != leader).unwrap();
+    for other in (1..=3).filter(|other| *other != proposer) {
+        rig.set_fault(proposer, other, Some(ConnectionFault::AnswerLost));
     }
 
-    let answer = rig.raft(asks).propose(network("app")).await;
+    let answer = rig.raft(proposer).propose(network("app")).await;
 
     assert_eq!(answer, Err(ProposeError::Timeout));
     assert_eq!(rig.networks(leader), ["app".to_owned()].into());
@@ -70,12 +70,12 @@ async fn proposal_without_a_reachable_node_is_not_applied() {
     rig.propose_within(Duration::from_secs(2));
     rig.found(3).await;
     let leader = rig.leader().unwrap();
-    let asks = (1..=3).find(|node| *node != leader).unwrap();
-    for other in (1..=3).filter(|other| *other != asks) {
-        rig.set_fault(asks, other, Some(ConnectionFault::Blocked));
+    let proposer = (1..=3).find(|node| *node != leader).unwrap();
+    for other in (1..=3).filter(|other| *other != proposer) {
+        rig.set_fault(proposer, other, Some(ConnectionFault::Blocked));
     }
 
-    let answer = rig.raft(asks).propose(network("app")).await;
+    let answer = rig.raft(proposer).propose(network("app")).await;
 
     assert_eq!(answer, Err(ProposeError::NoLeader));
     assert!(rig.networks(leader).is_empty());
@@ -153,12 +153,12 @@ async fn error_names_a_leader_that_cannot_decode_the_proposal() {
     let mut rig = RaftRig::new(3, LEASE);
     rig.found(3).await;
     let leader = rig.leader().unwrap();
-    let asks = (1..=3).find(|node| *node != leader).unwrap();
-    for other in (1..=3).filter(|other| *other != asks) {
-        rig.set_fault(asks, other, Some(ConnectionFault::OldVersion));
+    let proposer = (1..=3).find(|node| *node != leader).unwrap();
+    for other in (1..=3).filter(|other| *other != proposer) {
+        rig.set_fault(proposer, other, Some(ConnectionFault::OldVersion));
     }
 
-    let answer = rig.raft(asks).propose(network("app")).await;
+    let answer = rig.raft(proposer).propose(network("app")).await;
 
     assert_eq!(answer, Err(ProposeError::Older(NodeId(leader))));
 }
@@ -170,19 +170,19 @@ async fn action_that_a_voter_cannot_decode_is_rejected_and_the_voter_is_named() 
     rig.found(3).await;
     let leader = rig.leader().unwrap();
     let old = (1..=3).find(|node| *node != leader).unwrap();
-    let asks = (1..=3).find(|node| ![leader, old].contains(node)).unwrap();
-    let tell = |version| {
+    let proposer = (1..=3).find(|node| ![leader, old].contains(node)).unwrap();
+    let set_version = |version| {
         for node in 1..=3 {
             let versions = BTreeMap::from([(NodeId(old), version)]);
             rig.raft(node).set_versions(versions);
         }
     };
 
-    tell(Action::ForceCaRotation.version() - 1);
-    let early = rig.raft(asks).propose(Action::ForceCaRotation).await;
-    rig.create(asks, "app").await;
-    tell(ACTIONS_VERSION);
-    let late = rig.raft(asks).propose(Action::ForceCaRotation).await;
+    set_version(Action::ForceCaRotation.version() - 1);
+    let early = rig.raft(proposer).propose(Action::ForceCaRotation).await;
+    rig.create(proposer, "app").await;
+    set_version(ACTIONS_VERSION);
+    let late = rig.raft(proposer).propose(Action::ForceCaRotation).await;
 
     assert_eq!(early, Err(ProposeError::Older(NodeId(old))));
     let changed = AllocatorError::AuthoritiesChanged;

@@ -32,7 +32,7 @@ async fn survivor_keeps_the_committed_state_and_ignores_the_lost_voters() {
         rig.kill(node).await;
     }
 
-    let found = Recovery::look(rig.store(2), NodeId(2)).unwrap();
+    let found = Recovery::inspect(rig.store(2), NodeId(2)).unwrap();
     assert_eq!(found.others().len(), 4);
     assert_eq!(found.state(), &before);
     let keep = BTreeSet::from([NodeId(3)]);
@@ -98,25 +98,25 @@ async fn recovery_works_once_and_only_on_a_node_with_the_log() {
     let directory = tempfile::tempdir().unwrap();
     let empty = Store::open(directory.path()).unwrap();
 
-    let nowhere = Recovery::look(&empty, NodeId(9));
-    let stranger = Recovery::look(rig.store(1), NodeId(9));
+    let nowhere = Recovery::inspect(&empty, NodeId(9));
+    let foreign = Recovery::inspect(rig.store(1), NodeId(9));
     let keep = BTreeSet::from([NodeId(9)]);
-    let found = Recovery::look(rig.store(1), NodeId(1)).unwrap();
+    let found = Recovery::inspect(rig.store(1), NodeId(1)).unwrap();
     let kept = found.perform(rig.store(1), &keep, NOW);
 
     assert!(matches!(nowhere, Err(RecoverError::NoLog)), "{nowhere:?}");
     assert!(
-        matches!(stranger, Err(RecoverError::NoVoter(_))),
-        "{stranger:?}"
+        matches!(foreign, Err(RecoverError::NoVoter(_))),
+        "{foreign:?}"
     );
     assert!(
         matches!(kept, Err(RecoverError::NotVoting(NodeId(9)))),
         "{kept:?}"
     );
-    let found = Recovery::look(rig.store(1), NodeId(1)).unwrap();
+    let found = Recovery::inspect(rig.store(1), NodeId(1)).unwrap();
     assert!(!found.is_done());
     found.perform(rig.store(1), &BTreeSet::new(), NOW).unwrap();
-    let again = Recovery::look(rig.store(1), NodeId(1)).unwrap();
+    let again = Recovery::inspect(rig.store(1), NodeId(1)).unwrap();
     assert!(again.is_done());
     assert_eq!(again.state().members().len(), 1);
 }

@@ -139,7 +139,7 @@ impl RaftRig {
             faults: Arc::clone(&self.faults),
             pages: Arc::clone(&self.pages),
         };
-        let (raft, _news) = Raft::start(RaftConfig {
+        let (raft, _updates) = Raft::start(RaftConfig {
             node: NodeId(node),
             store: self.store(node).clone(),
             transport: Arc::new(wire),

@@ -44,11 +44,11 @@ async fn snapshot_transfer_continues_after_a_leader_change() {
     rig.start(late).await;
     rig.until("the first chunks have been sent", || rig.pages() == 2)
         .await;
-    let amid = rig.networks(late);
+    let during = rig.networks(late);
     rig.kill(leader).await;
     rig.limit_pages(usize::MAX);
 
-    assert!(amid.len() < NETWORKS, "{amid:?}");
+    assert!(during.len() < NETWORKS, "{during:?}");
     rig.until(
         "the late voter has all networks from the next leader",
         || rig.leader() == Some(other) && rig.networks(late).len() == NETWORKS,

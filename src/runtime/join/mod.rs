@@ -126,14 +126,14 @@ pub enum JoinError {
 
 /// The seeds that have failed so far.
 #[derive(Default)]
-struct Tried {
+struct SeedAttempt {
     /// The last error of each.
     errors: Vec<(SocketAddr, String)>,
     /// Those that belong to another cluster.
     foreign: Vec<SocketAddr>,
 }
 
-impl Tried {
+impl SeedAttempt {
     /// Stores the last error of a seed.
     fn note(&mut self, seed: SocketAddr, why: String) {
         tracing::debug!(%seed, why, "join attempt failed");
@@ -232,15 +232,15 @@ pub async fn join_logged(
             (seed, after, attempt(seed, connector, request, until).await)
         }
     };
-    let mut tried = Tried::default();
-    let mut unasked = seeds.iter().copied();
+    let mut tried = SeedAttempt::default();
+    let mut remaining = seeds.iter().copied();
     let mut asked = FuturesUnordered::new();
     loop {
-        if let Some(seed) = unasked.next() {
+        if let Some(seed) = remaining.next() {
             asked.push(ask(seed, Duration::ZERO));
         }
         let answered = async {
-            match unasked.len() {
+            match remaining.len() {
                 0 => Ok(asked.next().await),
                 _ => timeout(NEXT_SEED_AFTER, asked.next()).await,
             }

@@ -19,7 +19,7 @@ use crate::{
     },
     streams::{
         Caller, Dialer, Handler, Limits, Refusal,
-        testing::{Answer, Cluster, Listening, PATIENCE, now},
+        testing::{Answer, Cluster, Listening, TIME_LIMIT, now},
     },
     trust::{CertifiedName, NodeKey, VALID_FOR, secrets_match},
 };
@@ -32,7 +32,7 @@ async fn join_with_valid_token_returns_credentials_that_other_members_accept() {
     let token = token(&cluster);
     let leader = leader(&cluster, &token, |_| Ok(())).await;
 
-    let admission = join(&[leader.addr], &token, &newcomer(), PATIENCE, &mut rng())
+    let admission = join(&[leader.addr], &token, &newcomer(), TIME_LIMIT, &mut rng())
         .await
         .unwrap();
 
@@ -52,7 +52,7 @@ async fn join_with_valid_token_returns_credentials_that_other_members_accept() {
         leader.addr,
         Service::Sync,
         Bytes::new(),
-        PATIENCE,
+        TIME_LIMIT,
     );
     assert_eq!(answer.await.unwrap(), "node 0000000000000005");
 }
@@ -110,7 +110,7 @@ async fn temporary_refusals_are_retried() {
     })
     .await;
 
-    let admission = join(&[leader.addr], &token, &newcomer(), PATIENCE, &mut rng()).await;
+    let admission = join(&[leader.addr], &token, &newcomer(), TIME_LIMIT, &mut rng()).await;
 
     assert!(admission.is_ok(), "{admission:?}");
     assert_eq!(leader.tls.stats().answered, 3);
@@ -120,11 +120,11 @@ async fn temporary_refusals_are_retried() {
 async fn unreachable_and_foreign_seeds_are_skipped() {
     let (cluster, other) = (Cluster::new(7), Cluster::new(7));
     let token = token(&cluster);
-    let stranger = Listening::echo(other.tls(1), Limits::default()).await;
+    let foreign = Listening::echo(other.tls(1), Limits::default()).await;
     let leader = leader(&cluster, &token, |_| Ok(())).await;
-    let seeds = [nobody().await, stranger.addr, leader.addr];
+    let seeds = [closed_port().await, foreign.addr, leader.addr];
 
-    let admission = join(&seeds, &token, &newcomer(), PATIENCE, &mut rng()).await;
+    let admission = join(&seeds, &token, &newcomer(), TIME_LIMIT, &mut rng()).await;
 
     assert_eq!(admission.unwrap().seed, leader.addr);
 }
@@ -161,7 +161,7 @@ async fn timeout_error_contains_the_last_error_of_each_seed() {
     let cluster = Cluster::new(7);
     let token = token(&cluster);
     let leaderless = leader(&cluster, &token, |_| Err(JoinRefusal::NoLeader)).await;
-    let down = nobody().await;
+    let down = closed_port().await;
     let seeds = [down, leaderless.addr];
 
     let gave_up = join(&seeds, &token, &newcomer(), SHORT, &mut rng()).await;
@@ -324,7 +324,7 @@ async fn older_member_that_cannot_replace_a_node_is_reported() {
         ..newcomer()
     };
 
-    let refused = join(&[leader.addr], &token, &replacing, PATIENCE, &mut rng()).await;
+    let refused = join(&[leader.addr], &token, &replacing, TIME_LIMIT, &mut rng()).await;
 
     let refused = refused.unwrap_err().to_string();
     assert!(
@@ -427,13 +427,13 @@ fn joined(cluster: &Cluster, cert_der: Vec<u8>) -> Joined {
 
 /// Joins and returns the expected error.
 async fn refusal(seeds: &[SocketAddr], token: &Token) -> JoinError {
-    join(seeds, token, &newcomer(), PATIENCE, &mut rng())
+    join(seeds, token, &newcomer(), TIME_LIMIT, &mut rng())
         .await
         .unwrap_err()
 }
 
 /// Returns an address on which no program listens.
-async fn nobody() -> SocketAddr {
+async fn closed_port() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap()
 }

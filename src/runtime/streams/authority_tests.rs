@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::{
     Dialer, Limits, Service, StreamError, Tls,
-    testing::{Cluster, Listening, PATIENCE, now, until},
+    testing::{Cluster, Listening, TIME_LIMIT, now, until},
 };
 use crate::{
     core::{
@@ -120,7 +120,7 @@ async fn removing_a_ca_closes_connections_that_were_accepted_before() {
             server.addr,
             Service::Raft,
             Bytes::new(),
-            PATIENCE,
+            TIME_LIMIT,
         )
     };
     called().await.unwrap();
@@ -158,7 +158,7 @@ async fn adding_a_ca_keeps_open_connections() {
             server.addr,
             Service::Raft,
             Bytes::new(),
-            PATIENCE,
+            TIME_LIMIT,
         )
     };
     called().await.unwrap();
@@ -173,6 +173,6 @@ async fn call(from: &Tls, to: &Listening) -> Result<Bytes, StreamError> {
     let dialer = Dialer::new(from.clone(), &Limits::default());
     let peer = to.tls.node();
     dialer
-        .call(peer, to.addr, Service::Raft, Bytes::new(), PATIENCE)
+        .call(peer, to.addr, Service::Raft, Bytes::new(), TIME_LIMIT)
         .await
 }

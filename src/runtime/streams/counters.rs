@@ -23,7 +23,7 @@ pub enum Reason {
     /// The limit of connections was reached.
     TooManyConnections,
     /// The limit of connections without a client certificate was reached.
-    TooManyStrangers,
+    TooManyAnonymous,
     /// The handshake failed: no TLS 1.3, or the caller closed the connection.
     Handshake,
     /// The caller's certificate does not contain the name of a node, or is not a node certificate.
@@ -60,7 +60,7 @@ impl Reason {
     /// All reasons.
     pub const ALL: [Self; 17] = [
         Self::TooManyConnections,
-        Self::TooManyStrangers,
+        Self::TooManyAnonymous,
         Self::Handshake,
         Self::Certificate,
         Self::CertificateNotValidNow,
@@ -82,7 +82,7 @@ impl Reason {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::TooManyConnections => "too_many_connections",
-            Self::TooManyStrangers => "too_many_strangers",
+            Self::TooManyAnonymous => "too_many_strangers",
             Self::Handshake => "handshake",
             Self::Certificate => "certificate",
             Self::CertificateNotValidNow => "certificate_not_valid_now",
@@ -119,7 +119,7 @@ impl Reason {
                 "it rejects this node's certificate: its token belongs to another cluster or to a replaced certificate authority, or it was down during the replacement, or the clocks differ",
             ),
             Self::TooManyConnections
-            | Self::TooManyStrangers
+            | Self::TooManyAnonymous
             | Self::Handshake
             | Self::SlowHandshake
             | Self::SlowFrame

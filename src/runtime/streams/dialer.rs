@@ -31,7 +31,7 @@ struct Shared {
     tls: Tls,
     pool: Arc<Mutex<Pool>>,
     /// When a rejected certificate was last logged.
-    told: Mutex<Option<Instant>>,
+    logged_at: Mutex<Option<Instant>>,
     /// One semaphore for each service, so that slow proposals cannot block the leader's heartbeats.
     permits: [Semaphore; Service::ALL.len()],
     /// Closes expired idle connections. Stops when the last clone is dropped.
@@ -53,7 +53,7 @@ impl Dialer {
             shared: Arc::new(Shared {
                 tls,
                 pool,
-                told: Mutex::default(),
+                logged_at: Mutex::default(),
                 permits: Service::ALL.map(|_| Semaphore::new(limits.calls)),
                 _reaper: reaper,
             }),
@@ -102,11 +102,11 @@ impl Dialer {
     /// Returns whether to log a rejected certificate. Every call may fail for this reason, so the log lines are
     /// limited.
     fn may_log(&self) -> bool {
-        with(&self.shared.told, |told| {
+        with(&self.shared.logged_at, |logged_at| {
             let now = Instant::now();
-            let is_due = told.is_none_or(|told| now - told >= LOG_EVERY);
+            let is_due = logged_at.is_none_or(|logged_at| now - logged_at >= LOG_EVERY);
             if is_due {
-                *told = Some(now);
+                *logged_at = Some(now);
             }
             is_due
         })
@@ -272,7 +272,7 @@ async fn reap(pool: Arc<Mutex<Pool>>, idle_for: Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::streams::testing::{Cluster, Listening, PATIENCE, until};
+    use crate::streams::testing::{Cluster, Listening, TIME_LIMIT, until};
 
     #[tokio::test]
     async fn idle_connection_is_closed_after_the_timeout() {
@@ -347,7 +347,7 @@ mod tests {
 
     async fn call(dialer: &Dialer, server: &Listening) {
         let (to, addr) = (server.tls.node(), server.addr);
-        let answer = dialer.call(to, addr, Service::Raft, Bytes::new(), PATIENCE);
+        let answer = dialer.call(to, addr, Service::Raft, Bytes::new(), TIME_LIMIT);
         answer.await.unwrap();
     }
 }

@@ -12,7 +12,7 @@ use crate::core::wire::codec;
 pub const BODY_MAX: usize = 16 * 1024 * 1024;
 
 /// Maximum size of a request without a client certificate.
-pub const STRANGER_BODY_MAX: usize = 64 * 1024;
+pub const ANONYMOUS_BODY_MAX: usize = 64 * 1024;
 
 // The decoder must accept the body of every frame.
 const _: () = assert!(BODY_MAX <= codec::DECODE_MAX && BODY_MAX <= u32::MAX as usize);
@@ -24,8 +24,8 @@ pub(super) const HEADER: usize = 6;
 const RECORD_MAX: usize = 16 * 1024;
 
 /// Buffer space to reserve before a read: small between frames, larger within a body.
-const ROOM_IDLE: usize = 1024;
-const ROOM_BODY: usize = 32 * 1024;
+const IDLE_CAPACITY: usize = 1024;
+const BODY_CAPACITY: usize = 32 * 1024;
 
 /// Status of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -121,7 +121,7 @@ impl FrameReader {
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
     ) -> Result<(), FrameError> {
-        if self.unread.is_empty() && self.fill(stream, ROOM_IDLE).await? == 0 {
+        if self.unread.is_empty() && self.fill(stream, IDLE_CAPACITY).await? == 0 {
             return Err(FrameError::Closed);
         }
         Ok(())
@@ -141,11 +141,12 @@ impl FrameReader {
             if let Some(header) = self.header(limit)? {
                 break header;
             }
-            self.fill_amid(stream, ROOM_IDLE).await?;
+            self.fill_within_frame(stream, IDLE_CAPACITY).await?;
         };
         while self.unread.len() < HEADER + len {
             let missing = HEADER + len - self.unread.len();
-            self.fill_amid(stream, missing.min(ROOM_BODY)).await?;
+            self.fill_within_frame(stream, missing.min(BODY_CAPACITY))
+                .await?;
         }
         self.unread.advance(HEADER);
         let body = self.unread.split_to(len).freeze();
@@ -171,7 +172,7 @@ impl FrameReader {
         Ok(Some((code, len)))
     }
 
-    async fn fill_amid(
+    async fn fill_within_frame(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
         room: usize,
@@ -267,7 +268,7 @@ mod tests {
         let read = reader.read(&mut &bytes[..], BODY_MAX).await;
 
         assert!(matches!(read, Err(FrameError::Truncated)));
-        assert!(reader.unread.capacity() <= 2 * ROOM_BODY);
+        assert!(reader.unread.capacity() <= 2 * BODY_CAPACITY);
     }
 
     #[tokio::test]

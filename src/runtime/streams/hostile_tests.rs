@@ -12,10 +12,10 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 
 use super::{
-    BODY_MAX, Dialer, Limits, Reason, STRANGER_BODY_MAX, Service,
+    ANONYMOUS_BODY_MAX, BODY_MAX, Dialer, Limits, Reason, Service,
     frame::{HEADER, Status},
     pinned,
-    testing::{Answer, Cluster, Listening, PATIENCE, raw, until},
+    testing::{Answer, Cluster, Listening, TIME_LIMIT, raw, until},
 };
 use crate::core::wire::versions::{NEWEST, OLDEST};
 
@@ -40,9 +40,9 @@ async fn frame_with_excessive_length_is_rejected_after_its_header() {
 #[tokio::test]
 async fn callers_without_certificate_have_a_smaller_size_limit() {
     let (cluster, server) = served(Limits::default()).await;
-    let mut stream = stranger(&cluster, &server).await;
+    let mut stream = anonymous(&cluster, &server).await;
 
-    let too_long = header_in(OLDEST, Service::Join as u8, STRANGER_BODY_MAX + 1);
+    let too_long = header_in(OLDEST, Service::Join as u8, ANONYMOUS_BODY_MAX + 1);
     stream.write_all(&too_long).await.unwrap();
     read_to_end(&mut stream).await;
 
@@ -155,7 +155,7 @@ async fn slow_request_times_out() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let cut: std::io::Result<()> = tokio::time::timeout(PATIENCE, drip).await.unwrap();
+    let cut: std::io::Result<()> = tokio::time::timeout(TIME_LIMIT, drip).await.unwrap();
 
     assert!(cut.is_err());
     ends_with(&cluster, &server, Reason::SlowFrame).await;
@@ -164,11 +164,11 @@ async fn slow_request_times_out() {
 #[tokio::test]
 async fn caller_without_certificate_and_request_times_out() {
     let limits = Limits {
-        stranger_within: Duration::from_millis(30),
+        anonymous_within: Duration::from_millis(30),
         ..Limits::default()
     };
     let (cluster, server) = served(limits).await;
-    let mut stream = stranger(&cluster, &server).await;
+    let mut stream = anonymous(&cluster, &server).await;
 
     read_to_end(&mut stream).await;
 
@@ -235,7 +235,7 @@ async fn connections_above_the_limit_are_closed_until_others_end() {
 #[tokio::test]
 async fn callers_without_certificate_do_not_use_up_the_connections_of_members() {
     let limits = Limits {
-        strangers: 1,
+        anonymous_clients: 1,
         ..Limits::default()
     };
     let (cluster, server) = served(limits).await;
@@ -244,16 +244,16 @@ async fn callers_without_certificate_do_not_use_up_the_connections_of_members() 
         assert!(is_served(member, &server).await);
     }
 
-    let stranger = stranger(&cluster, &server).await;
+    let anonymous = anonymous(&cluster, &server).await;
     let mut further = TcpStream::connect(server.addr).await.unwrap();
     read_to_end(&mut further).await;
     for member in &members {
         assert!(is_served(member, &server).await);
     }
-    drop(stranger);
+    drop(anonymous);
     until(|| server.tls.stats().open == 2).await;
 
-    ends_with(&cluster, &server, Reason::TooManyStrangers).await;
+    ends_with(&cluster, &server, Reason::TooManyAnonymous).await;
 }
 
 async fn served(limits: Limits) -> (Cluster, Listening) {
@@ -263,7 +263,7 @@ async fn served(limits: Limits) -> (Cluster, Listening) {
 }
 
 /// Connects without a client certificate.
-async fn stranger(cluster: &Cluster, server: &Listening) -> TlsStream<TcpStream> {
+async fn anonymous(cluster: &Cluster, server: &Listening) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let name = "any.node.weft".try_into().unwrap();
     let connector = pinned(cluster.ca.digest(), None);
@@ -273,7 +273,7 @@ async fn stranger(cluster: &Cluster, server: &Listening) -> TlsStream<TcpStream>
 async fn is_served(dialer: &Dialer, server: &Listening) -> bool {
     let request = Bytes::from_static(b"still there?");
     let (to, addr) = (server.tls.node(), server.addr);
-    let answer = dialer.call(to, addr, Service::Raft, request.clone(), PATIENCE);
+    let answer = dialer.call(to, addr, Service::Raft, request.clone(), TIME_LIMIT);
     answer.await.unwrap() == request
 }
 
@@ -289,7 +289,7 @@ fn header_in(version: u8, code: u8, len: usize) -> [u8; HEADER] {
 /// Reads until the node closes the connection, with or without an error.
 async fn read_to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut bytes));
+    let read = tokio::time::timeout(TIME_LIMIT, stream.read_to_end(&mut bytes));
     let _politely_or_not = read.await.expect("the node did not close the connection");
     bytes
 }

@@ -20,7 +20,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    BODY_MAX, Caller, Handler, Limits, Reason, Refusal, STRANGER_BODY_MAX, Service, Tls,
+    ANONYMOUS_BODY_MAX, BODY_MAX, Caller, Handler, Limits, Reason, Refusal, Service, Tls,
     counters::Counted,
     frame::{self, Frame, FrameError, FrameReader, Status},
     tls::{handshake_reason, tls_error, version},
@@ -59,9 +59,9 @@ pub async fn serve_within(
     let listener_state = Arc::new(ListenerState {
         handler,
         connections: Arc::new(Semaphore::new(limits.connections)),
-        strangers: Arc::new(Semaphore::new(limits.strangers)),
+        anonymous_clients: Arc::new(Semaphore::new(limits.anonymous_clients)),
         joins: Mutex::new(Bucket::full(&limits, Instant::now())),
-        told: Mutex::default(),
+        logged_at: Mutex::default(),
         tls,
         limits,
         shutdown,
@@ -91,10 +91,10 @@ struct ListenerState {
     limits: Limits,
     shutdown: CancellationToken,
     connections: Arc<Semaphore>,
-    strangers: Arc<Semaphore>,
+    anonymous_clients: Arc<Semaphore>,
     joins: Mutex<Bucket>,
     /// When each reason was last logged.
-    told: Mutex<BTreeMap<Reason, Instant>>,
+    logged_at: Mutex<BTreeMap<Reason, Instant>>,
 }
 
 /// What to do with the connection after a request.
@@ -124,13 +124,13 @@ impl ListenerState {
         let Ok(connection) = Arc::clone(&self.connections).try_acquire_owned() else {
             return self.refuse(addr, Reason::TooManyConnections);
         };
-        let Ok(stranger) = Arc::clone(&self.strangers).try_acquire_owned() else {
-            return self.refuse(addr, Reason::TooManyStrangers);
+        let Ok(anonymous) = Arc::clone(&self.anonymous_clients).try_acquire_owned() else {
+            return self.refuse(addr, Reason::TooManyAnonymous);
         };
         let listener_state = Arc::clone(self);
         connections.spawn(async move {
             let _connection = connection;
-            if let Err(reason) = listener_state.receive(stream, addr, stranger).await {
+            if let Err(reason) = listener_state.receive(stream, addr, anonymous).await {
                 listener_state.refuse(addr, reason);
             }
         });
@@ -150,11 +150,16 @@ impl ListenerState {
 
     /// Returns whether to log a reason. Any host can cause rejections, so the log lines are limited.
     fn may_log(&self, reason: Reason) -> bool {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged_at = self
+            .logged_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        let is_due = told.get(&reason).is_none_or(|at| now - *at >= LOG_EVERY);
+        let is_due = logged_at
+            .get(&reason)
+            .is_none_or(|at| now - *at >= LOG_EVERY);
         if is_due {
-            told.insert(reason, now);
+            logged_at.insert(reason, now);
         }
         is_due
     }
@@ -173,7 +178,7 @@ impl ListenerState {
         &self,
         stream: TcpStream,
         addr: SocketAddr,
-        stranger: OwnedSemaphorePermit,
+        anonymous: OwnedSemaphorePermit,
     ) -> Result<(), Reason> {
         let _open = self.tls.counters().open();
         let trusted = self.tls.drops();
@@ -187,14 +192,14 @@ impl ListenerState {
             .map_err(|error| handshake_reason(&error))?;
         match self.caller(&stream)? {
             Some(node) => {
-                drop(stranger);
+                drop(anonymous);
                 let caller = Caller {
                     node: Some(node),
                     addr,
                 };
                 self.serve_member(&mut stream, caller, trusted).await
             }
-            None => self.serve_stranger(&mut stream, addr).await,
+            None => self.serve_anonymous(&mut stream, addr).await,
         }
     }
 
@@ -213,7 +218,7 @@ impl ListenerState {
         caller: Caller,
         trusted: u64,
     ) -> Result<(), Reason> {
-        let mut reader = FrameReader::new(spoken(stream));
+        let mut reader = FrameReader::new(negotiated(stream));
         loop {
             let begun = tokio::select! {
                 begun = timeout(self.limits.silent_for, reader.begin(stream)) => begun,
@@ -222,7 +227,7 @@ impl ListenerState {
             match begun {
                 Ok(Ok(())) if self.tls.drops() != trusted => return Ok(()),
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => return end_between(&error),
+                Ok(Err(error)) => return idle_close_reason(&error),
                 Err(_silent_for_long) => return Ok(()),
             }
             let frame = timeout(self.limits.frame_within, reader.read(stream, BODY_MAX))
@@ -236,18 +241,18 @@ impl ListenerState {
     }
 
     /// Serves one request of a caller without a certificate.
-    async fn serve_stranger(&self, stream: &mut Stream, addr: SocketAddr) -> Result<(), Reason> {
-        let mut reader = FrameReader::new(spoken(stream));
+    async fn serve_anonymous(&self, stream: &mut Stream, addr: SocketAddr) -> Result<(), Reason> {
+        let mut reader = FrameReader::new(negotiated(stream));
         let read = async {
             reader.begin(stream).await?;
-            Ok(reader.read(stream, STRANGER_BODY_MAX).await)
+            Ok(reader.read(stream, ANONYMOUS_BODY_MAX).await)
         };
-        let read = timeout(self.limits.stranger_within, read)
+        let read = timeout(self.limits.anonymous_within, read)
             .await
             .map_err(|_elapsed| Reason::SlowFrame)?;
         let frame = match read {
             Ok(frame) => frame,
-            Err(error) => return end_between(&error),
+            Err(error) => return idle_close_reason(&error),
         };
         let caller = Caller { node: None, addr };
         self.respond(stream, caller, frame).await?;
@@ -279,7 +284,7 @@ impl ListenerState {
             return self.answer(stream, Status::UnknownService, &[]).await;
         };
         if caller.node.is_none() {
-            if !service.is_open_to_strangers() {
+            if !service.allows_anonymous() {
                 return self
                     .hang_up(stream, Status::CertificateNeeded, Reason::CertificateNeeded)
                     .await;
@@ -293,7 +298,7 @@ impl ListenerState {
         let answer = self.handler.call(caller, service, frame.body);
         match timeout(self.limits.answer_within, answer).await {
             Ok(answer) => {
-                let (status, body) = spell(answer);
+                let (status, body) = encode_result(answer);
                 self.answer(stream, status, &body).await
             }
             Err(_elapsed) => {
@@ -309,7 +314,7 @@ impl ListenerState {
         status: Status,
         body: &[u8],
     ) -> Result<Next, Reason> {
-        let code = (spoken(stream), status as u8);
+        let code = (negotiated(stream), status as u8);
         let written = frame::write(stream, code, body);
         match timeout(self.limits.frame_within, written).await {
             Ok(Ok(())) => {
@@ -327,7 +332,7 @@ impl ListenerState {
         status: Status,
         reason: Reason,
     ) -> Result<Next, Reason> {
-        let ours = spoken(stream);
+        let ours = negotiated(stream);
         self.answer(stream, status, &[ours]).await?;
         Err(reason)
     }
@@ -341,12 +346,12 @@ impl ListenerState {
 type Stream = TlsStream<Counted<TcpStream>>;
 
 /// Returns the negotiated version.
-fn spoken(stream: &Stream) -> u8 {
+fn negotiated(stream: &Stream) -> u8 {
     version(stream.get_ref().1.alpn_protocol())
 }
 
 /// Returns the status and body for the result of a handler.
-fn spell(answer: Result<Bytes, Refusal>) -> (Status, Bytes) {
+fn encode_result(answer: Result<Bytes, Refusal>) -> (Status, Bytes) {
     let refusal = match answer {
         Ok(body) if body.len() <= BODY_MAX => return (Status::Done, body),
         Ok(body) => Refusal(format!(
@@ -361,7 +366,7 @@ fn spell(answer: Result<Bytes, Refusal>) -> (Status, Bytes) {
 }
 
 /// Returns the reason to count when a connection ends between two requests: none, unless TLS failed.
-fn end_between(error: &FrameError) -> Result<(), Reason> {
+fn idle_close_reason(error: &FrameError) -> Result<(), Reason> {
     match error {
         FrameError::Io(error) if tls_error(error).is_some() => Err(Reason::Truncated),
         FrameError::Closed
@@ -427,7 +432,7 @@ mod tests {
 
     #[test]
     fn long_refusal_is_truncated_between_characters() {
-        let (status, body) = spell(Err(Refusal("é".repeat(2 * REFUSAL_MAX))));
+        let (status, body) = encode_result(Err(Refusal("é".repeat(2 * REFUSAL_MAX))));
 
         assert_eq!(status, Status::Refused);
         assert!(body.len() <= REFUSAL_MAX && std::str::from_utf8(&body).is_ok());
@@ -435,7 +440,7 @@ mod tests {
 
     #[test]
     fn response_above_the_size_limit_becomes_a_refusal() {
-        let (status, _) = spell(Ok(vec![0; BODY_MAX + 1].into()));
+        let (status, _) = encode_result(Ok(vec![0; BODY_MAX + 1].into()));
 
         assert_eq!(status, Status::Refused);
     }

@@ -49,7 +49,7 @@ pub use cluster_time::ClusterTime;
 pub(crate) use connection::Connection;
 pub use counters::{Reason, StreamStats};
 pub use dialer::Dialer;
-pub use frame::{BODY_MAX, STRANGER_BODY_MAX};
+pub use frame::{ANONYMOUS_BODY_MAX, BODY_MAX};
 pub use listener::{serve, serve_within};
 pub use tls::{Tls, check_seed};
 pub(crate) use {counters::Counters, tls::pinned};
@@ -90,7 +90,7 @@ impl Service {
         Self::ALL.into_iter().find(|service| *service as u8 == code)
     }
 
-    fn is_open_to_strangers(self) -> bool {
+    fn allows_anonymous(self) -> bool {
         self == Self::Join
     }
 }
@@ -149,11 +149,11 @@ pub struct Limits {
     pub connections: usize,
     /// Maximum number of accepted connections that have no client certificate or have not finished the handshake.
     /// Further ones are closed.
-    pub strangers: usize,
+    pub anonymous_clients: usize,
     /// Timeout of the handshake of an accepted connection.
     pub handshake_within: Duration,
     /// Timeout of the single request of a caller without a certificate, after the handshake.
-    pub stranger_within: Duration,
+    pub anonymous_within: Duration,
     /// Timeout for receiving a request, from its first byte, and for sending a response.
     pub frame_within: Duration,
     /// Timeout of the handler.
@@ -180,9 +180,9 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             connections: 1024,
-            strangers: 256,
+            anonymous_clients: 256,
             handshake_within: Duration::from_secs(5),
-            stranger_within: Duration::from_secs(5),
+            anonymous_within: Duration::from_secs(5),
             frame_within: Duration::from_secs(30),
             answer_within: Duration::from_secs(30),
             silent_for: Duration::from_secs(75),

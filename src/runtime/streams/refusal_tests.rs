@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     Dialer, Limits, Reason, Service, Tls,
-    testing::{Cluster, Listening, PATIENCE, until},
+    testing::{Cluster, Listening, TIME_LIMIT, until},
 };
 use crate::{
     core::model::{NodeId, UnixMillis},
@@ -73,7 +73,7 @@ async fn rejected_certificate_is_reported_on_both_sides_in_one_line() {
 
         let (asked_for, empty) = (NodeId(case.asked_for), Bytes::new());
         let answer = caller
-            .call(asked_for, called.addr, Service::Raft, empty, PATIENCE)
+            .call(asked_for, called.addr, Service::Raft, empty, TIME_LIMIT)
             .await;
 
         let line = answer.unwrap_err().to_string();

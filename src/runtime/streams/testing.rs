@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Long enough for a busy machine, and still a limit.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 pub(crate) fn now() -> UnixMillis {
     UnixMillis(UnixTime::now().as_secs() * 1000)
@@ -144,7 +144,7 @@ pub(crate) async fn until(true_now: impl Fn() -> bool) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting)
+    tokio::time::timeout(TIME_LIMIT, waiting)
         .await
         .expect("the condition did not become true");
 }

@@ -10,7 +10,7 @@ use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
 use super::{
     BODY_MAX, Caller, Connection, Counters, Dialer, Handler, Limits, Reason, Refusal, Service,
     StreamError, Tls, pinned,
-    testing::{Answer, Cluster, Listening, PATIENCE, now, until},
+    testing::{Answer, Cluster, Listening, TIME_LIMIT, now, until},
 };
 use crate::{
     core::{
@@ -23,10 +23,10 @@ use crate::{
 #[tokio::test]
 async fn member_is_identified_by_its_certificate() {
     let cluster = Cluster::new(1);
-    let tell = Answer(|caller: Caller, service, request: Bytes| {
+    let identify = Answer(|caller: Caller, service, request: Bytes| {
         Ok(format!("{:?} {service} {request:?}", caller.node).into())
     });
-    let server = Listening::start(cluster.tls(2), tell, Limits::default()).await;
+    let server = Listening::start(cluster.tls(2), identify, Limits::default()).await;
 
     let answer = call(&cluster.dialer(5), 2, server.addr, Service::Raft, "hello").await;
 
@@ -37,12 +37,12 @@ async fn member_is_identified_by_its_certificate() {
 #[tokio::test]
 async fn caller_without_certificate_may_only_join() {
     let cluster = Cluster::new(1);
-    let tell = Answer(|caller: Caller, _, _| Ok(format!("{:?}", caller.node).into()));
-    let server = Listening::start(cluster.tls(2), tell, Limits::default()).await;
+    let identify = Answer(|caller: Caller, _, _| Ok(format!("{:?}", caller.node).into()));
+    let server = Listening::start(cluster.tls(2), identify, Limits::default()).await;
 
-    let joined = stranger(&cluster, server.addr, Service::Join).await;
+    let joined = anonymous(&cluster, server.addr, Service::Join).await;
     for service in [Service::Sync, Service::Raft, Service::Propose] {
-        let refused = stranger(&cluster, server.addr, service).await;
+        let refused = anonymous(&cluster, server.addr, service).await;
 
         assert!(
             matches!(refused, Err(StreamError::NotOffered { .. })),
@@ -106,8 +106,8 @@ async fn node_id_is_returned_only_for_an_address_of_the_same_cluster() {
     let (ours, other) = (Cluster::new(1), Cluster::new(1));
     let server = Listening::echo(ours.tls(2), Limits::default()).await;
 
-    let known = ours.tls(5).node_at(server.addr, PATIENCE).await;
-    let foreign = other.tls(5).node_at(server.addr, PATIENCE).await;
+    let known = ours.tls(5).node_at(server.addr, TIME_LIMIT).await;
+    let foreign = other.tls(5).node_at(server.addr, TIME_LIMIT).await;
 
     assert_eq!(known.unwrap(), NodeId(2));
     assert!(
@@ -289,11 +289,11 @@ async fn longest_body_is_sent_and_a_longer_one_is_rejected_locally() {
             server.addr,
             Service::Sync,
             longest.clone(),
-            PATIENCE,
+            TIME_LIMIT,
         )
         .await;
     let refused = dialer
-        .call(NodeId(2), server.addr, Service::Sync, longer, PATIENCE)
+        .call(NodeId(2), server.addr, Service::Sync, longer, TIME_LIMIT)
         .await;
 
     assert_eq!(answer.unwrap(), longest);
@@ -419,12 +419,12 @@ async fn missing_handshake_response_is_reported_as_not_sent() {
 #[tokio::test]
 async fn connection_closed_during_the_handshake_is_unreachable() {
     let cluster = Cluster::new(1);
-    let rude = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = rude.local_addr().unwrap();
+    let misbehaving = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = misbehaving.local_addr().unwrap();
     let dialer = cluster.dialer(5);
 
     let (answer, accepted) = tokio::join!(call(&dialer, 2, addr, Service::Raft, ""), async {
-        rude.accept().await.map(drop)
+        misbehaving.accept().await.map(drop)
     });
 
     accepted.unwrap();
@@ -571,11 +571,11 @@ async fn call(
 ) -> Result<Bytes, StreamError> {
     let request = Bytes::copy_from_slice(text.as_bytes());
     dialer
-        .call(NodeId(to), addr, service, request, PATIENCE)
+        .call(NodeId(to), addr, service, request, TIME_LIMIT)
         .await
 }
 
-async fn stranger(
+async fn anonymous(
     cluster: &Cluster,
     addr: SocketAddr,
     service: Service,

@@ -57,7 +57,7 @@ pub struct Tls {
     cluster: ClusterId,
     node: NodeId,
     newest: u8,
-    sides: Arc<RwLock<Sides>>,
+    sides: Arc<RwLock<TlsConfigs>>,
     signer: Arc<NodeSigner>,
     counters: Arc<Counters>,
     time: ClusterTime,
@@ -65,7 +65,7 @@ pub struct Tls {
 
 /// The configuration that is derived from one set of credentials.
 #[derive(Clone)]
-struct Sides {
+struct TlsConfigs {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     callers: Arc<dyn ClientCertVerifier>,
@@ -83,13 +83,13 @@ struct Sides {
 impl Tls {
     /// Creates the configuration for both directions. Fails if the credentials do not match each other.
     pub fn new(credentials: &Credentials) -> Result<Self, TrustError> {
-        Self::speaking(NEWEST, credentials)
+        Self::with_version(NEWEST, credentials)
     }
 
     /// Like [`Self::new`], with `newest` as the newest supported version.
-    pub fn speaking(newest: u8, credentials: &Credentials) -> Result<Self, TrustError> {
+    pub fn with_version(newest: u8, credentials: &Credentials) -> Result<Self, TrustError> {
         let time = ClusterTime::default();
-        let sides = Sides::new(credentials, (0, newest), &time)?;
+        let sides = TlsConfigs::new(credentials, (0, newest), &time)?;
         Ok(Self {
             time,
             cluster: credentials.cluster,
@@ -109,7 +109,7 @@ impl Tls {
             ));
         }
         let former = self.sides();
-        let mut sides = Sides::new(credentials, (former.epoch + 1, self.newest), &self.time)?;
+        let mut sides = TlsConfigs::new(credentials, (former.epoch + 1, self.newest), &self.time)?;
         let is_dropped = |digest: &[u8; 32]| !sides.trusted.contains(digest);
         let drops = former.trusted.iter().any(is_dropped);
         sides.drops = former.drops + u64::from(drops);
@@ -144,7 +144,7 @@ impl Tls {
     }
 
     /// No code panics while it holds this lock, so a poisoned lock is valid.
-    fn sides(&self) -> Sides {
+    fn sides(&self) -> TlsConfigs {
         let sides = self.sides.read().unwrap_or_else(PoisonError::into_inner);
         sides.clone()
     }
@@ -228,14 +228,14 @@ impl Tls {
             return Err(Reason::ForeignCertificate);
         }
         let valid = validity(cert).map_err(|_unreadable| Reason::Certificate)?;
-        match valid.standing(at) {
+        match valid.status(at) {
             CertificateStatus::Expired => Err(Reason::CertificateNotValidNow),
             CertificateStatus::Valid | CertificateStatus::NotYetValid => Ok(name.node),
         }
     }
 }
 
-impl Sides {
+impl TlsConfigs {
     fn new(
         credentials: &Credentials,
         (epoch, newest): (u64, u8),

@@ -4,14 +4,15 @@ use bytes::Bytes;
 
 use super::{
     Dialer, Limits, Service, Tls,
-    testing::{Cluster, Listening, PATIENCE, raw},
+    testing::{Cluster, Listening, TIME_LIMIT, raw},
 };
 use crate::core::wire::versions::{NEWEST, OLDEST};
 
 #[tokio::test]
 async fn highest_common_version_is_negotiated() {
     let cluster = Cluster::new(1);
-    let speaking = |node, newest| Tls::speaking(newest, &cluster.credentials(node)).unwrap();
+    let with_version =
+        |node, newest| Tls::with_version(newest, &cluster.credentials(node)).unwrap();
 
     for (theirs, ours) in [
         (OLDEST, OLDEST),
@@ -19,8 +20,8 @@ async fn highest_common_version_is_negotiated() {
         (NEWEST, OLDEST),
         (NEWEST, NEWEST),
     ] {
-        let server = Listening::echo(speaking(2, theirs), Limits::default()).await;
-        let caller = speaking(5, ours);
+        let server = Listening::echo(with_version(2, theirs), Limits::default()).await;
+        let caller = with_version(5, ours);
 
         let agreed = raw(&caller, &server).await;
         let dialer = Dialer::new(caller, &Limits::default());
@@ -30,7 +31,7 @@ async fn highest_common_version_is_negotiated() {
             server.addr,
             Service::Raft,
             request,
-            PATIENCE,
+            TIME_LIMIT,
         );
 
         assert_eq!(answer.await.unwrap(), "x");

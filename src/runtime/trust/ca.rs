@@ -122,7 +122,7 @@ pub fn key_digest(csr_der: &[u8]) -> Result<[u8; 32], TrustError> {
 
 /// Returns whether one of `authorities` has signed `cross_der` as a CA certificate for the public key in `cert_der`. It
 /// must be a CA certificate, because members have signed certificates too.
-pub(super) fn vouches(authorities: &[&[u8]], cert_der: &[u8], cross_der: &[u8]) -> bool {
+pub(super) fn is_cross_signed(authorities: &[&[u8]], cert_der: &[u8], cross_der: &[u8]) -> bool {
     let (Ok((_, cert)), Ok((_, cross))) = (
         parse_x509_certificate(cert_der),
         parse_x509_certificate(cross_der),
@@ -303,8 +303,8 @@ mod tests {
             let valid = validity(&ca.sign(&csr, node(), signed).unwrap()).unwrap();
 
             assert_eq!(valid.from, UnixMillis(NOW.0.0 - backdated * 1000));
-            assert_eq!(valid.standing(at(life)), CertificateStatus::Valid);
-            assert_eq!(valid.standing(at(life + 1)), CertificateStatus::Expired);
+            assert_eq!(valid.status(at(life)), CertificateStatus::Valid);
+            assert_eq!(valid.status(at(life + 1)), CertificateStatus::Expired);
         }
     }
 

@@ -26,38 +26,41 @@ impl Statement for AgreedRing {
 /// A statement with the CA's signature.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct CaSigned<T> {
-    said: T,
+    statement: T,
     signature: Vec<u8>,
 }
 
 impl<T: Statement> CaSigned<T> {
     /// Signs a statement.
-    pub fn sign(ca: &Ca, cluster: ClusterId, said: T) -> Result<Self, TrustError> {
+    pub fn sign(ca: &Ca, cluster: ClusterId, statement: T) -> Result<Self, TrustError> {
         let bad_ca = |error: rcgen::Error| TrustError::BadCa(error.to_string());
         let key = KeyPair::try_from(&*ca.key_der).map_err(bad_ca)?;
-        let signature = key.sign(&signed(cluster, &said)).map_err(bad_ca)?;
-        Ok(Self { said, signature })
+        let signature = key.sign(&signed(cluster, &statement)).map_err(bad_ca)?;
+        Ok(Self {
+            statement,
+            signature,
+        })
     }
 
     /// Returns the statement without verifying it, to find out which CA must have signed it.
     pub fn claimed(&self) -> &T {
-        &self.said
+        &self.statement
     }
 
     /// Returns the statement if one of these CAs has signed it for this cluster.
     pub fn check(self, cluster: ClusterId, authorities: &[&[u8]]) -> Result<T, TrustError> {
-        let signed = signed(cluster, &self.said);
+        let signed = signed(cluster, &self.statement);
         let signed_by = |authority: &&[u8]| has_signed(authority, &signed, &self.signature);
         match authorities.iter().any(signed_by) {
-            true => Ok(self.said),
+            true => Ok(self.statement),
             false => Err(TrustError::NotCaSigned(T::WHAT)),
         }
     }
 }
 
-fn signed<T: Statement>(cluster: ClusterId, said: &T) -> Vec<u8> {
+fn signed<T: Statement>(cluster: ClusterId, statement: &T) -> Vec<u8> {
     let mut bytes = codec::encode(&("weft", T::WHAT, cluster));
-    codec::encode_into(said, &mut bytes);
+    codec::encode_into(statement, &mut bytes);
     bytes
 }
 
@@ -107,21 +110,21 @@ mod tests {
     #[test]
     fn forged_modified_and_foreign_statements_are_rejected() {
         let ca = Ca::create(CLUSTER).unwrap();
-        let stranger = Ca::create(CLUSTER).unwrap();
-        let sound = CaSigned::sign(&ca, CLUSTER, ring(3)).unwrap();
+        let foreign = Ca::create(CLUSTER).unwrap();
+        let valid = CaSigned::sign(&ca, CLUSTER, ring(3)).unwrap();
         let newer = CaSigned {
-            said: ring(4),
-            signature: sound.signature.clone(),
+            statement: ring(4),
+            signature: valid.signature.clone(),
         };
         let unsigned = CaSigned {
-            said: ring(3),
+            statement: ring(3),
             signature: Vec::new(),
         };
         let elsewhere = CaSigned::sign(&ca, ClusterId(2), ring(3)).unwrap();
-        let forged = CaSigned::sign(&stranger, CLUSTER, ring(3)).unwrap();
+        let forged = CaSigned::sign(&foreign, CLUSTER, ring(3)).unwrap();
         let otherwise = CaSigned::sign(&ca, CLUSTER, Other(ring(3))).unwrap();
         let otherwise = CaSigned {
-            said: ring(3),
+            statement: ring(3),
             signature: otherwise.signature,
         };
 
@@ -132,7 +135,7 @@ mod tests {
                 "{refused:?}"
             );
         }
-        assert!(sound.clone().check(CLUSTER, &[]).is_err());
-        assert!(sound.check(CLUSTER, &[&ca.cert_der]).is_ok());
+        assert!(valid.clone().check(CLUSTER, &[]).is_err());
+        assert!(valid.check(CLUSTER, &[&ca.cert_der]).is_ok());
     }
 }

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-use super::{CertifiedName, TrustError, ca::vouches, digest};
+use super::{CertifiedName, TrustError, ca::is_cross_signed, digest};
 use crate::core::{
     model::{ClusterId, NodeId},
     wire::{
@@ -162,10 +162,10 @@ impl Credentials {
     pub fn trusting(&self, mut agreed: AgreedAuthorities) -> Result<Self, TrustError> {
         let is_known = |cert_der: &[u8]| self.trusted().contains(&cert_der);
         let sign_statement = |cert_der: &[u8], cross_der: &[u8]| {
-            let ca_signed = vouches(&self.trusted(), cert_der, cross_der);
+            let ca_signed = is_cross_signed(&self.trusted(), cert_der, cross_der);
             is_known(cert_der) || ca_signed
         };
-        let sound = match &agreed.other {
+        let valid = match &agreed.other {
             None => is_known(&agreed.signs),
             Some(OtherAuthority::Next {
                 cert_der,
@@ -175,7 +175,7 @@ impl Credentials {
                 sign_statement(&agreed.signs, cross_der)
             }
         };
-        if !sound {
+        if !valid {
             return Err(TrustError::BadCertificate(
                 "no trusted certificate authority has signed the new one".to_owned(),
             ));
@@ -235,8 +235,8 @@ impl Credentials {
 
     /// Decodes the output of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
-        type Kept = (ClusterId, NodeId, Vec<u8>, Vec<u8>, PrivateKey);
-        let (kept, used) = codec::decode_prefix::<Kept>(bytes)?;
+        type StoredCredentials = (ClusterId, NodeId, Vec<u8>, Vec<u8>, PrivateKey);
+        let (kept, used) = codec::decode_prefix::<StoredCredentials>(bytes)?;
         let (cluster, node, ca_cert_der, cert_der, key_der) = kept;
         let anchors = match &bytes[used..] {
             [] => Anchors::default(),

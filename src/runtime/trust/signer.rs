@@ -57,8 +57,8 @@ impl NodeSigner {
     /// Sets the CA that signs the cluster's log, or `None` if this node is not a voter.
     pub fn hold_authority(&self, authority: Option<&Ca>) -> Result<(), TrustError> {
         let keys = self.keys();
-        let held = keys.authority.as_ref().map(|(cert_der, _)| cert_der);
-        if held == authority.map(|authority| &authority.cert_der) {
+        let stored = keys.authority.as_ref().map(|(cert_der, _)| cert_der);
+        if stored == authority.map(|authority| &authority.cert_der) {
             return Ok(());
         }
         let authority = authority.map(|ca| Ok((ca.cert_der.clone(), key_pair(&ca.key_der)?)));
@@ -110,14 +110,14 @@ impl Signer for NodeSigner {
         Some(self.keys().certificate.clone())
     }
 
-    fn sign(&self, signer: NodeId, said: &[u8]) -> Option<Signature> {
+    fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature> {
         let keys = self.keys();
         let key = match signer {
             NodeId::CLUSTER => &keys.authority.as_ref()?.1,
             node if node == keys.name.node => &keys.ours,
             _ => return None,
         };
-        let signature = key.sign(&SystemRandom::new(), said).ok()?;
+        let signature = key.sign(&SystemRandom::new(), message).ok()?;
         signature.as_ref().try_into().ok()
     }
 
@@ -139,10 +139,10 @@ impl Signer for NodeSigner {
         (is_certified && is_its).then(|| key.as_ref().into())
     }
 
-    fn has_signed(&self, by: (NodeId, &PublicKey), said: &[u8], signature: &Signature) -> bool {
+    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signature: &Signature) -> bool {
         let is_of = |key: &[u8]| {
             let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key);
-            key.verify(said, signature).is_ok()
+            key.verify(message, signature).is_ok()
         };
         if by.0 != NodeId::CLUSTER {
             return is_of(by.1);

@@ -72,7 +72,7 @@ impl World {
         let claimed = Action::ReportLeases {
             node: id,
             recovered: *recovered,
-            held: node.held(self.defect == Some(Defect::ClaimLess)),
+            owned: node.owned(self.defect == Some(Defect::ClaimLess)),
         };
         let command = self.command(claimed);
         let delay = self.rng.random_range(1..3_000);
@@ -125,8 +125,8 @@ impl World {
         if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_member()) {
             node.exclude_node = Some(now);
         }
-        let hears_after = self.rng.random_range(1..REMOVAL_UNKNOWN_MILLIS);
-        self.after(hears_after, Event::Stop(id));
+        let receives_after = self.rng.random_range(1..REMOVAL_UNKNOWN_MILLIS);
+        self.after(receives_after, Event::Stop(id));
         self.names += 1;
         self.admit(NodeId(100 + self.names));
     }
@@ -138,7 +138,7 @@ impl World {
         let since = node.exclude_node.unwrap_or(self.instant());
         for at in node.endpoints {
             self.checks.holders.release(at);
-            self.checks.rested.release(at, since);
+            self.checks.cool_down.release(at, since);
         }
         self.gossip.forget(id);
     }
@@ -158,7 +158,7 @@ impl World {
             return;
         };
         node.networks.clone_from(networks);
-        node.desks
+        node.network_states
             .retain(|network, _| networks.contains_key(network));
         let gone = node
             .endpoints
@@ -168,7 +168,7 @@ impl World {
         for at in gone {
             node.endpoints.remove(&at);
             self.checks.holders.release(at);
-            self.checks.rested.release(at, now);
+            self.checks.cool_down.release(at, now);
             self.gossip.write(id, Write { at, is_live: false });
         }
     }

@@ -105,7 +105,7 @@ impl Log {
 /// The leased blocks and the blocks in cool-down of a network, before a further block was leased.
 struct Before {
     leased: Vec<Prefix>,
-    resting: Vec<Prefix>,
+    quarantined: Vec<Prefix>,
 }
 
 impl Before {
@@ -116,7 +116,7 @@ impl Before {
         let blocks = state.blocks().filter(|block| block.network == network);
         Some(Self {
             leased: blocks.map(|block| block.prefix).collect(),
-            resting: state.in_cool_down(network, command.at.wall()),
+            quarantined: state.in_cool_down(network, command.at.wall()),
         })
     }
 
@@ -126,7 +126,7 @@ impl Before {
             let mut prefixes = prefixes.iter();
             prefixes.any(|prefix| prefix.0.contains(&address))
         };
-        let is_cut = |address: IpAddr| has(&self.resting, address);
+        let is_cut = |address: IpAddr| has(&self.quarantined, address);
         if !block.prefix.0.hosts().any(is_cut) {
             return None;
         }

@@ -7,18 +7,18 @@
 //! the properties, one file for each.
 
 pub mod check;
-mod crowd;
 mod disturb;
 mod gossip;
 mod log;
-mod look;
+mod many_nodes;
 mod node;
+mod observe;
 mod operation;
 mod transfer;
 mod world;
 
 use check::Checks;
-pub use crowd::fill;
+pub use many_nodes::fill;
 use world::{Scale, World};
 
 use super::Violation;

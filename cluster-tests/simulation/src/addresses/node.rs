@@ -14,8 +14,8 @@ use super::operation::Operation;
 
 /// The state of one network's addresses on a node.
 #[derive(Default, Debug)]
-pub(super) struct Desk {
-    pub(super) lessee: LeaseClient,
+pub(super) struct NetworkState {
+    pub(super) lease_client: LeaseClient,
     /// At most one: the controller serialises them with a lock.
     pub(super) operation: Option<Operation>,
     /// The search for an address that other nodes may transfer, and the number of its current step.
@@ -37,7 +37,7 @@ pub(super) struct Node {
     pub(super) endpoints: BTreeSet<(NetworkId, IpAddr)>,
     /// The networks that the node knows.
     pub(super) networks: BTreeMap<NetworkId, NetworkRecord>,
-    pub(super) desks: BTreeMap<NetworkId, Desk>,
+    pub(super) network_states: BTreeMap<NetworkId, NetworkState>,
 }
 
 impl Node {
@@ -49,14 +49,14 @@ impl Node {
             exclude_node: None,
             endpoints: BTreeSet::new(),
             networks: BTreeMap::new(),
-            desks: BTreeMap::new(),
+            network_states: BTreeMap::new(),
         }
     }
 
     /// Restarts the node: only the data on disk remains.
     pub(super) fn restart(&mut self) {
         self.life += 1;
-        self.desks.clear();
+        self.network_states.clear();
     }
 
     /// Returns the addresses of the node's endpoints in a network.
@@ -66,20 +66,25 @@ impl Node {
     }
 
     /// Returns the leased blocks and the endpoint addresses outside them; with `only_used`, only the endpoint addresses.
-    pub(super) fn held(&self, only_used: bool) -> Vec<(NetworkId, Prefix)> {
+    pub(super) fn owned(&self, only_used: bool) -> Vec<(NetworkId, Prefix)> {
         let blocks = self
-            .desks
+            .network_states
             .iter()
-            .flat_map(|(network, desk)| desk.lessee.blocks().map(|prefix| (*network, prefix)));
-        let mut held: Vec<_> = blocks.filter(|_| !only_used).collect();
+            .flat_map(|(network, network_state)| {
+                network_state
+                    .lease_client
+                    .blocks()
+                    .map(|prefix| (*network, prefix))
+            });
+        let mut owned: Vec<_> = blocks.filter(|_| !only_used).collect();
         for (network, address) in &self.endpoints {
             let has =
                 |(of, block): &(NetworkId, Prefix)| of == network && block.0.contains(address);
-            if !held.iter().any(has) {
-                held.push((*network, Prefix((*address).into())));
+            if !owned.iter().any(has) {
+                owned.push((*network, Prefix((*address).into())));
             }
         }
-        held
+        owned
     }
 
     /// Returns whether the node was not removed from the cluster.

@@ -24,9 +24,9 @@ impl Node {
         requested: LeaseRequest,
         now: Instant,
     ) -> LeaseStep {
-        let who = (network, self.id);
-        let desk = self.desks.entry(network).or_default();
-        desk.lessee.step(who, requested, now)
+        let owner = (network, self.id);
+        let network_state = self.network_states.entry(network).or_default();
+        network_state.lease_client.step(owner, requested, now)
     }
 
     /// Continues with the leader's response.
@@ -47,10 +47,10 @@ impl Node {
             Err(AllocatorError::NoFreeAddress(_)) => LeaseAnswer::NothingFree,
             Err(_) => LeaseAnswer::Rejected,
         };
-        self.hear(network, requested, answer, now)
+        self.receive(network, requested, answer, now)
     }
 
-    fn hear(
+    fn receive(
         &mut self,
         network: &NetworkRecord,
         requested: LeaseRequest,
@@ -58,8 +58,9 @@ impl Node {
         now: Instant,
     ) -> LeaseStep {
         let (used, node) = (self.used(network.id), self.id);
-        let desk = self.desks.entry(network.id).or_default();
-        desk.lessee
+        let network_state = self.network_states.entry(network.id).or_default();
+        network_state
+            .lease_client
             .handle_answer((network, node), (requested, answer), &used, now)
     }
 
@@ -76,14 +77,14 @@ impl Node {
             node: self.id,
         };
         let leased = LeaseAnswer::Applied(Outcome::Leased(block, number));
-        self.hear(network, LeaseRequest::Confirm, leased, now);
+        self.receive(network, LeaseRequest::Confirm, leased, now);
     }
 
     /// Handles a lost response: the leader may or may not have leased or taken back a block.
     pub(super) fn unanswered(&mut self, network: NetworkId) {
-        if let Some(desk) = self.desks.get_mut(&network) {
-            desk.lessee.invalidate();
-            desk.operation = None;
+        if let Some(network_state) = self.network_states.get_mut(&network) {
+            network_state.lease_client.invalidate();
+            network_state.operation = None;
         }
     }
 }

@@ -34,7 +34,7 @@ impl World {
                         self.tally.transferred += 1;
                         if let WantedAddress::Released(_) = transfer.wanted {
                             let released = Prefix((*address).into());
-                            self.checks.rested.excuse(network, released);
+                            self.checks.cool_down.exempt(network, released);
                         }
                         TransferReply::Transferred(*address)
                     }
@@ -75,9 +75,9 @@ impl World {
                 let nodes = self.nodes_with_leases(id, network);
                 let age = self.age(id, network);
                 if let Some(node) = self.nodes.get_mut(&id) {
-                    let desk = node.desks.entry(network).or_default();
+                    let network_state = node.network_states.entry(network).or_default();
                     let start = || AddressSearch::new(family, nodes, age);
-                    desk.search.get_or_insert_with(start);
+                    network_state.search.get_or_insert_with(start);
                 }
                 self.search(id, network)
             }
@@ -99,17 +99,17 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
-        let desk = node.desks.entry(network).or_default();
-        let Some(search) = &mut desk.search else {
+        let network_state = node.network_states.entry(network).or_default();
+        let Some(search) = &mut network_state.search else {
             return Ok(());
         };
-        desk.search_step += 1;
-        let (next, step) = (search.step(), desk.search_step);
+        network_state.search_step += 1;
+        let (next, step) = (search.step(), network_state.search_step);
         if next == SearchStep::CutShort {
-            desk.lessee.allow_cut_short();
+            network_state.lease_client.allow_cut_short();
         }
         if next == SearchStep::Failed {
-            desk.search = None;
+            network_state.search = None;
             return Ok(());
         }
         let overdue = Event::Overdue {
@@ -139,13 +139,15 @@ impl World {
         step: u64,
     ) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&id);
-        let desk = node.and_then(|node| node.desks.get_mut(&network));
-        let Some(desk) = desk.filter(|desk| desk.search_step == step) else {
+        let network_state = node.and_then(|node| node.network_states.get_mut(&network));
+        let Some(network_state) =
+            network_state.filter(|network_state| network_state.search_step == step)
+        else {
             return Ok(());
         };
-        if desk.operation.is_none() {
+        if network_state.operation.is_none() {
             // The answer may have been lost.
-            desk.lessee.invalidate();
+            network_state.lease_client.invalidate();
             return self.search(id, network);
         }
         let overdue = Event::Overdue {
@@ -200,8 +202,8 @@ impl World {
             return Ok(());
         }
         let node = self.nodes.get(&id);
-        let desk = node.and_then(|node| node.desks.get(&network));
-        let is_busy = desk.is_some_and(|desk| desk.operation.is_some());
+        let network_state = node.and_then(|node| node.network_states.get(&network));
+        let is_busy = network_state.is_some_and(|network_state| network_state.operation.is_some());
         let has_propagated = self.defect == Some(Defect::SkipBarrier) || self.has_propagated(id);
         let is_led = self.log.leader.is_some_and(|leader| self.reach(id, leader));
         if is_busy || !has_propagated || !is_led {
@@ -229,15 +231,15 @@ impl World {
         else {
             return Ok(());
         };
-        let desk = node.desks.entry(network).or_default();
-        if let Some(search) = &mut desk.search {
+        let network_state = node.network_states.entry(network).or_default();
+        if let Some(search) = &mut network_state.search {
             search.handle_reply(from, reply);
         }
         match reply {
             TransferReply::Transferred(address) => {
                 let is_specific = matches!(wanted, WantedAddress::Specific(_));
-                if is_specific || desk.operation.is_some() {
-                    desk.lessee.invalidate();
+                if is_specific || network_state.operation.is_some() {
+                    network_state.lease_client.invalidate();
                 }
                 let requested = match is_specific {
                     true => LeaseRequest::Specific(address),
@@ -247,7 +249,7 @@ impl World {
             }
             TransferReply::Retry => {
                 // The address may have been transferred.
-                desk.lessee.invalidate();
+                network_state.lease_client.invalidate();
                 self.search(id, network)
             }
             TransferReply::InUse | TransferReply::NotFound { .. } => self.search(id, network),
@@ -273,8 +275,8 @@ impl World {
 
     /// Returns the time since the oldest release of an address that is in cool-down on a node.
     fn age(&self, id: NodeId, network: NetworkId) -> Option<Duration> {
-        let desk = self.nodes.get(&id)?.desks.get(&network)?;
-        let released = desk.lessee.oldest_release(Family::V4)?;
+        let network_state = self.nodes.get(&id)?.network_states.get(&network)?;
+        let released = network_state.lease_client.oldest_release(Family::V4)?;
         Some(self.instant().saturating_duration_since(released))
     }
 

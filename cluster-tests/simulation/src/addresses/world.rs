@@ -14,7 +14,7 @@ use weft_core::{
 
 use super::{
     Checks, Defect, Tally, Violation, check,
-    check::Rested,
+    check::CoolDown,
     gossip::{Gossip, Write},
     log::{Applied, Log},
     node::Node,
@@ -54,7 +54,7 @@ impl Default for Scale {
 pub(super) enum Event {
     Act(NodeId),
     Tick(NodeId),
-    Hear {
+    Receive {
         to: NodeId,
         owner: NodeId,
     },
@@ -165,7 +165,7 @@ impl World {
         match event {
             Event::Act(id) => self.act(id),
             Event::Tick(id) => self.tick(id),
-            Event::Hear { to, owner } => {
+            Event::Receive { to, owner } => {
                 if self.reach(to, owner) {
                     self.gossip.sync(to, owner);
                 }
@@ -258,8 +258,8 @@ impl World {
             return Ok(());
         };
         let mut back: Vec<(NetworkId, LeaseRequest)> = Vec::new();
-        for (network, desk) in node.desks.iter_mut().filter(|_| has_propagated) {
-            let returnable = desk.lessee.returnable(now).into_iter();
+        for (network, network_state) in node.network_states.iter_mut().filter(|_| has_propagated) {
+            let returnable = network_state.lease_client.returnable(now).into_iter();
             back.extend(returnable.map(|lease| (*network, LeaseRequest::Return(lease))));
         }
         self.after(1_000, Event::Tick(id));
@@ -291,8 +291,8 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
-        let desk = node.desks.get(&network);
-        if desk.is_some_and(|desk| desk.operation.is_some()) {
+        let network_state = node.network_states.get(&network);
+        if network_state.is_some_and(|network_state| network_state.operation.is_some()) {
             return Ok(());
         }
         let step = node.step(network, requested, now);
@@ -326,8 +326,8 @@ impl World {
                     return Ok(());
                 };
                 let life = node.life;
-                let desk = node.desks.entry(network).or_default();
-                desk.operation = Some(Operation {
+                let network_state = node.network_states.entry(network).or_default();
+                network_state.operation = Some(Operation {
                     requested,
                     command,
                     deadline,
@@ -353,20 +353,20 @@ impl World {
         (is_named, is_cut_short): (bool, bool),
     ) -> Result<(), Violation> {
         self.checks.holders.take(at, id)?;
-        let rested = self.checks.rested.take(at, self.instant());
+        let cool_down = self.checks.cool_down.take(at, self.instant());
         if !is_named && !is_cut_short {
-            Rested::check(at, rested)?;
+            CoolDown::check(at, cool_down)?;
         }
         self.check_propagated(id, at)?;
         let is_isolated = !self.log.leader.is_some_and(|leader| self.reach(id, leader));
-        self.tally.reused += u64::from(rested.is_some());
+        self.tally.reused += u64::from(cool_down.is_some());
         self.tally.cut_short += u64::from(is_cut_short);
         self.tally.named += u64::from(is_named);
         self.tally.dynamic += u64::from(!is_named);
         self.tally.isolated += u64::from(is_isolated);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.endpoints.insert(at);
-            node.desks.entry(at.0).or_default().search = None;
+            node.network_states.entry(at.0).or_default().search = None;
         }
         self.write(id, at, true);
         Ok(())
@@ -380,12 +380,12 @@ impl World {
         node.endpoints.remove(&at);
         // The cool-down of a removed node's addresses starts at its removal, although the node continued to use them.
         let since = node.exclude_node.unwrap_or(now);
-        if let Some(desk) = node.desks.get_mut(&at.0) {
-            desk.lessee.release(at.1, now);
+        if let Some(network_state) = node.network_states.get_mut(&at.0) {
+            network_state.lease_client.release(at.1, now);
         }
         self.tally.removed += 1;
         self.checks.holders.release(at);
-        self.checks.rested.release(at, since);
+        self.checks.cool_down.release(at, since);
         self.write(id, at, false);
     }
 
@@ -399,7 +399,7 @@ impl World {
                 continue;
             }
             let delay = self.rng.random_range(1..200);
-            self.after(delay, Event::Hear { to, owner: id });
+            self.after(delay, Event::Receive { to, owner: id });
         }
     }
 
@@ -409,9 +409,9 @@ impl World {
             return;
         };
         let operation = node
-            .desks
+            .network_states
             .get(&network)
-            .and_then(|desk| desk.operation.clone());
+            .and_then(|network_state| network_state.operation.clone());
         let Some(operation) = operation.filter(|asked| asked.command.request == request) else {
             return;
         };
@@ -482,7 +482,7 @@ impl World {
             self.tally.applied += 1;
             if let Some((network, prefix)) = cut_short {
                 self.tally.cut_short += 1;
-                self.checks.rested.excuse(network, prefix);
+                self.checks.cool_down.exempt(network, prefix);
             }
             let is_old = self.log.state.last_entry_seq() == log_entries && applied.is_ok();
             self.tally.repeated += u64::from(is_old);
@@ -500,9 +500,9 @@ impl World {
             {
                 self.log.asked.remove(&from);
                 // The recovery assigned new numbers to all leases.
-                node.desks
+                node.network_states
                     .values_mut()
-                    .for_each(|desk| desk.lessee.invalidate());
+                    .for_each(|network_state| network_state.lease_client.invalidate());
             }
             let Some(node) = self.nodes.get(&from) else {
                 continue;
@@ -540,13 +540,14 @@ impl World {
             return Ok(());
         };
         let waits = |operation: &Operation| operation.command.request == request;
-        let mut desks = node.desks.iter_mut();
-        let asked = desks.find(|(_, desk)| desk.operation.as_ref().is_some_and(waits));
-        let Some((network, desk)) = asked.filter(|_| is_reached) else {
+        let mut network_states = node.network_states.iter_mut();
+        let asked = network_states
+            .find(|(_, network_state)| network_state.operation.as_ref().is_some_and(waits));
+        let Some((network, network_state)) = asked.filter(|_| is_reached) else {
             return Ok(());
         };
         let network = *network;
-        let Some(operation) = desk.operation.take() else {
+        let Some(operation) = network_state.operation.take() else {
             return Ok(());
         };
         let Some(record) = node.networks.get(&network).cloned() else {

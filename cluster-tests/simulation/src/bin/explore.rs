@@ -129,10 +129,10 @@ fn traced(chaos: &Chaos) -> Result<Report, Violation> {
         .with_level(false)
         .with_target(false)
         .with_ansi(false);
-    let told = Targets::new()
+    let filter = Targets::new()
         .with_target("weft_core::netdb", Level::TRACE)
         .with_target("cluster_tests", Level::INFO);
-    let printed = tracing_subscriber::registry().with(lines.with_filter(told));
+    let printed = tracing_subscriber::registry().with(lines.with_filter(filter));
     tracing::subscriber::with_default(printed, || chaos.run())
 }
 

@@ -321,10 +321,10 @@ fn seeds(measure: Measure, nodes: usize) -> u64 {
 fn run(cell: &Cell) -> Vec<Row> {
     let worlds = cell.worlds();
     let done = AtomicUsize::new(0);
-    let told = io::stderr().is_terminal();
-    let tell = || {
+    let shows_progress = io::stderr().is_terminal();
+    let show_progress = || {
         let done = done.fetch_add(1, Ordering::Relaxed) + 1;
-        if told {
+        if shows_progress {
             let name = cell.measure.name();
             let text = format!(
                 "\r{name}, {} nodes: {done} of {worlds} runs\x1b[K",
@@ -334,8 +334,8 @@ fn run(cell: &Cell) -> Vec<Row> {
             let _ = io::stderr().write_all(text.as_bytes());
         }
     };
-    let rows = cell.run(&tell);
-    if told {
+    let rows = cell.run(&show_progress);
+    if shows_progress {
         let _ = io::stderr().write_all(b"\r\x1b[K");
     }
     rows

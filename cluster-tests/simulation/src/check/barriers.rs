@@ -35,7 +35,7 @@ pub struct Barriers {
 
 impl Barriers {
     /// Records a barrier when it is requested.
-    pub fn note_asked(world: &mut Simulation, at: usize, asked: (BarrierId, WriteId)) {
+    pub fn store_intent(world: &mut Simulation, at: usize, asked: (BarrierId, WriteId)) {
         let (id, version) = asked;
         let network = version.log.network;
         let Some(node) = &world.machines[at].node else {
@@ -135,11 +135,11 @@ fn check_member(world: &Simulation, asked: &Asked, member: (usize, Boot)) -> Res
         return Ok(());
     };
     let log = asked.version.log;
-    let held = node.netdb().logs().find(|(id, ..)| *id == log);
-    let prefix = held.map_or(0, |(_, prefix, _)| prefix);
+    let stored = node.netdb().logs().find(|(id, ..)| *id == log);
+    let prefix = stored.map_or(0, |(_, prefix, _)| prefix);
     // A node that considers the owner down may have removed the log since.
-    let lives = node.membership().is_alive(log.owner);
-    if prefix < asked.version.seq && (lives || held.is_some()) {
+    let is_alive = node.membership().is_alive(log.owner);
+    if prefix < asked.version.seq && (is_alive || stored.is_some()) {
         return Err(Violation {
             property: PROPERTY,
             seen: format!(

@@ -53,7 +53,7 @@ pub fn no_stale_state_is_stored(world: &Simulation) -> Result<(), Violation> {
         let keys: BTreeSet<_> = carried.map(|(address, _)| address).collect();
         let expected = keys.len() + scope;
         if node.netdb().len() != expected {
-            let held: Vec<_> = node
+            let stored: Vec<_> = node
                 .netdb()
                 .view_logs()
                 .into_iter()
@@ -62,7 +62,7 @@ pub fn no_stale_state_is_stored(world: &Simulation) -> Result<(), Violation> {
             return Err(violation(
                 at,
                 format!(
-                    "{} keys are stored, expected {expected}: {held:?}",
+                    "{} keys are stored, expected {expected}: {stored:?}",
                     node.netdb().len()
                 ),
             ));

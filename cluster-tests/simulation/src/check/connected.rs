@@ -32,7 +32,7 @@ pub struct Connections {
     /// Pairs of machines with a fault between them at the last call of `note`; the lower index first.
     apart: BTreeSet<(usize, usize)>,
     /// End of the last fault between the other pairs.
-    troubled: BTreeMap<(usize, usize), Instant>,
+    faulted: BTreeMap<(usize, usize), Instant>,
     /// Running nodes.
     running: BTreeSet<NodeId>,
     /// Nodes marked as down because of a fault.
@@ -62,7 +62,7 @@ impl Connections {
         connections.running = well.iter().copied().flatten().collect();
         let before = std::mem::replace(&mut connections.apart, apart);
         for pair in before {
-            connections.trouble(pair, now);
+            connections.last_fault(pair, now);
         }
         Self::note_missing(world, &well);
     }
@@ -73,8 +73,8 @@ impl Connections {
         let connections = &world.observer.connections;
         let is_settled = |one: usize, other: usize| {
             let pair = (one.min(other), one.max(other));
-            let troubled = connections.troubled.get(&pair).copied().unwrap_or_default();
-            let well_for = now.saturating_duration_since(troubled);
+            let faulted = connections.faulted.get(&pair).copied().unwrap_or_default();
+            let well_for = now.saturating_duration_since(faulted);
             one != other && !connections.apart.contains(&pair) && well_for > REPAIRED_WITHIN
         };
         let lacks = |one: usize, other: NodeId| {
@@ -94,14 +94,14 @@ impl Connections {
     }
 
     /// Records that a machine is impaired until `until`, in its communication with all others.
-    pub fn note_trouble(&mut self, at: usize, machines: usize, until: Instant) {
+    pub fn record_fault(&mut self, at: usize, machines: usize, until: Instant) {
         for other in (0..machines).filter(|other| *other != at) {
-            self.trouble((at.min(other), at.max(other)), until);
+            self.last_fault((at.min(other), at.max(other)), until);
         }
     }
 
-    fn trouble(&mut self, pair: (usize, usize), until: Instant) {
-        let known = self.troubled.entry(pair).or_insert(until);
+    fn last_fault(&mut self, pair: (usize, usize), until: Instant) {
+        let known = self.faulted.entry(pair).or_insert(until);
         *known = until.max(*known);
     }
 
@@ -112,8 +112,8 @@ impl Connections {
         };
         let other = machine_of(*node);
         let pair = (at.min(other), at.max(other));
-        let troubled = self.troubled.get(&pair).copied().unwrap_or_default();
-        let well_for = now.saturating_duration_since(troubled);
+        let faulted = self.faulted.get(&pair).copied().unwrap_or_default();
+        let well_for = now.saturating_duration_since(faulted);
         let is_gone = self.apart.contains(&pair) || !self.running.contains(node);
         if is_gone || well_for < WELL_FOR {
             self.explained += 1;

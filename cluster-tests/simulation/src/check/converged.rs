@@ -1,4 +1,4 @@
-//! After the calm phase each attached node shows exactly the entries of live owners: no entry is lost, no deleted entry
+//! After the recovery phase each attached node shows exactly the entries of live owners: no entry is lost, no deleted entry
 //! reappears.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@ use crate::Simulation;
 const PROPERTY: &str = "the position and floor of a log replica determine its content";
 
 /// Checks one machine, if it runs.
-pub fn logs_are_sound(world: &Simulation, at: usize) -> Result<(), Violation> {
+pub fn logs_are_valid(world: &Simulation, at: usize) -> Result<(), Violation> {
     let Some(node) = &world.machines[at].node else {
         return Ok(());
     };
@@ -71,7 +71,7 @@ fn check(view: &LogView, written: Option<&BTreeMap<u64, Write>>) -> Result<(), S
             ));
         }
     }
-    let held = |seq: u64| {
+    let stored = |seq: u64| {
         view.entries
             .iter()
             .any(|log_entry: &OwnedLogEntry| log_entry.seq == seq)
@@ -79,7 +79,7 @@ fn check(view: &LogView, written: Option<&BTreeMap<u64, Write>>) -> Result<(), S
     for (address, seq) in newest {
         let is_delete = written[&seq].1.is_none();
         let is_forgotten = is_delete && seq <= view.floor;
-        if !held(seq) && !is_forgotten {
+        if !stored(seq) && !is_forgotten {
             return Err(format!(
                 "entry {seq} of {address:?} is missing, floor {}",
                 view.floor

@@ -1,4 +1,4 @@
-//! After the calm phase the nodes that each node considers alive are exactly the running ones.
+//! After the recovery phase the nodes that each node considers alive are exactly the running ones.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ pub fn members_agree(world: &Simulation) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that no member is suspect after a long calm phase: each running node has refuted its suspicions, even if the
+/// Checks that no member is suspect after a long recovery phase: each running node has refuted its suspicions, even if the
 /// suspecting node has failed.
 pub fn no_member_is_suspected(world: &Simulation) -> Result<(), Violation> {
     for at in world.running() {

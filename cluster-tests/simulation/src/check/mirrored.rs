@@ -31,7 +31,7 @@ impl Mirror {
 
     /// Applies the changes since the last call. Lists all entries again if the watcher has fallen behind.
     pub fn follow(&mut self, node: &Node) {
-        let Some(heard) = heard(node, self.revision) else {
+        let Some(changes_after) = changes_after(node, self.revision) else {
             let (entries, revision) = node.list(&WatchFilter::default());
             self.revision = revision;
             let entry =
@@ -39,8 +39,8 @@ impl Mirror {
             self.entries = entries.into_iter().map(entry).collect();
             return;
         };
-        self.revision = heard.next;
-        for revised in heard.changes {
+        self.revision = changes_after.next;
+        for revised in changes_after.changes {
             let change = revised.change;
             let address = (change.network, change.table, change.key);
             let before = match (change.kind, change.value) {
@@ -94,7 +94,7 @@ pub fn mirrored(world: &Simulation) -> Result<(), Violation> {
 }
 
 /// Returns the changes since a revision, or `None` if the watcher must list again.
-fn heard(node: &Node, after: u64) -> Option<ChangeBatch> {
+fn changes_after(node: &Node, after: u64) -> Option<ChangeBatch> {
     node.changes(after, &WatchFilter::default(), usize::MAX)
         .ok()
 }

@@ -12,9 +12,9 @@ mod mirrored;
 mod nonces;
 mod renewed;
 mod resurrected;
-mod sound;
 mod synced;
 mod visible;
+mod well_formed;
 mod written;
 
 use std::{collections::BTreeMap, fmt};
@@ -35,15 +35,15 @@ pub use connected::Connections;
 pub use converged::converged;
 pub use hidden::{hidden_within, is_hidden};
 pub use history::Histories;
-pub use logs::logs_are_sound;
+pub use logs::logs_are_valid;
 pub use members::{members_agree, no_member_is_suspected};
 pub use mirrored::{Mirror, mirrored};
 pub use nonces::Nonces;
 pub use renewed::Renewals;
-pub use resurrected::nothing_comes_back;
-pub use sound::nothing_is_malformed;
+pub use resurrected::no_entry_reappears;
 pub use synced::Claims;
 pub use visible::only_the_living_show;
+pub use well_formed::nothing_is_malformed;
 pub use written::Written;
 
 /// A violated property.
@@ -139,8 +139,8 @@ impl Observer for Checkers {
     fn changed(&mut self, at: usize, _now: Instant, node: &Node) {
         let mirror = self.mirrors.entry(at).or_default();
         if tracing::enabled!(tracing::Level::INFO) {
-            let heard = node.changes(mirror.revision(), &WatchFilter::default(), usize::MAX);
-            for revised in heard.into_iter().flat_map(|heard| heard.changes) {
+            let received = node.changes(mirror.revision(), &WatchFilter::default(), usize::MAX);
+            for revised in received.into_iter().flat_map(|received| received.changes) {
                 tracing::info!(at, change = ?revised.change, "visible");
             }
         }

@@ -1,4 +1,4 @@
-//! A node rejoins with a new identity only if another node marked it as down. In the calm phase no node is marked as
+//! A node rejoins with a new identity only if another node marked it as down. In the recovery phase no node is marked as
 //! down.
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ pub struct Renewals {
     down: BTreeSet<NodeId>,
     /// Number of nodes that rejoined with a new identity.
     pub renewed: u64,
-    is_calm: bool,
+    is_fault_free: bool,
     violation: Option<String>,
 }
 
@@ -25,9 +25,9 @@ impl Renewals {
         match event {
             MembershipEvent::Down(node) => {
                 self.down.insert(*node);
-                if self.is_calm {
+                if self.is_fault_free {
                     self.violate(format!(
-                        "machine {at} marked node {node} as down in the calm phase"
+                        "machine {at} marked node {node} as down in the recovery phase"
                     ));
                 }
             }
@@ -46,9 +46,9 @@ impl Renewals {
         }
     }
 
-    /// Starts the calm phase: from now on no node may be marked as down.
+    /// Starts the recovery phase: from now on no node may be marked as down.
     pub fn note_end_of_faults(&mut self) {
-        self.is_calm = true;
+        self.is_fault_free = true;
     }
 
     fn violate(&mut self, seen: String) {

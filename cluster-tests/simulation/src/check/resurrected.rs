@@ -15,7 +15,7 @@ use crate::Simulation;
 const PROPERTY: &str = "a deleted value does not reappear";
 
 /// Checks one machine, if it runs.
-pub fn nothing_comes_back(world: &Simulation, at: usize) -> Result<(), Violation> {
+pub fn no_entry_reappears(world: &Simulation, at: usize) -> Result<(), Violation> {
     let Some(node) = &world.machines[at].node else {
         return Ok(());
     };

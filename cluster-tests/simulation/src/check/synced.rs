@@ -133,7 +133,7 @@ fn check_claim(world: &Simulation, claim: &Attached) -> Result<(), Violation> {
     let Some(node) = node.filter(|_| machine.disk.boot == claim.boot) else {
         return Ok(());
     };
-    let held: BTreeMap<LogId, u64> = node
+    let stored: BTreeMap<LogId, u64> = node
         .netdb()
         .logs()
         .map(|(log, prefix, _)| (log, prefix))
@@ -144,7 +144,7 @@ fn check_claim(world: &Simulation, claim: &Attached) -> Result<(), Violation> {
                 .netdb()
                 .attached(log.network)
                 .any(|owner| owner == log.owner);
-        let prefix = held.get(log).copied().unwrap_or(0);
+        let prefix = stored.get(log).copied().unwrap_or(0);
         if prefix < *needed && !(is_over && prefix == 0) {
             return Err(Violation {
                 property: PROPERTY,

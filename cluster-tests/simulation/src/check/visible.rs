@@ -14,7 +14,7 @@ pub fn only_the_living_show(world: &Simulation) -> Result<(), Violation> {
         let alive: Vec<NodeId> = node.membership().alive().collect();
         let ours = world.machines[at].id;
         for entry in node.list(&WatchFilter::default()).0 {
-            let lives = entry.owner == ours
+            let is_alive = entry.owner == ours
                 || entry.owner == NodeId::CLUSTER
                 || alive.contains(&entry.owner);
             let attached = entry.owner == NodeId::CLUSTER
@@ -22,9 +22,9 @@ pub fn only_the_living_show(world: &Simulation) -> Result<(), Violation> {
                     .netdb()
                     .attached(entry.network)
                     .any(|attached| attached == entry.owner);
-            if !lives || !attached {
+            if !is_alive || !attached {
                 let seen = format!(
-                    "machine {at} shows {:?} of node {}, alive: {lives}, attached: {attached}",
+                    "machine {at} shows {:?} of node {}, alive: {is_alive}, attached: {attached}",
                     entry.key, entry.owner
                 );
                 return Err(Violation {

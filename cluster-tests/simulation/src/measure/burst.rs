@@ -7,7 +7,7 @@ use weft_sim::{EntryAddress, world::draw};
 
 use super::{
     Cell, NETWORK, Sample,
-    observe::{observe, settle},
+    observe::{observe, wait_until_idle},
 };
 
 /// Time limit for the arrival of all entries.
@@ -19,7 +19,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
 
 fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, 0);
-    settle(&mut world);
+    wait_until_idle(&mut world);
     let writer = draw(&mut world.rng, cell.nodes);
     let entries: Vec<(EntryAddress, Value)> = (0..cell.entries)
         .map(|_| world.draw_entry(NETWORK))

@@ -13,8 +13,8 @@ use weft_core::netdb::PushScheme;
 use weft_sim::{ArrivalObserver, SimulationSettings, SyncedCluster};
 
 use super::{
-    NETWORK, Part, Row, Sample, Watched, burst, change, churn, conflict, crash, falsedown,
-    hardship, idle, joining, returning, unnoticed,
+    NETWORK, Part, Row, Sample, Watched, burst, change, churn, conflict, crash, falsedown, idle,
+    joining, repeated_faults, returning, unnoticed,
 };
 
 /// Above this number of machines, several samples share a simulated cluster, because large ones are slow to create.
@@ -194,7 +194,7 @@ impl Cell {
             Measure::Return => returning::samples(self, seeds),
             Measure::Crash => crash::samples(self, seeds),
             Measure::FalseDown => falsedown::samples(self, seeds),
-            Measure::Hardship => hardship::samples(self, seeds),
+            Measure::Hardship => repeated_faults::samples(self, seeds),
             Measure::Join => joining::samples(self, seeds),
         }
     }

@@ -15,7 +15,7 @@ use weft_sim::{
 
 use super::{
     Cell, NETWORK, Sample, Watched,
-    observe::{observe, rest, settle},
+    observe::{observe, rest, wait_until_idle},
 };
 
 /// The empty network used for the join measure.
@@ -62,7 +62,7 @@ impl Case {
 /// Takes one sample of each operation per seed. A joining node receives `cell.entries` entries.
 pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     let mut world = cell.world(seeds.start, cell.entries);
-    settle(&mut world);
+    wait_until_idle(&mut world);
     let mut samples = Vec::new();
     for _ in seeds {
         let mut scene = Scene::draw(&mut world);

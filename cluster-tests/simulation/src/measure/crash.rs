@@ -10,7 +10,7 @@ use weft_sim::{
 
 use super::{
     Cell, NETWORK, Sample, Watched,
-    observe::{rest, settle},
+    observe::{rest, wait_until_idle},
     starved::Starved,
 };
 
@@ -18,14 +18,14 @@ use super::{
 const COUNT_FOR: Duration = Duration::from_secs(2);
 /// Time limit until all nodes detect the crash, and interval of the checks.
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for the node to rejoin before the next crash.
 const BACK_FOR: Duration = Duration::from_secs(5);
 
 /// Takes one sample per seed.
 pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     let mut world = cell.world(seeds.start, 0);
-    settle(&mut world);
+    wait_until_idle(&mut world);
     seeds.map(|_| sample(&mut world)).collect()
 }
 
@@ -45,7 +45,7 @@ fn sample(world: &mut Watched) -> Sample {
     let hidden = (address.clone(), None);
     world.observer.expect(world.now(), hidden, others);
     world.crash(at);
-    world.run_until(LOOK_EVERY, LIMIT, |world| {
+    world.run_until(CHECK_INTERVAL, LIMIT, |world| {
         starved.proceed(world);
         world.observer.pending() == 0
     });

@@ -7,7 +7,7 @@ use weft_sim::{TrafficCounters, world::machine_of};
 use super::{Cell, Sample, starved::Starved};
 
 /// Duration of the observation, and its step.
-const LOOK_FOR: Duration = Duration::from_secs(600);
+const OBSERVE_FOR: Duration = Duration::from_secs(600);
 const STEP: Duration = Duration::from_millis(500);
 
 pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
@@ -18,7 +18,7 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, 0);
     let mut starved = Starved::draw(&mut world, None);
     let before = TrafficCounters::of(&world);
-    let end = world.now() + LOOK_FOR;
+    let end = world.now() + OBSERVE_FOR;
     let mut false_downs = 0;
     while world.now() < end {
         starved.proceed(&mut world);
@@ -30,7 +30,7 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     let sent = TrafficCounters::of(&world).since(&before).bytes as f64;
     Sample {
         case: "falsedown",
-        bytes_per_node_s: Some(sent / LOOK_FOR.as_secs_f64() / cell.nodes as f64),
+        bytes_per_node_s: Some(sent / OBSERVE_FOR.as_secs_f64() / cell.nodes as f64),
         false_downs: Some(false_downs),
         violations: false_downs,
         ..Sample::default()

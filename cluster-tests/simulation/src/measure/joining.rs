@@ -10,10 +10,10 @@ use weft_sim::{ArrivalObserver, Simulation, TrafficCounters};
 use super::{Cell, Sample, Watched};
 
 /// All nodes join within this time, in seconds.
-const COME_WITHIN: f64 = 0.1;
+const JOIN_WITHIN: f64 = 0.1;
 /// Time limit until all nodes see all others, and interval of the checks.
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     seeds.map(|seed| sample(cell, seed)).collect()
@@ -30,16 +30,16 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     world.start(0);
     world.run_for(Duration::from_secs(1));
     let (began, before) = (world.now(), TrafficCounters::of(&world));
-    let mut comes: Vec<Duration> = (1..cell.nodes)
-        .map(|_| Duration::from_secs_f64(world.rng.random_range(0.0..COME_WITHIN)))
+    let mut join_times: Vec<Duration> = (1..cell.nodes)
+        .map(|_| Duration::from_secs_f64(world.rng.random_range(0.0..JOIN_WITHIN)))
         .collect();
-    comes.sort_unstable();
-    for (at, comes) in (1..).zip(comes) {
-        let due = began + comes;
+    join_times.sort_unstable();
+    for (at, join_times) in (1..).zip(join_times) {
+        let due = began + join_times;
         world.run_for(due.saturating_duration_since(world.now()));
         world.join(at, 0);
     }
-    let seen = world.run_until(LOOK_EVERY, LIMIT, |world| all_see_all(world));
+    let seen = world.run_until(CHECK_INTERVAL, LIMIT, |world| all_see_all(world));
     let took = world.now().saturating_duration_since(began);
     let false_downs = world.observer.take_downs().len() as u64;
     let sent = TrafficCounters::of(&world).since(&before).bytes as f64;

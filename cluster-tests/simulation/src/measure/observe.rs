@@ -17,10 +17,10 @@ const COUNT_LOSSES_FOR: Duration = Duration::from_millis(250);
 /// Clusters with more nodes are large and need only a short idle time between changes.
 const MANY: usize = 200;
 /// Interval of the arrival checks. The arrival time itself is recorded exactly.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs a new cluster until it is ready for measurements.
-pub(super) fn settle(world: &mut Watched) {
+pub(super) fn wait_until_idle(world: &mut Watched) {
     let is_lossless = world.links.loss == 0.0;
     world.run_for(if world.machines.len() > MANY && is_lossless {
         SETTLE_MANY_FOR
@@ -66,7 +66,7 @@ pub(super) fn observe(
     world.observer.forget_delays();
     let (before, began) = (TrafficCounters::of(world), world.now());
     change(world);
-    let waited = world.run_until(LOOK_EVERY, limit, |world| world.observer.pending() == 0);
+    let waited = world.run_until(CHECK_INTERVAL, limit, |world| world.observer.pending() == 0);
     let unseen = world.observer.give_up();
     let took = world.observer.each().longest();
     let count_for = if world.links.loss > 0.0 {

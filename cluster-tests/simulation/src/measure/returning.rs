@@ -12,12 +12,12 @@ use weft_sim::{
 
 use super::{
     Cell, NETWORK, Sample, Watched,
-    observe::{rest, settle},
+    observe::{rest, wait_until_idle},
 };
 
 /// Time limit until all nodes have detected the change.
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Duration of the absence: by then the node is marked as down.
 const AWAY_FOR: Duration = Duration::from_secs(15);
 
@@ -45,7 +45,7 @@ impl Away {
 /// Takes two samples for each reason per seed: hidden, and returned.
 pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     let mut world = cell.world(seeds.start, 0);
-    settle(&mut world);
+    wait_until_idle(&mut world);
     let mut samples = Vec::new();
     for _ in seeds {
         for away in [Away::Crash, Away::Partition, Away::Pause] {
@@ -136,7 +136,7 @@ fn wait(
         .observer
         .expect(world.now(), (address.clone(), shown), others);
     act(world);
-    world.run_until(LOOK_EVERY, LIMIT, |world| world.observer.pending() == 0);
+    world.run_until(CHECK_INTERVAL, LIMIT, |world| world.observer.pending() == 0);
     let unseen = world.observer.give_up();
     // The partitioned node itself correctly marks all others as down.
     let downs = world.observer.take_downs();

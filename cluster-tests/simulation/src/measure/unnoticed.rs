@@ -7,7 +7,7 @@ use weft_sim::world::draw;
 
 use super::{
     Cell, NETWORK, Sample, Watched,
-    observe::{rest, settle},
+    observe::{rest, wait_until_idle},
 };
 
 /// One in this many nodes crashes.
@@ -16,7 +16,7 @@ const CRASHED: usize = 5;
 const WRITE_EVERY: Duration = Duration::from_millis(200);
 const WRITES: u32 = 10;
 const LIMIT: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     seeds.flat_map(|seed| of_seed(cell, seed)).collect()
@@ -24,7 +24,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
 
 fn of_seed(cell: &Cell, seed: u64) -> Vec<Sample> {
     let mut world = cell.world(seed, 0);
-    settle(&mut world);
+    wait_until_idle(&mut world);
     rest(&mut world);
     let mut crashed = BTreeSet::new();
     while crashed.len() < (cell.nodes / CRASHED).max(1) {
@@ -60,7 +60,7 @@ fn write(world: &mut Watched) -> Option<Duration> {
     let awaited = (address.clone(), Some(value.clone()));
     world.observer.expect(world.now(), awaited, others);
     world.put(writer, address, value);
-    world.run_until(LOOK_EVERY, LIMIT, |world| world.observer.pending() == 0);
+    world.run_until(CHECK_INTERVAL, LIMIT, |world| world.observer.pending() == 0);
     let unseen = world.observer.give_up();
     world.observer.all().longest().filter(|_| unseen == 0)
 }

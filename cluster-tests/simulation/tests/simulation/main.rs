@@ -60,7 +60,7 @@ fn nodes_converge_after_chaos_and_all_faults_occur() {
     }
     assert!(seen.floors_raised > 200, "{seen:?}");
     assert!(seen.snapshots > 10, "{seen:?}");
-    assert!(seen.settled > 20, "{seen:?}");
+    assert!(seen.generations_replaced > 20, "{seen:?}");
     assert!(seen.barriers_everywhere > 20, "{seen:?}");
     assert!(seen.barriers_late > 0, "{seen:?}");
     assert!(seen.synced_claims > 10, "{seen:?}");
@@ -88,8 +88,8 @@ fn two_clusters_that_know_each_others_addresses_do_not_merge() {
         let own: BTreeSet<usize> = (0..8).filter(|it| it % 2 == at % 2 && *it != at).collect();
         assert_eq!(alive, own, "machine {at}");
         // The others do not know the last node to start, but they receive its datagrams.
-        let heard = node.stats().rejections.forged > 0;
-        assert_eq!(heard, at < 7, "machine {at}");
+        let received = node.stats().rejections.forged > 0;
+        assert_eq!(received, at < 7, "machine {at}");
     }
 }
 
@@ -194,9 +194,9 @@ fn is_caught(mutation: Mutation) {
         .find_map(caught)
         .unwrap_or_else(|| panic!("{SEEDS_TO_CATCH} seeds did not detect {mutation:?}"));
 
-    let sound = Chaos::new(seed).run();
+    let valid = Chaos::new(seed).run();
     assert!(
-        sound.is_ok(),
-        "seed {seed} fails without the defect: {sound:?}"
+        valid.is_ok(),
+        "seed {seed} fails without the defect: {valid:?}"
     );
 }

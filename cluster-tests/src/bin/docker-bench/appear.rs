@@ -112,7 +112,7 @@ pub(crate) async fn measure_among_others(
         let mut others = Vec::new();
         for number in 0..args.others {
             let mut other = plugin_client.ask(number);
-            other.bring().await?;
+            other.create_and_join().await?;
             others.push(other);
         }
         for round in 0..args.rounds {

@@ -25,7 +25,7 @@ const STEPS: [&str; 6] = [
     "IpamDriver.ReleaseAddress",
 ];
 /// Number of calls that create and join an endpoint; the rest remove it.
-const BRING: usize = 3;
+const CREATE_AND_JOIN: usize = 3;
 /// Limits for Join, in milliseconds.
 const JOIN_MEDIAN: f64 = 5.0;
 const JOIN_P99: f64 = 20.0;
@@ -109,13 +109,15 @@ async fn resolved(
     let mut times = Vec::new();
     for number in 0..rounds {
         let mut asked = plugin_client.ask(number);
-        for step in &STEPS[..BRING - 1] {
+        for step in &STEPS[..CREATE_AND_JOIN - 1] {
             asked.call(step).await?;
         }
         let mut probe = Probe::start(elsewhere, "asks", &asked.name()).await?;
         let begun = Instant::now();
-        let (time, ()) =
-            tokio::try_join!(probe.until("resolved", begun), asked.call(STEPS[BRING - 1]))?;
+        let (time, ()) = tokio::try_join!(
+            probe.until("resolved", begun),
+            asked.call(STEPS[CREATE_AND_JOIN - 1])
+        )?;
         times.push(time);
         asked.leave_and_delete().await?;
     }
@@ -169,15 +171,15 @@ impl Asked<'_> {
         Ok(())
     }
 
-    pub(crate) async fn bring(&mut self) -> anyhow::Result<()> {
-        for step in &STEPS[..BRING] {
+    pub(crate) async fn create_and_join(&mut self) -> anyhow::Result<()> {
+        for step in &STEPS[..CREATE_AND_JOIN] {
             self.call(step).await?;
         }
         Ok(())
     }
 
     pub(crate) async fn leave_and_delete(&mut self) -> anyhow::Result<()> {
-        for step in &STEPS[BRING..] {
+        for step in &STEPS[CREATE_AND_JOIN..] {
             self.call(step).await?;
         }
         Ok(())

@@ -13,8 +13,8 @@
 mod appear;
 mod entries;
 mod gone;
-mod hand;
 mod joins;
+mod manual_vxlan;
 mod memory;
 mod net;
 mod probe;
@@ -150,7 +150,7 @@ impl Part {
     /// Runs the selected function. Returns whether one was selected.
     async fn run(&self) -> anyhow::Result<bool> {
         if let Some(name) = &self.probe {
-            probe::look_for(name)?;
+            probe::watch_for(name)?;
         } else if self.answer {
             traffic::answer()?;
         } else if let Some(to) = self.stream {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// A network with enough addresses for all endpoints.
-const ROOMY: &str = "roomy";
+const LARGE_NETWORK: &str = "roomy";
 /// Limit of the daemon's resident memory, in megabytes.
 const RESIDENT_MAX: f64 = 30.0;
 
@@ -23,7 +23,7 @@ pub(crate) async fn measure(
     let create = [
         "network",
         "create",
-        ROOMY,
+        LARGE_NETWORK,
         "--subnet",
         "10.240.0.0/16",
         "-o",
@@ -31,16 +31,16 @@ pub(crate) async fn measure(
     ];
     host.weft(&create).await?.done()?;
     until("the engine has the network", async || {
-        let there = host.docker(&["network", "inspect", ROOMY]).await?;
+        let there = host.docker(&["network", "inspect", LARGE_NETWORK]).await?;
         Ok(Seen::when(there.code == Some(0), || there.stderr.clone()))
     })
     .await?;
     let before = weigh(host.weft_pid(), "VmRSS")?;
-    let plugin_client = PluginClient::open(host, ROOMY).await?;
+    let plugin_client = PluginClient::open(host, LARGE_NETWORK).await?;
     let mut brought = Vec::new();
     for number in 0..endpoints {
         let mut asked = plugin_client.ask(number);
-        asked.bring().await?;
+        asked.create_and_join().await?;
         brought.push(asked);
     }
     let beside = format!("with {endpoints} endpoints");

@@ -20,9 +20,9 @@ use crate::net;
 /// Docker's DNS resolver in every container.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 /// Pause between two attempts.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Time limit of one attempt.
-const LOOK_MAX: Duration = Duration::from_millis(100);
+const WAIT_MAX: Duration = Duration::from_millis(100);
 /// Time limit of each step.
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -85,44 +85,44 @@ impl Probe {
 
 /// The side in the container: waits until the name resolves and the container responds; after a line on standard input,
 /// until the name is removed and the container no longer responds; after another line it repeats.
-pub(crate) fn look_for(name: &str) -> anyhow::Result<()> {
+pub(crate) fn watch_for(name: &str) -> anyhow::Result<()> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(RESOLVER)?;
-    socket.set_read_timeout(Some(LOOK_MAX))?;
-    let say = |what: &str| {
+    socket.set_read_timeout(Some(WAIT_MAX))?;
+    let report = |what: &str| {
         println!("{what}");
         std::io::stdout().flush()
     };
-    let is_told = || std::io::stdin().lock().lines().next().transpose();
+    let read_line = || std::io::stdin().lock().lines().next().transpose();
     ensure!(resolve(&socket, name).is_none(), "{name} already resolves");
-    say("looking")?;
+    report("looking")?;
     loop {
         let address = loop {
             match resolve(&socket, name) {
                 Some(address) => break address,
-                None => std::thread::sleep(LOOK_EVERY),
+                None => std::thread::sleep(CHECK_INTERVAL),
             }
         };
-        say("resolved")?;
+        report("resolved")?;
         // Packets are lost until the interface is up. A long wait for each would round the result to that time.
-        while !answers(address, LOOK_EVERY) {
-            std::thread::sleep(LOOK_EVERY);
+        while !answers(address, CHECK_INTERVAL) {
+            std::thread::sleep(CHECK_INTERVAL);
         }
-        say("reached")?;
-        if is_told()?.is_none() {
+        report("reached")?;
+        if read_line()?.is_none() {
             return Ok(());
         }
         let silence = std::thread::spawn(move || silent_since(address));
         while resolve(&socket, name).is_some() {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(CHECK_INTERVAL);
         }
-        say("gone")?;
+        report("gone")?;
         let since = silence
             .join()
             .ok()
             .context("a thread of the probe has panicked")?;
-        say(&format!("silent {}", since.elapsed().as_micros()))?;
-        if is_told()?.is_none() {
+        report(&format!("silent {}", since.elapsed().as_micros()))?;
+        if read_line()?.is_none() {
             return Ok(());
         }
     }
@@ -132,10 +132,10 @@ pub(crate) fn look_for(name: &str) -> anyhow::Result<()> {
 fn silent_since(address: IpAddr) -> Instant {
     loop {
         let begun = Instant::now();
-        if !answers(address, LOOK_MAX) {
+        if !answers(address, WAIT_MAX) {
             return begun;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_INTERVAL);
     }
 }
 

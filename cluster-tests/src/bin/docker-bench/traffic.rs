@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    hand,
+    manual_vxlan,
     net::{self, SWARM, WEFT},
     report::{Goal, Line, Of, Report, Spread},
 };
@@ -50,10 +50,10 @@ pub(crate) async fn measure(
     flows: usize,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let ends = hand::make(hosts).await?;
-    let by_hand = (ends[0].namespace(), ends[1].namespace(), ends[1].address());
+    let ends = manual_vxlan::make(hosts).await?;
+    let manual = (ends[0].namespace(), ends[1].namespace(), ends[1].address());
     let mut paths = [
-        Path::open(by_hand).await?,
+        Path::open(manual).await?,
         Path::open(between(hosts, WEFT).await?).await?,
         Path::open(between(hosts, SWARM).await?).await?,
     ];
@@ -72,18 +72,18 @@ pub(crate) async fn measure(
             net::remove(host, &named(network)).await?;
         }
     }
-    hand::remove(hosts).await?;
-    let [hand, weft, swarm] = &paths;
+    manual_vxlan::remove(hosts).await?;
+    let [manual_vxlan, weft, swarm] = &paths;
     add(
         report,
         ("TCP between containers", "Gbit/s"),
-        [&hand.gigabits, &weft.gigabits, &swarm.gigabits],
+        [&manual_vxlan.gigabits, &weft.gigabits, &swarm.gigabits],
         Goal::at_least(Of::Median, THROUGHPUT_MIN),
     );
     add(
         report,
         ("round trip between containers", "µs"),
-        [&hand.trips, &weft.trips, &swarm.trips],
+        [&manual_vxlan.trips, &weft.trips, &swarm.trips],
         Goal::at_most(Of::Median, ROUND_TRIP_MAX),
     );
     Ok(())
@@ -93,7 +93,7 @@ pub(crate) async fn measure(
 fn add(
     report: &mut Report,
     (what, unit): (&str, &'static str),
-    [hand, weft, swarm]: [&Vec<f64>; 3],
+    [manual_vxlan, weft, swarm]: [&Vec<f64>; 3],
     goal: Option<Goal>,
 ) {
     report.add(Line {
@@ -101,12 +101,16 @@ fn add(
         unit,
         weft: Spread::of(weft.clone()),
         swarm: Spread::of(swarm.clone()),
-        beside: Spread::of(hand.clone()),
+        beside: Spread::of(manual_vxlan.clone()),
         goal: None,
     });
     let share = |of: &[f64]| {
-        let pairs = of.iter().zip(hand);
-        Spread::of(pairs.map(|(one, hand)| one / hand).collect())
+        let pairs = of.iter().zip(manual_vxlan);
+        Spread::of(
+            pairs
+                .map(|(one, manual_vxlan)| one / manual_vxlan)
+                .collect(),
+        )
     };
     report.add(Line {
         what: format!("{what} ÷ manual VXLAN"),
@@ -161,10 +165,11 @@ impl Path {
         let output = timeout(LIMIT, command.output()).await;
         let output = output.with_context(|| format!("{what}: timeout"))??;
         ensure!(output.status.success(), "{what}: {}", output.status);
-        let said = String::from_utf8(output.stdout)?;
-        said.trim()
+        let printed = String::from_utf8(output.stdout)?;
+        printed
+            .trim()
             .parse()
-            .with_context(|| format!("{what} printed {said:?}"))
+            .with_context(|| format!("{what} printed {printed:?}"))
     }
 }
 

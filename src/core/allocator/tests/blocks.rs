@@ -275,7 +275,7 @@ fn renewal_gives_new_numbers_to_the_leases_of_one_node() {
     let before = rig.allocator.last_entry_seq();
     let node = FOUNDER;
 
-    let held = rig.apply(Action::RenewLeases { network, node });
+    let owned = rig.apply(Action::RenewLeases { network, node });
     rig.succeed();
 
     let blocks = vec![(mine[0], before + 1), (mine[1], before + 2)];
@@ -284,7 +284,7 @@ fn renewal_gives_new_numbers_to_the_leases_of_one_node() {
         node,
         blocks,
     };
-    assert_eq!(held, Ok(wanted.clone()));
+    assert_eq!(owned, Ok(wanted.clone()));
     assert_eq!(rig.leases(network, node), wanted);
 }
 
@@ -391,7 +391,7 @@ fn repeated_request_to_the_next_leader_is_applied_once() {
 fn next_leader_does_not_lease_existing_leases_again_a9_a10() {
     let (mut rig, network) = pair();
     let pending = rig.network(create("pending", &[])).id;
-    let held: Vec<Prefix> = (0..5)
+    let owned: Vec<Prefix> = (0..5)
         .map(|n| rig.lease(network, NodeId(1 + n % 2)))
         .collect();
     rig.succeed();
@@ -400,7 +400,10 @@ fn next_leader_does_not_lease_existing_leases_again_a9_a10() {
     let first = rig.lease(pending, FOUNDER);
 
     for block in &new {
-        assert!(held.iter().all(|held| !overlaps(*held, *block)), "{block}");
+        assert!(
+            owned.iter().all(|owned| !overlaps(*owned, *block)),
+            "{block}"
+        );
     }
     assert_eq!(first, prefix("10.0.1.0/28"));
 }
@@ -468,16 +471,19 @@ fn part_of_a_block_is_leased_to_another_node() {
         matches!(&outcome, Ok(Outcome::Leases { node: FOUNDER, blocks, .. }) if blocks[0].0 == kept),
         "{outcome:?}"
     );
-    let held: Vec<(Prefix, NodeId)> = rig
+    let owned: Vec<(Prefix, NodeId)> = rig
         .allocator
         .blocks()
         .map(|of| (of.prefix, of.node))
         .collect();
     assert_eq!(
-        held,
+        owned,
         [(kept, FOUNDER), (self::prefix("10.0.0.10/32"), NodeId(2))]
     );
-    assert_eq!(hold(&mut rig, network, NodeId(2), "10.0.0.10").0, held[1].0);
+    assert_eq!(
+        hold(&mut rig, network, NodeId(2), "10.0.0.10").0,
+        owned[1].0
+    );
     assert_eq!(
         hold(&mut rig, network, NodeId(2), "10.0.0.9")
             .0

@@ -346,7 +346,7 @@ fn fourth_version() -> (Vec<Command>, Allocator) {
         Action::ReportLeases {
             node,
             recovered: Hlc(5),
-            held: vec![(NetworkId(1), prefix("172.20.8.0/28"))],
+            owned: vec![(NetworkId(1), prefix("172.20.8.0/28"))],
         },
     ]);
     allocator.recover(Hlc(99 << 16), 1 << 100, &[]);

@@ -147,9 +147,9 @@ fn member_without_a_stored_key_is_not_admitted_again_until_the_key_is_stored() {
     let record = |node| Action::RecordKey { node, key: [1; 32] };
     rig.apply(record(FOUNDER)).unwrap();
     assert_eq!(rig.apply(again), Ok(Outcome::Done));
-    let stranger = NodeId(7);
-    let refused = Err(AllocatorError::NotMember(stranger));
-    assert_eq!(rig.apply(record(stranger)), refused);
+    let foreign = NodeId(7);
+    let refused = Err(AllocatorError::NotMember(foreign));
+    assert_eq!(rig.apply(record(foreign)), refused);
 }
 
 #[test]

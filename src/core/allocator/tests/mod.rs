@@ -71,7 +71,7 @@ impl Rig {
     }
 
     fn leases(&self, network: NetworkId, node: NodeId) -> Outcome {
-        let number = |key| self.allocator.log.number(blocks_table(), key);
+        let number = |key| self.allocator.log.number(log::blocks_table(), key);
         self.allocator.leases.leases(number, (network, node))
     }
 

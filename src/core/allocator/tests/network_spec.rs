@@ -236,14 +236,14 @@ fn subnet_of_a_removed_network_is_in_cool_down_unless_requested() {
     let next = rig.network(allocate(spec("b", Vec::new())));
     let named = rig.network(allocate(spec("c", vec![named("10.0.0.0/24")])));
     rig.apply(Action::RemoveNetwork { id: named.id }).unwrap();
-    let rested = later(&mut rig, allocate(spec("d", Vec::new())));
+    let cooled_down = later(&mut rig, allocate(spec("d", Vec::new())));
 
     assert_eq!(prefixes(&next), ["10.0.1.0/24"]);
     assert_eq!(prefixes(&named), ["10.0.0.0/24"]);
-    let Ok(Outcome::Network(rested)) = rested else {
-        panic!("{rested:?}")
+    let Ok(Outcome::Network(cooled_down)) = cooled_down else {
+        panic!("{cooled_down:?}")
     };
-    assert_eq!(prefixes(&rested), ["10.0.0.0/24"]);
+    assert_eq!(prefixes(&cooled_down), ["10.0.0.0/24"]);
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn no_lease_after_a_recovery_until_all_members_have_reported() {
     let claim = |node, recovered, prefix| Action::ReportLeases {
         node,
         recovered,
-        held: vec![(app, prefix)],
+        owned: vec![(app, prefix)],
     };
 
     survivor.allocator.recover(AT, REQUEST, &[]);
@@ -148,11 +148,11 @@ fn no_lease_after_a_recovery_until_all_members_have_reported() {
         panic!("no block: {leased:?}")
     };
     assert!(!theirs.0.contains(&prefix.0) && !prefix.0.contains(&one.0));
-    let held: Vec<Prefix> = survivor
+    let owned: Vec<Prefix> = survivor
         .allocator
         .blocks()
-        .map(|held| held.prefix)
+        .map(|owned| owned.prefix)
         .collect();
-    assert!(held.contains(&theirs) && held.contains(&one), "{held:?}");
-    assert!(!held.contains(&ours));
+    assert!(owned.contains(&theirs) && owned.contains(&one), "{owned:?}");
+    assert!(!owned.contains(&ours));
 }

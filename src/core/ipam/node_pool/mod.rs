@@ -35,10 +35,10 @@ pub enum NoAddress {
     #[error("every address that was leased to this node is in use")]
     AllInUse,
     /// The remaining addresses are in their cool-down.
-    #[error("the {resting} remaining addresses of this node were released less than {} s ago", COOL_DOWN.as_secs())]
-    Resting {
+    #[error("the {quarantined} remaining addresses of this node were released less than {} s ago", COOL_DOWN.as_secs())]
+    Quarantined {
         /// Number of addresses in cool-down.
-        resting: u64,
+        quarantined: u64,
     },
 }
 
@@ -64,12 +64,12 @@ pub struct LeaseSplit {
 /// The blocks of one node in one network.
 #[derive(Clone, Debug, Default)]
 pub struct NodeAddressPool {
-    held: Vec<LeasedBlock>,
+    leased: Vec<LeasedBlock>,
     /// The block that is being split. It is not used until the leader has confirmed its parts.
     splitting: Option<LeasedBlock>,
     /// Returned blocks, or blocks that are being returned: prefix → highest lease number, and time of the last use.
     returned: BTreeMap<Prefix, (u64, Instant)>,
-    /// Leases up to this number that are not in `held` have been returned, too.
+    /// Leases up to this number that are not in `leased` have been returned, too.
     returned_before: u64,
 }
 
@@ -91,9 +91,9 @@ impl NodeAddressPool {
             .returned
             .get(&prefix)
             .is_some_and(|(gone, _)| number <= *gone);
-        let mut held = self.held.iter_mut();
-        if let Some(held) = held.find(|held| held.block.prefix() == prefix) {
-            held.number = number.max(held.number);
+        let mut leased = self.leased.iter_mut();
+        if let Some(leased) = leased.find(|leased| leased.block.prefix() == prefix) {
+            leased.number = number.max(leased.number);
             return false;
         }
         if is_older || number <= self.returned_before {
@@ -101,7 +101,7 @@ impl NodeAddressPool {
         }
         let last_used = self.returned.remove(&prefix).map(|(_, since)| since);
         let split = self.splitting.as_ref();
-        let mut held = match split.filter(|split| split.block.prefix().0.contains(&prefix.0)) {
+        let mut leased = match split.filter(|split| split.block.prefix().0.contains(&prefix.0)) {
             Some(split) => LeasedBlock {
                 block: split.block.part(prefix),
                 number,
@@ -121,9 +121,9 @@ impl NodeAddressPool {
         };
         for address in used {
             // An error means that the address is in use already, or belongs to another block.
-            let _ = held.block.claim(address);
+            let _ = leased.block.claim(address);
         }
-        self.held.push(held);
+        self.leased.push(leased);
         true
     }
 
@@ -135,14 +135,16 @@ impl NodeAddressPool {
 
     /// Returns whether the block is leased.
     pub fn has(&self, prefix: Prefix) -> bool {
-        self.held.iter().any(|held| held.block.prefix() == prefix)
+        self.leased
+            .iter()
+            .any(|leased| leased.block.prefix() == prefix)
     }
 
     /// Allocates an address that is free and past its cool-down.
     pub fn take(&mut self, family: Family, now: Instant) -> Result<IpAddr, NoAddress> {
         let taken = self
             .of(family)
-            .find_map(|held| held.block.take_free(now).ok());
+            .find_map(|leased| leased.block.take_free(now).ok());
         taken.ok_or_else(|| self.no_address_reason(family))
     }
 
@@ -150,42 +152,47 @@ impl NodeAddressPool {
     pub fn no_address_reason(&self, family: Family) -> NoAddress {
         match self.left(family) {
             0 => NoAddress::AllInUse,
-            resting => NoAddress::Resting { resting },
+            quarantined => NoAddress::Quarantined { quarantined },
         }
     }
 
     /// Allocates the address with the oldest release before the end of its cool-down. Only allowed if the network has no other
     /// address.
-    pub fn take_resting(&mut self, family: Family) -> Option<IpAddr> {
-        let resting = self.of(family).filter_map(|held| {
-            let (since, _) = held.block.oldest_release()?;
-            Some((since, held))
+    pub fn take_quarantined(&mut self, family: Family) -> Option<IpAddr> {
+        let quarantined = self.of(family).filter_map(|leased| {
+            let (since, _) = leased.block.oldest_release()?;
+            Some((since, leased))
         });
-        let (_, oldest) = resting.min_by_key(|(since, _)| *since)?;
-        oldest.block.take_resting().ok()
+        let (_, oldest) = quarantined.min_by_key(|(since, _)| *since)?;
+        oldest.block.take_quarantined().ok()
     }
 
     /// Returns the address in cool-down with the oldest release, and the time of that release.
     pub fn oldest_release(&self, family: Family) -> Option<(Instant, IpAddr)> {
-        let held = self.held.iter().filter(|held| held.family() == family);
-        held.filter_map(|held| held.block.oldest_release()).min()
+        let leased = self
+            .leased
+            .iter()
+            .filter(|leased| leased.family() == family);
+        leased
+            .filter_map(|leased| leased.block.oldest_release())
+            .min()
     }
 
     /// Returns the largest part of a block that this node can transfer to another node: all addresses are free and past their
     /// cool-down. A node that uses addresses of this family keeps half of its free ones.
     pub fn spare_part(&mut self, family: Family, now: Instant) -> Option<Prefix> {
-        let is_used = self.of(family).any(|held| held.block.in_use() > 0);
-        let parts = self.of(family).filter_map(|held| {
-            let free = held.block.capacity() - held.block.in_use() as u128;
+        let is_used = self.of(family).any(|leased| leased.block.in_use() > 0);
+        let parts = self.of(family).filter_map(|leased| {
+            let free = leased.block.capacity() - leased.block.in_use() as u128;
             let limit = if is_used { free.div_ceil(2) } else { free };
-            held.block.free_part(limit, now)
+            leased.block.free_part(limit, now)
         });
         parts.min_by_key(|part| part.0.prefix_len())
     }
 
     /// Returns the block that contains an address.
     pub fn block_of(&self, address: IpAddr) -> Option<&AddressBlock> {
-        let mut blocks = self.held.iter().map(|held| &held.block);
+        let mut blocks = self.leased.iter().map(|leased| &leased.block);
         blocks.find(|block| block.prefix().0.contains(&address))
     }
 
@@ -195,19 +202,21 @@ impl NodeAddressPool {
     /// The parts that this node keeps are used again when their leases are added. If the leader has rejected the split, this is the
     /// complete block.
     pub fn split(&mut self, given: Prefix, now: Instant) -> Option<LeaseSplit> {
-        let has_part = |held: &LeasedBlock| held.block.prefix().0.contains(&given.0);
-        let at = self.held.iter().position(has_part)?;
-        let held = self.held.get(at)?;
-        if held.block.part(given).in_use() > 0 {
+        let has_part = |leased: &LeasedBlock| leased.block.prefix().0.contains(&given.0);
+        let at = self.leased.iter().position(has_part)?;
+        let leased = self.leased.get(at)?;
+        if leased.block.part(given).in_use() > 0 {
             return None;
         }
-        let held = self.held.remove(at);
-        let lease = held.lease();
+        let leased = self.leased.remove(at);
+        let lease = leased.lease();
         let mut kept = remainder(lease.prefix, given);
         let mut needs_spare = true;
-        kept.retain(|part| !held.block.part(*part).is_unused() || std::mem::take(&mut needs_spare));
+        kept.retain(|part| {
+            !leased.block.part(*part).is_unused() || std::mem::take(&mut needs_spare)
+        });
         self.record_return(given, lease.number, now);
-        self.splitting = Some(held);
+        self.splitting = Some(leased);
         Some(LeaseSplit { lease, kept, given })
     }
 
@@ -217,36 +226,36 @@ impl NodeAddressPool {
     }
 
     fn of(&mut self, family: Family) -> impl Iterator<Item = &mut LeasedBlock> {
-        let held = self.held.iter_mut();
-        held.filter(move |held| held.family() == family)
+        let leased = self.leased.iter_mut();
+        leased.filter(move |leased| leased.family() == family)
     }
 
     /// Allocates the requested address; `None` if it is in none of the blocks.
     pub fn claim(&mut self, address: IpAddr) -> Option<Result<(), AddressError>> {
-        let mut blocks = self.held.iter_mut();
-        let held = blocks.find(|held| held.block.prefix().0.contains(&address))?;
-        Some(held.block.claim(address))
+        let mut blocks = self.leased.iter_mut();
+        let leased = blocks.find(|leased| leased.block.prefix().0.contains(&address))?;
+        Some(leased.block.claim(address))
     }
 
     /// Releases an address, which starts its cool-down; returns whether it was in use.
     pub fn release(&mut self, address: IpAddr, now: Instant) -> bool {
-        let mut blocks = self.held.iter_mut().chain(&mut self.splitting);
-        blocks.any(|held| held.block.release(address, now))
+        let mut blocks = self.leased.iter_mut().chain(&mut self.splitting);
+        blocks.any(|leased| leased.block.release(address, now))
     }
 
     /// Returns the lease that contains only this address.
     pub fn single(&self, address: IpAddr) -> Option<Lease> {
-        let mut leases = self.held.iter().map(LeasedBlock::lease);
+        let mut leases = self.leased.iter().map(LeasedBlock::lease);
         leases.find(|lease| lease.prefix == Prefix(address.into()))
     }
 
     /// Returns the leases that can be returned: unused since the cool-down, except one spare block while other blocks are in
     /// use.
     pub fn idle(&mut self, now: Instant) -> Vec<Lease> {
-        let is_used = self.held.iter().any(|held| held.block.in_use() > 0);
-        let idle = self.held.iter_mut().filter_map(|held| {
-            let is_old = now.saturating_duration_since(held.adopted) >= COOL_DOWN;
-            (held.block.is_idle(now) && is_old).then(|| held.lease())
+        let is_used = self.leased.iter().any(|leased| leased.block.in_use() > 0);
+        let idle = self.leased.iter_mut().filter_map(|leased| {
+            let is_old = now.saturating_duration_since(leased.adopted) >= COOL_DOWN;
+            (leased.block.is_idle(now) && is_old).then(|| leased.lease())
         });
         let mut idle: Vec<Lease> = idle.collect();
         if is_used {
@@ -259,9 +268,9 @@ impl NodeAddressPool {
     /// Stops using an unused block, in order to return it. `None` if it is in use, or not leased.
     pub fn return_block(&mut self, prefix: Prefix, now: Instant) -> Option<Lease> {
         let is_free =
-            |held: &LeasedBlock| held.block.prefix() == prefix && held.block.in_use() == 0;
-        let at = self.held.iter().position(is_free)?;
-        let LeasedBlock { number, .. } = self.held.remove(at);
+            |leased: &LeasedBlock| leased.block.prefix() == prefix && leased.block.in_use() == 0;
+        let at = self.leased.iter().position(is_free)?;
+        let LeasedBlock { number, .. } = self.leased.remove(at);
         self.record_return(prefix, number, now);
         Some(Lease { prefix, number })
     }
@@ -278,14 +287,17 @@ impl NodeAddressPool {
 
     /// Returns each block with its number of used addresses and its capacity.
     pub fn blocks(&self) -> impl Iterator<Item = (Prefix, usize, u128)> {
-        let blocks = self.held.iter().map(|held| &held.block);
+        let blocks = self.leased.iter().map(|leased| &leased.block);
         blocks.map(|block| (block.prefix(), block.in_use(), block.capacity()))
     }
 
     /// Returns the number of addresses of a family that are not in use.
     fn left(&self, family: Family) -> u64 {
-        let held = self.held.iter().filter(|held| held.family() == family);
-        let left = held.map(|held| &held.block);
+        let leased = self
+            .leased
+            .iter()
+            .filter(|leased| leased.family() == family);
+        let left = leased.map(|leased| &leased.block);
         let left = left.map(|block| block.capacity() - block.in_use() as u128);
         left.fold(0, |sum, left| {
             sum.saturating_add(u64::try_from(left).unwrap_or(u64::MAX))

@@ -35,7 +35,7 @@ fn each_family_has_its_own_blocks() {
     };
 
     assert_eq!(pool.take(Family::V6, at(0)), Err(NoAddress::AllInUse));
-    assert_eq!(pool.take_resting(Family::V6), None);
+    assert_eq!(pool.take_quarantined(Family::V6), None);
     pool.adopt(lease("fd00::10/124", 2), &v6, [], LeaseOrigin::New(at(0)));
 
     assert_eq!(pool.take(Family::V6, at(0)), Ok(ip("fd00::10")));
@@ -70,7 +70,7 @@ fn other_blocks_are_used_before_addresses_in_cool_down() {
     assert!(pool.release(first[0], at(0)));
     assert_eq!(
         pool.take(Family::V4, at(1)),
-        Err(NoAddress::Resting { resting: 1 })
+        Err(NoAddress::Quarantined { quarantined: 1 })
     );
 
     pool.adopt(
@@ -85,7 +85,7 @@ fn other_blocks_are_used_before_addresses_in_cool_down() {
 
     assert!(!second.contains(&first[0]));
     assert!(pool.take(Family::V4, at(1)).is_err());
-    assert_eq!(pool.take_resting(Family::V4), Some(first[0]));
+    assert_eq!(pool.take_quarantined(Family::V4), Some(first[0]));
     assert_eq!(pool.take(Family::V4, at(1)), Err(NoAddress::AllInUse));
 }
 
@@ -132,7 +132,7 @@ fn block_that_is_leased_again_has_a_cool_down_since_its_return() {
 
     assert_eq!(
         pool.take(Family::V4, at(309)),
-        Err(NoAddress::Resting { resting: 1 })
+        Err(NoAddress::Quarantined { quarantined: 1 })
     );
     assert_eq!(pool.take(Family::V4, at(310)), Ok(ip("10.0.0.50")));
 }
@@ -273,7 +273,7 @@ fn address_that_was_released_first_is_reused_first_in_all_blocks() {
     }
 
     let again: Vec<IpAddr> = (0..4)
-        .filter_map(|_| pool.take_resting(Family::V4))
+        .filter_map(|_| pool.take_quarantined(Family::V4))
         .collect();
 
     assert_eq!(again, [2, 0, 3, 1].map(|address: usize| used[address]));
@@ -291,7 +291,7 @@ fn block_of_an_earlier_run_is_unavailable_during_the_cool_down() {
 
     assert_eq!(
         pool.take(Family::V4, at(299)),
-        Err(NoAddress::Resting { resting: 8 })
+        Err(NoAddress::Quarantined { quarantined: 8 })
     );
     assert_eq!(pool.take(Family::V4, at(300)), Ok(ip("10.0.0.8")));
 }

@@ -44,11 +44,11 @@ impl TransitionLog {
     }
 
     /// Returns the number of stored transitions, and checks the index of superseded ones.
-    fn held(&self) -> usize {
+    fn stored(&self) -> usize {
         let members = self.members.values();
-        let held: usize = members.map(|kept| kept.transitions.len()).sum();
-        assert_eq!(held, self.members.len() + self.superseded.len());
-        held
+        let stored: usize = members.map(|kept| kept.transitions.len()).sum();
+        assert_eq!(stored, self.members.len() + self.superseded.len());
+        stored
     }
 }
 
@@ -166,7 +166,7 @@ fn member_history_keeps_newest_and_counts_dropped() {
         history.recent.newest()
     );
     assert_eq!(history.kept(8).transitions.len(), 1);
-    assert_eq!(history.held(), MEMBER_TRANSITIONS_MAX + 1);
+    assert_eq!(history.stored(), MEMBER_TRANSITIONS_MAX + 1);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn limit_drops_oldest_but_keeps_last_transition_of_each_member() {
         }
     }
 
-    assert_eq!(history.held(), SUPERSEDED_MAX + members as usize);
+    assert_eq!(history.stored(), SUPERSEDED_MAX + members as usize);
     let kept = (0..members).map(|node| history.kept(node).transitions.len());
     let (least, most) = (kept.clone().min().unwrap(), kept.max().unwrap());
     assert!(most - least <= 1, "{least} to {most}");
@@ -205,10 +205,10 @@ fn removed_member_loses_history_and_watchers_are_notified() {
     machine.swim.history.record(None, expired);
 
     assert_eq!(machine.history().of(NodeId(7)), None);
-    assert_eq!(machine.swim.history.held(), 1);
-    let heard = machine.history().after(before, 10).unwrap();
-    assert_eq!(heard.len(), 1);
-    assert_eq!(heard[0].transition, expired);
+    assert_eq!(machine.swim.history.stored(), 1);
+    let received = machine.history().after(before, 10).unwrap();
+    assert_eq!(received.len(), 1);
+    assert_eq!(received[0].transition, expired);
     // Its earlier transitions are removed too.
     assert_eq!(
         machine.history().after(before - 1, 10),
@@ -235,8 +235,9 @@ fn watcher_receives_each_transition_once_or_an_error() {
     );
     let first = machine.history().after(oldest, 2).unwrap();
     let rest = machine.history().after(oldest + 2, usize::MAX).unwrap();
-    let revisions =
-        |heard: &[RevisedTransition]| heard.iter().map(|one| one.revision).collect::<Vec<_>>();
+    let revisions = |received: &[RevisedTransition]| {
+        received.iter().map(|one| one.revision).collect::<Vec<_>>()
+    };
     assert_eq!(revisions(&first), [oldest + 1, oldest + 2]);
     assert_eq!(first[0].transition.identity.node, NodeId(15));
     assert_eq!(rest.len(), RECENT_MAX - 2);
@@ -256,8 +257,8 @@ fn dropped_transitions_of_a_member_are_reported_to_watcher() {
 
     let oldest = began + 1;
     assert_eq!(missed, Err(TransitionsDropped { oldest }));
-    let heard = machine.history().after(oldest, usize::MAX).unwrap();
-    assert_eq!(heard.len(), MEMBER_TRANSITIONS_MAX);
+    let received = machine.history().after(oldest, usize::MAX).unwrap();
+    assert_eq!(received.len(), MEMBER_TRANSITIONS_MAX);
 }
 
 #[test]

@@ -168,8 +168,8 @@ impl Packet {
 
     /// Returns the sorted ids of all members that the packet contains information about, its sender included.
     pub(super) fn about(&self) -> Vec<NodeId> {
-        let told = self.members.iter().map(|told| told.identity.node);
-        let mut about: Vec<NodeId> = told.chain([self.header.src.node]).collect();
+        let update = self.members.iter().map(|update| update.identity.node);
+        let mut about: Vec<NodeId> = update.chain([self.header.src.node]).collect();
         about.sort_unstable();
         about
     }

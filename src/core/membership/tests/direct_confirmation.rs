@@ -7,7 +7,7 @@ use crate::membership::{
 
 /// A node with valid keys claims to all others that another node has left: once in its own name, once in the name of
 /// the victim.
-fn forge_leave(network: &mut Network, liar: u64, victim: u64) {
+fn forge_leave(network: &mut Network, attacker: u64, victim: u64) {
     let known = network.nodes[&id(victim)].as_member();
     for incarnation in [known.incarnation, known.incarnation + 5] {
         let left = MemberUpdate {
@@ -16,8 +16,8 @@ fn forge_leave(network: &mut Network, liar: u64, victim: u64) {
             ..known
         };
         let body = write_members(&[left]);
-        for number in (1..=16).filter(|number| ![liar, victim].contains(number)) {
-            for from in [liar, victim] {
+        for number in (1..=16).filter(|number| ![attacker, victim].contains(number)) {
+            for from in [attacker, victim] {
                 network.on(number, |machine, now| {
                     machine.handle_update(now, id(from), &body).unwrap();
                 });
@@ -79,18 +79,18 @@ fn leave_of_stopped_member_is_accepted() {
 }
 
 /// A node with valid keys claims to all others that another node has moved to its own address.
-fn forge_address(network: &mut Network, liar: u64, victim: u64) {
+fn forge_address(network: &mut Network, attacker: u64, victim: u64) {
     let moved = MemberUpdate {
         identity: Identity {
-            addr: addr(liar),
+            addr: addr(attacker),
             ..identity(victim, 9)
         },
         ..network.nodes[&id(victim)].as_member()
     };
     let (body, list) = (write_members(&[moved]), vec![moved]);
-    for number in (1..=16).filter(|number| ![liar, victim].contains(number)) {
+    for number in (1..=16).filter(|number| ![attacker, victim].contains(number)) {
         network.on(number, |machine, now| {
-            machine.handle_update(now, id(liar), &body).unwrap();
+            machine.handle_update(now, id(attacker), &body).unwrap();
             machine.apply(now, list.clone());
         });
     }

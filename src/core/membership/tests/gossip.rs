@@ -66,25 +66,25 @@ fn gossip_is_sent_without_copies() {
     machine.apply(now, members.collect());
 
     machine.apply_updates(now, Some(id(2)), vec![claim(200, MemberStatus::Alive)]);
-    let (mut told, until) = (Vec::new(), now + secs(1));
+    let (mut update, until) = (Vec::new(), now + secs(1));
     while let Some(next) = machine.poll_timeout().filter(|next| *next < until) {
         now = next;
         machine.handle_timeout(now);
         let packets = std::iter::from_fn(|| machine.poll_transmit());
-        told.extend(
+        update.extend(
             packets
                 .filter(|outgoing| outgoing.kind == RecordKind::FOCA && is_gossip(&outgoing.body))
                 .map(|outgoing| outgoing.to),
         );
     }
 
-    let often = told.len();
-    told.sort_unstable();
-    told.dedup();
+    let often = update.len();
+    update.sort_unstable();
+    update.dedup();
     assert!(
-        often > 9 && told.len() == often,
+        often > 9 && update.len() == often,
         "{often} to {}",
-        told.len()
+        update.len()
     );
 }
 
@@ -99,9 +99,10 @@ fn count_retransmissions(machine: &mut Membership, member: Identity) -> usize {
             let mut bytes = Vec::new();
             write_preamble(&mut bytes, ours, to);
             bytes.extend_from_slice(&outgoing.body);
-            let told = Packet::read(&bytes).unwrap().members;
-            told.iter()
-                .any(|told| told.identity == member && told.state == MemberStatus::Alive)
+            let update = Packet::read(&bytes).unwrap().members;
+            update
+                .iter()
+                .any(|update| update.identity == member && update.state == MemberStatus::Alive)
         })
         .count()
 }

@@ -253,12 +253,12 @@ fn history_of_removed_members_is_deleted() {
     let machine = &network.nodes[&id(1)];
     assert_eq!(machine.members().count(), 0);
     assert_eq!(machine.history().last(id(2)), None);
-    let heard = machine
+    let received = machine
         .history()
         .after(machine.history().revision() - 39, 100)
         .unwrap();
     assert!(
-        heard
+        received
             .iter()
             .all(|one| one.transition.kind == TransitionKind::Expired)
     );
@@ -323,12 +323,12 @@ fn members_from_a_list_need_no_stored_transitions() {
     );
     assert_eq!(all, [joined, removed]);
     assert_eq!(machine.history().stored(), 3);
-    let heard = machine.history().after(began, usize::MAX).unwrap();
-    let joins = heard
+    let received = machine.history().after(began, usize::MAX).unwrap();
+    let joins = received
         .iter()
         .filter(|one| one.transition.kind == TransitionKind::Joined);
-    assert_eq!((joins.count(), heard.len()), (1_000, 1_001));
-    let last = heard.last().unwrap();
+    assert_eq!((joins.count(), received.len()), (1_000, 1_001));
+    let last = received.last().unwrap();
     assert_eq!(
         (last.revision, last.transition.kind),
         (began + 1_001, TransitionKind::Left)

@@ -53,15 +53,15 @@ fn suspicion_of_former_identity_is_corrected() {
     let says = |machine: &mut Membership, from, claim| {
         let claim = write_members(&[claim]);
         machine.handle_update(now, id(from), &claim).unwrap();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         while let Some(sent) = machine.poll_transmit() {
             if sent.to == id(from)
                 && let Ok(members) = read_members(&sent.body)
             {
-                told.extend(members);
+                reported.extend(members);
             }
         }
-        told
+        reported
     };
     says(&mut machine, 3, claim(1, MemberStatus::Down));
     let returned = Identity {
@@ -70,8 +70,8 @@ fn suspicion_of_former_identity_is_corrected() {
     };
     assert_eq!(machine.as_member().identity, returned);
 
-    let told = says(&mut machine, 2, claim(1, MemberStatus::Suspect));
+    let reported = says(&mut machine, 2, claim(1, MemberStatus::Suspect));
 
     let is_returned = |member: &MemberUpdate| member.identity == returned;
-    assert!(told.iter().any(is_returned), "{told:?}");
+    assert!(reported.iter().any(is_returned), "{reported:?}");
 }

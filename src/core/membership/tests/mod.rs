@@ -430,9 +430,9 @@ fn duplicate_id_is_reported() {
         addr: addr(66),
         ..identity(3, 1)
     };
-    let mut stranger = Membership::new(MembershipConfig::lan(), clone, 1, network.now);
-    stranger.apply(network.now, network.nodes[&id(1)].list());
-    let announce = std::iter::from_fn(|| stranger.poll_transmit())
+    let mut foreign = Membership::new(MembershipConfig::lan(), clone, 1, network.now);
+    foreign.apply(network.now, network.nodes[&id(1)].list());
+    let announce = std::iter::from_fn(|| foreign.poll_transmit())
         .find(|outgoing| outgoing.to == id(1))
         .unwrap();
 
@@ -481,18 +481,18 @@ fn joining_node_with_duplicate_id_reports_clash() {
         addr: addr(66),
         ..identity(2, 1)
     };
-    let mut stranger = Membership::new(MembershipConfig::lan(), clone, 1, network.now);
+    let mut foreign = Membership::new(MembershipConfig::lan(), clone, 1, network.now);
 
-    stranger.apply(network.now, taken);
+    foreign.apply(network.now, taken);
 
     let clash = MembershipEvent::DuplicateId {
         node: id(2),
         holder: addr(2),
         other: addr(66),
     };
-    let heard: Vec<_> = std::iter::from_fn(|| stranger.poll_event()).collect();
+    let received: Vec<_> = std::iter::from_fn(|| foreign.poll_event()).collect();
     // Two nodes with the same boot are compared by address, so that all nodes choose the same one.
-    assert_eq!(heard.contains(&clash), addr(2) > addr(66));
+    assert_eq!(received.contains(&clash), addr(2) > addr(66));
 }
 
 #[test]

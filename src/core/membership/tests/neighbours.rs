@@ -65,7 +65,7 @@ fn ring_neighbour_reachable_through_others_is_not_suspected() {
 fn active_ring_neighbour_is_not_probed() {
     let mut network = Network::with_nodes(8, 52);
     let asked = |network: &Network| sum(network, |stats| stats.neighbours_asked);
-    let mut hear = || {
+    let mut receive = || {
         network.run(secs(1));
         for number in 1..=8 {
             let neighbours: Vec<_> = network.nodes[&id(number)]
@@ -81,10 +81,10 @@ fn active_ring_neighbour_is_not_probed() {
         }
         asked(&network)
     };
-    let before = hear();
+    let before = receive();
     assert!(before > 0);
 
-    let after = (0..60).map(|_| hear()).last();
+    let after = (0..60).map(|_| receive()).last();
 
     assert_eq!(after, Some(before));
 }
@@ -95,14 +95,14 @@ fn crashed_node_is_unresponsive_until_marked_down() {
     network.streams = true;
     network.crash(3);
 
-    let all_say = |network: &Network, silent: &BTreeSet<_>| {
+    let all_report = |network: &Network, silent: &BTreeSet<_>| {
         let mut nodes = network.nodes.values();
         nodes.all(|node| node.unresponsive() == *silent)
     };
 
     let crashed = BTreeSet::from([id(3)]);
-    let suspected = network.time_until(secs(5), |network| all_say(network, &crashed));
+    let suspected = network.time_until(secs(5), |network| all_report(network, &crashed));
     assert!(suspected.is_some() && network.count(is_down) == 0);
     network.run(secs(5));
-    assert!(network.all_see(3, false) && all_say(&network, &BTreeSet::new()));
+    assert!(network.all_see(3, false) && all_report(&network, &BTreeSet::new()));
 }

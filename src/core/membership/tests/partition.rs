@@ -106,10 +106,10 @@ fn isolated_node_restores_members_after_partition() {
 
     network.assert_all_alive();
     assert_eq!(unconfirmed(&network, 5), 0);
-    let lives: Vec<u16> = (1..=5)
+    let rejoins: Vec<u16> = (1..=5)
         .map(|number| network.nodes[&id(number)].as_member().identity.rejoin)
         .collect();
-    assert_eq!(lives, [0, 0, 0, 0, 1]);
+    assert_eq!(rejoins, [0, 0, 0, 0, 1]);
 }
 
 #[test]
@@ -142,11 +142,11 @@ fn long_failed_member_is_contacted_rarely() {
     network.crash(3);
     network.run(secs(10));
 
-    let lately = sent(&mut network);
+    let recent = sent(&mut network);
     network.run(network.config.announce_lost_for);
     let long_ago = sent(&mut network);
 
-    assert!(lately > long_ago + 20_000, "{lately}, {long_ago}");
+    assert!(recent > long_ago + 20_000, "{recent}, {long_ago}");
 }
 
 #[test]
@@ -194,12 +194,12 @@ fn only_nearest_ring_members_notify_suspect() {
         });
     }
 
-    let tell = |machine: &&Membership| machine.swim.suspicions.is_notifying();
-    assert_eq!(network.nodes.values().filter(tell).count(), 8);
+    let is_notifying = |machine: &&Membership| machine.swim.suspicions.is_notifying();
+    assert_eq!(network.nodes.values().filter(is_notifying).count(), 8);
     network.run(secs(2));
     network.assert_all_alive();
-    let tell_still = network.nodes.values().filter(tell).count();
-    assert_eq!(tell_still, 0);
+    let still_notifying = network.nodes.values().filter(is_notifying).count();
+    assert_eq!(still_notifying, 0);
 }
 
 #[test]
@@ -210,11 +210,11 @@ fn old_suspicion_does_not_confirm_later_down_claim() {
     network.on(1, |machine, now| {
         machine.apply_updates(now, Some(id(3)), vec![claim(2, MemberStatus::Suspect)]);
     });
-    let patience = network.config.crash_detection_time();
+    let time_limit = network.config.crash_detection_time();
     network.groups.clear();
     let (machine, now) = (network.nodes.get_mut(&id(1)).unwrap(), network.now);
 
-    let later = now + patience + Duration::from_millis(1);
+    let later = now + time_limit + Duration::from_millis(1);
     machine.apply_updates(later, Some(id(3)), vec![claim(2, MemberStatus::Down)]);
 
     assert!(machine.is_alive(id(2)));

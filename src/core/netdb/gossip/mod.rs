@@ -159,7 +159,7 @@ impl Gossip {
         if seq == 0 || is_enough {
             return;
         }
-        let mut tell = |first: bool, node: NodeId| {
+        let mut announce = |first: bool, node: NodeId| {
             let after = if first {
                 self.config.first_ihave
             } else {
@@ -170,20 +170,21 @@ impl Gossip {
         };
         if ring.len() <= SMALL_RING {
             for node in ring.others().filter(|node| is_due(*node)) {
-                tell(true, node);
-                tell(false, node);
+                announce(true, node);
+                announce(false, node);
             }
         } else {
             let near = self.config.scheme.near;
             // A busy node may need some milliseconds to read the push of the owner.
-            let told: &[(bool, usize)] = match goes_to_all {
+            let announced: &[(bool, usize)] = match goes_to_all {
                 true => &[(false, 1), (false, 2)],
                 false => &[(true, near + 1), (false, near + 2)],
             };
-            for &(first, distance) in told {
-                let told = ring.past(&self.silent, distance);
-                for node in told.filter(|node| is_due(*node) && !pushed.contains(&Some(*node))) {
-                    tell(first, node);
+            for &(first, distance) in announced {
+                let announced = ring.past(&self.silent, distance);
+                for node in announced.filter(|node| is_due(*node) && !pushed.contains(&Some(*node)))
+                {
+                    announce(first, node);
                 }
             }
         }

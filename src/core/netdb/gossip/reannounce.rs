@@ -93,10 +93,10 @@ impl Gossip {
         let Some(mut writes) = self.recent_writes.take_if(|writes| writes.at <= now) else {
             return true;
         };
-        let is_old = |came: Instant| now.saturating_duration_since(came) > FOR;
+        let is_old = |arrived: Instant| now.saturating_duration_since(arrived) > FOR;
         while writes
             .entries
-            .pop_front_if(|(came, ..)| is_old(*came))
+            .pop_front_if(|(arrived, ..)| is_old(*arrived))
             .is_some()
         {}
         if writes.entries.is_empty() {

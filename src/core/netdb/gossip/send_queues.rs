@@ -63,43 +63,44 @@ struct NetworkQueue {
 /// et al., 1996).
 #[derive(Default, Debug)]
 struct FairQueue {
-    lanes: BTreeMap<NetworkId, NetworkQueue>,
+    queues: BTreeMap<NetworkId, NetworkQueue>,
     /// The `spent` value of the network that was served last, before it was served.
     now: u64,
 }
 
 impl FairQueue {
     fn push(&mut self, log: LogId, seq: u64) {
-        let lane = self.lanes.entry(log.network).or_default();
-        if lane.entries.is_empty() {
+        let network_queue = self.queues.entry(log.network).or_default();
+        if network_queue.entries.is_empty() {
             // An idle queue accumulates no credit.
-            lane.spent = lane.spent.max(self.now);
+            network_queue.spent = network_queue.spent.max(self.now);
         }
-        lane.entries.push_back((log, seq));
+        network_queue.entries.push_back((log, seq));
     }
 
     /// Returns the next log entry of the network that is next.
     fn pop(&mut self) -> Option<(LogId, u64)> {
         let waiting = self
-            .lanes
+            .queues
             .iter()
-            .filter(|(_, lane)| !lane.entries.is_empty());
+            .filter(|(_, network_queue)| !network_queue.entries.is_empty());
         let (spent, network) = waiting
-            .map(|(network, lane)| (lane.spent, *network))
+            .map(|(network, network_queue)| (network_queue.spent, *network))
             .min()?;
         self.now = spent;
         // An idle network is forgotten when the others have caught up with it.
-        self.lanes
-            .retain(|_, lane| !lane.entries.is_empty() || lane.spent > spent);
+        self.queues.retain(|_, network_queue| {
+            !network_queue.entries.is_empty() || network_queue.spent > spent
+        });
         self.take(network)
     }
 
     fn peek(&self, network: NetworkId) -> Option<(LogId, u64)> {
-        self.lanes.get(&network)?.entries.front().copied()
+        self.queues.get(&network)?.entries.front().copied()
     }
 
     fn take(&mut self, network: NetworkId) -> Option<(LogId, u64)> {
-        self.lanes.get_mut(&network)?.entries.pop_front()
+        self.queues.get_mut(&network)?.entries.pop_front()
     }
 }
 
@@ -119,7 +120,7 @@ struct NodeQueue {
 }
 
 impl NodeQueue {
-    fn lanes(&mut self, own: bool) -> &mut FairQueue {
+    fn queues(&mut self, own: bool) -> &mut FairQueue {
         if own {
             &mut self.own
         } else {
@@ -205,7 +206,7 @@ impl SendQueues {
             return Err(Overflow);
         }
         queue.entries += 1;
-        queue.lanes(own).push(log, seq);
+        queue.queues(own).push(log, seq);
         Ok(queue.entries)
     }
 
@@ -313,8 +314,8 @@ impl SendQueues {
     pub(crate) fn peek_entry(&mut self, to: NodeId, log: LogId) -> Option<u64> {
         loop {
             let queue = self.queues.get_mut(&to)?;
-            let lanes = queue.lanes(log.owner == self.me);
-            let (next, seq) = lanes.peek(log.network)?;
+            let queues = queue.queues(log.owner == self.me);
+            let (next, seq) = queues.peek(log.network)?;
             if next != log {
                 return None;
             }
@@ -330,8 +331,8 @@ impl SendQueues {
         let Some(queue) = self.queues.get_mut(&to) else {
             return;
         };
-        let lanes = queue.lanes(log.owner == self.me);
-        if lanes.take(log.network).is_some() {
+        let queues = queue.queues(log.owner == self.me);
+        if queues.take(log.network).is_some() {
             queue.entries -= 1;
         }
     }
@@ -343,12 +344,12 @@ impl SendQueues {
         };
         queue.budget = queue.budget.saturating_sub(bytes);
         if let Some(log) = log
-            && let Some(lane) = queue
-                .lanes(log.owner == self.me)
-                .lanes
+            && let Some(network_queue) = queue
+                .queues(log.owner == self.me)
+                .queues
                 .get_mut(&log.network)
         {
-            lane.spent += bytes as u64;
+            network_queue.spent += bytes as u64;
         }
     }
 
@@ -486,17 +487,17 @@ mod tests {
 
     #[test]
     fn idle_networks_are_forgotten_while_another_sends() {
-        let mut lanes = FairQueue::default();
+        let mut queues = FairQueue::default();
         for network in 2..1_000 {
-            lanes.push(log(3, 1), network.into());
-            lanes.push(log(3, network), 1);
+            queues.push(log(3, 1), network.into());
+            queues.push(log(3, network), 1);
             for _log_entry in 0..2 {
-                let (log, _) = lanes.pop().unwrap();
-                lanes.lanes.get_mut(&log.network).unwrap().spent += 100;
+                let (log, _) = queues.pop().unwrap();
+                queues.queues.get_mut(&log.network).unwrap().spent += 100;
             }
         }
 
-        assert!(lanes.lanes.len() <= 3, "{}", lanes.lanes.len());
+        assert!(queues.queues.len() <= 3, "{}", queues.queues.len());
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl KeyTable {
     }
 
     fn find(&self, hash: u32, key: (TableId, &[u8])) -> Option<KeySlot> {
-        let is_it = |held: &KeyRecord| (held.table, held.key.as_bytes()) == key;
+        let is_it = |stored: &KeyRecord| (stored.table, stored.key.as_bytes()) == key;
         let found = self.index.find(wide(hash), |(other, place)| {
             *other == hash && is_it(self.at(*place))
         });
@@ -130,8 +130,8 @@ impl KeyTable {
 
     /// Removes a key. Its slot may be reused.
     pub(crate) fn remove(&mut self, place: KeySlot) {
-        if let Some(held) = self.places.take(place) {
-            let hash = self.hash((held.table, held.key.as_bytes()));
+        if let Some(stored) = self.places.take(place) {
+            let hash = self.hash((stored.table, stored.key.as_bytes()));
             let index = Arc::make_mut(&mut self.index);
             if let Ok(found) = index.find_entry(wide(hash), |(_, other)| *other == place) {
                 found.remove();
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(table.at(a).key.as_bytes(), b"a");
         let mut keys: Vec<_> = table
             .iter()
-            .map(|held| held.key.as_bytes().to_vec())
+            .map(|stored| stored.key.as_bytes().to_vec())
             .collect();
         keys.sort();
         assert_eq!(keys, [b"a", b"c"]);

@@ -81,10 +81,10 @@ impl Log {
     /// Returns the log entries up to `seq` that exist, as ranges of consecutive numbers.
     pub(crate) fn existing_up_to(&self, seq: u64) -> Vec<(u64, u64)> {
         let mut kept: Vec<(u64, u64)> = Vec::new();
-        for (&held, _) in self.entries.range(..=seq) {
+        for (&stored, _) in self.entries.range(..=seq) {
             match kept.last_mut() {
-                Some(last) if last.1 + 1 == held => last.1 = held,
-                Some(_) | None => kept.push((held, held)),
+                Some(last) if last.1 + 1 == stored => last.1 = stored,
+                Some(_) | None => kept.push((stored, stored)),
             }
         }
         kept

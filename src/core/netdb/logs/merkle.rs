@@ -120,8 +120,8 @@ impl Replica {
 
     /// Returns the log entries that an update adds and removes.
     fn changes(&self, id: &LogId, next: &LogUpdate<'_>) -> HashChanges {
-        let held = self.log(id);
-        let is_empty = held.is_none_or(|log| log.entries.is_empty());
+        let stored = self.log(id);
+        let is_empty = stored.is_none_or(|log| log.entries.is_empty());
         let mut keys = HashSet::with_capacity_and_hasher(next.entries.len(), self.seed());
         let mut changes = HashChanges::with_capacity(next.entries.len());
         for HashedEntry { entry, hash } in next.entries.iter().rev() {
@@ -136,7 +136,7 @@ impl Replica {
                 changes.push((entry.seq, Some(*hash)));
             }
         }
-        if let Some(log) = held {
+        if let Some(log) = stored {
             let forgotten = log.tombstones.range(..=next.floor);
             changes.extend(forgotten.map(|seq| (*seq, None)));
             let lost = next.kept.into_iter();
@@ -153,8 +153,8 @@ impl Replica {
     fn hash_pages(&self, id: &LogId, changes: &HashChanges) -> (Option<Hash>, HashChanges) {
         let none = PageHashes::default();
         let log = self.log(id);
-        let held = log.map_or(&none, |log| &log.pages);
-        let mut touched: BTreeSet<u64> = held.stale.clone();
+        let stored = log.map_or(&none, |log| &log.pages);
+        let mut touched: BTreeSet<u64> = stored.stale.clone();
         touched.extend(changes.iter().map(|(seq, _)| seq >> PAGE_BITS));
         let mut level: HashChanges = Vec::with_capacity(touched.len());
         for place in touched {
@@ -170,10 +170,14 @@ impl Replica {
         let mut pages = HashChanges::new();
         for depth in 0u8.. {
             let places = |range| {
-                let held = held.hashes.range(range);
-                held.map(|(page, hash)| (page & (page_at(1, 0) - 1), *hash))
+                let stored = stored.hashes.range(range);
+                stored.map(|(page, hash)| (page & (page_at(1, 0) - 1), *hash))
             };
-            let is_highest = held.hashes.range(page_at(depth + 1, 0)..).next().is_none();
+            let is_highest = stored
+                .hashes
+                .range(page_at(depth + 1, 0)..)
+                .next()
+                .is_none();
             if is_highest {
                 // The former root may now have siblings.
                 let before = places(page_at(depth, 0)..page_at(depth + 1, 0)).next();
@@ -213,7 +217,7 @@ fn names(changes: &[(u64, Option<Hash>)], number: u64) -> bool {
 /// Returns the hash of a page: the hash of its children, the child itself if there is only one, `None` if there is
 /// none. Both inputs are sorted.
 fn hash_of(
-    held: impl Iterator<Item = (u64, Hash)>,
+    stored: impl Iterator<Item = (u64, Hash)>,
     changed: &[(u64, Option<Hash>)],
 ) -> Option<Hash> {
     let mut bytes = Vec::with_capacity(1 + (size_of::<Hash>() << PAGE_BITS));
@@ -225,7 +229,7 @@ fn hash_of(
     };
     let mut changed = changed.iter().copied().peekable();
     // A `for` loop over this chain is slower: a put with its pushes took 15.3 µs instead of 12.6 µs.
-    held.for_each(|(at, hash)| {
+    stored.for_each(|(at, hash)| {
         while let Some((_, new)) = changed.next_if(|(other, _)| *other < at) {
             add(new);
         }
@@ -247,8 +251,8 @@ impl Log {
         floor: u64,
         kept: &'a [(u64, u64)],
     ) -> impl Iterator<Item = u64> + 'a {
-        let held = self.entries.range(..=floor).map(|(seq, _)| *seq);
-        held.filter(move |seq| !ranges_contain(kept, *seq))
+        let stored = self.entries.range(..=floor).map(|(seq, _)| *seq);
+        stored.filter(move |seq| !ranges_contain(kept, *seq))
     }
 }
 
@@ -292,23 +296,23 @@ mod tests {
             });
             let entries: Vec<HashedEntry<'_>> = entries.collect();
             let new = || Replica::new(LOG.network, Mutated::default(), 1);
-            let held = |replica: &Replica| replica.log(&LOG).unwrap().entries.keys().copied().collect::<Vec<_>>();
+            let stored = |replica: &Replica| replica.log(&LOG).unwrap().entries.keys().copied().collect::<Vec<_>>();
             let part = |part: f64, of: usize| (part * of as f64) as usize;
-            let (mut log, mut came, mut floor) = (new(), 0, 0);
+            let (mut log, mut applied, mut floor) = (new(), 0, 0);
 
             for (more, forgets, is_noted) in steps {
-                let to = came + part(more, entries.len() - came);
+                let to = applied + part(more, entries.len() - applied);
                 let through = to as u64 * apart;
                 floor = floor.max(part(forgets, to) as u64 * apart);
                 let next = |entries| LogUpdate { entries, through, floor, kept: None };
-                let next_head = log.compute_head(&LOG, &next(&entries[came..to]));
-                proceed(&mut log, &next(&entries[came..to]));
+                let next_head = log.compute_head(&LOG, &next(&entries[applied..to]));
+                proceed(&mut log, &next(&entries[applied..to]));
                 if is_noted {
                     log.store_pages(&LOG, next_head.pages);
                 }
-                came = to;
+                applied = to;
                 // An empty replica receives only the log entries that still exist.
-                let existing = held(&log);
+                let existing = stored(&log);
                 let existing = entries.iter().filter(|hashed| existing.contains(&hashed.entry.seq));
                 let existing: Vec<HashedEntry<'_>> = existing.copied().collect();
                 let mut at_once = new();
@@ -316,7 +320,7 @@ mod tests {
 
                 prop_assert_eq!(Some(next_head.head), log.current_head(&LOG));
                 prop_assert_eq!(Some(next_head.head), at_once.current_head(&LOG));
-                prop_assert_eq!(held(&at_once), held(&log));
+                prop_assert_eq!(stored(&at_once), stored(&log));
             }
         }
     }

@@ -51,10 +51,10 @@ use self::{
 };
 use super::{
     ATTACH_TABLE, Config, READY_TABLE, RejectReason, RemovalReason, WriteError, WriteId,
+    attach_keys::attached_network,
     change::ChangeQueue,
     message::{LogEntry, LogId},
     rejection::RejectCounters,
-    write::attached_network,
 };
 use crate::{
     model::{
@@ -114,7 +114,7 @@ pub(crate) struct LogStats {
     pub(crate) duplicates: u64,
     pub(crate) floors_raised: u64,
     pub(crate) snapshots: u64,
-    pub(crate) settled: u64,
+    pub(crate) generations_replaced: u64,
 }
 
 /// The signed logs of all networks that this node carries.
@@ -221,14 +221,15 @@ impl LogStore {
     /// Returns the newest entry number and the floor of a log on this node.
     pub(crate) fn position(&self, log: &LogId) -> (u64, u64) {
         let replica = self.replicas.get(&log.network);
-        let held = replica.and_then(|replica| replica.log(log));
-        held.map_or((0, 0), |log| (log.through, log.floor))
+        let stored = replica.and_then(|replica| replica.log(log));
+        stored.map_or((0, 0), |log| (log.through, log.floor))
     }
 
     /// Returns whether a log entry has not been superseded.
     pub(crate) fn entry_exists(&self, log: &LogId, seq: u64) -> bool {
-        let held = self.replicas.get(&log.network);
-        held.and_then(|replica| replica.log(log))
+        let stored = self.replicas.get(&log.network);
+        stored
+            .and_then(|replica| replica.log(log))
             .is_some_and(|log| log.entries.contains_key(&seq))
     }
 
@@ -449,8 +450,8 @@ impl LogStore {
             floor: head.floor,
             kept,
         };
-        let held = replica.log(&log).map_or(0, |log| log.entries.len());
-        let are_too_few = ((held + next.entries.len()) as u64) < head.entries;
+        let stored = replica.log(&log).map_or(0, |log| log.entries.len());
+        let are_too_few = ((stored + next.entries.len()) as u64) < head.entries;
         if are_too_few {
             return Ok(UpdateResult::HeadMismatch);
         }
@@ -484,8 +485,8 @@ impl LogStore {
         let replica = self.replicas.get_mut(&log.network);
         let replica = replica.ok_or(RejectReason::NotCarried)?;
         let at = replica.open_log(log, shown).ok_or(RejectReason::NoRoom)?;
-        let held = replica.log(&log);
-        let (came, floor) = held.map_or((0, 0), |log| (log.through, log.floor));
+        let stored = replica.log(&log);
+        let (applied, floor) = stored.map_or((0, 0), |log| (log.through, log.floor));
         self.changes.reserve(next.entries.len());
         for hashed in next.entries {
             match replica.apply(at, hashed) {
@@ -508,7 +509,7 @@ impl LogStore {
             for hashed in next.entries {
                 self.handle_cluster_entry(log, hashed);
             }
-            if came < next.floor {
+            if applied < next.floor {
                 // A garbage-collected tombstone may have ended an attachment.
                 self.refresh_attachments(log);
             }

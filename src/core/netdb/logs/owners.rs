@@ -290,7 +290,7 @@ impl Owners {
     }
 
     /// Ends the former generation. Returns whether it was still visible.
-    pub(crate) fn settle(&mut self, node: NodeId) -> bool {
+    pub(crate) fn retire_former(&mut self, node: NodeId) -> bool {
         let Some(owner) = self.owners.get_mut(&node) else {
             return false;
         };
@@ -432,7 +432,7 @@ impl Owners {
 
     /// Returns the owners whose grace period has ended, and those whose retention has ended.
     pub(crate) fn expire(&mut self, now: Instant) -> (Vec<NodeId>, BTreeSet<NodeId>) {
-        let mut settled = Vec::new();
+        let mut generations_replaced = Vec::new();
         let mut forgotten = BTreeSet::new();
         while let Some(&(until, node)) = self.deadlines.first().filter(|first| first.0 <= now) {
             self.deadlines.remove(&(until, node));
@@ -440,7 +440,7 @@ impl Owners {
                 continue;
             };
             if owner.former.is_some_and(|(_, until)| until <= now) {
-                settled.push(node);
+                generations_replaced.push(node);
             }
             if self.retained.get(&node).is_some_and(|until| *until <= now) {
                 self.retained.remove(&node);
@@ -450,6 +450,6 @@ impl Owners {
                 self.mark_expired(node);
             }
         }
-        (settled, forgotten)
+        (generations_replaced, forgotten)
     }
 }

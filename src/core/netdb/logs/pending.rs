@@ -64,7 +64,7 @@ impl PendingLog {
                 && self
                     .entries
                     .get(&entry.seq)
-                    .is_some_and(|held| held.0 == *hash)
+                    .is_some_and(|stored| stored.0 == *hash)
             {
                 continue;
             }

@@ -207,8 +207,8 @@ impl Replica {
         };
         let key = (table, entry.key);
         if self.logs[at].entries.len() >= ENTRIES_MAX {
-            let held = self.keys.get(key);
-            if held.is_none_or(|held| held.versions.of(at).is_none()) {
+            let stored = self.keys.get(key);
+            if stored.is_none_or(|stored| stored.versions.of(at).is_none()) {
                 return ApplyResult::LimitReached;
             }
         }
@@ -379,19 +379,19 @@ impl Replica {
     }
 
     fn versions(&self, table: &str, key: &[u8]) -> Option<&KeyVersions> {
-        self.find(table, key).map(|held| &held.versions)
+        self.find(table, key).map(|stored| &stored.versions)
     }
 
     /// Returns the visible entry of a stored key, with its table and key.
-    fn view(&self, held: &KeyRecord) -> Option<(TableName, Key, VisibleEntry)> {
-        let seen = seen((&self.logs, self.mutated), &held.versions)?;
-        let (table, key) = self.name(held);
+    fn view(&self, stored: &KeyRecord) -> Option<(TableName, Key, VisibleEntry)> {
+        let seen = seen((&self.logs, self.mutated), &stored.versions)?;
+        let (table, key) = self.name(stored);
         Some((table, key, seen))
     }
 
     /// Returns the table and the key of a stored key.
-    fn name(&self, held: &KeyRecord) -> (TableName, Key) {
-        (self.tables.name(held.table).clone(), held.key.clone())
+    fn name(&self, stored: &KeyRecord) -> (TableName, Key) {
+        (self.tables.name(stored.table).clone(), stored.key.clone())
     }
 
     /// Modifies fields of a log that do not affect its hash.
@@ -415,19 +415,21 @@ impl Replica {
 
     /// Returns whether a log has an entry for a key that is not a tombstone.
     pub(crate) fn has_entry(&self, id: &LogId, table: &str, key: &[u8]) -> bool {
-        let held = self.index.get(id).zip(self.versions(table, key));
-        held.and_then(|(at, versions)| versions.of(*at))
+        let stored = self.index.get(id).zip(self.versions(table, key));
+        stored
+            .and_then(|(at, versions)| versions.of(*at))
             .is_some_and(|version| version.value.is_some())
     }
 
     /// Returns the visible entries of one table or of all tables, sorted by table and key.
     pub(crate) fn list(&self, table: Option<&TableName>) -> Vec<(TableName, Key, VisibleEntry)> {
         let wanted = table.map(|table| self.tables.find(table.as_str()));
-        let held = self.keys.iter();
-        let held = held.filter(|held| wanted.is_none_or(|wanted| wanted == Some(held.table)));
-        let mut held: Vec<&KeyRecord> = held.collect();
-        held.sort_unstable_by_key(|held| (held.table, &held.key));
-        let seen = held.into_iter().filter_map(|held| self.view(held));
+        let stored = self.keys.iter();
+        let stored =
+            stored.filter(|stored| wanted.is_none_or(|wanted| wanted == Some(stored.table)));
+        let mut stored: Vec<&KeyRecord> = stored.collect();
+        stored.sort_unstable_by_key(|stored| (stored.table, &stored.key));
+        let seen = stored.into_iter().filter_map(|stored| self.view(stored));
         seen.collect()
     }
 
@@ -442,15 +444,15 @@ impl Replica {
             return;
         };
         for (&seq, &place) in log.entries.range(range.0..=range.1) {
-            let held = self.keys.at(place);
-            let Some(version) = held.versions.of(at) else {
+            let stored = self.keys.at(place);
+            let Some(version) = stored.versions.of(at) else {
                 continue;
             };
             let entry = LogEntry {
                 seq,
                 written: version.written,
-                table: self.tables.name(held.table).as_str(),
-                key: held.key.as_bytes(),
+                table: self.tables.name(stored.table).as_str(),
+                key: stored.key.as_bytes(),
                 value: version.value.as_ref().map(Value::as_bytes),
             };
             if !f(&entry) {
@@ -464,10 +466,10 @@ impl Replica {
 /// one with the greatest (Hlc, owner). For each owner only its newest log counts, so a key that a new generation has
 /// deleted is gone even while the former generation is visible.
 fn winner<'a>(
-    held: (&Slots<Log>, Mutated),
+    stored: (&Slots<Log>, Mutated),
     versions: &'a KeyVersions,
 ) -> Option<(&'a KeyVersion, NodeId)> {
-    let (logs, mutated) = held;
+    let (logs, mutated) = stored;
     let shown_log = |version: &KeyVersion| logs.get(version.log).filter(|log| log.shown);
     let is_newest = |id: &LogId| {
         let mut others = versions.as_slice().iter().filter_map(shown_log);
@@ -485,8 +487,8 @@ fn winner<'a>(
 }
 
 /// Returns the visible entry of a key.
-fn seen(held: (&Slots<Log>, Mutated), versions: &KeyVersions) -> Option<VisibleEntry> {
-    let (version, owner) = winner(held, versions)?;
+fn seen(stored: (&Slots<Log>, Mutated), versions: &KeyVersions) -> Option<VisibleEntry> {
+    let (version, owner) = winner(stored, versions)?;
     Some(VisibleEntry {
         owner,
         written: version.written,

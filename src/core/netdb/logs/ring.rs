@@ -164,8 +164,8 @@ mod tests {
     fn silent_nodes_are_skipped() {
         for (me, distance) in [(1, 1), (4, 1), (7, 2), (2, 3)] {
             let silent = BTreeSet::from([3, 5, 6].map(NodeId));
-            let heard = [1, 2, 4, 7, 8, 9].map(NodeId).into_iter();
-            let without = Ring::new(NetworkId(1), NodeId(me), heard);
+            let responsive = [1, 2, 4, 7, 8, 9].map(NodeId).into_iter();
+            let without = Ring::new(NetworkId(1), NodeId(me), responsive);
 
             let past: Vec<_> = ring(me, 9).past(&silent, distance).collect();
 

@@ -190,8 +190,8 @@ impl Verifier {
 fn stored_identity(cluster: &Replica, node: NodeId) -> Option<Vec<u8>> {
     let mut identity = None;
     for id in cluster.logs_of(node) {
-        let held = cluster.entry_number(&id, IDENTITY_TABLE, &node.0.to_be_bytes());
-        if let Some((log, seq)) = cluster.log(&id).zip(held) {
+        let stored = cluster.entry_number(&id, IDENTITY_TABLE, &node.0.to_be_bytes());
+        if let Some((log, seq)) = cluster.log(&id).zip(stored) {
             cluster.for_each_entry(log, (seq, seq), |entry| {
                 identity = entry.value.map(Vec::from);
                 false

@@ -55,9 +55,9 @@ impl<T> Slots<T> {
 
 impl<T: Clone> Slots<T> {
     /// Stores a value and returns its slot.
-    pub(crate) fn put(&mut self, thing: T) -> SlotIndex {
+    pub(crate) fn put(&mut self, value: T) -> SlotIndex {
         if let Some(place) = self.free.pop() {
-            *self.slot(place) = Some(thing);
+            *self.slot(place) = Some(value);
             return place;
         }
         if self.pages.last().is_none_or(|page| page.len() == PAGE) {
@@ -67,9 +67,9 @@ impl<T: Clone> Slots<T> {
         }
         let before = (self.pages.len() - 1) * PAGE;
         let page = Arc::make_mut(self.pages.last_mut().expect("a page was added above"));
-        page.push(Some(thing));
-        let held = before + page.len() - 1;
-        SlotIndex::try_from(held).expect("fewer than 2^32 slots are in use")
+        page.push(Some(value));
+        let stored = before + page.len() - 1;
+        SlotIndex::try_from(stored).expect("fewer than 2^32 slots are in use")
     }
 
     /// Removes the value of a slot.
@@ -129,8 +129,8 @@ mod tests {
     #[test]
     fn unused_capacity_is_below_one_page() {
         let mut slots = Slots::default();
-        for thing in 0..5_001 {
-            slots.put(thing);
+        for value in 0..5_001 {
+            slots.put(value);
         }
 
         let room = slots.pages.iter().map(|page| page.capacity());
@@ -143,8 +143,8 @@ mod tests {
     #[test]
     fn clone_copies_only_changed_pages() {
         let mut slots = Slots::default();
-        for thing in 0..5 * PAGE {
-            slots.put(thing);
+        for value in 0..5 * PAGE {
+            slots.put(value);
         }
 
         let mut copy = slots.clone();

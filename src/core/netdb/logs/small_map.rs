@@ -41,7 +41,7 @@ impl<K: Ord, V> SmallMap<K, V> {
         match self {
             Self::Few(few) => few
                 .iter()
-                .find(|(held, _)| held == key)
+                .find(|(stored, _)| stored == key)
                 .map(|(_, value)| value),
             Self::Many(many) => many.get(key),
         }
@@ -54,7 +54,7 @@ impl<K: Ord, V> SmallMap<K, V> {
     /// Inserts a value. Returns the former one.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self {
-            Self::Few(few) => match few.binary_search_by(|(held, _)| held.cmp(&key)) {
+            Self::Few(few) => match few.binary_search_by(|(stored, _)| stored.cmp(&key)) {
                 Ok(at) => Some(std::mem::replace(&mut few[at].1, value)),
                 Err(at) if few.len() < FEW => {
                     few.reserve_exact(1);
@@ -76,7 +76,7 @@ impl<K: Ord, V> SmallMap<K, V> {
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         match self {
             Self::Few(few) => {
-                let at = few.iter().position(|(held, _)| held == key)?;
+                let at = few.iter().position(|(stored, _)| stored == key)?;
                 Some(few.remove(at).1)
             }
             Self::Many(many) => {
@@ -163,8 +163,8 @@ mod tests {
                 0 | 1 => assert_eq!(small.insert(key, step), tree.insert(key, step)),
                 2 => assert_eq!(small.remove(&key), tree.remove(&key)),
                 _ => {
-                    small.retain(|held, _| held % 5 != key % 5);
-                    tree.retain(|held, _| held % 5 != key % 5);
+                    small.retain(|stored, _| stored % 5 != key % 5);
+                    tree.retain(|stored, _| stored % 5 != key % 5);
                 }
             }
 

@@ -1,7 +1,7 @@
 //! Validation of logs and log entries that other nodes send.
 
 use super::{
-    super::{message::SEQ_MAX, write::attach_key},
+    super::{attach_keys::attach_key, message::SEQ_MAX},
     ATTACH_TABLE, LogEntry, LogId, LogStore, RejectReason, RemovalReason,
 };
 use crate::model::{Generation, Instant, Key, NetworkId, NodeId, Value};
@@ -111,7 +111,7 @@ impl LogStore {
         let key = attach_key(log.network, log.owner);
         cluster
             .log(&scope)
-            .is_some_and(|held| log.epoch <= held.through)
+            .is_some_and(|stored| log.epoch <= stored.through)
             && !cluster.has_entry(&scope, ATTACH_TABLE, key.as_bytes())
     }
 }

@@ -114,29 +114,32 @@ impl LogStore {
         let is_here = |(log, head): (&LogId, &u64)| match self.replicas.get(&log.network) {
             None => true,
             Some(replica) => {
-                *head == 0 || replica.log(log).is_some_and(|held| held.through >= *head)
+                *head == 0
+                    || replica
+                        .log(log)
+                        .is_some_and(|stored| stored.through >= *head)
             }
         };
         if self.owners.newest(owner) == ready_heads.generation
             && ready_heads.heads.iter().all(is_here)
         {
-            self.settle(owner);
+            self.retire_former(owner);
         }
     }
 
-    fn settle(&mut self, owner: NodeId) {
+    fn retire_former(&mut self, owner: NodeId) {
         self.ready_heads.remove(&owner);
-        if self.owners.settle(owner) {
-            self.stats.settled += 1;
+        if self.owners.retire_former(owner) {
+            self.stats.generations_replaced += 1;
             self.update_visibility(owner, RemovalReason::Removed);
         }
     }
 
     /// Ends the grace and retention periods that have expired. Returns whether logs were dropped that may return.
     pub(crate) fn expire_owners(&mut self, now: Instant) -> bool {
-        let (settled, forgotten) = self.owners.expire(now);
-        for owner in settled {
-            self.settle(owner);
+        let (generations_replaced, forgotten) = self.owners.expire(now);
+        for owner in generations_replaced {
+            self.retire_former(owner);
         }
         for &owner in &forgotten {
             self.update_visibility(owner, RemovalReason::OwnerDown);

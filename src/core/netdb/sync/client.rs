@@ -114,7 +114,7 @@ pub(crate) struct SyncCall {
 pub(crate) struct SyncClient {
     pub(crate) scheduled: BTreeMap<(NodeId, NetworkId), SyncStep>,
     pub(crate) in_flight: BTreeMap<NodeId, SyncCall>,
-    resting: BTreeMap<NodeId, Instant>,
+    retry_at: BTreeMap<NodeId, Instant>,
     /// Number of consecutive pages without new data that promised more.
     pub(crate) empty_pages: BTreeMap<NodeId, u32>,
     /// The beginning of a log that continues on the next page.
@@ -137,7 +137,7 @@ impl SyncClient {
         self.scheduled
             .retain(|(scheduled, _), _| *scheduled != node);
         self.in_flight.remove(&node);
-        self.resting.remove(&node);
+        self.retry_at.remove(&node);
         self.empty_pages.remove(&node);
         self.cut.remove(&node);
     }
@@ -171,7 +171,7 @@ impl SyncClient {
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let calls = self.in_flight.values().map(|call| call.until);
-        calls.chain(self.resting.values().copied()).min()
+        calls.chain(self.retry_at.values().copied()).min()
     }
 
     /// Returns the part of a step to request from a member now; `None` if other members are being asked for all of
@@ -249,8 +249,8 @@ impl SyncClient {
                     floor: 0,
                     cut: cut.through,
                 });
-                let held = replica.logs_in(scope, *from).map(summary);
-                let mut logs = new.into_iter().chain(held).peekable();
+                let stored = replica.logs_in(scope, *from).map(summary);
+                let mut logs = new.into_iter().chain(stored).peekable();
                 let named: Vec<LogSummary> = logs.by_ref().take(FETCH_LOGS).collect();
                 let last = named.last().map(|summary| summary.log);
                 SyncQuery::Fetch(Fetch {
@@ -312,7 +312,7 @@ impl AntiEntropy {
         for call in late {
             self.handle_failed(parts, now, call);
         }
-        self.client.resting.retain(|_, until| *until > now);
+        self.client.retry_at.retain(|_, until| *until > now);
         self.start_syncs(parts, now);
     }
 
@@ -328,7 +328,7 @@ impl AntiEntropy {
     /// Starts the next scheduled request for a member, unless one is running or other members are being asked for the
     /// same parts.
     pub(crate) fn start_sync(&mut self, parts: &mut Parts<'_>, now: Instant, with: NodeId) {
-        if self.client.in_flight.contains_key(&with) || self.client.resting.contains_key(&with) {
+        if self.client.in_flight.contains_key(&with) || self.client.retry_at.contains_key(&with) {
             return;
         }
         let range = (with, NetworkId(0))..=(with, NetworkId(u32::MAX));
@@ -396,7 +396,7 @@ impl AntiEntropy {
             .and_then(|reply| self.apply_response(parts, now, (from, call), reply));
         if let Err(refusal) = taken {
             parts.store.rejections.count(refusal);
-            self.client.resting.insert(from, now.instant + RETRY_AFTER);
+            self.client.retry_at.insert(from, now.instant + RETRY_AFTER);
         }
         self.start_sync(parts, now.instant, from);
         // The parts that this member was asked for may now be requested from others.
@@ -456,7 +456,7 @@ impl AntiEntropy {
                     .check_progress(from, taken.is_new_data || page.next.is_none())?;
                 if !taken.is_complete {
                     // Rejected data may be accepted later. Until then this part is not complete.
-                    self.client.resting.insert(from, now.instant + RETRY_AFTER);
+                    self.client.retry_at.insert(from, now.instant + RETRY_AFTER);
                     return Ok(());
                 }
                 // Skips the rest of a log that has expired here.
@@ -524,7 +524,7 @@ impl AntiEntropy {
             return;
         };
         let to = id.to;
-        self.client.resting.insert(to, now + RETRY_AFTER);
+        self.client.retry_at.insert(to, now + RETRY_AFTER);
         let SyncCall { network, step, .. } = call;
         if call.is_outdated {
             return;

@@ -77,8 +77,8 @@ impl Gaps {
         let due: Vec<LogId> = due.map(|(log, _)| *log).collect();
         for log in due {
             let up_to = self.logs[&log].up_to;
-            let has_come = store.position(&log).0 >= up_to;
-            if has_come || store.replica(log.network).is_none() {
+            let has_arrived = store.position(&log).0 >= up_to;
+            if has_arrived || store.replica(log.network).is_none() {
                 self.logs.remove(&log);
                 continue;
             }

@@ -162,11 +162,11 @@ fn missing_entries(
     });
     // The client may have received later log entries meanwhile and still be below the floor.
     let is_below = log.floor > through;
-    let tells_what_stands = is_below && !config.mutated.has(Mutation::SkipSnapshot);
+    let sends_snapshot = is_below && !config.mutated.has(Mutation::SkipSnapshot);
     let covers = is_complete || config.mutated.has(Mutation::CoverHoles);
     let whole = covers.then(|| LogCompletion {
         signed_head: *signed_head,
-        kept: tells_what_stands.then(|| log.existing_up_to(log.floor)),
+        kept: sends_snapshot.then(|| log.existing_up_to(log.floor)),
     });
     *room = room.saturating_sub(entries.len() + DELTA_HEAD);
     LogDelta {

@@ -81,7 +81,7 @@ fn member_without_the_write_pulls_it_when_asked() {
     let mut net = with_members(3);
     net.hold = true;
     let version = net.try_put(1, "k", "v", PutMode::Create).unwrap();
-    net.held.clear();
+    net.delayed.clear();
     net.hold = false;
 
     wait(&mut net, 1, version, Duration::from_secs(5));

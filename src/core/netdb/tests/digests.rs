@@ -14,13 +14,13 @@ use crate::{
 
 /// Runs for ten seconds without delivering messages, so that there are no responses. Returns the sender, the receiver
 /// and the networks of each digest.
-fn told(net: &mut Net) -> Vec<(u64, NodeId, Vec<NetworkId>)> {
+fn sent_digests(net: &mut Net) -> Vec<(u64, NodeId, Vec<NetworkId>)> {
     net.run(Duration::from_secs(5));
     net.hold = true;
     net.run(Duration::from_secs(10));
     net.hold = false;
-    let held = std::mem::take(&mut net.held).into_iter();
-    let digests = held.filter(|(_, record)| record.kind == RecordKind::DIGEST);
+    let delayed = std::mem::take(&mut net.delayed).into_iter();
+    let digests = delayed.filter(|(_, record)| record.kind == RecordKind::DIGEST);
     digests
         .map(|(from, record)| {
             let digest: Digest = codec::decode(&record.body).unwrap();
@@ -38,15 +38,15 @@ fn digests_per_second_do_not_grow_with_the_number_of_networks() {
             net.attach([1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12], NetworkId(number));
         }
 
-        let told = told(&mut net);
+        let sent_digests = sent_digests(&mut net);
 
         // If the random node is also a neighbour, another network adds a receiver.
-        let a_second = told.len() as f64 / 12.0 / 10.0;
+        let a_second = sent_digests.len() as f64 / 12.0 / 10.0;
         assert!((2.3..=3.6).contains(&a_second), "{networks}: {a_second}");
-        let of_all = told
+        let of_all = sent_digests
             .iter()
             .filter(|(.., of)| of.len() == networks as usize + 1);
-        assert_eq!(of_all.count(), told.len());
+        assert_eq!(of_all.count(), sent_digests.len());
     }
 }
 
@@ -56,13 +56,13 @@ fn digests_of_a_network_go_only_to_its_members() {
     let few = NetworkId(7);
     net.attach([2, 5, 6, 9, 11], few);
 
-    let told = told(&mut net);
+    let sent_digests = sent_digests(&mut net);
 
-    let mut tellers: BTreeMap<NodeId, BTreeSet<u64>> = BTreeMap::new();
-    for (from, to, _) in told.iter().filter(|(.., of)| of.contains(&few)) {
-        tellers.entry(*to).or_default().insert(*from);
+    let mut senders: BTreeMap<NodeId, BTreeSet<u64>> = BTreeMap::new();
+    for (from, to, _) in sent_digests.iter().filter(|(.., of)| of.contains(&few)) {
+        senders.entry(*to).or_default().insert(*from);
     }
     let few: Vec<NodeId> = [2, 5, 6, 9, 11].map(NodeId).into();
-    assert_eq!(tellers.keys().copied().collect::<Vec<_>>(), few);
-    assert!(tellers.values().all(|from| from.len() >= 3), "{tellers:?}");
+    assert_eq!(senders.keys().copied().collect::<Vec<_>>(), few);
+    assert!(senders.values().all(|from| from.len() >= 3), "{senders:?}");
 }

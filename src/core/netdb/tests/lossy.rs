@@ -54,7 +54,7 @@ fn reannouncements_end_after_a_short_time() {
 
 #[test]
 fn small_network_is_received_without_streams() {
-    for (entries, is_lossy, at_once, comes) in [
+    for (entries, is_lossy, at_once, arrives) in [
         (20, true, true, true),
         (20, false, true, true),
         (200, true, false, false),
@@ -66,7 +66,7 @@ fn small_network_is_received_without_streams() {
         net.run(SOON / 2);
         assert_eq!(net.seen(4, "7").is_some(), at_once, "{entries} {is_lossy}");
         net.run(SOON);
-        assert_eq!(net.seen(4, "7").is_some(), comes, "{entries} {is_lossy}");
+        assert_eq!(net.seen(4, "7").is_some(), arrives, "{entries} {is_lossy}");
         assert_ne!(net.state(4), SyncState::Synced);
     }
 }
@@ -116,7 +116,7 @@ fn repeated_pull_asks_two_members_at_once() {
         for _ in 0..40 {
             net.run(Duration::from_millis(1));
             let pulls = net
-                .held
+                .delayed
                 .drain(..)
                 .filter(|(from, sent)| *from == 4 && sent.kind == RecordKind::PULL);
             let asked: BTreeSet<NodeId> = pulls.map(|(_, sent)| sent.to).collect();

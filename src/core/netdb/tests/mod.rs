@@ -113,7 +113,7 @@ fn late_write_does_not_undo_delete() {
     net.put(1, "k", "v");
     net.hold = true;
     net.try_put(1, "k", "w", PutMode::Update).unwrap();
-    let late = std::mem::take(&mut net.held);
+    let late = std::mem::take(&mut net.delayed);
     net.hold = false;
     net.delete(1, "k").unwrap();
     net.run(Duration::from_secs(5));
@@ -164,9 +164,9 @@ fn w1_simultaneous_writes_converge() {
     net.put(1, "k", "one");
     net.put(2, "k", "two");
     net.hold = false;
-    let held = std::mem::take(&mut net.held);
+    let delayed = std::mem::take(&mut net.delayed);
 
-    net.deliver(held);
+    net.deliver(delayed);
 
     let winner = net.seen(1, "k");
     assert_eq!(
@@ -186,8 +186,8 @@ fn deleting_the_winning_entry_reveals_the_other() {
     net.put(1, "k", "one");
     net.put(2, "k", "two");
     net.hold = false;
-    let held = std::mem::take(&mut net.held);
-    net.deliver(held);
+    let delayed = std::mem::take(&mut net.delayed);
+    net.deliver(delayed);
 
     net.delete(2, "k").unwrap();
 
@@ -249,7 +249,7 @@ fn leave_with_an_unknown_boot_id_removes_all_logs() {
     let mut net = Net::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
-    net.settle();
+    net.deliver_all();
     let db = net.dbs.get_mut(&1).unwrap();
 
     db.handle_member_left(NodeId(2), Boot(7));
@@ -312,7 +312,7 @@ fn log_of_an_ended_attachment_is_rejected_after_its_tombstone_was_collected() {
 fn late_leave_keeps_entries_of_a_newer_boot() {
     let mut net = Net::new(2);
     net.attach([1, 2], APP);
-    net.restart_unheard(2, 3);
+    net.restart_unnoticed(2, 3);
     net.attach([2], APP);
     net.put(2, "k", "new");
     net.ready(2);
@@ -333,7 +333,7 @@ fn detach_removes_own_entries_everywhere_and_all_entries_locally() {
 
     let now = net.now;
     net.dbs.get_mut(&2).unwrap().detach(now, APP).unwrap();
-    net.settle();
+    net.deliver_all();
 
     assert_eq!(net.seen(1, "two"), None);
     assert_eq!(net.seen(2, "one"), None);
@@ -346,12 +346,12 @@ fn n16_late_write_from_before_a_reattach_is_ignored() {
     net.attach([1, 2], APP);
     net.hold = true;
     net.put(2, "old", "v");
-    let late = std::mem::take(&mut net.held);
+    let late = std::mem::take(&mut net.delayed);
     let now = net.now;
     net.dbs.get_mut(&2).unwrap().detach(now, APP).unwrap();
     net.dbs.get_mut(&2).unwrap().attach(now, APP).unwrap();
     net.hold = false;
-    net.settle();
+    net.deliver_all();
     net.put(2, "new", "v");
 
     net.deliver(late);
@@ -366,10 +366,10 @@ fn w5_write_that_arrives_before_its_attach_is_applied() {
     net.attach([1], APP);
     net.hold = true;
     net.attach([2], APP);
-    net.held.clear();
+    net.delayed.clear();
     net.put(2, "k", "v");
     net.hold = false;
-    let push: Vec<_> = std::mem::take(&mut net.held);
+    let push: Vec<_> = std::mem::take(&mut net.delayed);
 
     net.deliver(push);
     net.run(Duration::from_secs(3));
@@ -483,7 +483,7 @@ fn lost_push_is_recovered_by_digest() {
     net.attach([1, 2], APP);
     net.hold = true;
     net.put(1, "k", "v");
-    net.held.clear();
+    net.delayed.clear();
     net.hold = false;
 
     net.run(Duration::from_secs(2));
@@ -497,7 +497,7 @@ fn gap_is_pulled_immediately() {
     net.attach([1, 2], APP);
     net.hold = true;
     net.put(1, "lost", "v");
-    net.held.clear();
+    net.delayed.clear();
     net.hold = false;
 
     net.put(1, "next", "v");
@@ -524,7 +524,7 @@ fn cluster_log_is_equal_from_all_voters() {
         .get_mut(&2)
         .unwrap()
         .handle_cluster_log(now, &log[1..], 0, 3);
-    net.settle();
+    net.deliver_all();
     net.run(Duration::from_secs(3));
 
     let listed = net.dbs[&3].list(NetworkId::CLUSTER, Some(&table()));

@@ -54,7 +54,7 @@ pub(super) struct Net {
     pub(super) now: Now,
     pub(super) dbs: BTreeMap<u64, NetDb>,
     pub(super) hold: bool,
-    pub(super) held: Vec<(u64, NetDbRecord)>,
+    pub(super) delayed: Vec<(u64, NetDbRecord)>,
     pub(super) cut: Vec<u64>,
     /// Nodes whose streams fail.
     pub(super) mute: Vec<u64>,
@@ -82,7 +82,7 @@ impl Net {
             now,
             dbs,
             hold: false,
-            held: Vec::new(),
+            delayed: Vec::new(),
             cut: Vec::new(),
             mute: Vec::new(),
             slow: Vec::new(),
@@ -101,7 +101,7 @@ impl Net {
                 db.handle_member_up(NodeId(node), Boot(boot));
             }
         }
-        self.settle();
+        self.deliver_all();
     }
 
     pub(super) fn down(&mut self, node: u64) {
@@ -109,7 +109,7 @@ impl Net {
         for (_, db) in self.dbs.iter_mut().filter(|(id, _)| **id != node) {
             db.handle_member_down(now, NodeId(node));
         }
-        self.settle();
+        self.deliver_all();
     }
 
     pub(super) fn cut(&mut self, node: u64) {
@@ -124,12 +124,12 @@ impl Net {
 
     /// Restarts a node without data and with a new generation, before it was considered down.
     pub(super) fn restart(&mut self, node: u64, generation: u32) {
-        self.restart_unheard(node, generation);
+        self.restart_unnoticed(node, generation);
         self.up(node, generation);
     }
 
     /// The same, but the other nodes do not know the new boot id yet.
-    pub(super) fn restart_unheard(&mut self, node: u64, generation: u32) {
+    pub(super) fn restart_unnoticed(&mut self, node: u64, generation: u32) {
         let mut db = new_db(node, generation, (self.signer)(NodeId(node)), self.now);
         for other in self.dbs.keys().filter(|id| **id != node) {
             db.handle_member_up(NodeId(*other), Boot(1));
@@ -145,14 +145,14 @@ impl Net {
                 .unwrap()
                 .attach(now, network)
                 .unwrap();
-            self.settle();
+            self.deliver_all();
         }
     }
 
     pub(super) fn ready(&mut self, node: u64) {
         let now = self.now;
         self.dbs.get_mut(&node).unwrap().ready(now).unwrap();
-        self.settle();
+        self.deliver_all();
     }
 
     pub(super) fn put(&mut self, node: u64, name: &str, value: &str) {
@@ -170,7 +170,7 @@ impl Net {
         let value = Value::new(value.as_bytes()).unwrap();
         let db = self.dbs.get_mut(&node).unwrap();
         let written = db.put(now, (APP, &table(), &key(name)), &value, mode);
-        self.settle();
+        self.deliver_all();
         written
     }
 
@@ -178,7 +178,7 @@ impl Net {
         let now = self.now;
         let db = self.dbs.get_mut(&node).unwrap();
         let written = db.delete(now, (APP, &table(), &key(name)));
-        self.settle();
+        self.deliver_all();
         written
     }
 
@@ -216,13 +216,13 @@ impl Net {
             .collect()
     }
 
-    pub(super) fn deliver(&mut self, held: Vec<(u64, NetDbRecord)>) {
+    pub(super) fn deliver(&mut self, delayed: Vec<(u64, NetDbRecord)>) {
         let now = self.now;
-        for (from, message) in held {
+        for (from, message) in delayed {
             let db = self.dbs.get_mut(&message.to.0).unwrap();
             let _ = db.handle_record(now, NodeId(from), message.kind, &message.body);
         }
-        self.settle();
+        self.deliver_all();
     }
 
     pub(super) fn step(&mut self) -> bool {
@@ -233,7 +233,7 @@ impl Net {
                 moved = true;
                 self.sent += message.body.len();
                 if self.hold {
-                    self.held.push((id, message));
+                    self.delayed.push((id, message));
                 } else if !self.cut.contains(&id) && !self.cut.contains(&message.to.0) {
                     let to = self.dbs.get_mut(&message.to.0).unwrap();
                     let _ = to.handle_record(now, NodeId(id), message.kind, &message.body);
@@ -266,7 +266,7 @@ impl Net {
     }
 
     /// Delivers all messages, including those that wait for a flush, for at most two milliseconds.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn deliver_all(&mut self) {
         let end = self.now.instant + Duration::from_millis(2);
         while self.step() {}
         while self.tick(end) {}

@@ -28,7 +28,7 @@ impl Net {
     fn detach(&mut self, node: u64, network: NetworkId) {
         let now = self.now;
         self.db(node).detach(now, network).unwrap();
-        self.settle();
+        self.deliver_all();
     }
 
     fn put_in(&mut self, node: u64, network: NetworkId, name: &[u8], value: &str) {
@@ -39,7 +39,7 @@ impl Net {
         self.db(node)
             .put(now, address, &value, PutMode::Create)
             .unwrap();
-        self.settle();
+        self.deliver_all();
     }
 
     /// Runs `f` and returns the messages that the nodes sent meanwhile, without delivering them.
@@ -47,7 +47,7 @@ impl Net {
         self.hold = true;
         f(self);
         self.hold = false;
-        std::mem::take(&mut self.held)
+        std::mem::take(&mut self.delayed)
     }
 
     fn kinds(&mut self, node: u64) -> Vec<EntryChangeKind> {
@@ -214,7 +214,7 @@ fn n15_four_nodes_can_sync_from_one_member_at_once() {
     for node in 2..=5 {
         net.db(node).attach(now, APP).unwrap();
     }
-    net.settle();
+    net.deliver_all();
     net.run(Duration::from_secs(5));
 
     for node in 2..=5 {
@@ -331,14 +331,14 @@ fn n30_entry_rewritten_after_quick_reattach_is_visible() {
 fn n35_relayed_writes_of_a_down_node_appear_when_it_returns() {
     let mut net = Net::new(3);
     net.attach([1, 2, 3], APP);
-    let said = net.holding(|net| {
+    let sent = net.holding(|net| {
         net.put(3, "k", "a");
         net.try_put(3, "k", "b", PutMode::Update).unwrap();
     });
     net.changes(1);
     net.db(1).handle_member_down(Instant::default(), NodeId(3));
 
-    net.deliver(said);
+    net.deliver(sent);
     assert_eq!(net.seen(1, "k"), None);
     assert_eq!(net.seen(2, "k").as_deref(), Some("b"));
     net.db(1).handle_member_up(NodeId(3), Boot(1));
@@ -409,12 +409,12 @@ fn attachment_ends_even_if_its_tombstone_was_collected_first() {
     // The write arrives only in datagrams, first from a node that does not know of the detach either.
     net.mute = vec![1, 3];
     let _ = net.holding(|net| {
-        net.restart_unheard(2, 2);
+        net.restart_unnoticed(2, 2);
         net.attach([2], APP);
     });
-    let late = late.into_iter().map(|(from, said)| {
+    let late = late.into_iter().map(|(from, sent)| {
         let to = NodeId(2);
-        (from, NetDbRecord { to, ..said })
+        (from, NetDbRecord { to, ..sent })
     });
     net.deliver(late.collect());
     assert_eq!(net.seen(2, "k").as_deref(), Some("v"));
@@ -453,7 +453,7 @@ fn n40_entries_forwarded_by_a_suspected_node_are_applied() {
     let lost = net.holding(|net| net.put(3, "k", "v"));
     net.deliver(
         lost.into_iter()
-            .filter(|(_, said)| said.to == NodeId(2))
+            .filter(|(_, sent)| sent.to == NodeId(2))
             .collect(),
     );
     net.db(1).handle_member_down(Instant::default(), NodeId(2));
@@ -542,12 +542,12 @@ fn w9_detach_reports_each_visible_entry_as_deleted() {
     net.put(2, "theirs", "v");
     net.put(1, "deleted", "v");
     net.delete(1, "deleted").unwrap();
-    let told: Vec<_> = net
+    let reported: Vec<_> = net
         .changes(1)
         .into_iter()
         .map(|c| (c.key, c.kind))
         .collect();
-    assert_eq!(told.len(), 4);
+    assert_eq!(reported.len(), 4);
 
     net.detach(1, APP);
 

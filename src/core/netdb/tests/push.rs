@@ -44,8 +44,8 @@ fn pulled_entry_indicates_packet_loss_for_a_short_time() {
     net.put(1, "web", "v");
     net.cut.clear();
     let lossy = |net: &Net| {
-        let told = net.dbs.iter().filter(|(_, db)| db.gossip.is_lossy());
-        told.map(|(node, _)| *node).collect::<Vec<_>>()
+        let reported = net.dbs.iter().filter(|(_, db)| db.gossip.is_lossy());
+        reported.map(|(node, _)| *node).collect::<Vec<_>>()
     };
 
     net.run(Duration::from_millis(40));

@@ -76,7 +76,7 @@ fn with_fast_clock() -> Net {
     }
     db.delete(now, (APP, &table(), &key("gone"))).unwrap();
     db.ready(now).unwrap();
-    net.settle();
+    net.deliver_all();
     net
 }
 

@@ -13,9 +13,9 @@ use crate::{
 #[derive(Debug)]
 struct Certified(NodeId);
 
-fn signature(key: &[u8], said: &[u8]) -> Signature {
+fn signature(key: &[u8], message: &[u8]) -> Signature {
     let mut signature = [0; 64];
-    signature[..16].copy_from_slice(&hash(&[key, said].concat()));
+    signature[..16].copy_from_slice(&hash(&[key, message].concat()));
     signature
 }
 
@@ -24,8 +24,8 @@ impl Signer for Certified {
         Some(self.0.0.to_be_bytes().as_slice().into())
     }
 
-    fn sign(&self, signer: NodeId, said: &[u8]) -> Option<Signature> {
-        (signer == self.0).then(|| signature(&signer.0.to_be_bytes(), said))
+    fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature> {
+        (signer == self.0).then(|| signature(&signer.0.to_be_bytes(), message))
     }
 
     fn key_of(&self, node: NodeId, identity: Option<&[u8]>) -> Option<PublicKey> {
@@ -33,8 +33,8 @@ impl Signer for Certified {
         identity.map(Arc::from)
     }
 
-    fn has_signed(&self, by: (NodeId, &PublicKey), said: &[u8], signed: &Signature) -> bool {
-        signature(by.1, said) == *signed
+    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signed: &Signature) -> bool {
+        signature(by.1, message) == *signed
     }
 }
 
@@ -73,7 +73,7 @@ fn writes_wait_for_the_identity_of_their_owner() {
     net.hold = true;
     net.attach([2], APP);
     net.put(2, "web", "v");
-    let (scope, of_app): (Vec<_>, Vec<_>) = std::mem::take(&mut net.held)
+    let (scope, of_app): (Vec<_>, Vec<_>) = std::mem::take(&mut net.delayed)
         .into_iter()
         .filter(|(from, sent)| (*from, sent.to) == (2, NodeId(1)))
         .partition(|(_, sent)| sent.body.first() == Some(&0));

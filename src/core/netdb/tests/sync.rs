@@ -67,9 +67,9 @@ fn log_of(owner: u64) -> LogId {
 fn reconcile(net: &mut Net) -> (usize, usize) {
     let now = net.now;
     let (mut asked, mut answered) = (0, 0);
-    let mut asker = net.dbs.remove(&1).unwrap();
-    asker.sync_network(now.instant, NodeId(2), APP);
-    while let Some(call) = asker.poll_stream() {
+    let mut requester = net.dbs.remove(&1).unwrap();
+    requester.sync_network(now.instant, NodeId(2), APP);
+    while let Some(call) = requester.poll_stream() {
         asked += call.request.len();
         let reply = net
             .dbs
@@ -78,9 +78,9 @@ fn reconcile(net: &mut Net) -> (usize, usize) {
             .handle_stream(NodeId(1), &call.request)
             .unwrap();
         answered += reply.len();
-        asker.handle_stream_reply(now, call.id, &reply).unwrap();
+        requester.handle_stream_reply(now, call.id, &reply).unwrap();
     }
-    net.dbs.insert(1, asker);
+    net.dbs.insert(1, requester);
     (asked, answered)
 }
 
@@ -172,7 +172,7 @@ fn queue_overflow_starts_a_sync() {
     }
     assert_eq!(db.stats().overflows, 1);
     assert!(db.stats().queued < 10);
-    net.settle();
+    net.deliver_all();
 
     assert_eq!(net.root(1), net.root(2));
 }
@@ -182,25 +182,27 @@ fn late_response_is_not_matched_with_a_later_request() {
     let mut net = pair_with_logs(10, 1);
     let now = net.now;
     fill_one_more(&mut net);
-    let mut asker = net.dbs.remove(&1).unwrap();
+    let mut requester = net.dbs.remove(&1).unwrap();
     let answering = net.dbs.get_mut(&2).unwrap();
     // The member goes down during the response for one log, and is asked for all logs after it has returned.
-    asker.fetch_log(now.instant, NodeId(2), log_of(90));
-    let former = asker.poll_stream().unwrap();
+    requester.fetch_log(now.instant, NodeId(2), log_of(90));
+    let former = requester.poll_stream().unwrap();
     let late = answering.handle_stream(NodeId(1), &former.request).unwrap();
-    asker.handle_member_down(now.instant, NodeId(2));
-    asker.handle_member_up(NodeId(2), Boot(1));
-    asker.sync_network(now.instant, NodeId(2), APP);
-    let call = asker.poll_stream().unwrap();
-    let held = |db: &NetDb| db.logs().filter(|log| log.0.network == APP).count();
-    let before = held(&asker);
+    requester.handle_member_down(now.instant, NodeId(2));
+    requester.handle_member_up(NodeId(2), Boot(1));
+    requester.sync_network(now.instant, NodeId(2), APP);
+    let call = requester.poll_stream().unwrap();
+    let stored = |db: &NetDb| db.logs().filter(|log| log.0.network == APP).count();
+    let before = stored(&requester);
 
-    asker.handle_stream_reply(now, former.id, &late).unwrap();
+    requester
+        .handle_stream_reply(now, former.id, &late)
+        .unwrap();
 
-    assert_eq!(held(&asker), before);
+    assert_eq!(stored(&requester), before);
     let reply = answering.handle_stream(NodeId(1), &call.request).unwrap();
-    asker.handle_stream_reply(now, call.id, &reply).unwrap();
-    assert_eq!(held(&asker), before + 1);
+    requester.handle_stream_reply(now, call.id, &reply).unwrap();
+    assert_eq!(stored(&requester), before + 1);
 }
 
 #[test]
@@ -216,33 +218,33 @@ fn request_is_repeated_if_a_log_was_removed_meanwhile() {
     };
     let other = net.dbs.get_mut(&2).unwrap();
     write(other, log_of(15), entry);
-    let mut asker = net.dbs.remove(&1).unwrap();
-    asker.handle_member_down(start.instant, owner);
+    let mut requester = net.dbs.remove(&1).unwrap();
+    requester.handle_member_down(start.instant, owner);
     let forgotten = Now {
         instant: start.instant + Config::default().retention,
         ..start
     };
-    asker.sync_network(forgotten.instant, NodeId(2), APP);
-    let call = asker.poll_stream().unwrap();
+    requester.sync_network(forgotten.instant, NodeId(2), APP);
+    let call = requester.poll_stream().unwrap();
     let answering = net.dbs.get_mut(&2).unwrap();
     let reply = answering.handle_stream(NodeId(1), &call.request).unwrap();
 
     // The log that existed at the time of the request is removed before the response arrives.
-    asker.handle_timeout(forgotten);
-    asker.handle_member_up(owner, Boot(1));
-    asker
+    requester.handle_timeout(forgotten);
+    requester.handle_member_up(owner, Boot(1));
+    requester
         .handle_stream_reply(forgotten, call.id, &reply)
         .unwrap();
 
-    let held = |db: &NetDb| db.get(APP, "t", b"15/1").is_some();
-    assert!(!held(&asker));
-    while let Some(call) = asker.poll_stream() {
+    let stored = |db: &NetDb| db.get(APP, "t", b"15/1").is_some();
+    assert!(!stored(&requester));
+    while let Some(call) = requester.poll_stream() {
         let reply = answering.handle_stream(NodeId(1), &call.request).unwrap();
-        asker
+        requester
             .handle_stream_reply(forgotten, call.id, &reply)
             .unwrap();
     }
-    assert!(held(&asker));
+    assert!(stored(&requester));
 }
 
 /// Adds a log of owner 10 to node 2 in which every other entry is superseded, and syncs node 1.
@@ -309,17 +311,20 @@ fn response_to_a_request_before_a_detach_is_ignored() {
     let mut net = pair_with_logs(10, 1);
     let now = net.now;
     fill_one_more(&mut net);
-    let mut asker = net.dbs.remove(&1).unwrap();
-    asker.sync_network(now.instant, NodeId(2), APP);
-    let call = asker.poll_stream().unwrap();
+    let mut requester = net.dbs.remove(&1).unwrap();
+    requester.sync_network(now.instant, NodeId(2), APP);
+    let call = requester.poll_stream().unwrap();
     let answering = net.dbs.get_mut(&2).unwrap();
     let reply = answering.handle_stream(NodeId(1), &call.request).unwrap();
 
-    asker.detach(now, APP).unwrap();
-    asker.attach(now, APP).unwrap();
-    asker.handle_stream_reply(now, call.id, &reply).unwrap();
+    requester.detach(now, APP).unwrap();
+    requester.attach(now, APP).unwrap();
+    requester.handle_stream_reply(now, call.id, &reply).unwrap();
 
-    assert_eq!(asker.logs().filter(|log| log.0.network == APP).count(), 0);
+    assert_eq!(
+        requester.logs().filter(|log| log.0.network == APP).count(),
+        0
+    );
 }
 
 #[test]
@@ -477,16 +482,16 @@ impl Signer for RejectsApp {
         None
     }
 
-    fn sign(&self, signer: NodeId, said: &[u8]) -> Option<Signature> {
-        Unsigned.sign(signer, said)
+    fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature> {
+        Unsigned.sign(signer, message)
     }
 
     fn key_of(&self, node: NodeId, identity: Option<&[u8]>) -> Option<PublicKey> {
         Unsigned.key_of(node, identity)
     }
 
-    fn has_signed(&self, by: (NodeId, &PublicKey), said: &[u8], signature: &Signature) -> bool {
+    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signature: &Signature) -> bool {
         let of_app = codec::encode(&("weft log", APP));
-        !said.starts_with(&of_app) && Unsigned.has_signed(by, said, signature)
+        !message.starts_with(&of_app) && Unsigned.has_signed(by, message, signature)
     }
 }

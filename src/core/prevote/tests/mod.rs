@@ -298,12 +298,12 @@ fn pre_vote_round_ends_when_majority_is_impossible() {
     election.handle_answer(NodeId(2), false);
     let denied = election.step(&view, &mut rng);
     election.handle_answer(NodeId(3), false);
-    let hopeless = election.step(&view, &mut rng);
+    let cannot_win = election.step(&view, &mut rng);
 
     assert_eq!(begun, ElectionStep::Wait(TIMEOUTS.lease / 2));
     assert_eq!(denied, ElectionStep::Wait(TIMEOUTS.turn / 2));
     assert!(
-        matches!(hopeless, ElectionStep::Wait(pause) if pause <= TIMEOUTS.turn && pause >= TIMEOUTS.turn / 2)
+        matches!(cannot_win, ElectionStep::Wait(pause) if pause <= TIMEOUTS.turn && pause >= TIMEOUTS.turn / 2)
     );
     assert_eq!(election.missed_leader(), Some((NodeId(3), 7)));
 }
@@ -335,7 +335,7 @@ fn voter_unable_to_lead_sends_no_pre_vote_requests() {
 fn pre_vote_requires_current_log_and_missing_leader() {
     let lease = TIMEOUTS.lease;
     let vote = view(&[]).vote;
-    let stands = VoteState {
+    let candidate = VoteState {
         elected: false,
         ..vote
     };
@@ -350,7 +350,7 @@ fn pre_vote_requires_current_log_and_missing_leader() {
     ));
     assert!(
         !is_leader_alive(vote, None, lease)
-            && !is_leader_alive(stands, Some(Duration::ZERO), lease)
+            && !is_leader_alive(candidate, Some(Duration::ZERO), lease)
     );
 }
 

@@ -78,7 +78,7 @@ enum Message {
 impl VoterGroup {
     /// Creates voters that have just started and never had a leader.
     pub(super) fn cold(voters: u64, seed: u64) -> Self {
-        let nobody = VoteState {
+        let initial = VoteState {
             term: 0,
             node: NodeId(0),
             elected: false,
@@ -87,7 +87,7 @@ impl VoterGroup {
             up: true,
             started: Instant::from_start(Duration::from_secs(1)),
             election: Election::new(NodeId(id), TIMEOUTS),
-            vote: nobody,
+            vote: initial,
             last_message: None,
             candidate_since: Instant::default(),
             leads: false,
@@ -238,8 +238,8 @@ impl VoterGroup {
                 }
             }
             Event::Deliver(from, to, message) => {
-                let comes = !self.isolated.contains(&to) && !self.blocked.contains(&(from, to));
-                if self.voters[&to].up && comes {
+                let arrives = !self.isolated.contains(&to) && !self.blocked.contains(&(from, to));
+                if self.voters[&to].up && arrives {
                     self.receive(from, to, message);
                     self.decide(to);
                 }

@@ -149,14 +149,14 @@ impl CaRotationPlanner {
         present: &MembersByState,
         now: Now,
     ) -> CaRotationStep {
-        let (since, tell_at) = self.distribution(agreed.version, now.instant);
+        let (since, distribute_at) = self.distribution(agreed.version, now.instant);
         let lacking: BTreeSet<NodeId> = self.lacking(agreed, &present.live);
         let was_time = now.instant >= since + STEP_TIMEOUT;
         let is_timed_out = was_time && (agreed.skips_unreachable || agreed.other.is_none());
         if !lacking.is_empty() && !is_timed_out {
-            if now.instant < tell_at {
+            if now.instant < distribute_at {
                 return CaRotationStep::Wait(
-                    tell_at.saturating_duration_since(now.instant),
+                    distribute_at.saturating_duration_since(now.instant),
                     lacking,
                 );
             }
@@ -181,10 +181,10 @@ impl CaRotationPlanner {
     /// Returns since when a version has been distributed, and when to ask members again.
     fn distribution(&mut self, version: u64, now: Instant) -> (Instant, Instant) {
         let known = self.distribution.filter(|(known, ..)| *known == version);
-        let (_, since, tell_at) = *self
+        let (_, since, distribute_at) = *self
             .distribution
             .insert(known.unwrap_or((version, now, now)));
-        (since, tell_at)
+        (since, distribute_at)
     }
 
     fn lacking(&self, agreed: &AgreedAuthorities, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {

@@ -78,7 +78,7 @@ impl Cluster {
         mut answers: impl FnMut(NodeId) -> bool,
     ) -> CaRotationStep {
         let step = change.step(&self.agreed, &self.present(), self.now);
-        let hurry = self.agreed.skips_unreachable;
+        let force = self.agreed.skips_unreachable;
         match &step {
             CaRotationStep::Distribute(members) => {
                 for node in members.iter().filter(|node| answers(**node)) {
@@ -97,7 +97,7 @@ impl Cluster {
             CaRotationStep::Promote => {
                 let mut live = self.members.values().filter(|member| member.live);
                 let next = NEXT.to_vec();
-                assert!(hurry || live.all(|member| member.trusts.contains(&next)));
+                assert!(force || live.all(|member| member.trusts.contains(&next)));
                 self.agreed.version += 1;
                 self.agreed.signs = next;
                 self.agreed.other = Some(OtherAuthority::Former {
@@ -113,7 +113,7 @@ impl Cluster {
                 };
                 let mut members = self.members.values();
                 let all = members.all(|member| member.certified_by == NEXT);
-                assert!(hurry || all || run_out(*since));
+                assert!(force || all || run_out(*since));
                 self.agreed.version += 1;
                 self.agreed.other = None;
             }
@@ -126,7 +126,7 @@ impl Cluster {
     fn until_done(&mut self, change: &mut CaRotationPlanner, most: usize) -> Vec<CaRotationStep> {
         let mut steps = Vec::new();
         while steps.last() != Some(&CaRotationStep::Done) && steps.len() < most {
-            steps.push(self.step(change, |_everybody| true));
+            steps.push(self.step(change, |_all| true));
         }
         steps
     }
@@ -218,7 +218,7 @@ fn next_leader_continues_an_interrupted_rotation() {
         let mut cluster = Cluster::announced(3);
         let mut lost = CaRotationPlanner::new(LIFE);
         for _ in 0..after {
-            cluster.step(&mut lost, |_everybody| true);
+            cluster.step(&mut lost, |_all| true);
         }
 
         let steps = cluster.until_done(&mut CaRotationPlanner::new(LIFE), 100);

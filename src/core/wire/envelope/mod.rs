@@ -325,7 +325,7 @@ struct Sender {
     keys: Vec<(u8, KeyId, LessSafeKey)>,
     window: ReplayWindow,
     /// When its last datagram arrived, as a count of decrypted datagrams.
-    heard: u64,
+    last_received: u64,
 }
 
 /// Decrypts the datagrams for this node.
@@ -457,7 +457,7 @@ impl Opener {
     /// Updates the sender's state after an authentic datagram, and caches its derived key.
     fn remember(&mut self, header: Header, derived: Option<LessSafeKey>) {
         if !self.senders.contains_key(&header.sender) && self.senders.len() >= self.senders_max {
-            self.forget_the_longest_silent();
+            self.evict_least_recent();
         }
         let sender = self
             .senders
@@ -466,18 +466,18 @@ impl Opener {
         if sender.boot < header.boot {
             *sender = Sender::new(header.boot);
         }
-        sender.heard = self.opened;
+        sender.last_received = self.opened;
         sender.window.mark(header.counter);
         if let Some(key) = derived {
             sender.keep(header, key);
         }
     }
 
-    fn forget_the_longest_silent(&mut self) {
+    fn evict_least_recent(&mut self) {
         let silent = self
             .senders
             .iter()
-            .min_by_key(|(_, sender)| sender.heard)
+            .min_by_key(|(_, sender)| sender.last_received)
             .map(|(node, _)| *node);
         if let Some(node) = silent {
             self.senders.remove(&node);
@@ -491,7 +491,7 @@ impl Sender {
             boot,
             keys: Vec::new(),
             window: ReplayWindow::default(),
-            heard: 0,
+            last_received: 0,
         }
     }
 

@@ -83,7 +83,7 @@ pub struct KeyRotationPlanner {
 struct RingDistribution {
     version: u64,
     until: Instant,
-    tell_at: Instant,
+    distribute_at: Instant,
 }
 
 impl KeyRotationPlanner {
@@ -163,7 +163,7 @@ impl KeyRotationPlanner {
         let fresh = RingDistribution {
             version,
             until: now + DISTRIBUTE_FOR,
-            tell_at: now,
+            distribute_at: now,
         };
         let known = self
             .distribution
@@ -173,11 +173,11 @@ impl KeyRotationPlanner {
         if now >= distribution.until {
             return None;
         }
-        let early = distribution.tell_at.saturating_duration_since(now);
+        let early = distribution.distribute_at.saturating_duration_since(now);
         if !early.is_zero() {
             return Some(KeyRotationStep::Pause(early));
         }
-        distribution.tell_at = now + RETRY_AFTER;
+        distribution.distribute_at = now + RETRY_AFTER;
         Some(KeyRotationStep::Distribute {
             version,
             members_behind,

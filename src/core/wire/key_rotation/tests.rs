@@ -92,13 +92,13 @@ impl Cluster {
             steps.last(),
             Some(KeyRotationStep::Done(_) | KeyRotationStep::Overtaken)
         ) {
-            steps.push(self.step(rotation, |_everybody| true));
+            steps.push(self.step(rotation, |_all| true));
         }
         steps
     }
 }
 
-fn told(step: &KeyRotationStep) -> bool {
+fn is_distribute(step: &KeyRotationStep) -> bool {
     matches!(step, KeyRotationStep::Distribute { .. })
 }
 
@@ -111,7 +111,7 @@ fn keys_are_distributed_before_they_are_used_or_removed() {
 
     let key = cluster.seals();
     assert!(
-        told(&steps[1]) && told(&steps[3]) && told(&steps[5]),
+        is_distribute(&steps[1]) && is_distribute(&steps[3]) && is_distribute(&steps[5]),
         "{steps:?}"
     );
     assert_eq!(
@@ -142,7 +142,7 @@ fn interrupted_rotation_is_continued_without_a_second_key() {
     let mut next = cluster.begin(KeyRotationGoal::Rotate);
     let steps = cluster.finish(&mut next);
 
-    assert!(told(&steps[0]), "{steps:?}");
+    assert!(is_distribute(&steps[0]), "{steps:?}");
     assert_eq!((cluster.added, cluster.seals()), (1, added));
     assert!(cluster.ring.keys.get(first).is_some());
 }
@@ -151,7 +151,7 @@ fn interrupted_rotation_is_continued_without_a_second_key() {
 fn replacement_never_uses_an_existing_key() {
     let mut cluster = Cluster::new(3, 1);
     let mut lost = cluster.begin(KeyRotationGoal::Rotate);
-    cluster.step(&mut lost, |_everybody| true);
+    cluster.step(&mut lost, |_all| true);
     let known_to_the_removed = cluster.ring.keys.newest();
 
     let mut next = cluster.begin(KeyRotationGoal::Replace);
@@ -183,7 +183,7 @@ fn rotation_waits_a_limited_time_for_silent_members() {
 fn rotation_does_not_wait_for_down_members() {
     let mut cluster = Cluster::new(3, 1);
     let mut rotation = cluster.begin(KeyRotationGoal::Rotate);
-    cluster.step(&mut rotation, |_nobody| false);
+    cluster.step(&mut rotation, |_none| false);
     cluster.step(&mut rotation, |node| node != NodeId(2));
 
     cluster.members.remove(&NodeId(2));
@@ -196,7 +196,7 @@ fn rotation_does_not_wait_for_down_members() {
 fn rotation_fails_if_its_key_is_removed() {
     let mut cluster = Cluster::new(1, 1);
     let mut rotation = cluster.begin(KeyRotationGoal::Replace);
-    cluster.step(&mut rotation, |_everybody| true);
+    cluster.step(&mut rotation, |_all| true);
     cluster.ring.keys.retire();
 
     let steps = cluster.finish(&mut rotation);
@@ -216,7 +216,7 @@ fn rotation_is_due_after_its_interval_or_an_interruption() {
     assert!(due(&cluster, 100 + 43_200));
     assert!(!due(&cluster, 0), "the clock was set back");
     let mut lost = cluster.begin(KeyRotationGoal::Rotate);
-    cluster.step(&mut lost, |_everybody| true);
+    cluster.step(&mut lost, |_all| true);
     assert!(
         !due(&cluster, 100 + 29),
         "the rotation may still be running"

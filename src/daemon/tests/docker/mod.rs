@@ -98,7 +98,7 @@ async fn replay(captured: &str, subnets: &[(&str, &str)]) {
 
     let left = served.node.client.endpoints(Some("app")).await.unwrap();
     assert_eq!(left, []);
-    served.node.daemon.stop(Ended::Told).await.unwrap();
+    served.node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,7 +121,7 @@ async fn engine_is_told_which_gateways_need_no_address() {
     for answer in unknown {
         assert_eq!(answer, json!({"SkipIPv4": false, "SkipIPv6": false}));
     }
-    served.node.daemon.stop(Ended::Told).await.unwrap();
+    served.node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,7 +193,7 @@ async fn unsupported_requests_are_rejected_with_both_error_fields() {
     }
     let unknown = served.call("NetworkDriver.Twinkle", &json!({})).await;
     assert!(matches!(unknown, Err(CallError::NotImplemented { .. })));
-    served.node.daemon.stop(Ended::Told).await.unwrap();
+    served.node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -209,7 +209,7 @@ async fn address_stays_reserved_across_a_restart_until_it_is_released() {
     let Served {
         node, directory, ..
     } = served;
-    node.daemon.stop(Ended::Told).await.unwrap();
+    node.daemon.stop(Ended::Signal).await.unwrap();
     let served = Served::in_directory(directory).await;
     served.node.until_led().await;
 
@@ -232,7 +232,7 @@ async fn address_stays_reserved_across_a_restart_until_it_is_released() {
     assert_ne!(other, first);
     assert!(still.is_err());
     assert_eq!(free.unwrap(), first);
-    served.node.daemon.stop(Ended::Told).await.unwrap();
+    served.node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,7 +261,7 @@ async fn endpoint_needs_an_allocated_address_and_response_has_only_missing_value
     assert!(changed.is_err());
     let mac = chosen["Interface"]["MacAddress"].as_str().unwrap();
     assert!(mac.parse::<crate::core::model::Mac>().is_ok(), "{chosen}");
-    served.node.daemon.stop(Ended::Told).await.unwrap();
+    served.node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -278,19 +278,26 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     }
 
     eventually(async || engine.networks("weft") == ["app"]).await;
-    let is_told = async || {
+    let is_reported = async || {
         let problem = client.network("db").await.unwrap().engine_problem;
         problem.is_some_and(|problem| problem.contains("another network"))
     };
-    eventually(is_told).await;
+    eventually(is_reported).await;
     assert_eq!(client.network("app").await.unwrap().engine_problem, None);
     eventually(async || {
         let docker = client.status().await.unwrap().docker.unwrap();
-        let is_told = |what: &str| docker.problems.iter().any(|told| told.contains(what));
+        let is_reported = |what: &str| {
+            docker
+                .problems
+                .iter()
+                .any(|reported| reported.contains(what))
+        };
         docker.version.as_deref() == Some("99.1.0")
-            && docker.untested.is_some_and(|told| told.contains("newer"))
-            && is_told("network db: the engine has another network")
-            && is_told("is in a swarm")
+            && docker
+                .untested
+                .is_some_and(|reported| reported.contains("newer"))
+            && is_reported("network db: the engine has another network")
+            && is_reported("is in a swarm")
     })
     .await;
     let network = engine.id_of("app");
@@ -325,7 +332,7 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     client.network_remove("app").await.unwrap();
     eventually(async || engine.networks("weft").is_empty()).await;
     assert_eq!(engine.networks("bridge"), ["db"]);
-    served.node.daemon.stop(Ended::Told).await.unwrap();
+    served.node.daemon.stop(Ended::Signal).await.unwrap();
 }
 
 /// A node with a Docker plugin socket. The engine is optional.

@@ -16,11 +16,11 @@ async fn allocation_is_requested_once_and_freed() {
 
     let first = allocator.allocate(&wanted).await.unwrap();
     let again = allocator.allocate(&wanted).await.unwrap();
-    let held = allocator.holds(NETWORK);
+    let reserved = allocator.holds(NETWORK);
     allocator.free(NETWORK).await.unwrap();
 
     assert_eq!(first, options(&[("lane", "7")]));
-    assert_eq!((again, held), (first, true));
+    assert_eq!((again, reserved), (first, true));
     assert!(!allocator.holds(NETWORK));
     let expected = ["GetCapabilities", "AllocateNetwork", "FreeNetwork"];
     assert_eq!(plugin.methods(), expected);
@@ -145,7 +145,7 @@ async fn failed_allocation_is_reported_and_reverted() {
         ),
         (Reaction::Status(500, "boom"), "boom", false),
     ];
-    for (reaction, said, may_be_done) in cases {
+    for (reaction, response, may_be_done) in cases {
         let plugin = Plugin::start(&[GLOBAL]);
         let allocator = allocator(&plugin).await;
         plugin.react("AllocateNetwork", reaction);
@@ -156,17 +156,20 @@ async fn failed_allocation_is_reported_and_reverted() {
             .unwrap_err()
             .to_string();
 
-        assert!(refused.starts_with("driver wire"), "{said}: {refused}");
+        assert!(refused.starts_with("driver wire"), "{response}: {refused}");
         assert!(
             refused.contains("NetworkDriver.AllocateNetwork"),
-            "{said}: {refused}"
+            "{response}: {refused}"
         );
-        assert!(refused.contains(said), "{said}: {refused}");
-        let undone = plugin.methods().iter().any(|heard| heard == "FreeNetwork");
-        assert_eq!(undone, may_be_done, "{said}");
+        assert!(refused.contains(response), "{response}: {refused}");
+        let undone = plugin
+            .methods()
+            .iter()
+            .any(|received| received == "FreeNetwork");
+        assert_eq!(undone, may_be_done, "{response}");
         assert!(!allocator.holds(NETWORK));
         plugin.react("AllocateNetwork", json("{}"));
-        assert!(allocator.allocate(&network()).await.is_ok(), "{said}");
+        assert!(allocator.allocate(&network()).await.is_ok(), "{response}");
     }
 }
 

@@ -65,8 +65,8 @@ async fn failed_endpoint_creation_is_reported_and_reverted() {
 }
 
 async fn check_all(method: &str, undo: &str) {
-    for (reaction, said, may_be_done) in reactions() {
-        let case = format!("{said} in {method}");
+    for (reaction, response, may_be_done) in reactions() {
+        let case = format!("{response} in {method}");
         let plugin = Plugin::start(&[SCOPE]);
         let driver = plugin.connect(DEADLINE, true).await.unwrap();
         plugin.react(method, reaction);
@@ -78,8 +78,8 @@ async fn check_all(method: &str, undo: &str) {
             refused.contains(&format!("NetworkDriver.{method}")),
             "{case}: {refused}"
         );
-        assert!(refused.contains(said), "{case}: {refused}");
-        let undone = plugin.methods().iter().any(|heard| heard == undo);
+        assert!(refused.contains(response), "{case}: {refused}");
+        let undone = plugin.methods().iter().any(|received| received == undo);
         assert_eq!(undone, may_be_done, "{case}: {:?}", plugin.methods());
         plugin.react(method, Reaction::Json("{}".to_owned()));
         let next = call(&driver, method).await;
@@ -214,7 +214,7 @@ async fn pending_revert_is_repeated_before_the_next_call() {
             .contains("has not reverted an earlier call yet"),
         "{still}"
     );
-    let heard = plugin.methods();
+    let received = plugin.methods();
     let expected = [
         "CreateNetwork",
         "DeleteNetwork",
@@ -222,7 +222,7 @@ async fn pending_revert_is_repeated_before_the_next_call() {
         "DeleteNetwork",
         "CreateNetwork",
     ];
-    assert_eq!(heard[1..], expected);
+    assert_eq!(received[1..], expected);
 }
 
 #[tokio::test]

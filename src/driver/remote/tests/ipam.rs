@@ -21,17 +21,17 @@ async fn plugin_without_capabilities_has_no_requirements() {
         "GetCapabilities",
         Reaction::Status(404, "404 page not found"),
     );
-    let modest = plugin.ipam().await.unwrap();
-    let said = r#"{"RequiresMACAddress":true,"RequiresRequestReplay":true}"#;
-    plugin.react("GetCapabilities", Reaction::Json(said.to_owned()));
+    let minimal = plugin.ipam().await.unwrap();
+    let response = r#"{"RequiresMACAddress":true,"RequiresRequestReplay":true}"#;
+    plugin.react("GetCapabilities", Reaction::Json(response.to_owned()));
     let demanding = plugin.ipam().await.unwrap();
 
-    assert_eq!(modest.capability(), IpamCapability::default());
+    assert_eq!(minimal.capability(), IpamCapability::default());
     let expected = Spaces {
         local: "near".to_owned(),
         global: "far".to_owned(),
     };
-    assert_eq!(modest.spaces(), expected);
+    assert_eq!(minimal.spaces(), expected);
     let all = IpamCapability {
         requires_mac: true,
         requires_replay: true,
@@ -87,7 +87,7 @@ async fn missing_or_invalid_address_is_rejected() {
         let was_returned = plugin
             .methods()
             .iter()
-            .any(|heard| heard == "ReleaseAddress");
+            .any(|received| received == "ReleaseAddress");
         assert_eq!(was_returned, is_returned, "{answer}");
         if is_returned {
             let returned = plugin.last("ReleaseAddress")["Address"].clone();
@@ -214,7 +214,7 @@ async fn overlapping_pools_are_replaced_and_released() {
         .unwrap();
 
     assert_eq!(picked.id, "c");
-    let heard = plugin.methods();
+    let received = plugin.methods();
     let expected = [
         "RequestPool",
         "RequestPool",
@@ -222,7 +222,7 @@ async fn overlapping_pools_are_replaced_and_released() {
         "ReleasePool",
         "ReleasePool",
     ];
-    assert_eq!(heard[2..], expected);
+    assert_eq!(received[2..], expected);
     assert!(driver.holds("c") && !driver.holds("a") && !driver.holds("b"));
 
     plugin.react(

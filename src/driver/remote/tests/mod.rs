@@ -58,25 +58,25 @@ async fn repeated_calls_reach_the_plugin_once() {
         "DeleteNetwork",
     ];
     assert_eq!(plugin.methods(), expected);
-    let heard = &plugin.heard.lock().unwrap()[2].1;
-    assert_eq!(heard["Interface"]["Address"], "10.0.0.2/24");
-    assert_eq!(heard["Interface"]["MacAddress"], "02:00:00:00:00:02");
+    let received = &plugin.received.lock().unwrap()[2].1;
+    assert_eq!(received["Interface"]["Address"], "10.0.0.2/24");
+    assert_eq!(received["Interface"]["MacAddress"], "02:00:00:00:00:02");
 }
 
 #[tokio::test]
 async fn plugin_without_valid_scope_is_rejected() {
-    for said in [
+    for response in [
         "{}",
         r#"{"Scope":"galaxy"}"#,
         r#"{"ConnectivityScope":"global"}"#,
     ] {
-        let plugin = Plugin::start(&[("GetCapabilities", said)]);
+        let plugin = Plugin::start(&[("GetCapabilities", response)]);
 
         let refused = plugin.driver().await.err();
 
         assert!(
             matches!(refused, Some(DriverError::Protocol { .. })),
-            "{said}"
+            "{response}"
         );
     }
 }
@@ -90,8 +90,8 @@ async fn connectivity_scope_defaults_to_the_data_scope() {
             (Scope::Local, Scope::Global),
         ),
     ];
-    for (said, (data_scope, connectivity_scope)) in cases {
-        let plugin = Plugin::start(&[("GetCapabilities", said)]);
+    for (response, (data_scope, connectivity_scope)) in cases {
+        let plugin = Plugin::start(&[("GetCapabilities", response)]);
 
         let capability = plugin.driver().await.unwrap().capability();
 
@@ -142,8 +142,8 @@ async fn unneeded_gateways_are_omitted() {
         (true, r#"{"SkipIPv4":true,"SkipIPv6":true}"#, ["", ""]),
     ];
     for (checks, answer, gateways) in cases {
-        let said = format!(r#"{{"Scope":"global","GwAllocChecker":{checks}}}"#);
-        let plugin = Plugin::start(&[("GetCapabilities", &said), ("GwAllocCheck", answer)]);
+        let response = format!(r#"{{"Scope":"global","GwAllocChecker":{checks}}}"#);
+        let plugin = Plugin::start(&[("GetCapabilities", &response), ("GwAllocCheck", answer)]);
         let driver = plugin.driver().await.unwrap();
 
         driver.create_network(&both).await.unwrap();
@@ -153,9 +153,9 @@ async fn unneeded_gateways_are_omitted() {
             .iter()
             .any(|method| method == "GwAllocCheck");
         assert_eq!(asked, checks);
-        let told = plugin.last("CreateNetwork");
+        let request = plugin.last("CreateNetwork");
         let of = |family: &str| {
-            let gateway = &told[family][0]["Gateway"];
+            let gateway = &request[family][0]["Gateway"];
             // Omitted instead of empty, because plugins in Go reject an empty gateway.
             assert_ne!(*gateway, "");
             gateway.as_str().unwrap_or_default().to_owned()
@@ -163,13 +163,13 @@ async fn unneeded_gateways_are_omitted() {
         assert_eq!([of("IPv4Data"), of("IPv6Data")], gateways, "{answer}");
         if checks {
             let options = &plugin.last("GwAllocCheck")["Options"];
-            assert_eq!(*options, told["Options"]);
+            assert_eq!(*options, request["Options"]);
         }
     }
 
-    let said = r#"{"Scope":"global","GwAllocChecker":true}"#;
+    let response = r#"{"Scope":"global","GwAllocChecker":true}"#;
     let refusal = r#"{"Err":"no such mode"}"#;
-    let plugin = Plugin::start(&[("GetCapabilities", said), ("GwAllocCheck", refusal)]);
+    let plugin = Plugin::start(&[("GetCapabilities", response), ("GwAllocCheck", refusal)]);
     let driver = plugin.driver().await.unwrap();
     let refused = driver.create_network(&network()).await.unwrap_err();
     let expected = "driver wire: NetworkDriver.GwAllocCheck: no such mode";
@@ -457,13 +457,13 @@ async fn each_added_or_removed_node_is_reported_once() {
         .await
         .unwrap();
 
-    let heard = plugin.heard.lock().unwrap().clone();
-    let told: Vec<(&str, &str, bool)> = heard
+    let received = plugin.received.lock().unwrap().clone();
+    let request: Vec<(&str, &str, bool)> = received
         .iter()
         .filter(|(method, _)| method.starts_with("Discover"))
-        .map(|(method, said)| {
-            assert_eq!(said["DiscoveryType"], 1);
-            let data = &said["DiscoveryData"];
+        .map(|(method, response)| {
+            assert_eq!(response["DiscoveryType"], 1);
+            let data = &response["DiscoveryData"];
             assert_eq!(data["Address"], data["BindAddress"]);
             let address = data["Address"].as_str().unwrap();
             (method.as_str(), address, data["Self"].as_bool().unwrap())
@@ -475,7 +475,7 @@ async fn each_added_or_removed_node_is_reported_once() {
         ("DiscoverDelete", "192.0.2.2", false),
         ("DiscoverNew", "192.0.2.3", false),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(request, expected);
 }
 
 #[tokio::test]

@@ -38,7 +38,7 @@ pub(super) enum Reaction {
 /// A plugin. Its threads run until the tests end.
 pub(super) struct Plugin {
     directory: Arc<tempfile::TempDir>,
-    pub(super) heard: ReceivedCalls,
+    pub(super) received: ReceivedCalls,
     reactions: Arc<Mutex<BTreeMap<String, Reaction>>>,
 }
 
@@ -62,15 +62,15 @@ impl Plugin {
         };
         let plugin = Self {
             directory,
-            heard: ReceivedCalls::default(),
+            received: ReceivedCalls::default(),
             reactions: Arc::new(Mutex::new(answers.iter().map(json).collect())),
         };
-        let (heard, reactions) = (plugin.heard.clone(), plugin.reactions.clone());
+        let (received, reactions) = (plugin.received.clone(), plugin.reactions.clone());
         thread::spawn(move || {
             for stream in listener.incoming() {
-                let (heard, reactions) = (heard.clone(), reactions.clone());
+                let (received, reactions) = (received.clone(), reactions.clone());
                 let Ok(stream) = stream else { return };
-                if serve(stream, &reactions, &heard) {
+                if serve(stream, &reactions, &received) {
                     // Delete the socket, as at the end of a process.
                     let _ = std::fs::remove_file(&path);
                     return;
@@ -113,14 +113,14 @@ impl Plugin {
     }
 
     pub(super) fn methods(&self) -> Vec<String> {
-        let heard = self.heard.lock().unwrap();
-        heard.iter().map(|(method, _)| method.clone()).collect()
+        let received = self.received.lock().unwrap();
+        received.iter().map(|(method, _)| method.clone()).collect()
     }
 
     /// Returns the last request of a method.
     pub(super) fn last(&self, method: &str) -> serde_json::Value {
-        let heard = self.heard.lock().unwrap();
-        let mut newest = heard.iter().rev();
+        let received = self.received.lock().unwrap();
+        let mut newest = received.iter().rev();
         newest.find(|(of, _)| of == method).unwrap().1.clone()
     }
 }
@@ -129,7 +129,7 @@ impl Plugin {
 fn serve(
     stream: UnixStream,
     reactions: &Mutex<BTreeMap<String, Reaction>>,
-    heard: &ReceivedCalls,
+    received: &ReceivedCalls,
 ) -> bool {
     let mut stream = BufReader::new(stream);
     let (mut method, mut length) = (String::new(), 0);
@@ -156,7 +156,7 @@ fn serve(
         Some(Reaction::InTurn(answers)) => Some(Reaction::Json(answers.remove(0).to_owned())),
         other => other.cloned(),
     };
-    heard.lock().unwrap().push((method, request));
+    received.lock().unwrap().push((method, request));
     let (status, answer) = match reaction {
         None => (200, "{}".to_owned()),
         Some(Reaction::Json(answer)) => (200, answer),

@@ -125,7 +125,7 @@ async fn events_are_numbered_and_can_be_processed_partially() {
     let events = [event(None, Some("new")), event(Some("new"), None)];
 
     let all = driver.event_batch(batch(&events)).await.unwrap();
-    let told = plugin.last("EventNotify");
+    let received = plugin.last("EventNotify");
     plugin.react(
         "EventNotify",
         Reaction::Json(r#"{"Revision":42,"RetryAfterMs":7}"#.to_owned()),
@@ -147,10 +147,10 @@ async fn events_are_numbered_and_can_be_processed_partially() {
         "EventNotify",
         "but the last event has revision 43",
     );
-    assert_eq!(told["Stream"], "000000000000000a");
-    assert_eq!(told["After"], 41);
+    assert_eq!(received["Stream"], "000000000000000a");
+    assert_eq!(received["After"], 41);
     let shown = |at: usize| {
-        let event = &told["Events"][at];
+        let event = &received["Events"][at];
         let text = |field: &str| event[field].as_str().unwrap_or("none").to_owned();
         (
             event["Revision"].as_u64().unwrap(),
@@ -161,7 +161,7 @@ async fn events_are_numbered_and_can_be_processed_partially() {
     };
     assert_eq!(shown(0), (42, 1, "bmV3".to_owned(), "none".to_owned()));
     assert_eq!(shown(1), (43, 3, "none".to_owned(), "bmV3".to_owned()));
-    assert_eq!(told["Events"][0]["Owner"], NodeId(2).to_string());
+    assert_eq!(received["Events"][0]["Owner"], NodeId(2).to_string());
 }
 
 #[tokio::test]

@@ -12,13 +12,13 @@ use super::Violation;
 /// Compares the blocks that nodes use with the leases in `state`.
 pub fn leases(
     state: &Allocator,
-    held: impl Iterator<Item = (NodeId, NetworkId, Prefix)>,
+    owned: impl Iterator<Item = (NodeId, NetworkId, Prefix)>,
 ) -> Result<(), Violation> {
     let holder = state
         .blocks()
         .map(|block| ((block.network, block.prefix), block.node));
     let holder: BTreeMap<(NetworkId, Prefix), NodeId> = holder.collect();
-    for (node, network, prefix) in held {
+    for (node, network, prefix) in owned {
         let agreed = holder.get(&(network, prefix));
         if agreed != Some(&node) && state.networks().contains_key(&network) {
             return Err(Violation {

@@ -1,16 +1,16 @@
 //! The properties of address allocation, one file for each.
 
-mod heard;
+mod cool_down;
 mod holders;
 mod leases;
-mod rested;
+mod removal_received;
 mod vnis;
 
 use super::Violation;
-pub use heard::heard;
+pub use cool_down::CoolDown;
 pub use holders::Holders;
 pub use leases::leases;
-pub use rested::Rested;
+pub use removal_received::removal_received;
 pub use vnis::vnis;
 
 /// State that the checks keep during a run.
@@ -19,5 +19,5 @@ pub struct Checks {
     /// The node that uses each address.
     pub holders: Holders,
     /// The last release time of each address.
-    pub rested: Rested,
+    pub cool_down: CoolDown,
 }

@@ -29,7 +29,11 @@ fn request_with_impossible_progress_is_rejected() {
         ask: SyncQuery::Fetch(fetch),
     });
 
-    let answered = net.dbs.get_mut(&1).unwrap().handle_stream(LIAR, &request);
+    let answered = net
+        .dbs
+        .get_mut(&1)
+        .unwrap()
+        .handle_stream(ATTACKER, &request);
 
     assert_eq!(answered, Err(RejectReason::Malformed));
     assert_refused(&net, RejectReason::Malformed, 1);
@@ -47,12 +51,12 @@ fn inconsistent_snapshots_are_rejected() {
         whole(9, 5, Some(vec![(0, 2)])),
     ];
 
-    let said = malformed.map(|whole| {
+    let handled = malformed.map(|whole| {
         net.run(Duration::from_secs(1));
         answer(&mut net, page(log, &[], Some(whole)))
     });
 
-    assert_eq!(said, [Err(RejectReason::Malformed); 5]);
+    assert_eq!(handled, [Err(RejectReason::Malformed); 5]);
     assert_refused(&net, RejectReason::Malformed, 5);
     assert_eq!(
         net.dbs[&1]
@@ -160,7 +164,7 @@ fn endless_pages_are_cancelled() {
     let log = victims_log(&net);
     let now = net.now;
     let db = net.dbs.get_mut(&1).unwrap();
-    db.sync_network(now.instant, LIAR, APP);
+    db.sync_network(now.instant, ATTACKER, APP);
     let mut asked = 0;
     let mut epoch = 0;
 
@@ -207,17 +211,17 @@ fn false_digests_cause_one_sync_at_a_time() {
     let before = net.dbs[&1].stats().syncs;
 
     for _ in 0..100 {
-        say(&mut net, RecordKind::DIGEST, &digest).unwrap();
+        receive_forged(&mut net, RecordKind::DIGEST, &digest).unwrap();
     }
     let in_flight = net.dbs[&1].stats().syncs - before;
-    net.settle();
+    net.deliver_all();
 
     assert_eq!(in_flight, 1, "one request per member at a time");
     assert_eq!(net.root(1), net.root(3));
-    assert_stands(&net);
+    assert_unchanged(&net);
     let log = our_log(&net);
     let head = net.dbs[&1].store.position(&log).0;
-    assert!(net.dbs[&1].store.progress(APP, LIAR) <= head);
+    assert!(net.dbs[&1].store.progress(APP, ATTACKER) <= head);
 }
 
 #[test]
@@ -225,15 +229,15 @@ fn response_with_parts_that_were_not_compared_is_rejected() {
     let mut net = three();
     let now = net.now;
     let db = net.dbs.get_mut(&1).unwrap();
-    db.compare_parts(now.instant, LIAR, BucketSet::share(0, 2));
+    db.compare_parts(now.instant, ATTACKER, BucketSet::share(0, 2));
     let call = db.poll_stream().unwrap();
     let reply = codec::encode(&SyncResponse {
         network: APP,
         answer: SyncResult::Differs(BucketSet::share(1, 2)),
     });
 
-    let said = db.handle_stream_reply(now, call.id, &reply);
+    let handled = db.handle_stream_reply(now, call.id, &reply);
 
-    assert_eq!(said, Err(RejectReason::Inconsistent));
+    assert_eq!(handled, Err(RejectReason::Inconsistent));
     assert_refused(&net, RejectReason::Inconsistent, 1);
 }

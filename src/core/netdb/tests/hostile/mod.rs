@@ -24,16 +24,16 @@ use crate::{
 };
 
 /// Node 2 sends forged messages about node 3 to node 1.
-const LIAR: NodeId = NodeId(2);
+const ATTACKER: NodeId = NodeId(2);
 const VICTIM: u64 = 3;
 
 /// Signs only for one node.
 #[derive(Debug)]
 struct Own(NodeId);
 
-fn signature(of: NodeId, said: &[u8]) -> Signature {
+fn signature(of: NodeId, message: &[u8]) -> Signature {
     let mut signature = [0; 64];
-    signature[..16].copy_from_slice(&hash(&[&of.0.to_be_bytes(), said].concat()));
+    signature[..16].copy_from_slice(&hash(&[&of.0.to_be_bytes(), message].concat()));
     signature
 }
 
@@ -42,16 +42,16 @@ impl Signer for Own {
         None
     }
 
-    fn sign(&self, signer: NodeId, said: &[u8]) -> Option<Signature> {
-        (signer == self.0).then(|| signature(signer, said))
+    fn sign(&self, signer: NodeId, message: &[u8]) -> Option<Signature> {
+        (signer == self.0).then(|| signature(signer, message))
     }
 
     fn key_of(&self, _: NodeId, _: Option<&[u8]>) -> Option<PublicKey> {
         Some(Arc::default())
     }
 
-    fn has_signed(&self, by: (NodeId, &PublicKey), said: &[u8], signed: &Signature) -> bool {
-        signature(by.0, said) == *signed
+    fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signed: &Signature) -> bool {
+        signature(by.0, message) == *signed
     }
 }
 
@@ -73,10 +73,10 @@ fn our_log(net: &Net) -> LogId {
 }
 
 /// Passes a record from the liar to node 1.
-fn say(net: &mut Net, kind: RecordKind, body: &[u8]) -> Result<(), RejectReason> {
+fn receive_forged(net: &mut Net, kind: RecordKind, body: &[u8]) -> Result<(), RejectReason> {
     let now = net.now;
     let db = net.dbs.get_mut(&1).unwrap();
-    db.handle_record(now, LIAR, kind, body)
+    db.handle_record(now, ATTACKER, kind, body)
 }
 
 fn push(head: PushHead, entries: &[(u64, Hlc)]) -> Vec<u8> {
@@ -105,11 +105,11 @@ fn encoded(entries: &[(u64, Hlc)]) -> Vec<u8> {
 fn answer(net: &mut Net, answer: SyncResult) -> Result<(), RejectReason> {
     let now = net.now;
     let db = net.dbs.get_mut(&1).unwrap();
-    db.sync.client().forget(LIAR);
+    db.sync.client().forget(ATTACKER);
     db.sync.client().forget(NodeId(VICTIM));
-    db.sync_network(now.instant, LIAR, APP);
+    db.sync_network(now.instant, ATTACKER, APP);
     let mut calls = std::iter::from_fn(|| db.poll_stream());
-    let call = calls.find(|call| call.id.to == LIAR).unwrap();
+    let call = calls.find(|call| call.id.to == ATTACKER).unwrap();
     let reply = codec::encode(&SyncResponse {
         network: APP,
         answer,
@@ -133,7 +133,7 @@ fn sealed(log: &LogId, entries: &[(u64, Hlc)]) -> SignedHead {
     let NextHead { head, .. } = empty.compute_head(log, &next);
     SignedHead {
         head,
-        signature: signature(LIAR, &head.signed_bytes(log)),
+        signature: signature(ATTACKER, &head.signed_bytes(log)),
     }
 }
 
@@ -183,12 +183,16 @@ fn refused(db: &NetDb, refusal: RejectReason) -> u64 {
 fn assert_refused(net: &Net, refusal: RejectReason, count: u64) {
     let stats = net.dbs[&1].stats();
     assert_eq!(refused(&net.dbs[&1], refusal), count, "{stats:?}");
-    assert_eq!(stats.refused_last.get(&refusal), Some(&LIAR), "{stats:?}");
-    assert_eq!(stats.faulty.contains_key(&LIAR), refusal.is_fault());
-    assert_stands(net);
+    assert_eq!(
+        stats.refused_last.get(&refusal),
+        Some(&ATTACKER),
+        "{stats:?}"
+    );
+    assert_eq!(stats.faulty.contains_key(&ATTACKER), refusal.is_fault());
+    assert_unchanged(net);
 }
 
-fn assert_stands(net: &Net) {
+fn assert_unchanged(net: &Net) {
     assert_eq!(net.seen(1, "a").as_deref(), Some("1"));
     assert_eq!(net.seen(1, "b").as_deref(), Some("2"));
 }
@@ -212,15 +216,15 @@ fn invalid_ranges_are_rejected() {
             ranges: ranges.clone(),
             large: false,
         };
-        let said = [
-            say(&mut net, RecordKind::IHAVE, &codec::encode(&ihave)),
-            say(
+        let message = [
+            receive_forged(&mut net, RecordKind::IHAVE, &codec::encode(&ihave)),
+            receive_forged(
                 &mut net,
                 RecordKind::PULL,
                 &codec::encode(&Pull { log, ranges }),
             ),
         ];
-        assert_eq!(said, [Err(RejectReason::Malformed); 2]);
+        assert_eq!(message, [Err(RejectReason::Malformed); 2]);
     }
 
     assert_refused(&net, RejectReason::Malformed, 2 * ranges.len() as u64);
@@ -241,9 +245,9 @@ fn too_large_entry_numbers_are_rejected() {
         signed_head: None,
     };
     let entry = [(beyond, Hlc::default())];
-    let said = [
-        say(&mut net, RecordKind::PUSH, &push(head, &entry)),
-        say(
+    let message = [
+        receive_forged(&mut net, RecordKind::PUSH, &push(head, &entry)),
+        receive_forged(
             &mut net,
             RecordKind::PUSH,
             &push(
@@ -254,7 +258,7 @@ fn too_large_entry_numbers_are_rejected() {
                 &[],
             ),
         ),
-        say(
+        receive_forged(
             &mut net,
             RecordKind::PUSH,
             &push(
@@ -265,7 +269,7 @@ fn too_large_entry_numbers_are_rejected() {
                 &[(1, Hlc::default())],
             ),
         ),
-        say(
+        receive_forged(
             &mut net,
             RecordKind::PROGRESS_QUERY,
             &codec::encode(&ProgressQuery { log, seq: beyond }),
@@ -273,7 +277,7 @@ fn too_large_entry_numbers_are_rejected() {
         answer(&mut net, page(log, &[], Some(whole(beyond, 0, None)))),
     ];
 
-    assert_eq!(said, [Err(RejectReason::Malformed); 5]);
+    assert_eq!(message, [Err(RejectReason::Malformed); 5]);
     assert_refused(&net, RejectReason::Malformed, 5);
 }
 
@@ -285,7 +289,7 @@ fn attachment_without_log_entry_is_rejected() {
         ..victims_log(&net)
     };
 
-    let said = say(
+    let message = receive_forged(
         &mut net,
         RecordKind::PUSH,
         &push(
@@ -297,7 +301,7 @@ fn attachment_without_log_entry_is_rejected() {
         ),
     );
 
-    assert_eq!(said, Err(RejectReason::Malformed));
+    assert_eq!(message, Err(RejectReason::Malformed));
     assert_refused(&net, RejectReason::Malformed, 1);
 }
 
@@ -324,19 +328,19 @@ fn unknown_entries_of_our_own_log_are_rejected() {
         ..log
     };
 
-    let said = [
-        say(
+    let message = [
+        receive_forged(
             &mut net,
             RecordKind::PUSH,
             &push(head, &[(2, Hlc::default())]),
         ),
-        say(&mut net, RecordKind::IHAVE, &codec::encode(&ihave)),
-        say(
+        receive_forged(&mut net, RecordKind::IHAVE, &codec::encode(&ihave)),
+        receive_forged(
             &mut net,
             RecordKind::PUSH,
             &push(PushHead { log: newer, ..head }, &[]),
         ),
-        say(
+        receive_forged(
             &mut net,
             RecordKind::PUSH,
             &push(
@@ -348,14 +352,14 @@ fn unknown_entries_of_our_own_log_are_rejected() {
             ),
         ),
     ];
-    let known = say(
+    let known = receive_forged(
         &mut net,
         RecordKind::PUSH,
         &push(head, &[(1, Hlc::default())]),
     );
     answer(&mut net, page(log, &[], Some(whole(9, 0, None)))).unwrap();
 
-    assert_eq!(said, [Err(RejectReason::Forged); 4]);
+    assert_eq!(message, [Err(RejectReason::Forged); 4]);
     assert_eq!(
         known,
         Err(RejectReason::Over),
@@ -369,7 +373,7 @@ fn unknown_entries_of_our_own_log_are_rejected() {
 fn timestamp_from_the_future_does_not_affect_the_clock_of_the_receiver() {
     let mut net = three();
     let log = LogId {
-        owner: LIAR,
+        owner: ATTACKER,
         ..net.dbs[&2].store.our_log(APP).unwrap()
     };
     let ahead = Hlc((net.now.wall.0 + 60_001) << 16);
@@ -379,7 +383,7 @@ fn timestamp_from_the_future_does_not_affect_the_clock_of_the_receiver() {
             signed_head: Some(sealed(&log, &[entry])),
         };
 
-        say(&mut net, RecordKind::PUSH, &push(head, &[entry])).unwrap();
+        receive_forged(&mut net, RecordKind::PUSH, &push(head, &[entry])).unwrap();
         let ours = net.try_put(1, "ours", "v", PutMode::Upsert).unwrap();
 
         assert!(ours.written.wall() < UnixMillis(net.now.wall.0 + 1_000));
@@ -407,11 +411,11 @@ fn lower_floor_is_ignored() {
 
     let signed_head = Some(claimed(4, 1));
     let head = PushHead { log, signed_head };
-    say(&mut net, RecordKind::PUSH, &push(head, &[])).unwrap();
+    receive_forged(&mut net, RecordKind::PUSH, &push(head, &[])).unwrap();
     answer(&mut net, page(log, &[], Some(whole(4, 1, None)))).unwrap();
 
     assert_eq!(floor(&net), before);
-    assert_stands(&net);
+    assert_unchanged(&net);
 }
 
 #[test]
@@ -420,13 +424,13 @@ fn impossible_progress_in_our_log_is_rejected() {
     net.put(1, "ours", "v");
     let log = our_log(&net);
 
-    let said = say(
+    let message = receive_forged(
         &mut net,
         RecordKind::PROGRESS_REPORT,
         &codec::encode(&ProgressReport { log, prefix: 2 }),
     );
 
-    assert_eq!(said, Err(RejectReason::Inconsistent));
+    assert_eq!(message, Err(RejectReason::Inconsistent));
     assert_refused(&net, RejectReason::Inconsistent, 1);
 }
 
@@ -434,7 +438,7 @@ fn impossible_progress_in_our_log_is_rejected() {
 fn invented_owners_use_no_memory() {
     let mut net = three();
     let log = victims_log(&net);
-    let (held, owners) = (net.dbs[&1].len(), net.dbs[&1].store.owners().len());
+    let (stored, owners) = (net.dbs[&1].len(), net.dbs[&1].store.owners().len());
 
     for owner in 100..6_100 {
         let made_up = LogId {
@@ -448,15 +452,15 @@ fn invented_owners_use_no_memory() {
         };
         let unsigned = push(head(None), &entries);
         let signed = push(head(Some(sealed(&made_up, &entries))), &entries);
-        say(&mut net, RecordKind::PUSH, &unsigned).unwrap();
+        receive_forged(&mut net, RecordKind::PUSH, &unsigned).unwrap();
         assert_eq!(
-            say(&mut net, RecordKind::PUSH, &signed),
+            receive_forged(&mut net, RecordKind::PUSH, &signed),
             Err(RejectReason::Forged)
         );
     }
 
     let db = &net.dbs[&1];
-    assert_eq!((db.len(), db.store.owners().len()), (held, owners));
+    assert_eq!((db.len(), db.store.owners().len()), (stored, owners));
     assert!(db.pending.len() <= 4096);
     assert_refused(&net, RejectReason::Forged, 6_000);
 }
@@ -476,16 +480,16 @@ fn only_two_generations_of_an_owner_are_kept() {
             log,
             signed_head: Some(sealed(&log, &entries)),
         };
-        say(&mut net, RecordKind::PUSH, &push(head, &entries)).unwrap();
+        receive_forged(&mut net, RecordKind::PUSH, &push(head, &entries)).unwrap();
     }
 
-    let of_liar = net.dbs[&1].logs().filter(|(log, ..)| log.owner == LIAR);
-    let of_liar = of_liar.count();
+    let of_attacker = net.dbs[&1].logs().filter(|(log, ..)| log.owner == ATTACKER);
+    let of_attacker = of_attacker.count();
     assert!(
-        (2..=4).contains(&of_liar),
-        "{of_liar} logs instead of two per network"
+        (2..=4).contains(&of_attacker),
+        "{of_attacker} logs instead of two per network"
     );
-    assert_stands(&net);
+    assert_unchanged(&net);
 }
 
 #[test]
@@ -504,25 +508,25 @@ fn entries_signed_by_another_node_are_rejected() {
 
     for log in [log, newer, reattached] {
         let signed_head = Some(sealed(&log, &entries));
-        let said = [
-            say(
+        let message = [
+            receive_forged(
                 &mut net,
                 RecordKind::PUSH,
                 &push(PushHead { log, signed_head }, &entries),
             ),
-            say(
+            receive_forged(
                 &mut net,
                 RecordKind::PUSH,
                 &push(PushHead { log, signed_head }, &[]),
             ),
         ];
-        assert_eq!(said, [Err(RejectReason::Forged); 2]);
+        assert_eq!(message, [Err(RejectReason::Forged); 2]);
         // An unsigned entry is buffered and not visible.
         let head = PushHead {
             log,
             signed_head: None,
         };
-        say(&mut net, RecordKind::PUSH, &push(head, &entries)).unwrap();
+        receive_forged(&mut net, RecordKind::PUSH, &push(head, &entries)).unwrap();
         assert_eq!(net.seen(1, "forged 3"), None);
     }
 
@@ -549,13 +553,13 @@ fn digests_of_nodes_that_are_not_members_are_ignored() {
     let now = net.now;
     let db = net.dbs.get_mut(&1).unwrap();
 
-    for stranger in 1_000..2_000 {
-        db.handle_record(now, NodeId(stranger), RecordKind::DIGEST, &digest)
+    for foreign in 1_000..2_000 {
+        db.handle_record(now, NodeId(foreign), RecordKind::DIGEST, &digest)
             .unwrap();
     }
 
     assert!(db.poll_stream().is_none());
     assert_eq!(db.stats().queued, 0);
     assert_eq!(db.poll_transmit(), None);
-    assert_stands(&net);
+    assert_unchanged(&net);
 }

@@ -201,14 +201,14 @@ async fn host_that_was_installed_again_replaces_its_node_only_if_that_is_down() 
     cluster[2].kill().await?;
     cluster[2].lose_data()?;
     cluster.until_members(2).await?;
-    let unasked = up(&cluster[2], &["--log", "error"]);
-    let unasked = run(unasked.into(), b"").await?;
+    let restarted = up(&cluster[2], &["--log", "error"]);
+    let restarted = run(restarted.into(), b"").await?;
     let replacing = up(&cluster[2], &["--replace"]);
     cluster[2].start_as(replacing)?;
     let status = cluster[2].until_ready().await?;
 
     early.refused(5, &["the node named n3 is not down"])?;
-    unasked.refused(5, &["already named n3", "--replace"])?;
+    restarted.refused(5, &["already named n3", "--replace"])?;
     assert_ne!(status.node, former);
     cluster.until_members(3).await?;
     // The vote of the former node is free for the new one.

@@ -42,20 +42,22 @@ impl World {
         let counts = |(viewer, holder): &(NodeId, NodeId)| {
             is_member(holder) && self.is_together(*viewer, *holder)
         };
-        check::heard(at, id, shown.filter(counts))
+        check::removal_received(at, id, shown.filter(counts))
     }
 
     pub(super) fn check_leases(&self) -> Result<(), Violation> {
         // After a recovery the allocator does not know a node's leases until the node has reported them.
         let is_known = |node: &&Node| node.is_member() && !self.log.asked.contains_key(&node.id);
         let members = self.nodes.values().filter(is_known);
-        let held = members.flat_map(|node| {
-            node.desks.iter().flat_map(|(network, desk)| {
-                let blocks = desk.lessee.blocks();
-                blocks.map(|prefix| (node.id, *network, prefix))
-            })
+        let owned = members.flat_map(|node| {
+            node.network_states
+                .iter()
+                .flat_map(|(network, network_state)| {
+                    let blocks = network_state.lease_client.blocks();
+                    blocks.map(|prefix| (node.id, *network, prefix))
+                })
         });
-        check::leases(&self.log.state, held)
+        check::leases(&self.log.state, owned)
     }
 
     fn is_together(&self, a: NodeId, b: NodeId) -> bool {

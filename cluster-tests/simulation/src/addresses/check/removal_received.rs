@@ -8,7 +8,7 @@ use weft_core::model::{NetworkId, NodeId};
 use super::Violation;
 
 /// Checks an address that `node` assigns. `shown` lists (viewer, holder) pairs of the nodes within its reach.
-pub fn heard(
+pub fn removal_received(
     at: (NetworkId, IpAddr),
     node: NodeId,
     shown: impl Iterator<Item = (NodeId, NodeId)>,

@@ -1,4 +1,4 @@
-//! The calm phase of a run: without faults all nodes must converge within a bound that follows from their configuration.
+//! The recovery phase of a run: without faults all nodes must converge within a bound that follows from their configuration.
 //! After a further retention period without changes, each node must hold only current entries.
 
 use std::time::Duration;
@@ -14,9 +14,9 @@ use super::{
 };
 
 /// Interval of the convergence checks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of the checks for the detection of a crash.
-const LOOK_OFTEN: Duration = Duration::from_millis(10);
+const FAST_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the maximum time until all nodes converge. `nodes` includes nodes that have failed permanently.
 ///
@@ -43,12 +43,12 @@ pub fn kept_for(settings: &SimulationSettings, nodes: usize) -> Duration {
 /// Ends all faults, waits for convergence, and checks that it persists. Returns the time until convergence.
 pub(super) fn check_recovery(run: &mut Run) -> Result<Duration, Violation> {
     run.end_faults();
-    let lives = |id: u64| (id >> 32) as usize + 1;
+    let starts = |id: u64| (id >> 32) as usize + 1;
     let ids = run.world.machines.iter().map(|machine| machine.id.0);
-    let nodes = ids.map(lives).sum();
+    let nodes = ids.map(starts).sum();
     let limit = bound(&run.world.settings, nodes);
-    let is_calm = |world: &mut super::Simulation| agree(world).is_ok();
-    let took = run.world.run_until(LOOK_EVERY, limit, is_calm);
+    let is_fault_free = |world: &mut super::Simulation| agree(world).is_ok();
+    let took = run.world.run_until(CHECK_INTERVAL, limit, is_fault_free);
     agree(&run.world)?;
     check_all(run)?;
     let rest = kept_for(&run.world.settings, nodes);
@@ -69,7 +69,7 @@ fn crash_one(run: &mut Run) -> Result<(), Violation> {
     let limit = check::hidden_within(&world.settings.membership);
     run.crash(at);
     let is_hidden = |world: &mut super::Simulation| check::is_hidden(world, gone).is_ok();
-    let took = run.world.run_until(LOOK_OFTEN, limit, is_hidden);
+    let took = run.world.run_until(FAST_CHECK_INTERVAL, limit, is_hidden);
     check::is_hidden(&run.world, gone)?;
     run.seen.hidden_after = took.unwrap_or(limit);
     check_all(run)

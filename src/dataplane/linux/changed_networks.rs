@@ -11,13 +11,13 @@ use crate::core::model::NetworkId;
 
 /// The networks that another program has probably changed.
 #[derive(Default)]
-pub(super) struct Touched {
+pub(super) struct ChangedNetworks {
     /// Whether the change is certain, or [`Expected`](super::expected::Expected) must still differ.
     networks: Mutex<BTreeMap<NetworkId, bool>>,
     some: Notify,
 }
 
-impl Touched {
+impl ChangedNetworks {
     pub(super) fn add(&self, network: NetworkId, is_certain: bool) {
         *self.lock().entry(network).or_default() |= is_certain;
         self.some.notify_one();

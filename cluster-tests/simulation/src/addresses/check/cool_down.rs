@@ -11,11 +11,11 @@ use super::Violation;
 
 /// The last release time of each address.
 #[derive(Default, Debug)]
-pub struct Rested {
+pub struct CoolDown {
     released: BTreeMap<(NetworkId, IpAddr), Instant>,
 }
 
-impl Rested {
+impl CoolDown {
     /// Records the release of an address.
     pub fn release(&mut self, at: (NetworkId, IpAddr), now: Instant) {
         self.released.insert(at, now);
@@ -29,18 +29,21 @@ impl Rested {
     }
 
     /// Exempts a block that the leader leased before the end of its cool-down because no other address was free.
-    pub fn excuse(&mut self, network: NetworkId, prefix: Prefix) {
+    pub fn exempt(&mut self, network: NetworkId, prefix: Prefix) {
         self.released
             .retain(|(of, address), _| *of != network || !prefix.0.contains(address));
     }
 
     /// Checks a dynamically assigned address (not one that the user requested).
-    pub fn check(at: (NetworkId, IpAddr), rested: Option<Duration>) -> Result<(), Violation> {
-        match rested.filter(|rested| *rested < COOL_DOWN) {
+    pub fn check(at: (NetworkId, IpAddr), cool_down: Option<Duration>) -> Result<(), Violation> {
+        match cool_down.filter(|cool_down| *cool_down < COOL_DOWN) {
             None => Ok(()),
-            Some(rested) => Err(Violation {
+            Some(cool_down) => Err(Violation {
                 property: "a released address is not reused during its cool-down",
-                seen: format!("{} of network {} was reused after {rested:?}", at.1, at.0),
+                seen: format!(
+                    "{} of network {} was reused after {cool_down:?}",
+                    at.1, at.0
+                ),
             }),
         }
     }

@@ -14,10 +14,10 @@ use weft_sim::{
     world::{draw, machine_of},
 };
 
-use super::{Cell, Sample, Watched, observe::settle};
+use super::{Cell, Sample, Watched, observe::wait_until_idle};
 
 /// Duration of the observation of each fault, and its step.
-const LOOK_FOR: Duration = Duration::from_secs(120);
+const OBSERVE_FOR: Duration = Duration::from_secs(120);
 const STEP: Duration = Duration::from_millis(100);
 /// Duration of a fault, and of the interval between two faults, in seconds (logarithmic distribution).
 const LASTS: Range<f64> = 0.1..10.0;
@@ -76,40 +76,40 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
 
 fn sample(cell: &Cell, seed: u64, (case, kinds): (&'static str, &[Hardship])) -> Sample {
     let mut world = cell.world(seed, 0);
-    settle(&mut world);
+    wait_until_idle(&mut world);
     world.observer.take_downs();
     let before = TrafficCounters::of(&world);
-    let mut looker = Looker::default();
-    let end = world.now() + LOOK_FOR;
+    let mut observer = DownObserver::default();
+    let end = world.now() + OBSERVE_FOR;
     while world.now() < end {
-        looker.look_for(&mut world, RESTS);
+        observer.watch_for(&mut world, RESTS);
         let kind = kinds[draw(&mut world.rng, kinds.len())];
-        looker.begin(&mut world, kind);
-        looker.look_for(&mut world, LASTS);
-        looker.end(&mut world);
+        observer.begin(&mut world, kind);
+        observer.watch_for(&mut world, LASTS);
+        observer.end(&mut world);
     }
-    looker.look_on(&mut world, OVER_AFTER);
+    observer.observe(&mut world, OVER_AFTER);
     let sent = TrafficCounters::of(&world).since(&before).bytes as f64;
     Sample {
         case,
-        bytes_per_node_s: Some(sent / LOOK_FOR.as_secs_f64() / cell.nodes as f64),
-        false_downs: Some(looker.false_downs),
-        violations: looker.false_downs,
+        bytes_per_node_s: Some(sent / OBSERVE_FOR.as_secs_f64() / cell.nodes as f64),
+        false_downs: Some(observer.false_downs),
+        violations: observer.false_downs,
         ..Sample::default()
     }
 }
 
 /// Observes the nodes, and knows which of them may mark others as down because of a fault.
 #[derive(Default)]
-struct Looker {
+struct DownObserver {
     /// Failed links: from, to.
     cut: BTreeSet<(usize, usize)>,
     /// Until when one machine may mark another as down.
-    excused: BTreeMap<(usize, usize), Instant>,
+    exempted: BTreeMap<(usize, usize), Instant>,
     false_downs: u64,
 }
 
-impl Looker {
+impl DownObserver {
     fn begin(&mut self, world: &mut Watched, kind: Hardship) {
         let nodes = world.machines.len();
         match kind {
@@ -120,7 +120,7 @@ impl Looker {
                     world.pause(at, pause);
                     // Its own pause gives it no reason to mark others as down.
                     for other in 0..nodes {
-                        self.excuse((other, at), world.now() + pause);
+                        self.exempt((other, at), world.now() + pause);
                     }
                 }
             }
@@ -158,35 +158,35 @@ impl Looker {
     fn end(&mut self, world: &mut Watched) {
         world.links.heal();
         for (from, to) in std::mem::take(&mut self.cut) {
-            self.excuse((from, to), world.now());
-            self.excuse((to, from), world.now());
+            self.exempt((from, to), world.now());
+            self.exempt((to, from), world.now());
         }
     }
 
     /// Accepts a down report until the effects of the fault have ended.
-    fn excuse(&mut self, pair: (usize, usize), until: Instant) {
-        let known = self.excused.entry(pair).or_default();
+    fn exempt(&mut self, pair: (usize, usize), until: Instant) {
+        let known = self.exempted.entry(pair).or_default();
         *known = (until + OVER_AFTER).max(*known);
     }
 
-    fn look_for(&mut self, world: &mut Watched, range: Range<f64>) {
+    fn watch_for(&mut self, world: &mut Watched, range: Range<f64>) {
         let duration = drawn(world, range);
-        self.look_on(world, duration);
+        self.observe(world, duration);
     }
 
-    fn look_on(&mut self, world: &mut Watched, duration: Duration) {
+    fn observe(&mut self, world: &mut Watched, duration: Duration) {
         let end = world.now() + duration;
         while world.now() < end {
             let left = end.saturating_duration_since(world.now());
             world.run_for(left.min(STEP));
             for (at, node) in world.observer.take_downs() {
                 let pair = (at, machine_of(node));
-                let excused = self
-                    .excused
+                let exempted = self
+                    .exempted
                     .get(&pair)
                     .is_some_and(|until| world.now() <= *until);
                 let is_cut = self.cut.contains(&pair) || self.cut.contains(&(pair.1, pair.0));
-                self.false_downs += u64::from(!excused && !is_cut);
+                self.false_downs += u64::from(!exempted && !is_cut);
             }
         }
     }
