@@ -26,6 +26,7 @@ pub(super) enum Kind {
     GetSets = 10,
     NewElements = 12,
     GetElements = 13,
+    DeleteElements = 14,
 }
 
 /// The subsystem number of nftables (`NFNL_SUBSYS_NFTABLES`).
@@ -125,7 +126,7 @@ fn batch(changes: &[(Kind, Attributes)]) -> Vec<u8> {
     let mut batch = Vec::new();
     write(&mut batch, (BEGIN, REQUEST), &Attributes::default());
     for (at, (kind, attributes)) in changes.iter().enumerate() {
-        let creates = if *kind == Kind::DeleteTable {
+        let creates = if matches!(kind, Kind::DeleteTable | Kind::DeleteElements) {
             0
         } else {
             CREATE
@@ -139,8 +140,16 @@ fn batch(changes: &[(Kind, Attributes)]) -> Vec<u8> {
     batch
 }
 
+/// Returns the netlink port of this process's transactions, which the kernel copies into their notifications. The ports that the
+/// kernel assigns are process ids or negative.
+fn own_port() -> u32 {
+    1 << 30 | std::process::id()
+}
+
 async fn transact(batch: &[u8]) -> io::Result<()> {
-    let socket = TokioSocket::new(NETLINK_NETFILTER)?;
+    let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
+    // If the port is in use, the change is treated as that of another program, and the table is read again.
+    let _in_use = socket.socket_mut().bind(&SocketAddr::new(own_port(), 0));
     if setsockopt(socket.socket_ref(), SndBufForce, &TRANSACTION).is_err() {
         // In a user namespace the size is limited by `net.core.wmem_max`; the kernel rejects larger transactions.
         setsockopt(socket.socket_ref(), SndBuf, &TRANSACTION)?;
@@ -177,7 +186,7 @@ async fn ask(socket: TokioSocket, request: &[u8], mut take: impl FnMut(&[u8])) -
     }
 }
 
-/// Notifies `changed` after each change to a table, until the returned set is dropped.
+/// Notifies `changed` after each change of a table by another program, until the returned set is dropped.
 ///
 /// If notifications are lost because there are too many, periodic checks find the changes.
 pub(super) fn listen(table: &'static str, changed: Arc<Notify>) -> io::Result<JoinSet<()>> {
@@ -197,10 +206,13 @@ pub(super) fn listen(table: &'static str, changed: Arc<Notify>) -> io::Result<Jo
     Ok(listener)
 }
 
-/// Returns the names of the tables in these messages.
+/// Returns the names of the tables in the notifications that other programs have caused.
 fn tables(bytes: &[u8]) -> impl Iterator<Item = &str> {
     let about_nftables = messages(bytes).filter(|(kind, _)| kind.to_be_bytes()[0] == SUBSYSTEM);
-    about_nftables.filter_map(|(_, message)| text(message.get(HEADERS.1..)?, TABLE))
+    let own = own_port().to_ne_bytes();
+    let foreign =
+        about_nftables.filter(move |(_, message)| message.get(12..HEADERS.0) != Some(&own));
+    foreign.filter_map(|(_, message)| text(message.get(HEADERS.1..)?, TABLE))
 }
 
 fn about(kind: Kind) -> u16 {

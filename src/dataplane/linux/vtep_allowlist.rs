@@ -1,8 +1,8 @@
 //! Source filters of VXLAN tunnels: an nftables table in the host's namespace. It drops tunnelled packets from nodes
 //! that are not members of the network, and those of encrypted networks that do not pass the WireGuard interface.
 //!
-//! The table is replaced in one transaction. The name of each set contains the network, VNI and port, so that a
-//! restarted daemon can read the filters from the kernel.
+//! New filters and changed members are written individually. Other changes replace the table in one transaction. The name
+//! of each set contains the network, VNI and port, so that a restarted daemon can read the filters from the kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +35,7 @@ const OUTPUT: (&str, u32) = ("output", 4);
 const ENCRYPTED: &str = "-encrypted";
 /// Maximum number of set elements in a message, because a message is limited to 64 KiB.
 const NAMED: usize = 1_000;
-/// Minimum time between two reads of the table. Our own changes cause notifications too.
+/// Minimum time between two reads of the table.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 /// The same after a change by another program, to slow down a loop in which two programs revert each other's changes.
 const CONFLICT_DELAY: Duration = Duration::from_millis(500);
@@ -100,6 +100,12 @@ impl VtepAllowlists {
         vni: Vni,
         allowlist: Option<VtepAllowlist>,
     ) -> Result<(), DataplaneError> {
+        if let Some(allowlist) = &allowlist
+            && self.is_enforced
+            && self.update((network, vni), allowlist).await
+        {
+            return Ok(());
+        }
         self.change(|cached| {
             match allowlist {
                 Some(allowlist) => cached.insert((network, vni), allowlist),
@@ -107,6 +113,30 @@ impl VtepAllowlists {
             };
         })
         .await
+    }
+
+    /// Writes only the difference of one filter. Returns `false` if the table must be replaced.
+    async fn update(&self, place: (NetworkId, Vni), allowlist: &VtepAllowlist) -> bool {
+        let mut cached = self.cached.lock().await;
+        let Some(changes) = cached
+            .as_ref()
+            .and_then(|table| difference(table, place, allowlist))
+        else {
+            return false;
+        };
+        // Unknown until the transaction has succeeded.
+        let mut table = cached.take().unwrap_or_default();
+        if !changes.is_empty()
+            && let Err(error) = nftables::change(&changes).await
+        {
+            tracing::debug!(%error, "cannot update the nftables table, replacing it");
+            // The replacement also restores the filters of other networks, if another program has deleted them.
+            *cached = Some(table);
+            return false;
+        }
+        table.insert(place, allowlist.clone());
+        *cached = Some(table);
+        true
     }
 
     /// Removes the filters of all networks except these.
@@ -214,52 +244,96 @@ fn table(cached: &FilterTable) -> Vec<(Kind, Attributes)> {
     changes.push((Kind::NewTable, in_table.clone()));
     changes.push((Kind::NewChain, chain(in_table.clone(), INPUT)));
     if encrypted(cached).next().is_some() {
-        changes.push((Kind::NewChain, chain(in_table.clone(), OUTPUT)));
+        changes.push((Kind::NewChain, chain(in_table, OUTPUT)));
     }
-    for tunnel in encrypted(cached) {
+    for (place, allowlist) in cached {
+        changes.extend(new_filter(*place, allowlist));
+    }
+    changes
+}
+
+/// Returns the changes that add or update a filter; `None` if a chain is missing, or if rules would have to be deleted.
+fn difference(
+    table: &FilterTable,
+    place: (NetworkId, Vni),
+    now: &VtepAllowlist,
+) -> Option<Vec<(Kind, Attributes)>> {
+    let Some(before) = table.get(&place) else {
+        let has_chains = table
+            .values()
+            .any(|other| other.is_encrypted || !now.is_encrypted);
+        return has_chains.then(|| new_filter(place, now));
+    };
+    if (before.port, before.is_encrypted) != (now.port, now.is_encrypted) {
+        return None;
+    }
+    let mut changes = Vec::new();
+    for family in Family::BOTH {
+        let set = (&*set_name(place, now, family), family);
+        changes.extend(elements(
+            Kind::NewElements,
+            set,
+            &(&now.members - &before.members),
+        ));
+        changes.extend(elements(
+            Kind::DeleteElements,
+            set,
+            &(&before.members - &now.members),
+        ));
+    }
+    Some(changes)
+}
+
+/// Returns the sets and rules of one tunnel.
+fn new_filter(place: (NetworkId, Vni), allowlist: &VtepAllowlist) -> Vec<(Kind, Attributes)> {
+    let in_table = || Attributes::default().text(IN_TABLE, TABLE);
+    let new_rule = |chain, rule| (Kind::NewRule, in_table().text(2, chain).nested(4, &rule));
+    let tunnel = (place.1, allowlist.port);
+    let mut changes = Vec::new();
+    if allowlist.is_encrypted {
         for ((chain, _), direction) in [(INPUT, Direction::In), (OUTPUT, Direction::Out)] {
-            let rule = filter_rules::drop_plain_text(tunnel, direction);
-            changes.push((
-                Kind::NewRule,
-                in_table.clone().text(2, chain).nested(4, &rule),
+            changes.push(new_rule(
+                chain,
+                filter_rules::drop_plain_text(tunnel, direction),
             ));
         }
     }
-    let allowlists = cached.iter();
-    let sets = allowlists.flat_map(|(place, allowlist)| {
-        Family::BOTH.map(|family| {
-            (
-                set_name(*place, allowlist, family),
-                allowlist,
-                place.1,
-                family,
-            )
-        })
-    });
-    for (number, (name, allowlist, vni, family)) in (1..).zip(sets) {
+    for (number, family) in (2 * place.1.get()..).zip(Family::BOTH) {
+        let name = set_name(place, allowlist, family);
         // The numbers of nft's types `ipv4_addr` and `ipv6_addr`, and their lengths.
         let (kind, length) = match family {
             Family::V4 => (7, 4),
             Family::V6 => (8, 16),
         };
-        let set = in_table.clone().text(2, &name).number(3, 0);
+        let set = in_table().text(2, &name).number(3, 0);
         let set = set.number(4, kind).number(5, length).number(10, number);
         changes.push((Kind::NewSet, set));
-        let of_family = allowlist.members.iter().map(|vtep| vtep.0);
-        let members: Vec<IpAddr> = of_family.filter(|ip| Family::of(*ip) == family).collect();
-        for members in members.chunks(NAMED) {
-            let elements = in_table.clone().text(2, &name);
-            let elements = elements.nested(3, &list(members.iter().map(element)));
-            changes.push((Kind::NewElements, elements));
-        }
-        let rule = in_table.clone().text(2, INPUT.0);
-        let rule = rule.nested(
-            4,
-            &filter_rules::drop_other_sources((vni, allowlist.port), family, &name),
-        );
-        changes.push((Kind::NewRule, rule));
+        changes.extend(elements(
+            Kind::NewElements,
+            (&name, family),
+            &allowlist.members,
+        ));
+        changes.push(new_rule(
+            INPUT.0,
+            filter_rules::drop_other_sources(tunnel, family, &name),
+        ));
     }
     changes
+}
+
+/// Returns the changes that add or delete those members that have the family of a set.
+fn elements(
+    kind: Kind,
+    (set, family): (&str, Family),
+    members: &BTreeSet<Vtep>,
+) -> Vec<(Kind, Attributes)> {
+    let addresses = members.iter().map(|vtep| vtep.0);
+    let addresses: Vec<IpAddr> = addresses.filter(|ip| Family::of(*ip) == family).collect();
+    let messages = addresses.chunks(NAMED).map(|addresses| {
+        let in_set = Attributes::default().text(IN_TABLE, TABLE).text(2, set);
+        (kind, in_set.nested(3, &list(addresses.iter().map(element))))
+    });
+    messages.collect()
 }
 
 /// Returns the VNIs and ports of the encrypted tunnels.
