@@ -12,7 +12,7 @@ use super::{
 use crate::{
     core::{
         allocator::{Action, AllocatorError, Outcome},
-        model::{Instant, NetworkId, NetworkRecord},
+        model::{Instant, Name, NetworkId, NetworkRecord},
     },
     raft::ProposeError,
     runtime::clock,
@@ -56,6 +56,11 @@ impl Context {
     /// Follows the setup state of each network on this node.
     pub fn setups(&self) -> watch::Receiver<BTreeMap<NetworkId, Setup>> {
         self.setups.subscribe()
+    }
+
+    /// Returns the name of this node.
+    pub fn own_name(&self) -> &Name {
+        &self.parts.name
     }
 
     /// Reads the monotonic clock.

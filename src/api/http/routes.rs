@@ -148,8 +148,14 @@ impl Api {
         ))
     }
 
+    /// Converts an endpoint of this node.
     pub(super) async fn show_endpoint(&self, view: EndpointView) -> Answer<Endpoint> {
-        Ok(Json(views::endpoint(view, &self.names().await?)))
+        let context = &self.controller.context;
+        // The network may have been removed in the meantime.
+        let network = context.network_by_id(view.record.network).await.ok();
+        let mut names = Names::of(&[], network.as_slice());
+        names.nodes.insert(view.node, context.own_name().clone());
+        Ok(Json(views::endpoint(view, &names)))
     }
 
     async fn show_pools(&self) -> Result<Vec<Pool>, Failure> {

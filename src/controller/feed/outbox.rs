@@ -86,9 +86,15 @@ impl Outbox {
             return Err(Lost);
         }
         self.is_begun = true;
+        let (before, now) = (self.place(self.taken), self.place(through));
+        let between = self.events.range(before.min(now)..before.max(now));
+        let bytes: usize = between.map(size).sum();
+        self.kept = if now < before {
+            self.kept - bytes
+        } else {
+            self.kept + bytes
+        };
         self.taken = through;
-        let taken = self.place(through);
-        self.kept = self.events.iter().take(taken).map(size).sum();
         while self.place(self.taken) > KEPT_MAX.0 || self.kept > KEPT_MAX.1 {
             let Some(oldest) = self.events.pop_front() else {
                 break;
