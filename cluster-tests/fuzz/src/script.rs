@@ -70,7 +70,10 @@ fn take(world: &mut World, step: &Step) {
         Step::Receive { from, records } => {
             world.brought += records.iter().map(Record::weight).sum::<usize>();
             let stored = world.node.netdb().view_logs();
-            let records: Vec<_> = records.iter().map(|record| record.encode(&stored)).collect();
+            let records: Vec<_> = records
+                .iter()
+                .map(|record| record.encode(&stored))
+                .collect();
             world.receive(peer(*from), &records);
         }
         Step::Ask { from, request } => {

@@ -47,7 +47,9 @@ fn write(directory: &Path) -> io::Result<()> {
                 fs::write(directory.join("record").join(name), input)?;
             }
             InputKind::Datagram => fs::write(directory.join("datagram").join(name), bytes)?,
-            InputKind::Request | InputKind::Reply => fs::write(directory.join("stream").join(name), bytes)?,
+            InputKind::Request | InputKind::Reply => {
+                fs::write(directory.join("stream").join(name), bytes)?
+            }
         }
     }
     Ok(())
@@ -82,7 +84,8 @@ impl Pair {
     fn note(&mut self, input_kind: InputKind, bytes: &[u8]) {
         let of_kind = self.received.keys().filter(|(kind, _)| *kind == input_kind);
         if of_kind.count() < A_KIND_MAX {
-            self.received.insert((input_kind, bytes.len()), bytes.to_vec());
+            self.received
+                .insert((input_kind, bytes.len()), bytes.to_vec());
         }
     }
 

@@ -19,7 +19,7 @@ use weft::{
     runtime::{
         join::{JoinRequest, VERSION},
         streams::{
-            BODY_MAX, ANONYMOUS_BODY_MAX, Service,
+            ANONYMOUS_BODY_MAX, BODY_MAX, Service,
             frame::{Frame, FrameError, FrameReader},
         },
     },
