@@ -101,7 +101,7 @@ impl Inner {
         if response.is_success() {
             self.peer_logs.record(from.0, committed);
         } else if response.is_conflict() {
-            self.log.conflict.notify_one();
+            self.log.handle_conflict(from).await;
         }
         RaftReply::appended(&response)
     }

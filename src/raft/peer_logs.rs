@@ -14,7 +14,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 
 use super::{
     context::RaftContext,
@@ -35,6 +38,10 @@ const PEERS_MAX: usize = 64;
 
 /// Interval at which nodes that have not answered are asked again.
 const ASK_EVERY: Duration = Duration::from_secs(1);
+
+/// Minimum time between two responses to the leader that wait for a comparison. If the leader's request times out meanwhile,
+/// the next one is answered at once.
+const DELAY_EVERY: Duration = Duration::from_secs(10);
 
 /// The newest committed entry that each other node has acknowledged. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -90,7 +97,7 @@ pub(super) struct LogComparison {
     context: Arc<RaftContext>,
     known: Mutex<AcknowledgedEnd>,
     /// Notified when the log does not continue where the leader expects it.
-    pub(super) conflict: Notify,
+    conflict: Notify,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -99,6 +106,10 @@ struct AcknowledgedEnd {
     last: Option<LogId>,
     /// Whether all other voters have answered.
     is_complete: bool,
+    /// The newest acknowledged entry that was missing in the log.
+    lost: Option<LogId>,
+    /// When a response to the leader last waited for a comparison.
+    delayed_at: Option<Instant>,
 }
 
 impl LogComparison {
@@ -123,6 +134,26 @@ impl LogComparison {
         is_known && last >= acknowledged.last
     }
 
+    /// Handles a log that does not continue where the leader expects it. The response must wait for this call: afterwards the
+    /// leader repairs the log, and a rollback can no longer be detected.
+    pub(super) async fn handle_conflict(&self, leader: NodeId) {
+        self.conflict.notify_one();
+        if self
+            .lock()
+            .delayed_at
+            .is_some_and(|at| at.elapsed() < DELAY_EVERY)
+        {
+            return;
+        }
+        self.lock().delayed_at = Some(Instant::now());
+        self.compare_with(leader).await;
+    }
+
+    #[cfg(test)]
+    pub(super) fn lost(&self) -> Option<LogId> {
+        self.lock().lost
+    }
+
     /// Asks the other voters which entries this node has acknowledged: at the start, and when the log does not continue where the
     /// leader expects it, because a virtual machine can be rolled back while the program runs.
     pub(super) async fn run(self: Arc<Self>) {
@@ -139,15 +170,10 @@ impl LogComparison {
         while self.context.raft.with_raft_state(|_state| ()).await.is_ok() {
             let voters = self.context.status().voters.into_iter();
             let waiting: Vec<NodeId> = voters.filter(|id| !answered.contains(id)).collect();
-            let answers = join_all(waiting.iter().map(|voter| self.acknowledged_to(*voter))).await;
-            // Read it after the answers: they can include entries that were appended in the meantime.
-            let last = self.context.log_end().await;
-            for (voter, answer) in waiting.iter().zip(&answers) {
-                if let (Some(last), Some(acknowledged)) = (last, answer) {
-                    self.handle_acknowledged(*voter, last, *acknowledged);
-                    answered.insert(*voter);
-                }
-            }
+            let compared = waiting
+                .iter()
+                .map(|&voter| async move { self.compare_with(voter).await.map(|()| voter) });
+            answered.extend(join_all(compared).await.into_iter().flatten());
             let is_complete = waiting.iter().all(|voter| answered.contains(voter));
             self.lock().is_complete |= is_complete;
             tokio::select! {
@@ -160,18 +186,18 @@ impl LogComparison {
         }
     }
 
-    /// Asks a voter. `None` without an answer.
-    async fn acknowledged_to(&self, voter: NodeId) -> Option<Option<LogId>> {
+    /// Compares the log with the position that a voter has recorded. `None` without an answer.
+    async fn compare_with(&self, voter: NodeId) -> Option<()> {
         let request = RaftMessage::Acknowledged;
         let reply = self
             .context
             .ask(voter, &request, self.context.timings.lease);
-        let reply = reply.await?;
-        Some(reply.acknowledged())
-    }
-
-    fn handle_acknowledged(&self, voter: NodeId, ours: Option<LogId>, theirs: Option<LogId>) {
-        if theirs > ours {
+        let theirs = reply.await?.acknowledged();
+        // Read it after the answer, which can include entries that were appended in the meantime.
+        let ours = self.context.log_end().await?;
+        let mut known = self.lock();
+        if theirs > ours.max(known.lost) {
+            known.lost = theirs;
             tracing::warn!(
                 %voter,
                 last = ours.map(|last| last.index),
@@ -180,7 +206,7 @@ impl LogComparison {
                  back; the node votes for up-to-date candidates only, and receives the entries from the leader"
             );
         }
-        let mut known = self.lock();
         known.last = theirs.max(known.last);
+        Some(())
     }
 }

@@ -28,22 +28,12 @@ async fn rolled_back_voter_votes_only_for_logs_with_its_acknowledged_entries() {
     let leader = rig.leader().unwrap();
     let mut others = (1..=3).filter(|node| *node != leader);
     let (restored, behind) = (others.next().unwrap(), others.next().unwrap());
-    rig.kill(restored).await;
-    let backup = copy(rig.store(restored));
-    rig.start(restored).await;
-    rig.until_voting(3).await;
+    let backup = back_up(&mut rig, restored).await;
     rig.kill(behind).await;
     let behind = log_state(rig.store(behind)).unwrap().last_log_id;
-    rig.create(leader, "committed").await;
-    let end = log_state(rig.store(leader)).unwrap().last_log_id;
-    rig.until("the leader knows the position of the other voter", || {
-        rig.raft(leader).inner.peer_logs.get(NodeId(restored)) == end
-    })
-    .await;
+    let end = commit(&mut rig, leader, restored).await;
 
-    rig.kill(restored).await;
-    let store = Store::open(backup.path()).unwrap();
-    rig.add_disk(restored, backup, store);
+    restore(&mut rig, restored, backup).await;
     // The voter does not get the missing entries yet.
     rig.set_fault(leader, restored, Some(ConnectionFault::Blocked));
     let raft = rig.start(restored).await;
@@ -76,6 +66,57 @@ async fn rolled_back_voter_votes_only_for_logs_with_its_acknowledged_entries() {
     })
     .await;
     rig.create(restored, "after").await;
+}
+
+#[tokio::test]
+async fn rollback_is_detected_before_the_leader_repairs_the_log() {
+    let mut rig = RaftRig::new(3, Duration::from_millis(1500));
+    rig.found(3).await;
+    let leader = rig.leader().unwrap();
+    let restored = leader % 3 + 1;
+    let backup = back_up(&mut rig, restored).await;
+    let end = commit(&mut rig, leader, restored).await;
+    restore(&mut rig, restored, backup).await;
+
+    // The first request of the voter fails.
+    let links = [(restored, leader), (leader, restored)];
+    for (from, to) in links {
+        rig.set_fault(from, to, Some(ConnectionFault::Blocked));
+    }
+    let raft = rig.start(restored).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    for (from, to) in links {
+        rig.set_fault(from, to, None);
+    }
+
+    rig.until("the rollback is detected", || raft.inner.log.lost() >= end)
+        .await;
+}
+
+/// Returns a copy of a voter's data directory, made during a restart.
+async fn back_up(rig: &mut RaftRig, voter: u64) -> TempDir {
+    rig.kill(voter).await;
+    let backup = copy(rig.store(voter));
+    rig.start(voter).await;
+    rig.until_voting(3).await;
+    backup
+}
+
+/// Commits an entry, and returns it when the leader has recorded the voter's acknowledgement.
+async fn commit(rig: &mut RaftRig, leader: u64, voter: u64) -> Option<crate::types::LogId> {
+    rig.create(leader, "committed").await;
+    let end = log_state(rig.store(leader)).unwrap().last_log_id;
+    rig.until("the leader knows the position of the other voter", || {
+        rig.raft(leader).inner.peer_logs.get(NodeId(voter)) == end
+    })
+    .await;
+    end
+}
+
+async fn restore(rig: &mut RaftRig, voter: u64, backup: TempDir) {
+    rig.kill(voter).await;
+    let store = Store::open(backup.path()).unwrap();
+    rig.add_disk(voter, backup, store);
 }
 
 fn copy(store: &Store) -> TempDir {
