@@ -120,7 +120,7 @@ impl Controller {
 
     /// Publishes the stored entries again, then marks the node as ready. Other nodes see no change.
     async fn restore_entries(&self) -> Result<(), ControllerError> {
-        let endpoints = self.endpoints.endpoints_after_start().await?;
+        let endpoints = self.context.disk(|store| store.endpoints()).await?;
         for endpoint in endpoints.iter().filter(|endpoint| endpoint.joined) {
             self.context
                 .parts

@@ -30,24 +30,23 @@ impl Endpoints {
             .await
     }
 
-    /// Returns the endpoints of this node. Marks those whose sandbox does not exist as not joined, on disk too.
-    pub(super) async fn endpoints_after_start(
-        &self,
-    ) -> Result<Vec<StoredEndpoint>, ControllerError> {
+    /// Marks the stored endpoints whose sandbox does not exist as not joined. It takes no locks, so it must end before the
+    /// controller runs and receives requests.
+    pub async fn check_sandboxes(&self) -> Result<(), ControllerError> {
         self.context
             .disk(|store| {
                 let (sandboxes, host_boot) = (store.sandboxes()?, host_boot());
-                let mut endpoints = store.endpoints()?;
-                for endpoint in endpoints.iter_mut().filter(|endpoint| endpoint.joined) {
+                let endpoints = store.endpoints()?.into_iter();
+                for endpoint in endpoints.filter(|endpoint| endpoint.joined) {
                     let sandbox = sandboxes.get(&endpoint.record.id);
                     if sandbox.is_some_and(|sandbox| is_gone(sandbox, &host_boot)) {
-                        *endpoint = created(endpoint.clone());
-                        store.put_endpoint(endpoint)?;
+                        let endpoint = created(endpoint);
+                        store.put_endpoint(&endpoint)?;
                         let name = &endpoint.record.name;
                         tracing::info!(endpoint = %name, "sandbox is gone, endpoint not published");
                     }
                 }
-                Ok(endpoints)
+                Ok(())
             })
             .await
     }

@@ -161,6 +161,8 @@ impl Daemon {
             clock,
         });
         reject_expired_certificate(&tls, &controller, &raft).await?;
+        let checked = controller.endpoints.check_sandboxes().await;
+        checked.map_err(anyhow::Error::from)?;
         let stop_services = CancellationToken::new();
         let (moves, moved) = oneshot::channel();
         let mut daemon = Self {
