@@ -307,6 +307,7 @@ fn or_none(words: &[String]) -> String {
 
 fn show_left(left: &Left) -> String {
     let rest = match left.remaining {
+        0 if left.name_in_use => "all other members are down".to_owned(),
         0 => "it was the last member, so the cluster no longer exists".to_owned(),
         1 => "1 member remains".to_owned(),
         more => format!("{more} members remain"),

@@ -1,7 +1,7 @@
 //! Voters leave the cluster. The other nodes must be able to elect a leader and to change the voters afterwards.
 
 use anyhow::Context;
-use cluster_tests::cluster::Cluster;
+use cluster_tests::cluster::{Cluster, Seen};
 use nix::sys::signal::Signal;
 
 use crate::WEFT;
@@ -71,5 +71,25 @@ async fn leave_is_rejected_while_the_leader_has_no_majority() -> anyhow::Result<
     rejected.refused(6, &["no leader", "--force"])?;
     assert!(forced.stdout.contains("weft node rm"), "{forced:?}");
     assert!(cluster[3].until_ended().await?.success());
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forced_leave_without_live_members_reports_that_the_name_stays_in_use() -> anyhow::Result<()>
+{
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+    cluster[0].kill().await?;
+    cluster
+        .until_on(&[1], "the other member is down", async |node| {
+            let members = node.client().status().await?.members;
+            Ok(Seen::when(members.down == 1, || format!("{members:?}")))
+        })
+        .await?;
+
+    let forced = cluster[1].run(&["leave", "--force"]).await?;
+
+    assert!(forced.stdout.contains("weft node rm"), "{forced:?}");
+    assert!(!forced.stdout.contains("no longer exists"), "{forced:?}");
+    assert!(cluster[1].until_ended().await?.success());
     cluster.end().await
 }

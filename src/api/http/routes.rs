@@ -436,7 +436,7 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> Answer<L
         cluster: status.cluster,
         node: status.node,
         remaining: others,
-        name_in_use: others > 0 && !is_removed,
+        name_in_use: others + status.members.down > 0 && !is_removed,
     }))
 }
 
