@@ -2,8 +2,12 @@
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use rand::{SeedableRng, rngs::StdRng};
-use tokio::sync::watch;
+use tokio::{
+    sync::{oneshot, watch},
+    task::{JoinHandle, spawn_blocking},
+};
 use tokio_util::task::TaskTracker;
 
 use super::{
@@ -73,13 +77,12 @@ impl Context {
         &self,
         work: impl Future<Output = Result<T, ControllerError>> + Send + 'static,
     ) -> Result<T, ControllerError> {
-        match self.tasks.spawn(work).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(refused)) => Err(self.with_names(refused).await),
-            Err(panicked) if panicked.is_panic() => Err(ControllerError::Broken(
-                "an operation of the controller panicked",
-            )),
-            Err(_cancelled) => Err(ControllerError::Stopped),
+        let (sender, result) = oneshot::channel();
+        let work = work.map(|result| drop(sender.send(result)));
+        let task = self.tasks.spawn(work.boxed());
+        match result_of(task, result, "an operation of the controller panicked").await? {
+            Ok(answer) => Ok(answer),
+            Err(refused) => Err(self.with_names(refused).boxed().await),
         }
     }
 
@@ -89,13 +92,10 @@ impl Context {
         work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ControllerError> {
         let store = self.parts.store.clone();
-        match tokio::task::spawn_blocking(move || work(&store)).await {
-            Ok(outcome) => Ok(outcome?),
-            Err(panicked) if panicked.is_panic() => Err(ControllerError::Broken(
-                "an access to the data file panicked",
-            )),
-            Err(_cancelled) => Err(ControllerError::Stopped),
-        }
+        let (sender, result) = oneshot::channel();
+        let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(work(&store))));
+        let task = spawn_blocking(work);
+        Ok(result_of(task, result, "an access to the data file panicked").await??)
     }
 
     /// Proposes an action to the Raft leader.
@@ -170,6 +170,22 @@ impl Context {
         let reached = setups.wait_for(|setups| wanted(setups.get(&network)));
         matches!(tokio::time::timeout(deadline, reached).await, Ok(Ok(_)))
     }
+}
+
+/// Waits for a task, and returns the result that it has sent.
+///
+/// Tasks are boxed and return no value, because the compiler copies tokio's task code for each type of task and result.
+async fn result_of<T>(
+    task: JoinHandle<()>,
+    mut result: oneshot::Receiver<T>,
+    panicked: &'static str,
+) -> Result<T, ControllerError> {
+    if task.await.is_err_and(|error| error.is_panic()) {
+        return Err(ControllerError::Broken(panicked));
+    }
+    result
+        .try_recv()
+        .map_err(|_cancelled| ControllerError::Stopped)
 }
 
 /// Creates a random number generator for secrets, seeded by the operating system.

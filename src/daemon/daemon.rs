@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
@@ -279,10 +280,14 @@ impl Daemon {
     }
 
     fn serve(&mut self, name: &'static str, service: impl Future<Output = ()> + Send + 'static) {
-        self.services.spawn(async move {
-            service.await;
-            name
-        });
+        self.services.spawn(service.map(move |()| name).boxed());
+    }
+
+    /// Runs a task until it ends or the services stop.
+    fn spawn(&self, task: impl Future + Send + 'static) {
+        let task = task.map(drop).boxed();
+        self.tasks
+            .spawn(self.stop_services.clone().run_until_cancelled_owned(task));
     }
 
     fn spawn_background_tasks(
@@ -296,21 +301,12 @@ impl Daemon {
             .removal
             .clone()
             .follow_refusals(removed);
-        let stop = self.stop_services.clone();
-        self.tasks
-            .spawn(async move { stop.run_until_cancelled(refusals).await });
-        let (stop, overlay) = (self.stop_services.clone(), self.overlay.clone());
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = overlay.keep() => {}
-                () = stop.cancelled() => {}
-            }
-        });
+        self.spawn(refusals);
+        let overlay = self.overlay.clone();
+        self.spawn(async move { overlay.keep().await });
         let exchange = self.controller.clone();
         let exchange = exchange.drivers.exchange_underlays(self.overlay.clone());
-        let stop = self.stop_services.clone();
-        self.tasks
-            .spawn(async move { stop.run_until_cancelled(exchange).await });
+        self.spawn(exchange);
         let run = self
             .controller
             .clone()

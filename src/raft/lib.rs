@@ -40,6 +40,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use openraft::error::RaftError as OpenError;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{
@@ -98,7 +99,14 @@ struct Inner {
 
 impl Raft {
     /// Starts Raft from the data file. The receiver gets the cluster log: first all of it, if there is any, then updates.
-    pub async fn start(
+    pub fn start(
+        config: RaftConfig,
+    ) -> BoxFuture<'static, Result<(Self, mpsc::Receiver<ClusterLogUpdate>), RaftError>> {
+        // Boxed, so that openraft is compiled in this package, and not again with each change of the daemon.
+        Box::pin(Self::load(config))
+    }
+
+    async fn load(
         config: RaftConfig,
     ) -> Result<(Self, mpsc::Receiver<ClusterLogUpdate>), RaftError> {
         let RaftConfig {
