@@ -8,7 +8,7 @@ use super::{
 use crate::{
     core::{
         model::{DNS_NAMES_TABLE, EndpointId, Key, NAMES_TABLE, TableEntry, TableName, Value},
-        netdb::{PutMode, WriteError},
+        netdb::WriteError,
         wire::codec,
     },
     runtime::{Backoff, PutError, Stopped},
@@ -98,17 +98,12 @@ impl EntryPublisher {
     /// Writes the entries of a joined endpoint to the database.
     pub(super) async fn write(&self, endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
         let network = endpoint.record.network;
-        for entry in entries(endpoint) {
+        let entries = entries(endpoint);
+        for entry in &entries {
             let place = (network, entry.table.clone(), entry.key.clone());
             self.context.removals.cancel(&place);
-            let entry = (entry.table, entry.key, entry.value);
-            self.context
-                .parts
-                .handle
-                .put(network, entry, PutMode::Upsert)
-                .await?;
         }
-        Ok(())
+        Ok(self.context.parts.handle.put_all(network, entries).await?)
     }
 
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.

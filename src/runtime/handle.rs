@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::{waiting_reads::Read, watcher::Watcher};
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent as MemberEvent},
-    model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
+    model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
     node::{Node, NodeStats, StreamError},
     watch::WatchFilter,
@@ -122,6 +122,23 @@ impl Handle {
         let (table, key, value) = entry;
         let written =
             self.ask(move |node, now| node.put(now, (network, &table, &key), &value, mode));
+        Ok(written.await??)
+    }
+
+    /// Creates or replaces entries of this node in this order, up to the first error. They share datagrams and one signature.
+    pub async fn put_all(
+        &self,
+        network: NetworkId,
+        entries: Vec<TableEntry>,
+    ) -> Result<(), PutError> {
+        let written = self.ask(move |node, now| {
+            entries
+                .iter()
+                .try_for_each(|TableEntry { table, key, value }| {
+                    node.put(now, (network, table, key), value, PutMode::Upsert)
+                        .map(drop)
+                })
+        });
         Ok(written.await??)
     }
 
