@@ -58,7 +58,8 @@ impl NetworkAttachments {
             () = removed.cancelled() => {}
         }
         self.context.show(id, Setup::Removing);
-        self.take_down_with_retries(&network).await;
+        // Steps that end are boxed: otherwise the task of each network keeps their memory.
+        Box::pin(self.take_down_with_retries(&network)).await;
         used.release(&self.context.parts.registry);
         self.context.setups.send_modify(|setups| {
             setups.remove(&id);
@@ -84,7 +85,7 @@ impl NetworkAttachments {
         loop {
             let network = &record.borrow_and_update().clone();
             let mut has_changed = false;
-            let ready = self.set_up_with_retries(network).await;
+            let ready = Box::pin(self.set_up_with_retries(network)).await;
             used.acquire(&self.context.parts.registry, network).await;
             let tables = ready
                 .interests
@@ -119,7 +120,7 @@ impl NetworkAttachments {
                     _stopped = self.send_node_changes(&*ready.driver) => std::future::pending().await,
                 }
             };
-            let completed = self.complete_setup(&ready, network, all_delivered);
+            let completed = Box::pin(self.complete_setup(&ready, network, all_delivered));
             let sandboxes = async {
                 tokio::select! {
                     () = self.leave_with_sandboxes(&*ready.driver, network) => {}
@@ -300,7 +301,9 @@ impl NetworkAttachments {
             let endpoint = driver.next_lost_sandbox(network.id).await.to_string();
             let mut backoff = Backoff::new(RETRY);
             let log = RetryLog::default();
-            while let Err(error) = self.endpoints.leave(network.name.as_str(), &endpoint).await {
+            while let Err(error) =
+                Box::pin(self.endpoints.leave(network.name.as_str(), &endpoint)).await
+            {
                 if matches!(
                     error,
                     ControllerError::NoSuchEndpoint { .. } | ControllerError::Stopped
