@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bincode::{Decode, Encode};
+use futures_util::FutureExt;
 use tokio::{sync::mpsc, task::JoinSet, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
@@ -53,31 +54,37 @@ impl Controller {
         shutdown: CancellationToken,
     ) -> Result<(), ControllerError> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.clone().pass_cluster_log(updates));
+        tasks.spawn(self.clone().pass_cluster_log(updates).boxed());
         match self.restore_entries().await {
             // Stopped during the start. The cause of the stop is logged elsewhere.
             Err(ControllerError::Stopped) => return Ok(()),
             Err(_unfinished) if shutdown.is_cancelled() => return Ok(()),
             asserted => asserted?,
         }
-        tasks.spawn(self.attachments.clone().follow_networks());
-        tasks.spawn(self.clone().follow_leader());
-        tasks.spawn(self.clone().announce_leadership());
-        tasks.spawn(self.clone().report_members());
-        tasks.spawn(self.publisher.clone().retry_removals());
-        tasks.spawn(self.trust.removal.clone().follow_removed());
-        tasks.spawn(self.trust.keys.clone().follow_keys());
-        tasks.spawn(self.trust.authorities.clone().lead_ca_rotation());
-        tasks.spawn(self.trust.keys.clone().ask_for_keys());
-        tasks.spawn(self.trust.keys.clone().rotate_in_time());
-        tasks.spawn(self.trust.certificates.clone().renew_in_time());
-        tasks.spawn(self.addresses.clone().return_leases());
-        tasks.spawn(self.addresses.clone().follow_claims());
-        tasks.spawn(self.networks.clone().publish_routes());
-        tasks.spawn(self.drivers.clone().log_dataplane_warnings());
-        tasks.spawn(self.networks.clone().watch_pools());
-        tasks.spawn(self.reachability.clone().report_unreachable_callers());
-        tasks.spawn(self.attachments.clone().sweep());
+        let background = [
+            self.attachments.clone().follow_networks().boxed(),
+            self.clone().follow_leader().boxed(),
+            self.clone().announce_leadership().boxed(),
+            self.clone().report_members().boxed(),
+            self.publisher.clone().retry_removals().boxed(),
+            self.trust.removal.clone().follow_removed().boxed(),
+            self.trust.keys.clone().follow_keys().boxed(),
+            self.trust.authorities.clone().lead_ca_rotation().boxed(),
+            self.trust.keys.clone().ask_for_keys().boxed(),
+            self.trust.keys.clone().rotate_in_time().boxed(),
+            self.trust.certificates.clone().renew_in_time().boxed(),
+            self.addresses.clone().return_leases().boxed(),
+            self.addresses.clone().follow_claims().boxed(),
+            self.networks.clone().publish_routes().boxed(),
+            self.drivers.clone().log_dataplane_warnings().boxed(),
+            self.networks.clone().watch_pools().boxed(),
+            self.reachability
+                .clone()
+                .report_unreachable_callers()
+                .boxed(),
+            self.attachments.clone().sweep().boxed(),
+        ];
+        tasks.extend(background);
         let outcome = tokio::select! {
             () = shutdown.cancelled() => Ok(()),
             panicked = until_panic(&mut tasks) => Err(panicked),
@@ -287,7 +294,10 @@ impl Controller {
         let mut ticks = tokio::time::interval(MEMBERS_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut changed = self.context.parts.handle.members_changed();
-        let mut versions = BTreeMap::new();
+        let mut revision = self.context.parts.handle.revision();
+        revision.mark_changed();
+        let (mut labels, mut published, mut versions) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
@@ -299,13 +309,17 @@ impl Controller {
             // Use the admitted members: a leader that has just started has not discovered the others yet.
             let raft = &self.context.parts.raft;
             let all: Vec<NodeId> = raft.read(|state| state.members().keys().copied().collect());
-            let labels = self.members.node_labels().await.unwrap_or_default();
+            // Listing a table reads all keys of the cluster scope.
+            if revision.borrow_and_update().has_changed() {
+                labels = self.members.node_labels().await.unwrap_or_default();
+                published = self.members.actions_versions().await.unwrap_or_default();
+            }
             let zone =
                 |(node, labels): (&NodeId, &Labels)| Some((*node, labels.get(ZONE)?.to_owned()));
             let zones: BTreeMap<NodeId, String> = labels.iter().filter_map(zone).collect();
             raft.set_members(&alive, &all, &zones);
             // A voter that is down may return with the program that it had before.
-            versions.extend(self.members.actions_versions().await.unwrap_or_default());
+            versions.extend(&published);
             versions.retain(|node, _| all.contains(node));
             for voter in raft.status().voters {
                 versions.entry(voter).or_insert(OLDEST_ACTIONS);

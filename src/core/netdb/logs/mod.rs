@@ -578,14 +578,17 @@ impl LogStore {
             let Some(log) = self.our_log(network) else {
                 continue;
             };
+            let first = self.replicas[&network]
+                .log(&log)
+                .and_then(Log::first_tombstone);
+            let Some(tombstone) = first else {
+                continue;
+            };
             let others: Vec<NodeId> = self.ring(network).others().collect();
             let progress = |node: &NodeId| self.acks.progress(network, *node);
             let all = others.iter().map(progress).min();
             let all = all.unwrap_or_else(|| self.position(&log).0);
-            let first = self.replicas[&network]
-                .log(&log)
-                .and_then(Log::first_tombstone);
-            if let Some(tombstone) = first.filter(|tombstone| *tombstone > all) {
+            if tombstone > all {
                 let behind = others.iter().filter(|node| progress(node) < tombstone);
                 unknown.extend(behind.take(ASK_MEMBERS).map(|node| (*node, log, tombstone)));
             }
