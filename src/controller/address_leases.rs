@@ -101,14 +101,22 @@ impl AddressLeases {
         network: NetworkId,
         family: Family,
     ) -> Result<Vec<FormerAddress>, ControllerError> {
-        let used = self.used_addresses(network).await?;
-        let mut former = self.context.disk(|store| store.former_addresses()).await?;
-        former.retain(|former| {
-            former.network == network
-                && Family::of(former.address) == family
-                && !used.contains(&former.address)
-        });
-        Ok(former)
+        self.context
+            .disk(move |store| {
+                let mut unused = Vec::new();
+                for former in store.former_addresses()? {
+                    let address = former.address;
+                    if former.network == network
+                        && Family::of(address) == family
+                        && store.query_endpoints(|own| own.at(network, address).is_none())?
+                        && !store.is_engine_address(network, address)?
+                    {
+                        unused.push(former);
+                    }
+                }
+                Ok(unused)
+            })
+            .await
     }
 
     /// Starts the cool-down of a removed endpoint's address. A lease for this address alone is returned when all nodes know of the
@@ -222,7 +230,12 @@ impl AddressLeases {
     async fn used_addresses(&self, network: NetworkId) -> Result<Vec<IpAddr>, ControllerError> {
         self.context
             .disk(move |store| {
-                let mut used = store.endpoint_addresses(network)?;
+                let mut used: Vec<IpAddr> = store.query_endpoints(|own| {
+                    let addresses = own
+                        .of_network(network)
+                        .flat_map(|endpoint| endpoint.record.addresses());
+                    addresses.map(|address| address.0.addr()).collect()
+                })?;
                 let reserved = store.engine_addresses()?.into_iter();
                 used.extend(
                     reserved

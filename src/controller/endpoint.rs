@@ -149,8 +149,10 @@ impl Endpoints {
         let exists = match request.id {
             // An id belongs to one endpoint in all networks.
             Some(id) => {
-                let same_id = self.context.disk(move |store| store.endpoint(id));
-                same_id.await?.is_some()
+                let same_id = self
+                    .context
+                    .query_endpoints(move |own| own.get(id).is_some());
+                same_id.await?
             }
             None => same_name.is_some(),
         };

@@ -62,11 +62,14 @@ impl Endpoints {
                 continue;
             };
             for name in names.names.iter().chain(&aliases(before)).filter_map(short) {
-                let other = self
-                    .context
-                    .own_endpoint_named(network, name.clone())
-                    .await?;
-                if other.is_some_and(|other| !renamed.contains(&other.record.id)) {
+                let wanted = name.clone();
+                let holders = self.context.query_endpoints(move |own| {
+                    let holders = own.named(network, &wanted);
+                    holders
+                        .map(|holder| holder.record.id)
+                        .collect::<BTreeSet<_>>()
+                });
+                if !holders.await?.is_subset(&renamed) {
                     taken.insert(name);
                 }
             }

@@ -216,11 +216,12 @@ impl EngineEndpoints {
                     .engine_addresses()?
                     .into_iter()
                     .map(|(network, address)| {
-                        let endpoint = store.endpoint_at(network, address)?;
+                        let endpoint = store
+                            .query_endpoints(|own| Some(own.at(network, address)?.record.id))?;
                         Ok(ReservedAddress {
                             network,
                             address,
-                            endpoint: endpoint.map(|found| found.record.id),
+                            endpoint,
                         })
                     });
                 reserved.collect()

@@ -332,14 +332,8 @@ impl IpamDrivers {
         (subnet, pool): (&Subnet, &ReservedPool),
         address: IpAddr,
     ) -> Result<Option<Prefix>, ControllerError> {
-        let own = self.context.own_records(network.id).await?;
-        let of_endpoints = own.iter().flat_map(EndpointRecord::addresses);
-        let of_endpoints = of_endpoints.map(|acquired| acquired.0.addr());
-        if pool
-            .own_addresses()
-            .chain(of_endpoints)
-            .any(|acquired| acquired == address)
-        {
+        let holder = self.context.own_endpoint_at(network.id, address).await?;
+        if holder.is_some() || pool.own_addresses().any(|own| own == address) {
             return Err(ControllerError::AddressInUse { address });
         }
         let prefix = ipnet::IpNet::new(address, subnet.prefix.0.prefix_len());

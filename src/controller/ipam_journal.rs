@@ -11,7 +11,6 @@ use std::net::IpAddr;
 use super::{
     ControllerError, IpamDrivers,
     ipam::{AddressOwner, Ipam},
-    lookups::has_address,
 };
 use crate::{
     core::model::{NetworkId, NetworkRecord, Prefix},
@@ -173,11 +172,8 @@ impl IpamDrivers {
 
     /// Returns whether an endpoint of this node has the address, or an engine has reserved it.
     async fn is_ours(&self, network: NetworkId, address: IpAddr) -> Result<bool, ControllerError> {
-        let own = self.context.own_records(network).await?;
-        let is_had = own
-            .iter()
-            .any(|record| has_address(record, network, address));
-        Ok(is_had || self.context.is_reserved(network, address).await?)
+        let own = self.context.own_endpoint_at(network, address).await?;
+        Ok(own.is_some() || self.context.is_reserved(network, address).await?)
     }
 
     pub(super) async fn store_intent(&self, asked: AddressIntent) -> Result<(), ControllerError> {

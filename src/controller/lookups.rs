@@ -16,7 +16,7 @@ use crate::{
         wire::codec,
     },
     driver::{Driver, Joined, RegistryError},
-    store::StoredEndpoint,
+    store::{EndpointIndex, StoredEndpoint},
 };
 
 impl Context {
@@ -45,12 +45,24 @@ impl Context {
         Ok(endpoints)
     }
 
+    /// Queries the endpoints of this node. Needs another thread only if they are not in memory.
+    pub(super) async fn query_endpoints<T: Send + 'static>(
+        &self,
+        query: impl Fn(&EndpointIndex) -> T + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        if let Some(found) = self.parts.store.try_query_endpoints(&query) {
+            return Ok(found);
+        }
+        self.disk(move |store| store.query_endpoints(query)).await
+    }
+
     /// Returns the stored endpoints of this node in a network.
     pub(super) async fn own_endpoints(
         &self,
         network: NetworkId,
     ) -> Result<Vec<StoredEndpoint>, ControllerError> {
-        self.disk(move |store| store.endpoints_in(network)).await
+        self.query_endpoints(move |own| own.of_network(network).cloned().collect())
+            .await
     }
 
     pub(super) async fn own_records(
@@ -66,7 +78,9 @@ impl Context {
         network: NetworkId,
         id: EndpointId,
     ) -> Result<Option<StoredEndpoint>, ControllerError> {
-        let found = self.disk(move |store| store.endpoint(id)).await?;
+        let found = self
+            .query_endpoints(move |own| own.get(id).cloned())
+            .await?;
         Ok(found.filter(|found| found.record.network == network))
     }
 
@@ -75,7 +89,7 @@ impl Context {
         network: NetworkId,
         name: Name,
     ) -> Result<Option<StoredEndpoint>, ControllerError> {
-        self.disk(move |store| store.endpoint_named(network, &name))
+        self.query_endpoints(move |own| own.named(network, &name).next().cloned())
             .await
     }
 
@@ -84,7 +98,7 @@ impl Context {
         network: NetworkId,
         address: IpAddr,
     ) -> Result<Option<StoredEndpoint>, ControllerError> {
-        self.disk(move |store| store.endpoint_at(network, address))
+        self.query_endpoints(move |own| own.at(network, address).cloned())
             .await
     }
 

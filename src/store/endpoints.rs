@@ -1,4 +1,4 @@
-//! The endpoints of this node, with an index in memory: a lookup by name or address does not read all endpoints.
+//! The endpoints of this node, with an indexed copy in memory: a lookup does not read the disk.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,11 +22,12 @@ pub(super) const ENDPOINTS: TableDefinition<'_, u128, &[u8]> =
 ///
 /// **Invariant:** it is updated after the write. So writes of the same endpoint must not overlap; the controller locks its network.
 #[derive(Debug, Default)]
-pub(super) struct IndexCache(Mutex<Option<Index>>);
+pub(super) struct IndexCache(Mutex<Option<EndpointIndex>>);
 
+/// The endpoints of this node by id, network, name and address.
 #[derive(Debug, Default)]
-struct Index {
-    records: BTreeMap<EndpointId, EndpointRecord>,
+pub struct EndpointIndex {
+    endpoints: BTreeMap<EndpointId, StoredEndpoint>,
     networks: BTreeSet<(NetworkId, EndpointId)>,
     /// Endpoints that a container engine has created may have the same name.
     names: BTreeSet<(NetworkId, Name, EndpointId)>,
@@ -42,7 +43,7 @@ impl IndexCache {
     fn update<T>(
         &self,
         written: Result<T, StoreError>,
-        change: impl FnOnce(&mut Index),
+        change: impl FnOnce(&mut EndpointIndex),
     ) -> Result<T, StoreError> {
         if written.is_err() {
             // The write may be on disk.
@@ -53,7 +54,7 @@ impl IndexCache {
         written
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Index>> {
+    fn lock(&self) -> MutexGuard<'_, Option<EndpointIndex>> {
         self.0.lock().unwrap_or_else(|poisoned| {
             self.0.clear_poison();
             let mut index = PoisonError::into_inner(poisoned);
@@ -64,16 +65,17 @@ impl IndexCache {
     }
 }
 
-impl Index {
+impl EndpointIndex {
     fn of(endpoints: Vec<StoredEndpoint>) -> Self {
         let mut index = Self::default();
         for endpoint in endpoints {
-            index.insert(endpoint.record);
+            index.insert(endpoint);
         }
         index
     }
 
-    fn insert(&mut self, record: EndpointRecord) {
+    fn insert(&mut self, endpoint: StoredEndpoint) {
+        let record = &endpoint.record;
         self.remove(record.id);
         let (id, network) = (record.id, record.network);
         self.networks.insert((network, id));
@@ -81,11 +83,11 @@ impl Index {
         let addresses = record.addresses().map(|address| address.0.addr());
         self.addresses
             .extend(addresses.map(|address| ((network, address), id)));
-        self.records.insert(id, record);
+        self.endpoints.insert(id, endpoint);
     }
 
     fn remove(&mut self, id: EndpointId) {
-        let Some(record) = self.records.remove(&id) else {
+        let Some(StoredEndpoint { record, .. }) = self.endpoints.remove(&id) else {
             return;
         };
         let network = record.network;
@@ -100,15 +102,28 @@ impl Index {
         self.names.remove(&(network, record.name, id));
     }
 
-    fn of_network(&self, network: NetworkId) -> impl Iterator<Item = EndpointId> {
-        let all = (network, EndpointId(0))..=(network, EndpointId(u128::MAX));
-        self.networks.range(all).map(|(_, id)| *id)
+    /// Returns an endpoint.
+    pub fn get(&self, id: EndpointId) -> Option<&StoredEndpoint> {
+        self.endpoints.get(&id)
     }
 
-    fn named(&self, network: NetworkId, name: &Name) -> Option<EndpointId> {
-        let from = (network, name.clone(), EndpointId(0));
-        let (of, first, id) = self.names.range(from..).next()?;
-        (*of == network && first == name).then_some(*id)
+    /// Returns the endpoints of a network.
+    pub fn of_network(&self, network: NetworkId) -> impl Iterator<Item = &StoredEndpoint> {
+        let all = (network, EndpointId(0))..=(network, EndpointId(u128::MAX));
+        self.networks.range(all).filter_map(|(_, id)| self.get(*id))
+    }
+
+    /// Returns the endpoints that have a name in a network, ordered by id.
+    pub fn named(&self, network: NetworkId, name: &Name) -> impl Iterator<Item = &StoredEndpoint> {
+        let [first, last] = [0, u128::MAX].map(|id| (network, name.clone(), EndpointId(id)));
+        self.names
+            .range(first..=last)
+            .filter_map(|(.., id)| self.get(*id))
+    }
+
+    /// Returns the endpoint that has an address in a network.
+    pub fn at(&self, network: NetworkId, address: IpAddr) -> Option<&StoredEndpoint> {
+        self.get(*self.addresses.get(&(network, address))?)
     }
 }
 
@@ -118,62 +133,19 @@ impl Store {
         self.values(ENDPOINTS)
     }
 
-    /// Returns this node's endpoints in a network.
-    pub fn endpoints_in(&self, network: NetworkId) -> Result<Vec<StoredEndpoint>, StoreError> {
-        let ids: Vec<EndpointId> = self.query(|index| index.of_network(network).collect())?;
-        let found = ids.into_iter().map(|id| self.endpoint(id));
-        found.filter_map(Result::transpose).collect()
+    /// As [`Self::query_endpoints`], but does not block: `None` if the index is not loaded or is locked.
+    pub fn try_query_endpoints<T>(&self, query: impl FnOnce(&EndpointIndex) -> T) -> Option<T> {
+        self.endpoint_index.0.try_lock().ok()?.as_ref().map(query)
     }
 
-    /// Returns the addresses of this node's endpoints in a network.
-    pub fn endpoint_addresses(&self, network: NetworkId) -> Result<Vec<IpAddr>, StoreError> {
-        self.query(|index| {
-            let records = index
-                .of_network(network)
-                .filter_map(|id| index.records.get(&id));
-            let addresses = records.flat_map(EndpointRecord::addresses);
-            addresses.map(|address| address.0.addr()).collect()
-        })
-    }
-
-    /// Returns an endpoint of this node.
-    pub fn endpoint(&self, id: EndpointId) -> Result<Option<StoredEndpoint>, StoreError> {
-        self.read(|transaction| {
-            let found = transaction.open_table(ENDPOINTS)?.get(id.0)?;
-            let found = found.map(|bytes| codec::decode(bytes.value()));
-            Ok(found.transpose()?)
-        })
-    }
-
-    /// Returns the endpoint of this node that has a name in a network; of several, the one with the lowest id.
-    pub fn endpoint_named(
+    /// Calls `query` with the index of this node's endpoints, which is loaded if necessary.
+    pub fn query_endpoints<T>(
         &self,
-        network: NetworkId,
-        name: &Name,
-    ) -> Result<Option<StoredEndpoint>, StoreError> {
-        self.find_endpoint(|index| index.named(network, name))
-    }
-
-    /// Returns the endpoint of this node that has an address in a network.
-    pub fn endpoint_at(
-        &self,
-        network: NetworkId,
-        address: IpAddr,
-    ) -> Result<Option<StoredEndpoint>, StoreError> {
-        self.find_endpoint(|index| index.addresses.get(&(network, address)).copied())
-    }
-
-    fn find_endpoint(
-        &self,
-        find: impl FnOnce(&Index) -> Option<EndpointId>,
-    ) -> Result<Option<StoredEndpoint>, StoreError> {
-        self.query(find)?.map_or(Ok(None), |id| self.endpoint(id))
-    }
-
-    fn query<T>(&self, query: impl FnOnce(&Index) -> T) -> Result<T, StoreError> {
+        query: impl FnOnce(&EndpointIndex) -> T,
+    ) -> Result<T, StoreError> {
         Ok(match &mut *self.endpoint_index.lock() {
             Some(index) => query(index),
-            none => query(none.insert(Index::of(self.endpoints()?))),
+            none => query(none.insert(EndpointIndex::of(self.endpoints()?))),
         })
     }
 
@@ -185,7 +157,7 @@ impl Store {
             intent::remove_intents(transaction, endpoint.record.id)
         });
         let index = &self.endpoint_index;
-        index.update(written, |index| index.insert(endpoint.record.clone()))
+        index.update(written, |index| index.insert(endpoint.clone()))
     }
 
     /// Removes an endpoint and its entries, if it exists.
@@ -236,17 +208,15 @@ mod tests {
         assert_eq!((at(&store, 1), at(&store, 3)), (None, Some(1)));
 
         store.remove_endpoint(EndpointId(2)).unwrap();
-        assert_eq!(
-            store.endpoints_in(NetworkId(1)).unwrap(),
-            [endpoint(1, "db", 3)]
-        );
-        assert_eq!(store.endpoints_in(NetworkId(2)).unwrap(), []);
-        assert_eq!(
-            store.endpoint_addresses(NetworkId(1)).unwrap(),
-            [IpAddr::from([10, 0, 0, 3])]
-        );
+        let of_network = |id| {
+            let query = |index: &EndpointIndex| index.of_network(NetworkId(id)).cloned().collect();
+            store.try_query_endpoints(query)
+        };
+        assert_eq!(of_network(1), Some(vec![endpoint(1, "db", 3)]));
+        assert_eq!(of_network(2), Some(vec![]));
         assert_eq!((named(&store, "web"), at(&store, 2)), (None, None));
         store.clear().unwrap();
+        assert_eq!(of_network(1), None);
         assert_eq!(named(&store, "db"), None);
         store.put_endpoint(&endpoint(3, "db", 3)).unwrap();
         drop(store);
@@ -255,12 +225,14 @@ mod tests {
     }
 
     fn named(store: &Store, name: &str) -> Option<u128> {
-        let found = store.endpoint_named(NetworkId(1), &Name::new(name).unwrap());
+        let name = Name::new(name).unwrap();
+        let found = store.query_endpoints(|index| index.named(NetworkId(1), &name).next().cloned());
         found.unwrap().map(|found| found.record.id.0)
     }
 
     fn at(store: &Store, last: u8) -> Option<u128> {
-        let found = store.endpoint_at(NetworkId(1), [10, 0, 0, last].into());
+        let found =
+            store.query_endpoints(|index| index.at(NetworkId(1), [10, 0, 0, last].into()).cloned());
         found.unwrap().map(|found| found.record.id.0)
     }
 

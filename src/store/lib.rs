@@ -38,6 +38,7 @@ use crate::core::{
     wire::codec,
 };
 
+pub use endpoints::EndpointIndex;
 pub use engine::{FormerAddress, StoredSandbox};
 pub use error::StorageFault;
 pub use error::StoreError;
