@@ -45,6 +45,8 @@ struct Objects {
     links: BTreeMap<u32, LinkState>,
     tunnels: BTreeMap<Vni, u32>,
     entries: BTreeSet<Object>,
+    /// Entries that this program has deleted, until the notification arrives. They may exist again by then.
+    deleted: BTreeSet<Object>,
     /// Objects whose last notification differs from the expected state.
     differing: BTreeSet<Object>,
 }
@@ -61,7 +63,7 @@ impl Expected {
             links,
             tunnels,
             entries,
-            differing: BTreeSet::new(),
+            ..Objects::default()
         };
     }
 
@@ -100,7 +102,10 @@ impl Expected {
 
     /// Removes a forwarding or neighbour entry before it is deleted.
     pub(super) fn remove(&self, entry: &Object) {
-        self.lock().entries.remove(entry);
+        let mut objects = self.lock();
+        if objects.entries.remove(entry) {
+            objects.deleted.insert(*entry);
+        }
     }
 
     /// Returns the index of a VXLAN interface.
@@ -152,7 +157,7 @@ impl Expected {
 
 impl Objects {
     /// Returns the object that a notification is about, and whether it differs from the expected state.
-    fn compare(&self, message: &RouteNetlinkMessage) -> Option<(Object, bool)> {
+    fn compare(&mut self, message: &RouteNetlinkMessage) -> Option<(Object, bool)> {
         if let RouteNetlinkMessage::NewLink(message) = message {
             let found = link::read(message.clone());
             let expected = self.links.get(&found.index)?;
@@ -168,12 +173,10 @@ impl Objects {
             let index = message.header.index;
             return Some((Object::Addresses(index), self.links.contains_key(&index)));
         }
-        if let RouteNetlinkMessage::NewNeighbour(message) = message {
-            return Some((entry(message)?, false));
-        }
         if let RouteNetlinkMessage::DelNeighbour(message) = message {
             let entry = entry(message)?;
-            return Some((entry, self.entries.contains(&entry)));
+            let is_own = self.deleted.remove(&entry);
+            return Some((entry, !is_own && self.entries.contains(&entry)));
         }
         None
     }
@@ -253,6 +256,20 @@ mod tests {
         expected.replace(BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         assert!(!expected.differs());
         assert!(!expected.handle(&gone));
+    }
+
+    #[test]
+    fn late_notification_of_an_own_deletion_is_ignored_once() {
+        let expected = Expected::default();
+        let entry = Object::Neighbour(2, IpAddr::from([10, 0, 0, 2]));
+        let gone = RouteNetlinkMessage::DelNeighbour(neighbour::message(2, [10, 0, 0, 2].into()));
+        expected.add(entry);
+
+        expected.remove(&entry);
+        expected.add(entry);
+
+        assert!(!expected.handle(&gone));
+        assert!(expected.handle(&gone));
     }
 
     fn link(index: u32, flags: LinkFlags) -> RouteNetlinkMessage {

@@ -24,7 +24,7 @@ const BATCH: usize = 64;
 /// Alignment of requests in bytes (`NLMSG_ALIGNTO`).
 const ALIGNMENT: usize = 4;
 /// Maximum length of the kernel's responses.
-const RESPONSE_MAX: usize = 32 * 1024;
+pub(super) const RESPONSE_MAX: usize = 32 * 1024;
 
 /// A connection to the kernel for one network namespace.
 pub(super) struct Netlink(Mutex<Connection>);
