@@ -10,8 +10,8 @@ use weft::core::model::EndpointId;
 
 use crate::WEFT;
 
-/// Numbers of endpoints that are compared.
-const SIZES: [usize; 2] = [10, 1_000];
+/// Number of endpoints of the small network.
+const FEW: usize = 10;
 /// Number of endpoints that are created while the operations are counted.
 const CHANGES: usize = 30;
 /// Number of measurements. On a busy machine, some contain more periodic work than others.
@@ -22,6 +22,16 @@ const RECEIVED_AFTER: Duration = Duration::from_millis(500);
 #[tokio::test(flavor = "multi_thread")]
 async fn system_calls_for_a_new_endpoint_do_not_depend_on_the_number_of_endpoints()
 -> anyhow::Result<()> {
+    compare([FEW, 1_000]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; .ci/release runs it"]
+async fn system_calls_are_the_same_with_ten_thousand_endpoints() -> anyhow::Result<()> {
+    compare([FEW, 10_000]).await
+}
+
+async fn compare(sizes: [usize; 2]) -> anyhow::Result<()> {
     let Some(underlay) = Underlay::make(2)? else {
         return Ok(());
     };
@@ -40,7 +50,7 @@ async fn system_calls_for_a_new_endpoint_do_not_depend_on_the_number_of_endpoint
 
     let mut created = 0;
     let mut costs = Vec::new();
-    for size in SIZES {
+    for size in sizes {
         let last = create(&cluster, &mut created, size).await?;
         cluster.until_peer(&[1], "app", last, true).await?;
         let mut least: Option<[SystemCalls; 2]> = None;
@@ -57,7 +67,7 @@ async fn system_calls_for_a_new_endpoint_do_not_depend_on_the_number_of_endpoint
         assert!(
             !has_grown,
             "{few:?} with {} endpoints, {many:?} with {}",
-            SIZES[0], SIZES[1]
+            sizes[0], sizes[1]
         );
     }
     cluster.end().await
