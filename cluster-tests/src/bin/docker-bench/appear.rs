@@ -8,7 +8,6 @@ use tokio::time::Instant;
 
 use crate::{
     Args,
-    joins::PluginClient,
     net::{self, LOCAL, SWARM, WEFT},
     probe::Probe,
     report::{Goal, Line, Of, Report, Spread},
@@ -21,10 +20,10 @@ const GONE_MAX: f64 = 100.0;
 const SILENT_MAX: f64 = 90.0;
 /// Maximum difference to the response time on a local bridge, in milliseconds.
 const BEHIND_LOCAL: f64 = 20.0;
-/// Maximum difference of the response time on a host with many other endpoints, or with encryption, in milliseconds.
+/// Maximum difference of the response time on a host with many other containers, or with encryption, in milliseconds.
 const BEHIND_EMPTY: f64 = 5.0;
-/// How often the other endpoints are created and removed.
-const PASSES: usize = 2;
+/// The bridge network to which Docker connects all containers of a Weft network.
+const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The name of the encrypted network.
 const ENCRYPTED: &str = "encrypted";
 
@@ -49,22 +48,9 @@ pub(crate) async fn measure(
     rounds: usize,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let mut systems = [(WEFT, 0), (SWARM, 0), (LOCAL, 1)].map(|(network, at)| System {
-        network,
-        at,
-        times: Default::default(),
-    });
-    for system in &systems {
-        net::until_run(&hosts[1], system.network, &watcher(system.network)).await?;
-    }
-    for round in 0..rounds {
-        for system in &mut systems {
-            system.round(hosts, round).await?;
-        }
-    }
-    for system in &systems {
-        net::remove(&hosts[1], &watcher(system.network)).await?;
-    }
+    let mut systems =
+        [(WEFT, 0), (SWARM, 0), (LOCAL, 1)].map(|(network, at)| System::new(network, at));
+    take_turns(hosts, &mut systems, rounds).await?;
     for (at, what) in WHAT.iter().enumerate() {
         let [weft, swarm, beside] = systems
             .each_ref()
@@ -89,44 +75,54 @@ pub(crate) async fn measure(
     Ok(())
 }
 
-/// Measures the same on a host with many other endpoints of the network, and without them as the reference.
+/// Measures the same on a host with many other containers of the network, and without them as the reference.
 pub(crate) async fn measure_among_others(
     hosts: &[EngineHost],
     args: &Args,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let system = || System {
-        network: WEFT,
-        at: 0,
-        times: Default::default(),
-    };
-    let (mut alone, mut among_others) = (system(), system());
     net::until_run(&hosts[1], WEFT, &watcher(WEFT)).await?;
     // The first container of a host also creates the interfaces of the network.
     net::until_run(&hosts[0], WEFT, "first").await?;
-    let plugin_client = PluginClient::open(&hosts[0], WEFT).await?;
-    for _ in 0..PASSES {
-        for round in 0..args.rounds {
-            alone.round(hosts, round).await?;
-        }
-        let mut others = Vec::new();
-        for number in 0..args.others {
-            let mut other = plugin_client.ask(number);
-            other.create_and_join().await?;
-            others.push(other);
-        }
-        for round in 0..args.rounds {
-            among_others.round(hosts, round).await?;
-        }
-        for mut other in others {
-            other.leave_and_delete().await?;
-        }
+    let (alone, bridge_alone) = beside_bridge(hosts, args.rounds).await?;
+    let others: Vec<String> = (0..args.others).map(|at| format!("other{at}")).collect();
+    for other in &others {
+        net::until_run(&hosts[0], WEFT, other).await?;
+    }
+    let (among_others, bridge) = beside_bridge(hosts, args.rounds).await?;
+    let condition = format!("{} other containers", args.others);
+    compare(&among_others, &alone, &condition, report);
+    report.add(Line {
+        what: format!("`docker run` returns in a bridge network, {condition}"),
+        unit: "ms",
+        weft: Spread::of_times(&bridge),
+        swarm: None,
+        beside: Spread::of_times(&bridge_alone),
+        goal: None,
+    });
+    for other in &others {
+        net::remove(&hosts[0], other).await?;
     }
     net::remove(&hosts[0], "first").await?;
     net::remove(&hosts[1], &watcher(WEFT)).await?;
-    let condition = format!("{} other endpoints", args.others);
-    compare(&among_others, &alone, &condition, report);
     Ok(())
+}
+
+/// Measures the Weft network, and in turn `docker run` in a bridge network with the same containers: the engine itself becomes
+/// slower with each container.
+async fn beside_bridge(
+    hosts: &[EngineHost],
+    rounds: usize,
+) -> anyhow::Result<(System, Vec<Duration>)> {
+    let (mut weft, mut bridge) = (System::new(WEFT, 0), Vec::new());
+    for round in 0..rounds {
+        weft.round(hosts, round).await?;
+        let begun = Instant::now();
+        net::until_run(&hosts[0], GATEWAY_BRIDGE, "bridged").await?;
+        bridge.push(begun.elapsed());
+        net::remove(&hosts[0], "bridged").await?;
+    }
+    Ok((weft, bridge))
 }
 
 /// Measures the same in an encrypted network, and in a plain one as the reference.
@@ -139,28 +135,33 @@ pub(crate) async fn measure_encrypted(
         .weft(&["network", "create", ENCRYPTED, "--encrypted"])
         .await?
         .done()?;
-    let mut systems = [ENCRYPTED, WEFT].map(|network| System {
-        network,
-        at: 0,
-        times: Default::default(),
-    });
-    for system in &systems {
-        net::until_run(&hosts[1], system.network, &watcher(system.network)).await?;
-    }
-    for round in 0..rounds {
-        for system in &mut systems {
-            system.round(hosts, round).await?;
-        }
-    }
-    for system in &systems {
-        net::remove(&hosts[1], &watcher(system.network)).await?;
-    }
+    let mut systems = [ENCRYPTED, WEFT].map(|network| System::new(network, 0));
+    take_turns(hosts, &mut systems, rounds).await?;
     compare(&systems[0], &systems[1], "encrypted", report);
     hosts[1]
         .weft(&["network", "rm", ENCRYPTED])
         .await?
         .done()
         .map(drop)
+}
+
+async fn take_turns(
+    hosts: &[EngineHost],
+    systems: &mut [System],
+    rounds: usize,
+) -> anyhow::Result<()> {
+    for system in &*systems {
+        net::until_run(&hosts[1], system.network, &watcher(system.network)).await?;
+    }
+    for round in 0..rounds {
+        for system in &mut *systems {
+            system.round(hosts, round).await?;
+        }
+    }
+    for system in &*systems {
+        net::remove(&hosts[1], &watcher(system.network)).await?;
+    }
+    Ok(())
 }
 
 fn compare(measured: &System, reference: &System, condition: &str, report: &mut Report) {
@@ -186,6 +187,14 @@ fn watcher(network: &str) -> String {
 }
 
 impl System {
+    fn new(network: &'static str, at: usize) -> Self {
+        Self {
+            network,
+            at,
+            times: Default::default(),
+        }
+    }
+
     async fn round(&mut self, hosts: &[EngineHost], round: usize) -> anyhow::Result<()> {
         let name = format!("c{round}-{}", self.network);
         let watcher = watcher(self.network);

@@ -48,7 +48,7 @@ struct Args {
     /// Number of endpoints that are created and joined through the plugin socket alone
     #[arg(long, default_value_t = 200)]
     joins: usize,
-    /// Number of other endpoints on the host of a new container
+    /// Number of other containers on the host of a new container
     #[arg(long, default_value_t = 500)]
     others: usize,
     /// Number of endpoints during the memory measurement

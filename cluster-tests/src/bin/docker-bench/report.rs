@@ -12,7 +12,7 @@ use serde::Serialize;
 pub(crate) enum Row {
     /// Creation and removal of a container, seen from another host
     Appear,
-    /// The same on a host with many other endpoints
+    /// The same on a host with many other containers
     Others,
     /// The same in an encrypted network
     Encrypted,
