@@ -114,11 +114,13 @@ fn truncated_response_that_skips_entries_is_detected() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
 fn missing_snapshot_below_floor_is_detected() {
     is_caught(Mutation::SkipSnapshot);
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
 fn ignored_order_of_owners_is_detected() {
     is_caught(Mutation::IgnoreOrder);
 }

@@ -157,6 +157,7 @@ fn crash_in_cluster_of_three_is_detected_within_2500_ms() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn all_nodes_detect_crash_milliseconds_after_the_first() {
     let (mut all, mut at_once) = (Vec::new(), 0);
     for seed in 0..9 {
@@ -210,6 +211,7 @@ fn single_node_sends_no_datagrams() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn packet_loss_does_not_mark_healthy_nodes_down() {
     for loss in [0.0, 0.1, 0.3, 0.5] {
         let mut network = Network::with_nodes(16, 7);

@@ -113,6 +113,7 @@ fn isolated_node_restores_members_after_partition() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn healed_partition_of_any_size_reconnects_within_a_second() {
     for (nodes, apart) in [(2, 1), (3, 1), (5, 1), (5, 2), (16, 1), (16, 8)] {
         for seed in 0..8 {

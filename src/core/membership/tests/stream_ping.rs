@@ -26,6 +26,7 @@ fn stream_answer_prevents_suspicion_at_total_datagram_loss() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
 fn stream_pings_prevent_suspicions_at_50_percent_loss() {
     let suspected = [false, true].map(|streams| {
         let mut network = Network::with_nodes(16, 42);
