@@ -7,8 +7,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Default time limit. Only a failing test reaches it, so it is much longer than a slow machine needs.
 pub const DEADLINE: Duration = Duration::from_secs(60);
-/// Pause between two checks.
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Shortest and longest pause between two checks. Within these limits it is a tenth of the time since the first check, so that
+/// long waits leave the processors to other tests.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
 
 /// The result of one check.
 #[derive(Debug)]
@@ -44,7 +45,8 @@ pub async fn until_within<T>(
     what: &str,
     mut check: impl AsyncFnMut() -> anyhow::Result<Seen<T>>,
 ) -> anyhow::Result<T> {
-    let deadline = Instant::now() + within;
+    let start = Instant::now();
+    let deadline = start + within;
     let mut last = "no result".to_owned();
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -57,6 +59,6 @@ pub async fn until_within<T>(
         if Instant::now() >= deadline {
             bail!("timeout after {within:?} while waiting for: {what}; last state: {last}");
         }
-        sleep(CHECK_INTERVAL).await;
+        sleep((start.elapsed() / 10).clamp(PAUSE.0, PAUSE.1)).await;
     }
 }

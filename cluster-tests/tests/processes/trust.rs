@@ -116,7 +116,7 @@ async fn leader_rotates_keys_at_the_configured_interval() -> anyhow::Result<()> 
 
 #[tokio::test]
 async fn next_leader_continues_an_interrupted_key_rotation() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_set(WEFT, 4, &[("WEFT_KEY_ROTATION", "5m")]).await?;
+    let mut cluster = Cluster::start_set(WEFT, 4, &[("WEFT_KEY_ROTATION", "150s")]).await?;
     let leader = cluster.until_led().await?;
     let slow = voterless(&cluster).await?;
     let next = (0..4).find(|at| ![leader, slow].contains(at)).unwrap_or(0);
