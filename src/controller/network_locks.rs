@@ -36,6 +36,14 @@ impl NetworkLocks {
         Some(leases.lock_owned().await)
     }
 
+    /// Returns whether other operations wait for the lock that the caller holds.
+    pub(super) fn has_waiters(&self, network: NetworkId) -> bool {
+        // The map, the holder and each waiting task have one reference.
+        self.leases()
+            .get(&network)
+            .is_some_and(|leases| Arc::strong_count(leases) > 2)
+    }
+
     /// Deletes the state of a removed network.
     pub(super) fn forget(&self, network: NetworkId) {
         self.leases().remove(&network);

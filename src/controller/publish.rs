@@ -103,7 +103,9 @@ impl EntryPublisher {
             let place = (network, entry.table.clone(), entry.key.clone());
             self.context.removals.cancel(&place);
         }
-        Ok(self.context.parts.handle.put_all(network, entries).await?)
+        let more_follow = self.context.locks.has_waiters(network);
+        let handle = &self.context.parts.handle;
+        Ok(handle.put_all(network, entries, more_follow).await?)
     }
 
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.

@@ -26,6 +26,7 @@ use super::{
     waiting_reads::{Source, WaitingReads},
 };
 use crate::core::{
+    model::Instant,
     netdb::{BarrierId, BarrierResult, CallId},
     node::{Node, NodeConfig, NodeEvent},
 };
@@ -34,6 +35,8 @@ use crate::core::{
 const COMMANDS_MAX: usize = 1024;
 /// Maximum number of commands or datagrams to handle before the output is sent, so that changes share datagrams.
 const BATCH: usize = 128;
+/// Maximum time that datagrams wait for announced writes. Each receiver then verifies one signature for all of them.
+const DEFER_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent stream requests. Further ones stay in the node's queue.
 const CALLS_MAX: usize = 32;
 /// Timeout of a stream request.
@@ -60,6 +63,8 @@ pub(super) struct EventLoop {
     transitions: watch::Sender<u64>,
     synced: watch::Sender<SyncStates>,
     reads: WaitingReads,
+    /// No datagram is sent before this time, because more writes follow.
+    deferred_until: Option<Instant>,
     /// The callers that wait for each barrier. The network database limits their number.
     barriers: BTreeMap<BarrierId, oneshot::Sender<BarrierResult>>,
 }
@@ -78,6 +83,7 @@ impl EventLoop {
         let received = Arc::<AtomicU64>::default();
         let event_loop = Self {
             reads: WaitingReads::default(),
+            deferred_until: None,
             node,
             clock,
             socket: Arc::new(socket),
@@ -109,7 +115,12 @@ impl EventLoop {
         let mut buffer = vec![0; READ_MAX];
         loop {
             self.flush().await;
-            let deadline = self.node.poll_timeout().map(|at| self.clock.to_tokio(at));
+            let deadlines = self
+                .node
+                .poll_timeout()
+                .into_iter()
+                .chain(self.deferred_until);
+            let deadline = deadlines.min().map(|at| self.clock.to_tokio(at));
             let sleep = async {
                 match deadline {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -152,6 +163,14 @@ impl EventLoop {
         let now = self.clock.now();
         match command {
             Command::Do(f) => f(&mut self.node, now),
+            Command::Write(f) => {
+                f(&mut self.node, now);
+                self.deferred_until = None;
+            }
+            Command::WriteDeferred(f) => {
+                f(&mut self.node, now);
+                self.deferred_until.get_or_insert(now.instant + DEFER_MAX);
+            }
             Command::UpdateAttachments(f) => {
                 f(&mut self.node, now);
                 self.show_synced();
@@ -190,6 +209,8 @@ impl EventLoop {
         for _ in 0..BATCH {
             match self.socket.try_recv_from(buffer) {
                 Ok((len, from)) => {
+                    // Responses must not wait.
+                    self.deferred_until = None;
                     let before = self.accepted();
                     let taken = self.node.handle_datagram(self.clock.now(), &buffer[..len]);
                     if let Err(error) = taken {
@@ -230,7 +251,11 @@ impl EventLoop {
 
     /// Sends the pending output of the node and notifies waiting callers.
     async fn flush(&mut self) {
-        while let Some(transmit) = self.node.poll_transmit() {
+        self.deferred_until
+            .take_if(|until| *until <= self.clock.now().instant);
+        while self.deferred_until.is_none()
+            && let Some(transmit) = self.node.poll_transmit()
+        {
             if let Err(error) = self.socket.send_to(&transmit.datagram, transmit.to).await {
                 tracing::trace!(to = %transmit.to, %error, "datagram not sent");
             }

@@ -29,6 +29,10 @@ pub(super) type Task = Box<dyn FnOnce(&mut Node, Now) + Send>;
 pub(super) enum Command {
     /// A query or a change.
     Do(Task),
+    /// A write that is sent now, together with deferred ones.
+    Write(Task),
+    /// A write whose datagrams wait a moment for the next write.
+    WriteDeferred(Task),
     /// A change of the attached networks. Subscribers to the synchronisation states are notified.
     UpdateAttachments(Task),
     /// Waits for changes.
@@ -126,12 +130,19 @@ impl Handle {
     }
 
     /// Creates or replaces entries of this node in this order, up to the first error. They share datagrams and one signature.
+    /// With `more_follow`, they also share them with the next calls within 10 ms.
     pub async fn put_all(
         &self,
         network: NetworkId,
         entries: Vec<TableEntry>,
+        more_follow: bool,
     ) -> Result<(), PutError> {
-        let written = self.ask(move |node, now| {
+        let command = if more_follow {
+            Command::WriteDeferred
+        } else {
+            Command::Write
+        };
+        let written = self.order(command, move |node, now| {
             entries
                 .iter()
                 .try_for_each(|TableEntry { table, key, value }| {

@@ -9,7 +9,7 @@ use super::rig::{Node, Rig, Spy, key, name};
 use crate::{
     controller::{EndpointState, Setup},
     core::{
-        model::{NetworkId, NetworkRecord, NodeId, TableName, Value},
+        model::{NetworkId, NetworkRecord, NodeId, TableEntry, TableName, Value},
         netdb::{PutMode, SyncState},
         watch::WatchFilter,
     },
@@ -40,6 +40,32 @@ async fn confirmed_leave_is_visible_on_all_nodes() {
     let there = b.controller.endpoints.list(Some("app")).await.unwrap();
     assert_eq!(there, []);
     assert_eq!(spy.called("leave"), 1);
+}
+
+#[tokio::test]
+async fn deferred_entries_are_sent_later_even_if_no_write_follows() {
+    let disks = (tempdir().unwrap(), tempdir().unwrap());
+    let (a, b, network) = two(&disks, &Spy::new().0).await;
+    let handle = &a.controller.context.parts.handle;
+    let sent = async || handle.status().await.unwrap().stats.datagrams_sent;
+    let mut deferred = 0;
+
+    for count in 1..=10 {
+        let entry = TableEntry {
+            table: TableName::new("t").unwrap(),
+            key: key(&count.to_string()),
+            value: Value::new(&b"v"[..]).unwrap(),
+        };
+        // Longer than the announcements of the previous entry take.
+        tokio::time::sleep(2 * SHORT).await;
+        let before = sent().await;
+        handle.put_all(network.id, vec![entry], true).await.unwrap();
+        deferred += usize::from(sent().await == before);
+        b.until(network.id, "t", |entries| entries == count).await;
+    }
+
+    // A received datagram or a busy machine ends the wait.
+    assert!(deferred >= 3, "{deferred}");
 }
 
 #[tokio::test]
