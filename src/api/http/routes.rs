@@ -46,7 +46,8 @@ const ENTRY: &str = "/networks/{network}/tables/{table}/entries";
 /// State of the handlers.
 #[derive(Clone)]
 pub(super) struct Api {
-    pub(super) controller: Controller,
+    /// Shared, because each request clones the state several times.
+    pub(super) controller: Arc<Controller>,
     tls: Tls,
     dns: Option<SocketAddr>,
     watchers: Arc<Semaphore>,
@@ -118,7 +119,7 @@ pub(super) fn table() -> Routes {
 
 impl FromRef<Api> for Controller {
     fn from_ref(api: &Api) -> Self {
-        api.controller.clone()
+        Self::clone(&api.controller)
     }
 }
 
@@ -132,7 +133,7 @@ impl Api {
         stop: CancellationToken,
     ) -> Self {
         Self {
-            controller,
+            controller: Arc::new(controller),
             tls,
             dns,
             watchers: Arc::new(Semaphore::new(WATCHERS_MAX)),
