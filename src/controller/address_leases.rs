@@ -5,7 +5,6 @@
 use std::{net::IpAddr, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::MissedTickBehavior;
 
 use super::{Context, ControllerError, MemberDirectory};
 use crate::{
@@ -17,7 +16,7 @@ use crate::{
         ipam::AddressError,
         model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
     },
-    runtime::Stopped,
+    runtime::{Stopped, clock::next_tick},
     store::FormerAddress,
 };
 
@@ -250,10 +249,8 @@ impl AddressLeases {
     /// Returns unused leases when all nodes know of the removed endpoints: single addresses, and blocks after the cool-down of
     /// their addresses.
     pub(super) async fn return_leases(self) -> Result<(), Stopped> {
-        let mut ticks = tokio::time::interval(RETURN_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            next_tick(RETURN_EVERY).await;
             for network in self.context.locks.networks() {
                 self.return_leases_of(network).await?;
             }

@@ -35,7 +35,7 @@ use crate::{
         },
     },
     runtime::{
-        Stopped,
+        Stopped, clock,
         trust::{CaSigned, Statement, Token, digest},
     },
 };
@@ -232,7 +232,7 @@ impl AuthorityRotation {
             let Some(agreed) = under_way else {
                 change = None;
                 self.lacking.send_replace(BTreeSet::new());
-                sleep(CHECK_INTERVAL).await;
+                clock::next_tick(CHECK_INTERVAL).await;
                 continue;
             };
             let life = self.context.parts.lifetimes.certificate;

@@ -401,7 +401,7 @@ impl DatagramKeys {
     pub(super) async fn ask_for_keys(self) -> Result<(), Stopped> {
         let (mut seen, mut pause) = (0, LACK_EVERY);
         loop {
-            sleep(pause).await;
+            clock::next_tick(pause).await;
             let status = self.context.parts.handle.status().await?;
             let not_ca_signed = status
                 .stats

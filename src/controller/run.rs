@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bincode::{Decode, Encode};
 use futures_util::FutureExt;
-use tokio::{sync::mpsc, task::JoinSet, time::MissedTickBehavior};
+use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -22,7 +22,7 @@ use crate::{
         wire::codec,
     },
     raft::{ClusterLogUpdate, Leadership, RaftHint},
-    runtime::{PutError, Stopped, WatchEvent},
+    runtime::{PutError, Stopped, WatchEvent, clock::next_tick},
     store::StoredEndpoint,
 };
 
@@ -256,7 +256,7 @@ impl Controller {
                 false => FIRST_RETRY,
             };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = next_tick(pause) => {}
                 changed = leadership.changed() => if changed.is_err() {
                     return Ok(());
                 },
@@ -291,18 +291,12 @@ impl Controller {
     }
 
     async fn report_members(self) -> Result<(), Stopped> {
-        let mut ticks = tokio::time::interval(MEMBERS_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut changed = self.context.parts.handle.members_changed();
         let mut revision = self.context.parts.handle.revision();
         revision.mark_changed();
         let (mut labels, mut published, mut versions) =
             (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                seen = changed.changed() => seen.map_err(|_closed| Stopped)?,
-            }
             let members = self.context.parts.handle.members().await?;
             let alive = members.iter().filter(|member| member.state.is_alive());
             let alive: Vec<NodeId> = alive.map(|member| member.node).collect();
@@ -325,6 +319,10 @@ impl Controller {
                 versions.entry(voter).or_insert(OLDEST_ACTIONS);
             }
             raft.set_versions(versions.clone());
+            tokio::select! {
+                () = next_tick(MEMBERS_EVERY) => {}
+                seen = changed.changed() => seen.map_err(|_closed| Stopped)?,
+            }
         }
     }
 }

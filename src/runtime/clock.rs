@@ -1,6 +1,9 @@
 //! The only module that reads clocks and asks the operating system for random numbers.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    sync::LazyLock,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use rand::{
     SeedableRng, TryRng,
@@ -60,4 +63,12 @@ pub fn seed() -> u64 {
 /// Returns a cryptographically secure generator, seeded by the operating system.
 pub fn entropy() -> StdRng {
     StdRng::try_from_rng(&mut SysRng).expect("the kernel provides random numbers after boot")
+}
+
+/// Sleeps until the next multiple of `period`. Tasks that poll this way wake up the process together, not one after the other.
+pub async fn next_tick(period: Duration) {
+    static START: LazyLock<tokio::time::Instant> = LazyLock::new(tokio::time::Instant::now);
+    let (start, now) = (*START, tokio::time::Instant::now());
+    let passed = (now - start).as_nanos() % period.as_nanos().max(1);
+    tokio::time::sleep_until(now + (period - Duration::from_nanos_u128(passed))).await;
 }

@@ -6,15 +6,13 @@ use std::{
 };
 
 use ipnet::IpNet;
+use nix::net::if_::if_indextoname;
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType},
 };
 
-use super::{
-    link,
-    netlink::{Netlink, refused},
-};
+use super::netlink::{Netlink, refused};
 use crate::{DataplaneError, core::model::Prefix};
 
 /// A route of the host.
@@ -33,8 +31,7 @@ pub struct HostRoute {
 /// VPNs and containers use tables other than `main`, which `/proc/net/route` does not show.
 pub async fn host_routes() -> Result<Vec<HostRoute>, DataplaneError> {
     let netlink = Netlink::open().map_err(refused("open a netlink socket"))?;
-    let links = link::list(&netlink).await?.into_iter();
-    let interfaces = links.map(|link| (link.index, link.name)).collect();
+    let mut interfaces = BTreeMap::new();
     let mut routes = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut asked = RouteMessage::default();
@@ -42,7 +39,7 @@ pub async fn host_routes() -> Result<Vec<HostRoute>, DataplaneError> {
         let asked = RouteNetlinkMessage::GetRoute(asked);
         let listed = netlink.list("list routes", asked, |part| {
             if let RouteNetlinkMessage::NewRoute(route) = part {
-                routes.extend(read(&route, &interfaces));
+                routes.extend(read(&route, &mut interfaces));
             }
         });
         listed.await?;
@@ -50,7 +47,8 @@ pub async fn host_routes() -> Result<Vec<HostRoute>, DataplaneError> {
     Ok(routes)
 }
 
-fn read(route: &RouteMessage, interfaces: &BTreeMap<u32, String>) -> Option<HostRoute> {
+/// Decodes a route. `interfaces` caches names by index: a list of all links is expensive on a host with many containers.
+fn read(route: &RouteMessage, interfaces: &mut BTreeMap<u32, Option<String>>) -> Option<HostRoute> {
     let is_unicast = matches!(
         route.header.kind,
         RouteType::Unicast
@@ -68,7 +66,14 @@ fn read(route: &RouteMessage, interfaces: &BTreeMap<u32, String>) -> Option<Host
         if let RouteAttribute::Destination(address) = attribute {
             destination = ip(address);
         } else if let RouteAttribute::Oif(index) = attribute {
-            interface = interfaces.get(index).cloned();
+            let name = || {
+                if_indextoname(*index)
+                    .ok()?
+                    .into_string()
+                    .ok()
+                    .filter(|name| !name.is_empty())
+            };
+            interface.clone_from(interfaces.entry(*index).or_insert_with(name));
         } else if let RouteAttribute::Gateway(_) | RouteAttribute::Via(_) = attribute {
             has_gateway = true;
         }
