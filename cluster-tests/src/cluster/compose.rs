@@ -75,8 +75,11 @@ impl Docker {
     }
 
     /// Builds an image. If Docker is mandatory, it contains the static release binary, as users get it. Otherwise it
-    /// contains `program` with its libraries, which saves several minutes.
+    /// contains `program` with its libraries, which saves several minutes. `WEFT_TEST_IMAGE` names an image to use instead.
     async fn build(&self, program: &Path, tag: &str) -> anyhow::Result<()> {
+        if let Ok(image) = std::env::var("WEFT_TEST_IMAGE") {
+            return docker(&["tag", &image, tag]).await.map(drop);
+        }
         let root = root();
         let made;
         let context = if self.must {
