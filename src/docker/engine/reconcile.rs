@@ -61,7 +61,8 @@ impl Follower {
                 all &= self.remove_if_gone(engines, *network, &listed).await;
             }
         }
-        self.release_unused(&in_use).await?;
+        // Other endpoints may wait for the names of the removed ones.
+        all &= self.release_unused(&in_use).await? == 0;
         self.check_swarm(&listed, &wanted).await?;
         Ok(all)
     }
@@ -247,10 +248,11 @@ impl Follower {
         }
     }
 
-    /// Releases addresses and endpoints that the engine no longer has.
-    async fn release_unused(&mut self, in_use: &InUse) -> Result<(), EngineError> {
+    /// Releases addresses and endpoints that the engine no longer has, and returns their number.
+    async fn release_unused(&mut self, in_use: &InUse) -> Result<usize, EngineError> {
         let reserved = self.controller.engine.reserved().await?;
-        for unused in self.unused.update(reserved, in_use, Instant::now()) {
+        let released = self.unused.update(reserved, in_use, Instant::now());
+        for unused in &released {
             if let Some(endpoint) = unused.endpoint {
                 self.controller
                     .engine
@@ -264,7 +266,7 @@ impl Follower {
             let (network, address) = (unused.network, unused.address);
             tracing::info!(%network, %address, "address released: no container has it");
         }
-        Ok(())
+        Ok(released.len())
     }
 }
 
