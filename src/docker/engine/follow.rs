@@ -109,7 +109,11 @@ impl Follower {
                 },
                 // The channel cannot close: this struct has the controller.
                 _ = setups.changed() => Extent::All,
-                networks = self.changes.changed() => Extent::Networks(networks),
+                mut changed = self.changes.changed() => {
+                    // The engine lists all containers of a network, so it is asked only for endpoints without a name.
+                    changed.retain(|_, only| only.is_none_or(|only| !self.named.contains_key(&only)));
+                    Extent::Networks(changed.into_keys().collect())
+                }
                 changed = self.containers.inspected(&client) => match changed {
                     Some(container) => Extent::Container(container),
                     None => Extent::Networks(BTreeSet::new()),

@@ -1,6 +1,9 @@
 //! Types of the engine's API. Unknown fields are ignored, and `null` is the default value.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -170,6 +173,31 @@ impl Container {
         let all = listed.chain([&self.config.hostname]);
         all.map(String::as_str).filter(|name| !name.is_empty())
     }
+
+    /// Returns its aliases by network, without the beginning of its `id`, which the engine adds at the start.
+    pub(super) fn all_aliases(&self, id: &str) -> BTreeMap<&str, BTreeSet<String>> {
+        let networks = self
+            .network_settings
+            .networks
+            .iter()
+            .map(|(given, attachment)| {
+                // An abbreviated id matches its network only after the start.
+                let id_or_name = if attachment.network.starts_with(given) {
+                    &attachment.network
+                } else {
+                    given
+                };
+                let network = Network {
+                    id: id_or_name.clone(),
+                    ..Network::default()
+                };
+                let aliases = self
+                    .aliases(&network)
+                    .filter(|alias| !id.starts_with(alias));
+                (id_or_name.as_str(), aliases.map(str::to_owned).collect())
+            });
+        networks.collect()
+    }
 }
 
 /// An event of the engine.
@@ -238,7 +266,7 @@ mod tests {
         let names = |document: serde_json::Value| {
             let container: Container = from_value(document).unwrap();
             let names = container.aliases(&network).map(str::to_owned);
-            names.collect::<std::collections::BTreeSet<String>>()
+            names.collect::<BTreeSet<String>>()
         };
 
         // `docker run --hostname db1 --network-alias db` with 20.10 and 26.1.
@@ -251,11 +279,26 @@ mod tests {
             "NetworkSettings": {"Networks": {"app": {"NetworkID": "n1", "Aliases": ["db"], "DNSNames": null}}},
         });
 
-        let has = |names: &std::collections::BTreeSet<String>| {
-            ["db", "db1"].iter().all(|name| names.contains(*name))
-        };
+        let has = |names: &BTreeSet<String>| ["db", "db1"].iter().all(|name| names.contains(*name));
         assert!(has(&names(old)));
         assert!(has(&names(new)));
+    }
+
+    #[test]
+    fn start_changes_the_aliases_only_for_an_abbreviated_network_id() {
+        let container = |network: &str, id: &str, aliases: &[&str]| {
+            let networks = json!({network: {"NetworkID": id, "Aliases": aliases}});
+            from_value::<Container>(json!({"NetworkSettings": {"Networks": networks}})).unwrap()
+        };
+        let changes = |network, alias| {
+            let created = container(network, "", &["db"]);
+            let started = container(network, "f00d", &[alias, "0a1b"]);
+            created.all_aliases("0a1b2c") != started.all_aliases("0a1b2c")
+        };
+
+        assert!(!changes("app", "db"));
+        assert!(changes("app", "cache"));
+        assert!(changes("f0", "db"));
     }
 
     #[test]

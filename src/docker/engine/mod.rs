@@ -38,11 +38,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::starting::ASKED_MAX;
-use self::{addresses::Addresses, dns_probe::DnsProbe, follow::Follower, names::Containers};
+use self::{
+    addresses::Addresses, dns_probe::DnsProbe, events::Place, follow::Follower, names::Containers,
+};
 pub use self::{starting::Starting, withdraw::withdraw};
 use crate::{
     controller::{Controller, ControllerError, EngineView},
-    core::model::{EndpointId, IdError},
+    core::model::{EndpointId, IdError, NetworkId},
     dns::Clients,
     plugin::{Address, CallError, Client},
     runtime::Backoff,
@@ -73,26 +75,28 @@ pub(crate) enum EngineError {
     Controller(#[from] ControllerError),
 }
 
-/// Notifies the loop of plugin calls that concern a network of the engine.
+/// Notifies the loop of endpoints that the engine has created or joined.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeNotifier {
-    /// Ids of changed networks, at most one for each network of the engine.
-    networks: Arc<watch::Sender<BTreeSet<String>>>,
+    /// The changed endpoint by the engine's id of its network; `None` for several endpoints.
+    networks: Arc<watch::Sender<BTreeMap<String, Option<Place>>>>,
 }
 
 impl ChangeNotifier {
-    /// Marks a network as changed, by the engine's id.
-    pub fn notify(&self, network: String) {
-        self.networks
-            .send_if_modified(|changed| changed.insert(network));
+    /// Marks an endpoint as changed. `network` is the engine's id.
+    pub fn notify(&self, network: String, endpoint: (NetworkId, EndpointId)) {
+        self.networks.send_modify(|changed| {
+            let only = changed.entry(network).or_insert(Some(endpoint));
+            only.take_if(|other| *other != endpoint);
+        });
     }
 
-    /// Waits for changed networks and takes them.
-    async fn changed(&self) -> BTreeSet<String> {
+    /// Waits for changes and takes them.
+    async fn changed(&self) -> BTreeMap<String, Option<Place>> {
         let mut networks = self.networks.subscribe();
         // The channel cannot close: `self` has the sender.
         let _ = networks.wait_for(|changed| !changed.is_empty()).await;
-        self.networks.send_replace(BTreeSet::new())
+        self.networks.send_replace(BTreeMap::new())
     }
 }
 

@@ -105,7 +105,7 @@ impl Containers {
         }
     }
 
-    /// Waits for the next result; forever if no inspection is in progress. Returns the container if it has changed.
+    /// Waits for the next result; forever if no inspection is in progress. Returns the container if its aliases have changed.
     pub(super) async fn inspected(&mut self, client: &Client) -> Option<String> {
         let Some(result) = self.inspections.join_next().await else {
             return std::future::pending().await;
@@ -114,8 +114,11 @@ impl Containers {
         if let Some(next) = self.waiting.pop() {
             self.inspect(client, &next);
         }
-        let before = self.known.insert(id.clone(), container).flatten();
-        (self.known.get(&id) != Some(&before)).then_some(id)
+        let before = self.known.get(&id).and_then(Option::as_ref);
+        let [before, now] = [before, container.as_ref()].map(|known| Some(known?.all_aliases(&id)));
+        let has_changed = before != now;
+        self.known.insert(id.clone(), container);
+        has_changed.then_some(id)
     }
 
     /// Removes a container that no longer exists.

@@ -38,7 +38,7 @@ struct PluginState {
 
 /// Serves the plugin socket until `stop`, then completes current calls within a time limit and removes the socket.
 ///
-/// `changes` is notified of each call that concerns a network of the engine. `starting` finds the containers that the engine is
+/// `changes` is notified of each endpoint that is created or joined. `starting` finds the containers that the engine is
 /// starting.
 pub async fn serve(
     server: UnixServer,

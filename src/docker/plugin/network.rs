@@ -244,7 +244,6 @@ async fn create_network(
         .put_network(&request.network_id, network.id)
         .await?;
     tracing::info!(network = %network.name, engine = request.network_id, "network created in Docker");
-    state.changes.notify(request.network_id);
     Ok(Answer(Empty {}))
 }
 
@@ -298,7 +297,9 @@ async fn create_endpoint(
     let network = known_network(&state, &docker_network).await?;
     let has_mac = request.mac.is_some();
     let created = state.controller.engine.create(network, request).await?;
-    state.changes.notify(docker_network);
+    state
+        .changes
+        .notify(docker_network, (network, created.record.id));
     let answer = CreatedInterface {
         mac_address: (!has_mac).then(|| created.record.mac.to_string()),
     };
@@ -343,7 +344,7 @@ async fn join(
         state.controller.engine.leave(network, endpoint).await?;
         return Err(PluginCallError::NoInterface);
     };
-    state.changes.notify(docker_network);
+    state.changes.notify(docker_network, (network, endpoint));
     Ok(Answer(answer))
 }
 
