@@ -311,11 +311,8 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     let address = served.address(&served.pool().await, "").await.unwrap();
     served.make_in(&network, &address, "").await.unwrap();
     engine.run(&network, ENDPOINT, ("web", "www"));
-    // The node reads the container's name after the next call, or at its regular interval.
-    served
-        .call("NetworkDriver.CreateNetwork", &made)
-        .await
-        .unwrap();
+    // The node reads the container's name after the next call for the endpoint, or at its regular interval.
+    served.make_in(&network, &address, "").await.unwrap();
 
     let is_web = async || {
         let endpoints = client.endpoints(Some("app")).await.unwrap();
