@@ -58,6 +58,9 @@ const VOLATILE: [&str; 9] = [
     "weft.sock",
     "weft.sock.lock",
 ];
+/// Replaces the machine's boot id in the mount namespace of a host.
+const NEW_BOOT_ID: &str = "cat /proc/sys/kernel/random/uuid >run/boot_id
+    mount --bind run/boot_id /proc/sys/kernel/random/boot_id";
 
 /// Hosts with Docker engines. A successful test calls [`Self::end`]; otherwise the logs are printed on drop.
 #[derive(Debug)]
@@ -182,7 +185,7 @@ impl Engines {
     }
 
     /// Switches a host off, as in a power failure: ends all its processes, and removes its links, namespaces and the files in
-    /// `/run`. Then connects it to the others again, without an engine and a daemon.
+    /// `/run`. Then connects it to the others again, with a new boot id, and without an engine and a daemon.
     pub async fn reboot(&mut self, at: usize) -> anyhow::Result<()> {
         let host = &mut self.hosts[at];
         host.end_processes().await?;
@@ -196,7 +199,7 @@ impl Engines {
         }
         host.namespace = connect(&self.underlay, host.number, &host.address).await?;
         host.mounts = keep_mounts(&host.namespace, &host.directory, &host.program)?;
-        Ok(())
+        host.shell(NEW_BOOT_ID, &[]).await.map(drop)
     }
 
     /// Returns the hosts.
@@ -510,34 +513,6 @@ impl EngineHost {
             // Its containerd also terminates. If no init process reaps it, the next engine would wait for this process id
             // until a timeout.
             fs::remove_file(self.directory.join("exec/containerd/containerd.pid"))?;
-        }
-        Ok(())
-    }
-
-    /// Ends the daemon, the engine and its containers as a power failure of the host would, and removes what a host keeps in memory:
-    /// the network namespaces of containers and of the daemon.
-    pub async fn lose_power(&mut self) -> anyhow::Result<()> {
-        let listed = self.docker(&["ps", "--quiet"]).await?;
-        let mut pids = Vec::new();
-        for container in listed.done()?.lines() {
-            let pid = ["inspect", "--format", "{{.State.Pid}}", container];
-            pids.push(self.docker(&pid).await?.done()?.trim().parse()?);
-        }
-        self.kill_weft()?;
-        self.kill_engine()?;
-        for pid in pids {
-            kill(Pid::from_raw(pid), Signal::SIGKILL)?;
-        }
-        let script = format!(
-            "cd {} && for file in exec/netns/* netns/*; do umount -l $file; rm -rf $file; done",
-            self.directory.display()
-        );
-        let mut command = self.namespace.enter();
-        command.arg(self.mounts()).args(["sh", "-c", &script]);
-        run(command.into(), b"").await?;
-        // No process removes the sockets of a host that has no power; files in `/run` go with it.
-        for socket in ["plugins/weft.sock", "weft.sock"] {
-            let _ = fs::remove_file(self.directory.join(socket));
         }
         Ok(())
     }

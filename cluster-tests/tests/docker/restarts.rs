@@ -115,7 +115,7 @@ async fn first_host_that_boots_starts_its_containers(engines: &mut Engines) -> a
     let always = ["update", "--restart", "always", FIXED];
     first.docker(&always).await?.done()?;
     for at in 0..3 {
-        engines.host(at).lose_power().await?;
+        engines.reboot(at).await?;
     }
 
     let first = engines.host(0);
@@ -128,11 +128,10 @@ async fn first_host_that_boots_starts_its_containers(engines: &mut Engines) -> a
     first.until_engine().await?;
     for name in [FIXED, "kept", "other"] {
         until(&format!("{name} runs, without another host"), async || {
-            let running = ["inspect", "--format", "{{.State.Running}}", name];
-            let running = first.docker(&running).await?;
-            Ok(Seen::when(running.done()?.trim() == "true", || {
-                running.stdout.clone()
-            }))
+            let format = "{{.State.Status}} {{.State.Error}}";
+            let state = first.docker(&["inspect", "--format", format, name]).await?;
+            let is_running = state.done()?.starts_with("running");
+            Ok(Seen::when(is_running, || state.stdout.clone()))
         })
         .await?;
     }
