@@ -33,8 +33,11 @@ use crate::{
     store::Store,
 };
 
-/// Minimum interval between writes of the member list.
-const REMEMBER_EVERY: Duration = Duration::from_secs(5);
+/// Pause after a write of the member list, for each member in it, so that the written bytes per second do not grow with the
+/// cluster. A small cluster needs a short pause: after a power failure, the last changes may be its only valid addresses.
+const WRITE_PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
+/// Pause after a failed write of the member list.
+const WRITE_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Time limit for a response of a possible duplicate of this node, or of a seed.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of members that are asked for this node's address.
@@ -239,7 +242,7 @@ pub(super) fn store_address(store: &Store, node: NodeId, ip: IpAddr) -> Result<(
 /// Stores the member list after each change, and once more at the end.
 pub(super) async fn remember(handle: Handle, store: Store, stop: CancellationToken) {
     let mut changed = handle.members_changed();
-    let mut is_last = false;
+    let (log, mut is_last) = (RetryLog::default(), false);
     // The first list contains the address of this node, which it keeps at the next start.
     changed.mark_changed();
     while !is_last {
@@ -250,16 +253,22 @@ pub(super) async fn remember(handle: Handle, store: Store, stop: CancellationTok
         let Ok(members) = handle.member_states().await else {
             return;
         };
+        let count = u32::try_from(members.len()).unwrap_or(u32::MAX);
         let store = store.clone();
         let written =
             tokio::task::spawn_blocking(move || store.set_members(&codec::encode(&members)));
+        let mut pause = WRITE_PAUSE_PER_MEMBER * count;
         if let Ok(Err(error)) = written.await {
-            tracing::warn!(%error, "cannot store the member list");
+            if log.is_new(&error) {
+                tracing::warn!(%error, "cannot store the member list, retrying");
+            }
+            pause = pause.max(WRITE_RETRY_AFTER);
+            changed.mark_changed();
         }
         if !is_last {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = sleep(REMEMBER_EVERY) => {}
+                () = sleep(pause) => {}
             }
         }
     }

@@ -1,15 +1,19 @@
 //! The life of an entry from the join of its endpoint to each way of removal, and the failure and return of nodes.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use cluster_tests::cluster::{CheckedWatch, Cluster, Node, Profile, Seen, run, until};
 use nix::sys::signal::Signal;
+use tokio::time::sleep;
 use weft::{
     api::http::types::{Change, ChangeKind, MemberState},
     core::model::Name,
 };
 
 use crate::WEFT;
+
+/// Time for a write of the member list on a busy machine.
+const MEMBERS_STORED_WITHIN: Duration = Duration::from_secs(2);
 
 #[tokio::test]
 async fn entry_exists_exactly_as_long_as_its_endpoint_is_joined() -> anyhow::Result<()> {
@@ -293,6 +297,27 @@ async fn nodes_with_new_addresses_find_each_other_through_a_seed() -> anyhow::Re
     cluster.until_led().await?;
     cluster.until_peer(&[0, 2], "app", web.id, true).await?;
     cluster.create_network(2, "next").await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn member_that_joined_just_before_a_power_failure_is_remembered() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 1).await?;
+    cluster.join().await?;
+    cluster.join().await?;
+    cluster.until_members(3).await?;
+    let newest = cluster[2].id().await?;
+    sleep(MEMBERS_STORED_WITHIN).await;
+
+    for at in [1, 0, 2] {
+        cluster[at].kill().await?;
+    }
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+
+    let members = cluster[1].client().members().await?;
+    let is_known = members.iter().any(|member| member.node == newest);
+    assert!(is_known, "{members:?}");
     cluster.end().await
 }
 
