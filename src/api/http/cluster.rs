@@ -94,7 +94,7 @@ pub enum VoterRole {
 #[schemars(rename = "VoterReason")]
 pub enum Why {
     /// Leader.
-    LeaderRecord,
+    Leads,
     /// Voter.
     Votes,
     /// Voter that is down; it is replaced after a while.
@@ -241,7 +241,7 @@ fn voter(report: VoterReport, names: &BTreeMap<NodeId, Name>) -> Voter {
 
 fn why(reason: VoterReason) -> Why {
     match reason {
-        VoterReason::LeaderRecord => Why::LeaderRecord,
+        VoterReason::Leads => Why::Leads,
         VoterReason::Votes => Why::Votes,
         VoterReason::Down => Why::Down,
         VoterReason::Gone => Why::Gone,
@@ -254,5 +254,15 @@ fn why(reason: VoterReason) -> Why {
         VoterReason::Spare => Why::Spare,
         VoterReason::Absent => Why::Absent,
         VoterReason::Unknown => Why::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reason_of_the_leader_has_its_released_json_value() {
+        assert_eq!(serde_json::to_value(Why::Leads).unwrap(), "leads");
     }
 }

@@ -116,7 +116,7 @@ pub(in crate::cli) fn waits(waits: &Waits) -> String {
 
 fn why(why: Why) -> &'static str {
     match why {
-        Why::LeaderRecord => "leader",
+        Why::Leads => "leader",
         Why::Votes => "voter",
         Why::Down => "voter; replaced after a minute",
         Why::Gone => "voter; lost, replaced once another node can vote",
@@ -161,7 +161,7 @@ mod tests {
                 name: Some(Name::new("n2").unwrap()),
             },
             nodes: vec![
-                voter(1, "n1", VoterRole::Leader, Why::LeaderRecord),
+                voter(1, "n1", VoterRole::Leader, Why::Leads),
                 voter(2, "n2", VoterRole::Voter, Why::Down),
                 voter(3, "n3", VoterRole::None, Why::Spare),
             ],

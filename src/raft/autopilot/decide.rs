@@ -77,7 +77,7 @@ pub enum VotersWait {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum VoterReason {
     /// It is the leader.
-    LeaderRecord,
+    Leads,
     /// It is a voter.
     Votes,
     /// A voter that is down. It keeps its vote for some time.
@@ -173,7 +173,7 @@ pub(super) fn reason(view: &View, decision: &Decision, node: u64) -> VoterReason
     let is_down = !is_up(view, &node);
     if view.voters.contains(&node) {
         return match () {
-            () if node == view.us => VoterReason::LeaderRecord,
+            () if node == view.us => VoterReason::Leads,
             () if !view.members.all.contains(&node) => VoterReason::Removed,
             () if view.gone.contains(&node) => VoterReason::Gone,
             () if is_down => VoterReason::Down,

@@ -216,7 +216,7 @@ fn report_gives_the_reason_for_each_role() {
     assert_eq!(
         reasons,
         [
-            VoterReason::LeaderRecord,
+            VoterReason::Leads,
             VoterReason::Votes,
             VoterReason::Gone,
             VoterReason::CatchingUp,
