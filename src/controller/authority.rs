@@ -12,6 +12,8 @@ use std::{
 
 use bincode::{Decode, Encode};
 use futures_util::{StreamExt, stream};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -19,13 +21,14 @@ use tokio::{
 
 use super::{
     Certificates, Context, ControllerError, Owner, TrustClient,
+    certificate::hex,
     context::entropy,
     keys::{ASK_AGAIN, NEWEST_WITHIN, REQUESTS_MAX, Request},
 };
 use crate::{
     core::{
         allocator::{Action, AllocatorError, Secret, TokenSecret},
-        model::{Name, NodeId, UnixMillis},
+        model::{Name, NodeId},
         wire::{
             ca_rotation::{
                 AgreedAuthorities, CaRotationPlanner, CaRotationStep, MemberTrust, MembersByState,
@@ -79,17 +82,22 @@ pub(super) enum SucceedAnswer {
     NotAgreed(AllocatorError),
 }
 
-/// State of a rotation of the certificate authority.
-#[derive(Clone, Debug)]
-pub struct AuthorityChange {
-    /// SHA-256 of the authority that signs, as pinned in tokens.
-    pub signs: [u8; 32],
-    /// SHA-256 of the next authority. It signs as soon as all live members trust it.
-    pub next: Option<[u8; 32]>,
-    /// SHA-256 of the previous authority, which is still trusted, and the time of its replacement.
-    pub former: Option<([u8; 32], UnixMillis)>,
-    /// Members that the rotation waits for.
-    pub waits_for: BTreeSet<Name>,
+/// `GET /v1/cluster/authority`: the CAs, and the progress of a rotation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Authority {
+    /// SHA-256 of the active CA's certificate. Join tokens contain it.
+    pub signs: String,
+    /// The next CA. It becomes active once all live members trust it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+    /// The previous CA, while it is still trusted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<String>,
+    /// Time since the previous CA was replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_for_ms: Option<u64>,
+    /// Members that the rotation waits for: live members that have not responded, then unreachable ones with an old certificate.
+    pub waits_for: Vec<Name>,
 }
 
 /// Replaces the certificate authority.
@@ -105,20 +113,14 @@ pub struct AuthorityRotation {
 impl AuthorityRotation {
     /// Replaces the authority or continues a rotation. Returns its state when it is complete, or after 20 seconds. With
     /// `skips_unreachable`, it does not wait for members that do not answer.
-    pub async fn rotate(
-        &self,
-        skips_unreachable: bool,
-    ) -> Result<AuthorityChange, ControllerError> {
+    pub async fn rotate(&self, skips_unreachable: bool) -> Result<Authority, ControllerError> {
         let this = self.clone();
         self.context
             .finish(async move { this.rotate_now(skips_unreachable).await })
             .await
     }
 
-    async fn rotate_now(
-        &self,
-        skips_unreachable: bool,
-    ) -> Result<AuthorityChange, ControllerError> {
+    async fn rotate_now(&self, skips_unreachable: bool) -> Result<Authority, ControllerError> {
         self.request_rotation(skips_unreachable).await?;
         let until = Instant::now() + TIME_LIMIT;
         loop {
@@ -131,26 +133,33 @@ impl AuthorityRotation {
     }
 
     /// Returns the authority that signs, and the state of a rotation.
-    pub async fn change(&self) -> Result<AuthorityChange, ControllerError> {
+    pub async fn change(&self) -> Result<Authority, ControllerError> {
         let newest = self.newest_authorities().await?;
         self.show_change(newest).await
     }
 
-    async fn show_change(&self, newest: Authorities) -> Result<AuthorityChange, ControllerError> {
+    async fn show_change(&self, newest: Authorities) -> Result<Authority, ControllerError> {
         let Authorities { agreed, lacking } = newest;
         let names = self.trust.names_of(lacking.into_iter().collect()).await?;
-        let mut change = AuthorityChange {
-            signs: digest(&agreed.signs),
+        let fingerprint = |cert_der: &[u8]| hex(&digest(cert_der));
+        let mut change = Authority {
+            signs: fingerprint(&agreed.signs),
             next: None,
             former: None,
-            waits_for: names,
+            former_for_ms: None,
+            waits_for: names.into_iter().collect(),
         };
         match &agreed.other {
             None => {}
-            Some(OtherAuthority::Next { cert_der, .. }) => change.next = Some(digest(cert_der)),
+            Some(OtherAuthority::Next { cert_der, .. }) => {
+                change.next = Some(fingerprint(cert_der));
+            }
             Some(OtherAuthority::Former {
                 cert_der, since, ..
-            }) => change.former = Some((digest(cert_der), *since)),
+            }) => {
+                change.former = Some(fingerprint(cert_der));
+                change.former_for_ms = Some(clock::wall().0.saturating_sub(since.0));
+            }
         }
         Ok(change)
     }

@@ -2,21 +2,67 @@
 
 use std::time::Duration;
 
-use super::{AppliedView, Context, ControllerError};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Context, ControllerError};
 use crate::core::{
-    model::{NetworkId, NodeId},
+    model::{Generation, Name, NetworkId, NodeId},
     netdb::BarrierResult,
 };
 
-/// Position of this node in the cluster log, compared with the leader.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// `POST /v1/networks/{network}/applied`: whether all live members have applied the changes that this node had written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Applied {
+    /// The network.
+    pub network: NetworkId,
+    /// The last of these changes.
+    pub version: Version,
+    /// Whether all live members have applied it.
+    pub applied: bool,
+    /// Live members that have not confirmed it in time.
+    pub lacking: Vec<Lacking>,
+}
+
+/// Position in the log of a node.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+pub struct Version {
+    /// Generation: one start of the node's process.
+    pub generation: Generation,
+    /// Attach epoch: one attachment of the node to the network.
+    pub epoch: u64,
+    /// Number of the log entry: 1, 2, 3 …; 0 if there is none.
+    pub seq: u64,
+}
+
+/// A member that may lack a change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Lacking {
+    /// The node.
+    pub node: NodeId,
+    /// Name of the node, if known.
+    pub name: Option<Name>,
+}
+
+/// `POST /v1/cluster/confirm`: waits until this node has applied all changes that were committed before the request, or until
+/// `wait_ms` has passed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Freshness {
-    /// The leader that confirmed the position.
+    /// The leader that confirmed the number; `null` if there is none.
     pub leader: Option<NodeId>,
-    /// Number of events of the cluster log that this node has applied.
+    /// Number of committed changes that this node has applied.
     pub here: u64,
-    /// Number of committed events, as confirmed by the leader; `None` without an answer.
+    /// Number of committed changes in the cluster; `null` if there is no leader.
     pub agreed: Option<u64>,
+}
+
+impl Freshness {
+    /// Returns whether this node has applied all changes that were committed before the request.
+    pub fn is_confirmed(&self) -> bool {
+        self.agreed.is_some_and(|agreed| self.here >= agreed)
+    }
 }
 
 impl Context {
@@ -25,7 +71,7 @@ impl Context {
         &self,
         network: &str,
         limit: Duration,
-    ) -> Result<AppliedView, ControllerError> {
+    ) -> Result<Applied, ControllerError> {
         let network = self.network(network).await?;
         self.barrier(network.id, limit).await
     }
@@ -35,7 +81,7 @@ impl Context {
         &self,
         network: NetworkId,
         limit: Duration,
-    ) -> Result<AppliedView, ControllerError> {
+    ) -> Result<Applied, ControllerError> {
         let began = self.now();
         let until_done = self.removals.until_done(network);
         let until_done = tokio::time::timeout(limit, until_done).await.is_ok();
@@ -47,11 +93,19 @@ impl Context {
             BarrierResult::TimedOut(nodes) => nodes.into_iter().collect(),
         };
         let mut names = self.node_names().await?;
-        let lacking = lacking.into_iter();
-        Ok(AppliedView {
+        let named = |node| Lacking {
+            node,
+            name: names.remove(&node),
+        };
+        Ok(Applied {
             network,
-            version,
-            lacking: lacking.map(|node| (node, names.remove(&node))).collect(),
+            version: Version {
+                generation: version.log.generation,
+                epoch: version.log.epoch,
+                seq: version.seq,
+            },
+            applied: lacking.is_empty(),
+            lacking: lacking.into_iter().map(named).collect(),
         })
     }
 

@@ -11,6 +11,8 @@
 use std::{sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{Context, ControllerError, TrustClient, context::entropy, keys::Request};
@@ -48,13 +50,15 @@ impl Default for Lifetimes {
     }
 }
 
-/// This node's certificate, without the key.
-#[derive(Clone, Copy, Debug)]
-pub struct CertificateView {
-    /// The period in which it is valid.
-    pub validity: Validity,
-    /// SHA-256 of the authority that signed it, as pinned in tokens.
-    pub authority: [u8; 32],
+/// A node's certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Certificate {
+    /// Expiry time in seconds since 1970. The node renews the certificate after two thirds of its lifetime.
+    pub expires: u64,
+    /// Remaining lifetime in seconds by the clock of that node; negative if the certificate has expired.
+    pub left_s: i64,
+    /// SHA-256 of the certificate of the CA that issued it. Join tokens contain it.
+    pub authority: String,
 }
 
 /// Answer of the leader to a member that renews its certificate.
@@ -102,10 +106,13 @@ pub struct Certificates {
 
 impl Certificates {
     /// Returns this node's certificate.
-    pub fn current(&self) -> CertificateView {
-        CertificateView {
-            validity: self.context.parts.tls.validity(),
-            authority: self.context.parts.tls.ca_digest(),
+    pub fn current(&self) -> Certificate {
+        let tls = &self.context.parts.tls;
+        let (until, now) = (tls.validity().until.0 / 1000, clock::wall().0 / 1000);
+        Certificate {
+            expires: until,
+            left_s: until.cast_signed() - now.cast_signed(),
+            authority: hex(&tls.ca_digest()),
         }
     }
 
@@ -321,4 +328,8 @@ fn log_failure(error: &RenewError, validity: Validity, now: UnixMillis) {
             "certificate renewal failed, retrying"
         ),
     }
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,5 +1,8 @@
 //! Default address pools, for networks that are created without a subnet. All nodes use the same pools.
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use super::{ControllerError, Networks};
 use crate::core::{
     allocator::{Action, POOLS_TABLE, site_of},
@@ -8,22 +11,26 @@ use crate::core::{
     wire::codec,
 };
 
-/// One default pool, as this node knows it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DefaultPoolView {
-    /// The address space that uses it.
+/// `GET /v1/ipam/pools`: one default pool in use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PoolInUse {
+    /// Prefix that is divided into subnets.
+    pub base: Prefix,
+    /// Prefix length of the subnets.
+    pub size: u8,
+    /// Address space.
     pub space: AddressSpaceName,
-    /// The pool, and the prefix length of its subnets.
-    pub pool: Pool,
-    /// Whether it was configured. Otherwise it is built in.
+    /// Whether the pool is configured; otherwise it is built in.
     pub configured: bool,
-    /// Number of networks' subnets in the pool, including subnets that were requested explicitly.
+    /// Number of subnets in the pool, at most 2⁶⁴ - 1.
+    pub subnets: u64,
+    /// Number of these subnets that networks use.
     pub in_use: u64,
 }
 
 impl Networks {
     /// Lists the default pools in the order of their use. Works without a leader.
-    pub async fn default_pools(&self) -> Result<Vec<DefaultPoolView>, ControllerError> {
+    pub async fn default_pools(&self) -> Result<Vec<PoolInUse>, ControllerError> {
         let configured = self.configured_pools().await?;
         let networks = self.context.network_list().await?;
         let subnets = networks.iter().flat_map(|network| &network.subnets);
@@ -32,12 +39,15 @@ impl Networks {
         let of_space = |space| [false, true].map(|v6| (space, configured.of(space, v6, site)));
         let mut views = Vec::new();
         for (space, (pools, configured)) in AddressSpaceName::ALL.into_iter().flat_map(of_space) {
-            views.extend(pools.into_iter().map(|pool| {
-                let inside = |subnet: &&Prefix| pool.base.0.contains(&subnet.0);
-                DefaultPoolView {
+            views.extend(pools.into_iter().map(|Pool { base, length }| {
+                let inside = |subnet: &&Prefix| base.0.contains(&subnet.0);
+                let bits = length.saturating_sub(base.0.prefix_len());
+                PoolInUse {
+                    base,
+                    size: length,
                     space,
-                    pool,
                     configured,
+                    subnets: 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
                     in_use: subnets.iter().filter(inside).count() as u64,
                 }
             }));

@@ -5,7 +5,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use super::{
-    Context, ControllerError, DriverReports, MemberDirectory, NetworkRequest,
+    Context, ControllerError, CreateNetwork, DriverReports, MemberDirectory,
     context::entropy,
     node_records::{self, NodeRecordEvent, NodeRecords},
     status::OVERLAY,
@@ -31,7 +31,7 @@ const DEFAULT_WITHIN: Duration = Duration::from_secs(10);
 /// Adds the option for encryption to a request that does not have it, if that is the default of the cluster.
 pub(super) async fn apply_default(
     context: &Context,
-    request: &mut NetworkRequest,
+    request: &mut CreateNetwork,
 ) -> Result<(), ControllerError> {
     if request.driver.as_str() != OVERLAY || request.options.contains_key(ENCRYPTED_OPTION) {
         return Ok(());

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, path::Path, time::Duration, vec};
 
 use super::{
-    AddressLeases, AppliedView, Context, ControllerError, EndpointRequest, EndpointView,
+    AddressLeases, Applied, Context, ControllerError, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, SandboxRequest, context::entropy, endpoint_names::with_aliases,
     ipam::Ipam, ipam_journal::ReleaseScope, publish::is_names_table,
 };
@@ -108,7 +108,7 @@ impl Endpoints {
         network: &str,
         endpoint: &str,
         limit: Duration,
-    ) -> Result<(EndpointView, AppliedView), ControllerError> {
+    ) -> Result<(EndpointView, Applied), ControllerError> {
         let network = self.context.network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
@@ -402,7 +402,7 @@ impl Endpoints {
         network: &NetworkRecord,
         endpoint: &str,
         limit: Duration,
-    ) -> Result<(EndpointView, AppliedView), ControllerError> {
+    ) -> Result<(EndpointView, Applied), ControllerError> {
         let stored = {
             let _lock = self.context.locks.lock(network.id).await;
             let stored = self.context.own_endpoint(network, endpoint).await?;

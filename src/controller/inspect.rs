@@ -3,15 +3,15 @@
 use std::{ops::ControlFlow, time::Duration, vec};
 
 use super::{
-    Context, ControllerError, DriverCapability, DriverView, EndpointDetail, Endpoints, EntryDetail,
-    Networks, PluginView, ipam::Ipam, publish::places,
+    Context, ControllerError, DriverInfo, DriverKind, EndpointDetail, Endpoints, EntryDetail,
+    Networks, ipam::Ipam, publish::places,
 };
 use crate::{
     core::{
         model::{Name, NetworkRecord, TableEntry},
         netdb::EntryView,
     },
-    driver::{DEFAULT_IPAM, DataplaneView, Driver, IpamCapability, NULL_IPAM, RegistryError},
+    driver::{DEFAULT_IPAM, DataplaneView, Driver, NULL_IPAM, PluginListed, RegistryError, Scope},
     store::StoredEndpoint,
 };
 
@@ -27,7 +27,7 @@ pub struct DriverReports {
 
 impl DriverReports {
     /// Lists all drivers of this node: built-in ones, and plugins that are in use.
-    pub async fn list(&self) -> Result<Vec<DriverView>, ControllerError> {
+    pub async fn list(&self) -> Result<Vec<DriverInfo>, ControllerError> {
         let networks = self.context.network_list().await?;
         let using = |uses: &dyn Fn(&NetworkRecord) -> bool| -> Vec<Name> {
             let all = networks.iter().filter(|network| uses(network));
@@ -37,51 +37,49 @@ impl DriverReports {
         let registry = &self.context.parts.registry;
         let mut views = Vec::new();
         registry.walk(|name, driver| {
-            views.push(DriverView {
-                name: name.clone(),
-                address: driver.address(),
-                is_alive: !driver.session().is_cancelled(),
-                capability: DriverCapability::Network(driver.capability()),
+            let capability = driver.capability();
+            views.push(DriverInfo {
+                alive: !driver.session().is_cancelled(),
+                data_scope: Some(capability.data_scope),
+                connectivity_scope: Some(capability.connectivity_scope),
                 networks: using(&|network| network.driver == *name),
                 state: driver.describe(),
+                ..driver_info(name, DriverKind::Network, driver.address())
             });
             ControlFlow::Continue(())
         });
         let leader = using(&|network| ipam_of(network).is_none() && !network.subnets.is_empty());
         let without_subnets = using(&|network| network.subnets.is_empty());
         for (name, networks) in [(DEFAULT_IPAM, leader), (NULL_IPAM, without_subnets)] {
-            views.push(DriverView {
-                name: Name::new(name).expect("letters are a name"),
-                address: None,
-                is_alive: true,
-                capability: DriverCapability::Ipam(IpamCapability::default()),
+            let name = Name::new(name).expect("letters are a name");
+            views.push(DriverInfo {
                 networks,
-                state: serde_json::Value::Null,
+                ..driver_info(&name, DriverKind::Ipam, None)
             });
         }
         registry.walk_ipams(|name, driver| {
-            let spaces = driver.spaces();
-            views.push(DriverView {
-                name: name.clone(),
-                address: driver.address(),
-                is_alive: !driver.session().is_cancelled(),
-                capability: DriverCapability::Ipam(driver.capability()),
+            let ipam = driver.capability();
+            views.push(DriverInfo {
+                alive: !driver.session().is_cancelled(),
+                needs: enabled(&[(ipam.requires_mac, "mac"), (ipam.requires_replay, "replay")]),
                 networks: using(&|network| ipam_of(network).as_ref() == Some(name)),
-                state: serde_json::json!({ "spaces": spaces }),
+                state: serde_json::json!({ "spaces": driver.spaces() }),
+                ..driver_info(name, DriverKind::Ipam, driver.address())
             });
             ControlFlow::Continue(())
         });
         registry.walk_allocators(|name, allocator| {
-            views.push(DriverView {
-                name: name.clone(),
-                address: allocator.address(),
-                is_alive: !allocator.session().is_cancelled(),
-                capability: DriverCapability::Allocator {
-                    agreed: allocator.needs(),
-                    is_asked: allocator.is_asked(),
-                },
+            let needs = allocator.needs();
+            views.push(DriverInfo {
+                alive: !allocator.session().is_cancelled(),
+                data_scope: Some(Scope::Global),
+                needs: enabled(&[
+                    (needs.subnets, "subnets"),
+                    (needs.vxlan, "vxlan"),
+                    (allocator.is_asked(), "asked"),
+                ]),
                 networks: using(&|network| network.driver == *name),
-                state: serde_json::Value::Null,
+                ..driver_info(name, DriverKind::Allocator, allocator.address())
             });
             ControlFlow::Continue(())
         });
@@ -89,7 +87,7 @@ impl DriverReports {
     }
 
     /// Returns the network driver, IPAM driver and allocator with this name. Activates a plugin that is not in use yet.
-    pub async fn inspect(&self, name: &Name) -> Result<Vec<DriverView>, ControllerError> {
+    pub async fn inspect(&self, name: &Name) -> Result<Vec<DriverInfo>, ControllerError> {
         let registry = &self.context.parts.registry;
         let network = registry.get(name, self.context.now()).await;
         let is_built_in = matches!(&network, Ok(driver) if driver.address().is_none());
@@ -114,7 +112,7 @@ impl DriverReports {
     }
 
     /// Lists the plugins of this host, in use or not.
-    pub async fn plugins(&self) -> Result<Vec<PluginView>, ControllerError> {
+    pub async fn plugins(&self) -> Result<Vec<PluginListed>, ControllerError> {
         Ok(self.context.parts.registry.plugins().await?)
     }
 
@@ -179,10 +177,10 @@ impl Endpoints {
                 Some(stored) => is_of(stored, &entry),
                 None => {
                     let key = view.record.id.0.to_be_bytes();
-                    let reports_full_disk = explained
+                    let is_described = explained
                         .as_ref()
                         .is_some_and(|explained| explained.endpoint == Some(view.record.id));
-                    entry.owner == view.node && (reports_full_disk || *entry.key.as_bytes() == key)
+                    entry.owner == view.node && (is_described || *entry.key.as_bytes() == key)
                 }
             };
             if is_its {
@@ -205,6 +203,28 @@ impl Endpoints {
             applied,
         })
     }
+}
+
+/// Describes a live driver without features, networks or state.
+fn driver_info(name: &Name, kind: DriverKind, address: Option<String>) -> DriverInfo {
+    DriverInfo {
+        name: name.clone(),
+        kind,
+        built_in: address.is_none(),
+        address,
+        alive: true,
+        data_scope: None,
+        connectivity_scope: None,
+        needs: Vec::new(),
+        networks: Vec::new(),
+        state: serde_json::Value::Null,
+    }
+}
+
+/// Returns the names of the flags that are set.
+fn enabled(flags: &[(bool, &str)]) -> Vec<String> {
+    let enabled = flags.iter().filter(|(is_enabled, _)| *is_enabled);
+    enabled.map(|(_, name)| (*name).to_owned()).collect()
 }
 
 /// Asks a driver to decode an entry. Returns `None` if the driver cannot decode it or fails.

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use super::{
-    Context, ControllerError, IpamRequest, NetworkRequest, SubnetRequest,
+    Context, ControllerError, CreateIpam, CreateNetwork, SubnetRequest,
     address_leases::requests,
     allocation::{self},
     ipam_journal::ReleaseScope,
@@ -185,9 +185,9 @@ impl IpamDrivers {
     /// Requests the pools of a new network from an IPAM driver. On failure, releases all of them.
     pub(super) async fn take_pools(
         &self,
-        requested: IpamRequest,
+        requested: CreateIpam,
         capability: Capability,
-        request: &mut NetworkRequest,
+        request: &mut CreateNetwork,
     ) -> Result<Ipam, ControllerError> {
         let driver = self.ipam_driver(&requested.driver).await?;
         let spaces = driver.spaces();

@@ -12,10 +12,12 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
 use futures_util::{StreamExt, stream};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
-    AuthorityRotation, Certificates, Context, ControllerError, TrustClient,
+    AuthorityRotation, Certificate, Certificates, Context, ControllerError, TrustClient,
     address_transfers::AddressQuery, context::entropy, table_names::cluster_table,
 };
 use crate::{
@@ -83,26 +85,29 @@ pub(super) enum VoterAnswer<T> {
     Unknown,
 }
 
-/// Result of a rotation.
-#[derive(Clone, Debug)]
+/// Result of a key rotation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Rotated {
-    /// The new primary key.
-    pub key: KeyId,
-    /// Whether the previous keys were retired.
+    /// Id of the new active key.
+    pub primary: u8,
+    /// Whether the previous keys are rejected now.
     pub retired: bool,
-    /// Live members that did not fetch the keyring in time. They will fetch it later without help.
-    pub behind: BTreeSet<Name>,
+    /// Live members that have not fetched the new key in time; they fetch it later.
+    pub behind: Vec<Name>,
 }
 
-/// The keyring of this node, without the secret keys.
-#[derive(Clone, Debug)]
-pub struct KeysView {
-    /// Version of the keyring.
+/// `GET /v1/keys`: ids of the datagram keys on this node. The keys themselves are never returned.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Keys {
+    /// Version of the keyring; equal on nodes with the same keys.
     pub version: u64,
-    /// The key that encrypts.
-    pub primary: KeyId,
-    /// The keys that decrypt, the primary first.
-    pub keys: Vec<KeyId>,
+    /// Id of the active key, which encrypts datagrams.
+    pub primary: u8,
+    /// Ids of all accepted keys, the active one first.
+    pub keys: Vec<u8>,
+    /// This node's certificate.
+    #[serde(default)]
+    pub certificate: Option<Certificate>,
 }
 
 /// Rotates the keys of datagrams, and fetches them.
@@ -118,12 +123,13 @@ pub struct DatagramKeys {
 
 impl DatagramKeys {
     /// Returns the keyring of this node.
-    pub async fn ring(&self) -> Result<KeysView, ControllerError> {
+    pub async fn ring(&self) -> Result<Keys, ControllerError> {
         let ring = self.own_ring().await?;
-        Ok(KeysView {
+        Ok(Keys {
             version: ring.version,
-            primary: ring.keys.primary().0,
-            keys: ring.keys.keys().map(|(id, _)| id).collect(),
+            primary: ring.keys.primary().0.0,
+            keys: ring.keys.keys().map(|(id, _)| id.0).collect(),
+            certificate: Some(self.certificates.current()),
         })
     }
 
@@ -203,9 +209,9 @@ impl DatagramKeys {
         let retired = goal == KeyRotationGoal::Replace;
         tracing::info!(key = key.0, retired, "datagram keys rotated");
         Ok(Rotated {
-            key,
+            primary: key.0,
             retired,
-            behind: self.trust.names_of(behind).await?,
+            behind: self.trust.names_of(behind).await?.into_iter().collect(),
         })
     }
 

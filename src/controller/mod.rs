@@ -68,25 +68,27 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use authority::AuthorityChange;
-pub use barrier::Freshness;
-pub use certificate::{CertificateView, Lifetimes};
+pub use authority::Authority;
+pub use barrier::{Applied, Freshness, Lacking, Version};
+pub use certificate::{Certificate, Lifetimes};
 pub use decode::{MessageDirection, decode_any};
-pub use default_pools::DefaultPoolView;
+pub use default_pools::PoolInUse;
 pub use endpoint_names::EndpointNames;
 pub use error::{ControllerError, Owner};
 pub use faults::Faults;
-pub use keys::{KeysView, Rotated};
+pub use keys::{Keys, Rotated};
 pub use labels::reads_actions;
 pub use members::{MemberHistory, MemberWatch, MemberWatchEvent, TransitionView};
-pub use node_removal::RemovedNode;
+pub use node_removal::RemovedMember;
+pub use pools::{BlockUsage, SubnetUsage};
 pub use reachability::Reachability;
 pub use services::{Streams, is_removal_error};
+pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine};
 pub use view::{
-    AppliedView, DiskView, DriverCapability, DriverView, EndpointDetail, EndpointRequest,
-    EndpointState, EndpointView, EngineEndpoint, EngineView, EntryDetail, IpamRequest,
-    ListedNetwork, MemberView, NetworkRequest, NetworkView, PluginView, PoolView, ReservedAddress,
-    Sandbox, SandboxRequest, Setup, StatusView, SubnetRequest, TableView,
+    CreateIpam, CreateNetwork, DriverInfo, DriverKind, EndpointDetail, EndpointRequest,
+    EndpointState, EndpointView, EngineEndpoint, EngineView, EntryDetail, ListedNetwork,
+    MemberView, NetworkView, ReservedAddress, Sandbox, SandboxRequest, Setup, StatusView,
+    SubnetRequest, TableSummary,
 };
 pub use voters::{VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait};
 

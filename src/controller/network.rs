@@ -5,9 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::sync::watch;
 
 use super::{
-    Context, ControllerError, EndpointView, IpamDrivers, IpamRequest, ListedNetwork,
-    MemberDirectory, NetworkAllocators, NetworkRequest, NetworkView, Setup, SubnetRequest,
-    allocation, encryption,
+    Context, ControllerError, CreateIpam, CreateNetwork, EndpointView, IpamDrivers, ListedNetwork,
+    MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest, allocation, encryption,
     ipam::{Ipam, check_options},
 };
 use crate::{
@@ -41,15 +40,9 @@ pub struct Networks {
 
 impl Networks {
     /// Creates a network through the leader, and waits briefly until this node can use it.
-    pub async fn create(&self, request: NetworkRequest) -> Result<NetworkRecord, ControllerError> {
-        self.create_with(request, None).await
-    }
-
-    /// As [`Self::create`], but with an optional IPAM driver for pools and addresses.
-    pub async fn create_with(
+    pub async fn create(
         &self,
-        mut request: NetworkRequest,
-        ipam: Option<IpamRequest>,
+        mut request: CreateNetwork,
     ) -> Result<NetworkRecord, ControllerError> {
         // The prefix 0.0.0.0/20 requests any subnet of that size.
         let named = request.subnets.iter().filter_map(|subnet| subnet.prefix);
@@ -66,7 +59,7 @@ impl Networks {
         let allocation = allocator.as_ref().map(|allocator| allocator.needs());
         let mut allocation = allocation.unwrap_or_default();
         let avoid = self.ipam.routed().await?;
-        let ipam = match address_source(ipam)? {
+        let ipam = match address_source(request.ipam.take())? {
             AddressSource::Driver(spec) => {
                 let capability = driver.capability();
                 Some(self.ipam.take_pools(spec, capability, &mut request).await?)
@@ -257,13 +250,13 @@ enum AddressSource {
     /// The leader, which is the default.
     Leader,
     /// An external IPAM driver.
-    Driver(IpamRequest),
+    Driver(CreateIpam),
     /// None: the network has no addresses.
     Disabled,
 }
 
 /// Selects the allocator. Rejects options for the built-in IPAM drivers.
-fn address_source(ipam: Option<IpamRequest>) -> Result<AddressSource, DriverError> {
+fn address_source(ipam: Option<CreateIpam>) -> Result<AddressSource, DriverError> {
     let Some(spec) = ipam else {
         return Ok(AddressSource::Leader);
     };
@@ -283,7 +276,7 @@ fn address_source(ipam: Option<IpamRequest>) -> Result<AddressSource, DriverErro
 }
 
 /// Rejects requested subnets for a network without IPAM, and network drivers that need subnets.
-fn check_no_subnets(request: &NetworkRequest, needs: Allocation) -> Result<(), DriverError> {
+fn check_no_subnets(request: &CreateNetwork, needs: Allocation) -> Result<(), DriverError> {
     let expected = if needs.vxlan {
         "the network's driver needs subnets: choose another IPAM driver, or omit --ipam-driver"
     } else if !request.subnets.is_empty() || request.ipv6 {
@@ -298,7 +291,7 @@ fn check_no_subnets(request: &NetworkRequest, needs: Allocation) -> Result<(), D
     })
 }
 
-fn spec(request: NetworkRequest, allocation: Allocation, avoid: Vec<Prefix>) -> NetworkSpec {
+fn spec(request: CreateNetwork, allocation: Allocation, avoid: Vec<Prefix>) -> NetworkSpec {
     let mut subnets = request.subnets;
     if subnets.is_empty() && allocation.subnets {
         subnets.push(SubnetRequest::default());

@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex, OwnedMutexGuard, watch},
     time::Instant,
@@ -29,12 +31,12 @@ use crate::{
 const LEAVE_DEADLINE: Duration = Duration::from_secs(45);
 const LEAVE_RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
-/// Result of a removal.
-#[derive(Clone, Debug)]
-pub struct RemovedNode {
-    /// The removed node.
+/// A node that was removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RemovedMember {
+    /// Its id, which is rejected from now on.
     pub node: NodeId,
-    /// Its name, if known.
+    /// Its name, which is available again.
     pub name: Option<Name>,
     /// Result of the key rotation.
     pub keys: Rotated,
@@ -65,7 +67,7 @@ impl NodeRemoval {
         &self,
         which: &str,
         keep_token: bool,
-    ) -> Result<RemovedNode, ControllerError> {
+    ) -> Result<RemovedMember, ControllerError> {
         let this = self.clone();
         let which = which.to_owned();
         self.context
@@ -77,7 +79,7 @@ impl NodeRemoval {
         &self,
         which: &str,
         keep_token: bool,
-    ) -> Result<RemovedNode, ControllerError> {
+    ) -> Result<RemovedMember, ControllerError> {
         let (node, name) = self.find_member(which).await?;
         if node == self.context.parts.node {
             return Err(ControllerError::CannotRemoveSelf(
@@ -106,7 +108,7 @@ impl NodeRemoval {
         if !keep_token {
             self.authorities.rotate_token().await?;
         }
-        Ok(RemovedNode {
+        Ok(RemovedMember {
             node,
             name,
             keys: self.keys.rotate_now(KeyRotationGoal::Replace).await?,

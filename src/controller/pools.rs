@@ -1,14 +1,20 @@
 //! Address usage of each subnet, and a warning before a subnet is full.
 
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::time::MissedTickBehavior;
 
-use super::{ControllerError, Networks, PoolView, table_names::blocks_table};
+use super::{ControllerError, Networks, table_names::blocks_table};
 use crate::{
     core::{
         ipam::{AddressBlock, Utilisation},
-        model::{BlockRecord, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
+        model::{BlockRecord, Name, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
         wire::codec,
     },
     runtime::Stopped,
@@ -17,9 +23,52 @@ use crate::{
 /// Interval at which the leader checks the usage.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Addresses of one subnet. Numbers above 2⁶⁴ - 1 are reported as 2⁶⁴ - 1.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SubnetUsage {
+    /// Id of the network.
+    pub network: NetworkId,
+    /// Name of the network.
+    pub name: Name,
+    /// The subnet.
+    pub subnet: Prefix,
+    /// Number of addresses for endpoints.
+    pub capacity: u64,
+    /// Number of addresses that are leased to nodes, or reserved.
+    pub leased: u64,
+    /// Number of addresses that endpoints use, as known on this node.
+    pub in_use: u64,
+    /// Number of addresses that the container engine on this host has requested, whether an endpoint uses them or not.
+    #[serde(default)]
+    pub held: u64,
+    /// Percentage of addresses in use, rounded up.
+    pub percent: u8,
+    /// Whether the percentage exceeds the warning threshold.
+    #[serde(default)]
+    pub low: bool,
+    /// The leased blocks.
+    pub blocks: Vec<BlockUsage>,
+}
+
+/// A block of addresses that is leased to a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BlockUsage {
+    /// The block.
+    pub prefix: Prefix,
+    /// The node that assigns its addresses; `null` if they are reserved.
+    pub node: Option<NodeId>,
+    /// Name of the node, if known.
+    pub node_name: Option<Name>,
+    /// Number of addresses for endpoints.
+    pub capacity: u64,
+    /// Number of addresses that endpoints use.
+    pub in_use: u64,
+}
+
 impl Networks {
     /// Returns the size of each subnet, its leased addresses, and the addresses in use as far as this node knows.
-    pub async fn ipam(&self) -> Result<Vec<PoolView>, ControllerError> {
+    pub async fn ipam(&self) -> Result<Vec<SubnetUsage>, ControllerError> {
+        let names = self.context.node_names().await?;
         let handle = &self.context.parts.handle;
         let blocks = handle
             .list(NetworkId::CLUSTER, Some(blocks_table()))
@@ -38,12 +87,12 @@ impl Networks {
             let leased: Vec<&BlockRecord> = blocks.iter().filter(of_it).collect();
             let held = held.iter().filter(|(of, _)| *of == network.id);
             let held: Vec<IpAddr> = held.map(|(_, address)| *address).collect();
-            let pool = |subnet: &Subnet| PoolView {
+            let pool = |subnet: &Subnet| SubnetUsage {
                 held: held
                     .iter()
                     .filter(|ip| subnet.prefix.0.contains(*ip))
-                    .count(),
-                ..pool(&network, subnet, (&leased, &used))
+                    .count() as u64,
+                ..usage(&network, subnet, (&leased, &used), &names)
             };
             pools.extend(network.subnets.iter().map(pool));
         }
@@ -71,7 +120,7 @@ impl Networks {
             };
             for pool in newly_low(&mut warned, &pools) {
                 tracing::warn!(
-                    network = %pool.network.name, subnet = %pool.subnet, percent = pool.in_use.percent(),
+                    network = %pool.name, subnet = %pool.subnet, percent = pool.percent,
                     "subnet is almost full: create another network, or one with a larger subnet"
                 );
             }
@@ -80,18 +129,18 @@ impl Networks {
 }
 
 /// Returns the pools that are low now and were not at the last check.
-fn newly_low<'a>(warned: &mut BTreeSet<Prefix>, pools: &'a [PoolView]) -> Vec<&'a PoolView> {
-    let low = pools.iter().filter(|pool| pool.in_use.is_low());
+fn newly_low<'a>(warned: &mut BTreeSet<Prefix>, pools: &'a [SubnetUsage]) -> Vec<&'a SubnetUsage> {
+    let low = pools.iter().filter(|pool| pool.low);
     let before = std::mem::replace(warned, low.clone().map(|pool| pool.subnet).collect());
     low.filter(|pool| !before.contains(&pool.subnet)).collect()
 }
 
-fn pool(
+fn usage(
     network: &NetworkRecord,
     subnet: &Subnet,
     (leased, used): (&[&BlockRecord], &BTreeSet<IpAddr>),
-) -> PoolView {
-    let whole = AddressBlock::new(subnet.prefix, subnet.prefix, Some(subnet.gateway));
+    names: &BTreeMap<NodeId, Name>,
+) -> SubnetUsage {
     let use_of = |prefix: Prefix| {
         let block = AddressBlock::new(prefix, subnet.prefix, Some(subnet.gateway));
         let inside = used.range(prefix.0.network()..=prefix.0.broadcast());
@@ -102,27 +151,39 @@ fn pool(
         }
     };
     let inside = |block: &&&BlockRecord| subnet.prefix.0.contains(&block.prefix.0);
-    let blocks = leased.iter().filter(inside);
-    let blocks: Vec<(Prefix, NodeId, Utilisation)> = blocks
-        .map(|block| (block.prefix, block.node, use_of(block.prefix)))
-        .collect();
-    PoolView {
-        network: network.clone(),
+    let blocks = leased.iter().filter(inside).map(|block| {
+        let of_block = use_of(block.prefix);
+        BlockUsage {
+            prefix: block.prefix,
+            node: (block.node != NodeId::CLUSTER).then_some(block.node),
+            node_name: names.get(&block.node).cloned(),
+            capacity: saturated(of_block.capacity),
+            in_use: saturated(of_block.in_use),
+        }
+    });
+    let blocks: Vec<BlockUsage> = blocks.collect();
+    let total = use_of(subnet.prefix);
+    SubnetUsage {
+        network: network.id,
+        name: network.name.clone(),
         subnet: subnet.prefix,
-        in_use: Utilisation {
-            capacity: whole.capacity(),
-            ..use_of(subnet.prefix)
-        },
-        leased: blocks.iter().map(|(.., of)| of.capacity).sum(),
+        capacity: saturated(total.capacity),
+        leased: saturated(blocks.iter().map(|block| u128::from(block.capacity)).sum()),
+        in_use: saturated(total.in_use),
         held: 0,
+        percent: total.percent(),
+        low: total.is_low(),
         blocks,
     }
+}
+
+fn saturated(count: u128) -> u64 {
+    u64::try_from(count).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::model::Name;
 
     #[test]
     fn low_subnet_is_reported_once_until_its_usage_falls() {
@@ -138,23 +199,19 @@ mod tests {
         assert_eq!(reported, [80, 81]);
     }
 
-    fn view(in_use: u128) -> PoolView {
-        let name = |text: &str| Name::new(text).unwrap();
-        PoolView {
-            network: NetworkRecord {
-                id: NetworkId(1),
-                name: name("app"),
-                driver: name("overlay"),
-                options: Default::default(),
-                subnets: Vec::new(),
-            },
+    fn view(in_use: u128) -> SubnetUsage {
+        let capacity = 100;
+        let total = Utilisation { in_use, capacity };
+        SubnetUsage {
+            network: NetworkId(1),
+            name: Name::new("app").unwrap(),
             subnet: Prefix("10.0.0.0/24".parse().unwrap()),
-            in_use: Utilisation {
-                in_use,
-                capacity: 100,
-            },
-            leased: 100,
+            capacity: saturated(capacity),
+            leased: saturated(capacity),
+            in_use: saturated(in_use),
             held: 0,
+            percent: total.percent(),
+            low: total.is_low(),
             blocks: Vec::new(),
         }
     }

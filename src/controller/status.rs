@@ -1,9 +1,15 @@
 //! This node: its status, and leaving the cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use super::{Controller, ControllerError, DiskView, StatusView, encryption};
-use crate::core::model::{Name, NetworkId};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Controller, ControllerError, EngineView, StatusView, encryption};
+use crate::{
+    core::model::{Name, NetworkId},
+    driver::DataplaneHealth,
+};
 
 /// How long a node keeps running after its leave message, so that all members receive it.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -13,6 +19,55 @@ pub(super) const OVERLAY: &str = "overlay";
 
 /// The version of the program.
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The disk with a node's data file.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Disk {
+    /// The file.
+    pub file: PathBuf,
+    /// Whether the disk is full. Running endpoints continue to work; changes that must be stored are rejected until space is free.
+    pub full: bool,
+}
+
+/// The Docker engine of a node's host.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct DockerEngine {
+    /// Its version; `null` while it does not respond.
+    pub version: Option<String>,
+    /// Warning that Weft is not tested with this version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub untested: Option<String>,
+    /// Problems that need an operator: networks that are missing in the engine with the reason, a conflict with Docker Swarm.
+    #[serde(default)]
+    pub problems: Vec<String>,
+}
+
+/// State of this node's data plane, in `GET /v1/status`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DataplaneStatus {
+    /// Whether the data plane works.
+    pub state: DataplaneReadiness,
+    /// One text for each feature that the host lacks, or for each network whose reconciliation failed.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    /// One text for each fault that affects only some containers.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// Whether a node's data plane works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DataplaneReadiness {
+    /// It works.
+    Ready,
+    /// The last reconciliation of some networks failed, and is retried.
+    Degraded,
+    /// The host lacks features, or the daemon lacks permissions.
+    Unavailable,
+    /// The node was started with `--dataplane none`.
+    Disabled,
+}
 
 impl Controller {
     /// Returns a summary of the node's state.
@@ -38,7 +93,9 @@ impl Controller {
                 .push("WireGuard fails: encrypted networks have no connectivity".to_owned());
         }
         let overlay = self.context.parts.registry.driver(&overlay);
-        let dataplane_warnings = self.drivers.dataplane_warnings().await?;
+        let warnings = self.drivers.dataplane_warnings().await?;
+        let health = overlay.and_then(|driver| driver.dataplane_health());
+        let engine = self.engine.state.borrow().clone();
         Ok(StatusView {
             node: self.context.parts.node,
             name: self.context.parts.name.clone(),
@@ -49,17 +106,13 @@ impl Controller {
             runtime: self.context.parts.handle.status().await?,
             networks: self.context.setups.borrow().clone(),
             endpoints,
-            removals: self.context.removals.len(),
-            disk: DiskView {
+            disk: Disk {
                 file: self.context.parts.store.path().to_owned(),
                 full: self.context.parts.store.is_full(),
             },
             certificate: self.trust.certificates.current(),
-            engine: self.engine.state.borrow().clone(),
-            engine_problems,
-            dataplane: overlay.and_then(|driver| driver.dataplane_health()),
-            dataplane_warnings,
-            network_names: names,
+            docker: engine.map(|engine| docker_status(engine, engine_problems)),
+            dataplane: health.map(|health| dataplane_status(health, &names, warnings)),
             faults,
             encryption,
         })
@@ -126,5 +179,49 @@ impl Controller {
             .await?;
         self.left.cancel();
         Ok(is_removed)
+    }
+}
+
+fn dataplane_status(
+    state: DataplaneHealth,
+    names: &BTreeMap<NetworkId, Name>,
+    warnings: Vec<String>,
+) -> DataplaneStatus {
+    let (state, problems) = match state {
+        DataplaneHealth::Active {
+            failures,
+            is_isolated,
+            ..
+        } => {
+            let failures = failures.into_iter().map(|(network, reason)| {
+                let name = names.get(&network);
+                let name = name.map_or_else(|| network.to_string(), Name::to_string);
+                format!("network {name}: {reason}")
+            });
+            let failures: Vec<String> = failures.collect();
+            let state = match failures.is_empty() && !is_isolated {
+                true => DataplaneReadiness::Ready,
+                false => DataplaneReadiness::Degraded,
+            };
+            (state, failures)
+        }
+        DataplaneHealth::Disabled => (DataplaneReadiness::Disabled, Vec::new()),
+        DataplaneHealth::Unavailable { missing } => (DataplaneReadiness::Unavailable, missing),
+    };
+    DataplaneStatus {
+        state,
+        problems,
+        warnings,
+    }
+}
+
+fn docker_status(engine: EngineView, problems: BTreeMap<Name, String>) -> DockerEngine {
+    let of_networks = problems.into_iter();
+    let of_networks = of_networks.map(|(name, problem)| format!("network {name}: {problem}"));
+    let of_engine = engine.swarm_conflict.into_iter().chain(engine.dns_blocked);
+    DockerEngine {
+        version: engine.version,
+        untested: engine.untested,
+        problems: of_engine.chain(of_networks).collect(),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tokio::sync::watch;
 
 use super::{
-    Context, ControllerError, TableView,
+    Context, ControllerError, TableSummary,
     publish::{is_names_table, places},
     table_names::endpoints_table,
 };
@@ -28,15 +28,15 @@ pub struct NetworkTables {
 
 impl NetworkTables {
     /// Lists the tables of a network that have entries.
-    pub async fn list(&self, network: &str) -> Result<Vec<TableView>, ControllerError> {
+    pub async fn list(&self, network: &str) -> Result<Vec<TableSummary>, ControllerError> {
         let network = self.context.network(network).await?;
-        let mut tables: BTreeMap<TableName, usize> = BTreeMap::new();
+        let mut tables: BTreeMap<TableName, u64> = BTreeMap::new();
         for entry in self.context.parts.handle.list(network.id, None).await? {
             *tables.entry(entry.table).or_default() += 1;
         }
         let views = tables
             .into_iter()
-            .map(|(table, entries)| TableView { table, entries });
+            .map(|(name, entries)| TableSummary { name, entries });
         Ok(views.collect())
     }
 

@@ -1,50 +1,74 @@
 //! Input and output types of the controller. The control API serves those with a JSON format unchanged: their fields are added, never
 //! renamed or removed. It converts the others to its own types.
 
-use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CertificateView, Faults};
+use super::{Applied, Certificate, DataplaneStatus, Disk, DockerEngine, Faults};
 use crate::{
     core::{
-        ipam::Utilisation,
         model::{
             ClusterId, DnsName, EndpointId, EndpointRecord, Labels, Mac, Name, NetworkId,
             NetworkRecord, NodeId, Prefix, TableName,
         },
-        netdb::{EntryView, SyncState, WriteId},
+        netdb::{EntryView, SyncState},
     },
-    driver::{
-        Allocation, Capability, DataplaneHealth, DataplaneView, Decoded, EncryptionView,
-        InterfaceName, IpamCapability, Route, SandboxPlace,
-    },
+    driver::{DataplaneView, Decoded, EncryptionView, InterfaceName, Route, SandboxPlace, Scope},
     raft::RaftStatus,
     runtime::NodeStatus,
 };
 
-/// Request for a new network.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NetworkRequest {
+/// `POST /v1/networks`: the network to create.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateNetwork {
     /// Its name, unique in the cluster.
     pub name: Name,
-    /// The driver, for example `overlay`.
+    /// The driver; `overlay` by default.
+    #[serde(default = "overlay")]
     pub driver: Name,
-    /// Options for the driver.
+    /// Options that are passed to the driver unchanged.
+    #[serde(default)]
     pub options: BTreeMap<String, String>,
-    /// The requested subnets. If empty, the driver gets the subnets that it needs from the default pools.
+    /// The subnets; if empty, the leader allocates one from the default pools.
+    #[serde(default)]
     pub subnets: Vec<SubnetRequest>,
-    /// Whether the network needs an IPv6 subnet.
+    /// The IPAM driver; `null` for allocation by the leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipam: Option<CreateIpam>,
+    /// Whether the network needs an IPv6 subnet. If `subnets` has none, the leader allocates a /64 from the cluster's own prefix.
+    #[serde(default)]
     pub ipv6: bool,
 }
 
-/// An IPAM driver that allocates a network's pools and addresses instead of the leader.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct IpamRequest {
-    /// The IPAM driver.
+impl CreateNetwork {
+    /// Returns a request for an overlay network with default values.
+    pub fn overlay(name: Name) -> Self {
+        Self {
+            name,
+            driver: overlay(),
+            options: BTreeMap::new(),
+            subnets: Vec::new(),
+            ipam: None,
+            ipv6: false,
+        }
+    }
+}
+
+fn overlay() -> Name {
+    Name::new("overlay").expect("`overlay` is a valid name")
+}
+
+/// The IPAM driver of a new network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateIpam {
+    /// Its name.
     pub driver: Name,
-    /// Options for the IPAM driver.
+    /// Options that are passed to the driver unchanged.
+    #[serde(default)]
     pub options: BTreeMap<String, String>,
 }
 
@@ -60,24 +84,6 @@ pub struct SubnetRequest {
     pub range: Option<Prefix>,
     /// Addresses that devices outside the cluster use.
     pub reserved: Vec<IpAddr>,
-}
-
-/// Address usage of a subnet.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PoolView {
-    /// The network.
-    pub network: NetworkRecord,
-    /// The subnet.
-    pub subnet: Prefix,
-    /// The number of addresses of endpoints, and the capacity.
-    pub in_use: Utilisation,
-    /// Number of addresses that are leased to nodes.
-    pub leased: u128,
-    /// Number of addresses that this host's engine has reserved: for its containers, and for containers that it has not created yet
-    /// or has not released.
-    pub held: usize,
-    /// Each leased block, its node, and its address usage.
-    pub blocks: Vec<(Prefix, NodeId, Utilisation)>,
 }
 
 /// Setup state of a network on this node.
@@ -116,17 +122,6 @@ pub struct ListedNetwork {
     pub setup: Setup,
     /// Sync state of its entries; `None` if this node is not attached to the network.
     pub sync: Option<SyncState>,
-}
-
-/// Result of a barrier.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AppliedView {
-    /// The network.
-    pub network: NetworkId,
-    /// The newest change of this node that the barrier includes.
-    pub version: WriteId,
-    /// Live members that may not have applied it, with their names if known. Empty if all have.
-    pub lacking: Vec<(NodeId, Option<Name>)>,
 }
 
 /// A network, as seen by this node.
@@ -244,13 +239,13 @@ pub struct ReservedAddress {
     pub endpoint: Option<EndpointId>,
 }
 
-/// A table of a network.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct TableView {
+/// One table of `GET /v1/networks/{network}/tables`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct TableSummary {
     /// The table.
-    pub table: TableName,
+    pub name: TableName,
     /// Number of visible entries.
-    pub entries: usize,
+    pub entries: u64,
 }
 
 /// Summary of a node's state.
@@ -274,35 +269,18 @@ pub struct StatusView {
     pub networks: BTreeMap<NetworkId, Setup>,
     /// Number of endpoints of this node.
     pub endpoints: usize,
-    /// Number of pending removals of table entries.
-    pub removals: usize,
     /// The disk with the data file.
-    pub disk: DiskView,
+    pub disk: Disk,
     /// Its certificate.
-    pub certificate: CertificateView,
+    pub certificate: Certificate,
     /// The data plane of overlay networks; `None` without the overlay driver.
-    pub dataplane: Option<DataplaneHealth>,
+    pub dataplane: Option<DataplaneStatus>,
     /// The encryption of container traffic.
     pub encryption: Option<EncryptionView>,
-    /// Faults that affect some containers, although the data plane works.
-    pub dataplane_warnings: Vec<String>,
-    /// The networks' names.
-    pub network_names: BTreeMap<NetworkId, Name>,
     /// The container engine of this host, if this node serves one.
-    pub engine: Option<EngineView>,
-    /// Why networks are missing in that engine, by network name.
-    pub engine_problems: BTreeMap<Name, String>,
+    pub docker: Option<DockerEngine>,
     /// Other faults that this node has found.
     pub faults: Faults,
-}
-
-/// The disk with a node's data file.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DiskView {
-    /// The file.
-    pub file: PathBuf,
-    /// Whether the disk is too full to write.
-    pub full: bool,
 }
 
 /// The container engine of this node's host.
@@ -339,41 +317,54 @@ pub struct MemberView {
     pub last: Option<super::TransitionView>,
 }
 
-/// A driver of this node, of any kind.
-#[derive(Clone, PartialEq, Debug)]
-pub struct DriverView {
-    /// The name under which it is registered.
+/// Kind of a driver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DriverKind {
+    /// Network driver: connects endpoints.
+    Network,
+    /// IPAM driver: allocates pools and addresses.
+    Ipam,
+    /// Network allocator: allocates cluster-wide resources of networks.
+    Allocator,
+}
+
+impl DriverKind {
+    /// Returns the value in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Network => "network",
+            Self::Ipam => "ipam",
+            Self::Allocator => "allocator",
+        }
+    }
+}
+
+/// A driver, in `GET /v1/drivers` and `GET /v1/drivers/{driver}`. The latter returns one of each kind with that name.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct DriverInfo {
+    /// Its name.
     pub name: Name,
-    /// The address of its process; `None` for a built-in driver.
+    /// Kind of the driver.
+    pub kind: DriverKind,
+    /// Whether it is part of Weft; otherwise it is a plugin.
+    pub built_in: bool,
+    /// Address of the plugin.
     pub address: Option<String>,
-    /// Whether it still has its state; `false` after a restart.
-    pub is_alive: bool,
-    /// Its features.
-    pub capability: DriverCapability,
+    /// Whether the driver has its state. A plugin that has ended loses it until it has restarted.
+    pub alive: bool,
+    /// For a network driver, the scope in which network resources are allocated. For an allocator, `global`.
+    pub data_scope: Option<Scope>,
+    /// For a network driver, the scope in which endpoints are connected. Only `global` drivers use tables.
+    pub connectivity_scope: Option<Scope>,
+    /// For an IPAM driver: `mac` if requests must contain a MAC address, `replay` if requests must be repeated after its restart.
+    /// For an allocator: `subnets` and `vxlan` if Weft allocates them, `asked` if the leader's node calls the allocator.
+    pub needs: Vec<String>,
     /// The networks that use it.
     pub networks: Vec<Name>,
-    /// Its own description of its state.
+    /// State that the driver reports, in its own format.
     pub state: serde_json::Value,
 }
-
-/// Features of a driver, by kind.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DriverCapability {
-    /// It connects endpoints of networks.
-    Network(Capability),
-    /// It allocates pools and addresses, with these requirements.
-    Ipam(IpamCapability),
-    /// It allocates cluster-wide resources of networks.
-    Allocator {
-        /// Resources that the leader allocates without calling it.
-        agreed: Allocation,
-        /// Whether the leader's node calls it.
-        is_asked: bool,
-    },
-}
-
-/// A plugin of this host, in use or not.
-pub type PluginView = crate::driver::PluginListed;
 
 /// An endpoint with details from all sources.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -385,7 +376,7 @@ pub struct EndpointDetail {
     /// Its table entries, as seen by this node.
     pub entries: Vec<EntryDetail>,
     /// Members that may not have applied this node's changes; `None` for an endpoint of another node.
-    pub applied: Option<AppliedView>,
+    pub applied: Option<Applied>,
     /// Its desired and actual kernel state on this node; `None` if the driver does not report it.
     pub dataplane: Option<(NetworkRecord, DataplaneView)>,
 }

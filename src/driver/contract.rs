@@ -25,13 +25,23 @@ use crate::{
 };
 
 /// The scope of resources or connectivity.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
     /// One node.
     Local,
     /// All nodes of the cluster.
     Global,
+}
+
+impl Scope {
+    /// Returns the value in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Local => "local",
+            Self::Global => "global",
+        }
+    }
 }
 
 /// The capabilities of a driver.

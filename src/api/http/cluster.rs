@@ -14,6 +14,8 @@ use crate::{
     core::model::{Name, NodeId},
 };
 
+pub use crate::controller::Freshness;
+
 /// Default waiting time of a confirmation.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
 
@@ -146,25 +148,6 @@ pub struct Voter {
     pub why: Why,
 }
 
-/// `POST /v1/cluster/confirm`: waits until this node has applied all changes that were committed before the request, or until
-/// `wait_ms` has passed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Freshness {
-    /// The leader that confirmed the number; `null` if there is none.
-    pub leader: Option<NodeId>,
-    /// Number of committed changes that this node has applied.
-    pub here: u64,
-    /// Number of committed changes in the cluster; `null` if there is no leader.
-    pub agreed: Option<u64>,
-}
-
-impl Freshness {
-    /// Returns whether this node has applied all changes that were committed before the request.
-    pub fn is_confirmed(&self) -> bool {
-        self.agreed.is_some_and(|agreed| self.here >= agreed)
-    }
-}
-
 pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/cluster/voters", voters, "Get voters")
@@ -176,16 +159,7 @@ async fn confirm(
     QueryString(query): QueryString<WaitQuery>,
 ) -> Result<Json<Freshness>, Failure> {
     let wait = limit(query)?.unwrap_or(CONFIRM_WITHIN);
-    let controller::Freshness {
-        leader,
-        here,
-        agreed,
-    } = controller.context.confirm(wait).await?;
-    Ok(Json(Freshness {
-        leader,
-        here,
-        agreed,
-    }))
+    Ok(Json(controller.context.confirm(wait).await?))
 }
 
 async fn voters(State(controller): State<Controller>) -> Result<Json<Voters>, Failure> {

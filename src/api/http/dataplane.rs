@@ -14,32 +14,7 @@ use crate::{
     driver::{DataplaneView, Reconciled},
 };
 
-/// State of this node's data plane, in `GET /v1/status`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct DataplaneStatus {
-    /// Whether the data plane works.
-    pub state: DataplaneReadiness,
-    /// One text for each feature that the host lacks, or for each network whose reconciliation failed.
-    #[serde(default)]
-    pub problems: Vec<String>,
-    /// One text for each fault that affects only some containers.
-    #[serde(default)]
-    pub warnings: Vec<String>,
-}
-
-/// Whether a node's data plane works.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum DataplaneReadiness {
-    /// It works.
-    Ready,
-    /// The last reconciliation of some networks failed, and is retried.
-    Degraded,
-    /// The host lacks features, or the daemon lacks permissions.
-    Unavailable,
-    /// The node was started with `--dataplane none`.
-    Disabled,
-}
+pub use crate::controller::{DataplaneReadiness, DataplaneStatus};
 
 /// Kernel state of one network on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

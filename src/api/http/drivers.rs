@@ -11,91 +11,10 @@ use super::{
     views::{self, Names},
 };
 use crate::{
-    controller::{self, DriverCapability, DriverView, PluginView},
+    controller,
     core::model::{EndpointId, Name},
-    driver,
-    plugin::{Health, Origin},
+    plugin::{Health, Listed, Origin},
 };
-
-/// Extent of a driver's resources or connectivity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Scope {
-    /// One node.
-    Local,
-    /// All nodes of the cluster.
-    Global,
-}
-
-impl Scope {
-    /// Returns the value in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Local => "local",
-            Self::Global => "global",
-        }
-    }
-}
-
-/// Kind of a driver.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum DriverKind {
-    /// Network driver: connects endpoints.
-    Network,
-    /// IPAM driver: allocates pools and addresses.
-    Ipam,
-    /// Network allocator: allocates cluster-wide resources of networks.
-    Allocator,
-}
-
-impl DriverKind {
-    /// Returns the value in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Network => "network",
-            Self::Ipam => "ipam",
-            Self::Allocator => "allocator",
-        }
-    }
-}
-
-/// A driver, in `GET /v1/drivers` and `GET /v1/drivers/{driver}`. The latter returns one of each kind with that name.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct Driver {
-    /// Its name.
-    pub name: Name,
-    /// Kind of the driver.
-    pub kind: DriverKind,
-    /// Whether it is part of Weft; otherwise it is a plugin.
-    pub built_in: bool,
-    /// Address of the plugin.
-    pub address: Option<String>,
-    /// Whether the driver has its state. A plugin that has ended loses it until it has restarted.
-    pub alive: bool,
-    /// For a network driver, the scope in which network resources are allocated. For an allocator, `global`.
-    pub data_scope: Option<Scope>,
-    /// For a network driver, the scope in which endpoints are connected. Only `global` drivers use tables.
-    pub connectivity_scope: Option<Scope>,
-    /// For an IPAM driver: `mac` if requests must contain a MAC address, `replay` if requests must be repeated after its restart.
-    /// For an allocator: `subnets` and `vxlan` if Weft allocates them, `asked` if the leader's node calls the allocator.
-    pub needs: Vec<String>,
-    /// The networks that use it.
-    pub networks: Vec<Name>,
-    /// State that the driver reports, in its own format.
-    pub state: serde_json::Value,
-}
-
-/// The IPAM driver of a new network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct CreateIpam {
-    /// Its name.
-    pub driver: Name,
-    /// Options that are passed to the driver unchanged.
-    #[serde(default)]
-    pub options: BTreeMap<String, String>,
-}
 
 /// State of a plugin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -160,54 +79,7 @@ pub struct ExplainedEntry {
     pub says: BTreeMap<String, String>,
 }
 
-fn scope(scope: driver::Scope) -> Scope {
-    match scope {
-        driver::Scope::Local => Scope::Local,
-        driver::Scope::Global => Scope::Global,
-    }
-}
-
-pub(super) fn driver(view: DriverView) -> Driver {
-    let words = |all: &[(bool, &str)]| {
-        let enabled = all.iter().filter(|(is_enabled, _)| *is_enabled);
-        enabled.map(|(_, word)| (*word).to_owned()).collect()
-    };
-    let (kind, scopes, needs) = match view.capability {
-        DriverCapability::Network(can) => {
-            let scopes = (
-                Some(scope(can.data_scope)),
-                Some(scope(can.connectivity_scope)),
-            );
-            (DriverKind::Network, scopes, Vec::new())
-        }
-        DriverCapability::Ipam(ipam) => {
-            let needs = words(&[(ipam.requires_mac, "mac"), (ipam.requires_replay, "replay")]);
-            (DriverKind::Ipam, (None, None), needs)
-        }
-        DriverCapability::Allocator { agreed, is_asked } => {
-            let needs = words(&[
-                (agreed.subnets, "subnets"),
-                (agreed.vxlan, "vxlan"),
-                (is_asked, "asked"),
-            ]);
-            (DriverKind::Allocator, (Some(Scope::Global), None), needs)
-        }
-    };
-    Driver {
-        name: view.name,
-        kind,
-        built_in: view.address.is_none(),
-        address: view.address,
-        alive: view.is_alive,
-        data_scope: scopes.0,
-        connectivity_scope: scopes.1,
-        needs,
-        networks: view.networks,
-        state: view.state,
-    }
-}
-
-pub(super) fn plugin(view: PluginView) -> Plugin {
+pub(super) fn plugin(view: Listed) -> Plugin {
     Plugin {
         name: view.name,
         managed: match view.origin {
@@ -238,7 +110,7 @@ pub(super) fn endpoint_detail(view: controller::EndpointDetail, names: &Names) -
         endpoint: views::endpoint(view.view, names),
         driver: view.driver,
         entries: view.entries.into_iter().map(entry).collect(),
-        applied: view.applied.map(views::applied),
+        applied: view.applied,
         dataplane: view.dataplane.map(dataplane::show),
     }
 }

@@ -151,10 +151,7 @@ async fn endpoint_leave(
         None => (controller.endpoints.leave(&network, &endpoint).await?, None),
     };
     let Json(endpoint) = api.show_endpoint(left).await?;
-    Ok(Json(LeftEndpoint {
-        endpoint,
-        applied: applied.map(views::applied),
-    }))
+    Ok(Json(LeftEndpoint { endpoint, applied }))
 }
 
 async fn endpoint_remove(

@@ -8,12 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{error::Failure, extract::Body, route_table::Routes};
 use crate::{
-    controller::{Controller, DefaultPoolView},
+    controller::Controller,
     core::{
         ipam::{AddressSpaceName, DefaultPools, Pool},
         model::Prefix,
     },
 };
+
+pub use crate::controller::PoolInUse;
 
 /// A default pool. On the command line `base=10.10.0.0/16,size=24`, optionally with `space=local`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -34,23 +36,6 @@ pub struct DefaultPool {
 pub struct SetPools {
     /// The pools, in the order in which they are used.
     pub pools: Vec<DefaultPool>,
-}
-
-/// `GET /v1/ipam/pools`: one default pool in use.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct PoolInUse {
-    /// Prefix that is divided into subnets.
-    pub base: Prefix,
-    /// Prefix length of the subnets.
-    pub size: u8,
-    /// Address space.
-    pub space: AddressSpaceName,
-    /// Whether the pool is configured; otherwise it is built in.
-    pub configured: bool,
-    /// Number of subnets in the pool, at most 2⁶⁴ - 1.
-    pub subnets: u64,
-    /// Number of these subnets that networks use.
-    pub in_use: u64,
 }
 
 impl FromStr for DefaultPool {
@@ -116,8 +101,7 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn pools(State(controller): State<Controller>) -> Result<Json<Vec<PoolInUse>>, Failure> {
-    let views = controller.networks.default_pools().await?;
-    Ok(Json(views.into_iter().map(show).collect()))
+    Ok(Json(controller.networks.default_pools().await?))
 }
 
 async fn set(
@@ -129,19 +113,6 @@ async fn set(
         .set_default_pools(agreed(&requested.pools))
         .await?;
     Ok(NoContent)
-}
-
-fn show(view: DefaultPoolView) -> PoolInUse {
-    let Pool { base, length } = view.pool;
-    let bits = length.saturating_sub(base.0.prefix_len());
-    PoolInUse {
-        base,
-        size: length,
-        space: view.space,
-        configured: view.configured,
-        subnets: 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
-        in_use: view.in_use,
-    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use super::{
     cluster, drivers as show,
     error::{Code, Failure},
     extract::{At, Body, QueryString},
-    ipam::{self, Pool},
+    ipam::Pool,
     metrics,
     responses::{Created, Events, Exposition},
     route_table::Routes,
@@ -30,7 +30,7 @@ use super::{
     views::{self, Names},
 };
 use crate::{
-    controller::{Controller, EndpointView, IpamRequest, NetworkRequest},
+    controller::{Controller, EndpointView},
     core::model::{Key, LimitError, Name, TableEntry, TableName, Value},
     runtime::streams::Tls,
 };
@@ -159,11 +159,6 @@ impl Api {
         Ok(Json(views::endpoint(view, &names)))
     }
 
-    async fn show_pools(&self) -> Result<Vec<Pool>, Failure> {
-        let names = self.controller.context.node_names().await?;
-        Ok(ipam::pools(self.controller.networks.ipam().await?, &names))
-    }
-
     async fn show_status(&self) -> Result<Status, Failure> {
         let view = self.controller.status().await?;
         let members = self.controller.members.list().await?;
@@ -187,19 +182,7 @@ async fn network_create(
     State(api): State<Api>,
     Body(requested): Body<CreateNetwork>,
 ) -> Result<Created<Network>, Failure> {
-    let request = NetworkRequest {
-        name: requested.name,
-        driver: requested.driver,
-        options: requested.options,
-        subnets: requested.subnets,
-        ipv6: requested.ipv6,
-    };
-    let ipam = requested.ipam.map(|ipam| IpamRequest {
-        driver: ipam.driver,
-        options: ipam.options,
-    });
-    let record = api.controller.networks.create_with(request, ipam).await?;
-    Ok(Created(record))
+    Ok(Created(api.controller.networks.create(requested).await?))
 }
 
 async fn network_inspect(
@@ -225,8 +208,7 @@ async fn applied(
     QueryString(query): QueryString<WaitQuery>,
 ) -> Answer<Applied> {
     let limit = limit(query)?.unwrap_or(WAIT.0);
-    let view = api.controller.context.applied(&network, limit).await?;
-    Ok(Json(views::applied(view)))
+    Ok(Json(api.controller.context.applied(&network, limit).await?))
 }
 
 /// Returns the requested waiting time, or `None` without `wait_ms`.
@@ -253,13 +235,11 @@ async fn network_remove(
 }
 
 async fn drivers(State(api): State<Api>) -> Answer<Vec<Driver>> {
-    let drivers = api.controller.drivers.list().await?;
-    Ok(Json(drivers.into_iter().map(show::driver).collect()))
+    Ok(Json(api.controller.drivers.list().await?))
 }
 
 async fn driver_inspect(State(api): State<Api>, At(driver): At<Name>) -> Answer<Vec<Driver>> {
-    let found = api.controller.drivers.inspect(&driver).await?;
-    Ok(Json(found.into_iter().map(show::driver).collect()))
+    Ok(Json(api.controller.drivers.inspect(&driver).await?))
 }
 
 async fn plugins(State(api): State<Api>) -> Answer<Vec<Plugin>> {
@@ -278,8 +258,7 @@ async fn plugin_inspect(State(api): State<Api>, At(plugin): At<String>) -> Answe
 }
 
 async fn tables(State(api): State<Api>, At(network): At<String>) -> Answer<Vec<Table>> {
-    let tables = api.controller.tables.list(&network).await?;
-    Ok(Json(tables.into_iter().map(views::table).collect()))
+    Ok(Json(api.controller.tables.list(&network).await?))
 }
 
 async fn entries(
@@ -442,11 +421,11 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> Answer<L
 }
 
 async fn addresses(State(api): State<Api>) -> Answer<Vec<Pool>> {
-    Ok(Json(api.show_pools().await?))
+    Ok(Json(api.controller.networks.ipam().await?))
 }
 
 async fn measure(State(api): State<Api>) -> Result<Exposition, Failure> {
-    let pools = api.show_pools().await?;
+    let pools = api.controller.networks.ipam().await?;
     let text = metrics::render(&api.show_status().await?, &pools);
     Ok(Exposition(text))
 }

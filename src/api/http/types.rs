@@ -5,7 +5,6 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
 };
 
 use schemars::JsonSchema;
@@ -18,9 +17,7 @@ use crate::core::model::{
 
 pub use super::blob::Blob;
 pub use super::dataplane::{DataplaneReadiness, DataplaneStatus};
-pub use super::drivers::{
-    CreateIpam, Driver, DriverKind, EndpointDetail, ExplainedEntry, Plugin, PluginState, Scope,
-};
+pub use super::drivers::{EndpointDetail, ExplainedEntry, Plugin, PluginState};
 pub use super::error::{Code, ErrorBody, Failure};
 pub use super::members::{Member, MemberCounts, MemberState};
 pub use super::progress::{
@@ -28,9 +25,12 @@ pub use super::progress::{
 };
 pub use super::trust::Certificate;
 pub use crate::{
-    controller::{EndpointState, Sandbox, Setup, SubnetRequest as CreateSubnet},
+    controller::{
+        CreateIpam, CreateNetwork, Disk, DockerEngine, DriverInfo as Driver, DriverKind,
+        EndpointState, Sandbox, Setup, SubnetRequest as CreateSubnet, TableSummary as Table,
+    },
     core::{model::NetworkRecord as Network, netdb::PutMode},
-    driver::{InterfaceName as Interface, Route},
+    driver::{InterfaceName as Interface, Route, Scope},
 };
 
 /// `GET /v1/status`: state of this node and its view of the cluster.
@@ -108,28 +108,6 @@ pub struct Clock {
     pub compared: u64,
 }
 
-/// The disk with a node's data file.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Disk {
-    /// The file.
-    pub file: PathBuf,
-    /// Whether the disk is full. Running endpoints continue to work; changes that must be stored are rejected until space is free.
-    pub full: bool,
-}
-
-/// The Docker engine of a node's host.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-pub struct DockerEngine {
-    /// Its version; `null` while it does not respond.
-    pub version: Option<String>,
-    /// Warning that Weft is not tested with this version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub untested: Option<String>,
-    /// Problems that need an operator: networks that are missing in the engine with the reason, a conflict with Docker Swarm.
-    #[serde(default)]
-    pub problems: Vec<String>,
-}
-
 /// State of a node in Raft.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RaftStatus {
@@ -160,47 +138,6 @@ pub struct NetworkCounts {
     pub pending: u64,
     /// Removed from the cluster, and being removed from this node.
     pub removing: u64,
-}
-
-/// `POST /v1/networks`: the network to create.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct CreateNetwork {
-    /// Its name, unique in the cluster.
-    pub name: Name,
-    /// The driver; `overlay` by default.
-    #[serde(default = "overlay")]
-    pub driver: Name,
-    /// Options that are passed to the driver unchanged.
-    #[serde(default)]
-    pub options: BTreeMap<String, String>,
-    /// The subnets; if empty, the leader allocates one from the default pools.
-    #[serde(default)]
-    pub subnets: Vec<CreateSubnet>,
-    /// The IPAM driver; `null` for allocation by the leader.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ipam: Option<CreateIpam>,
-    /// Whether the network needs an IPv6 subnet. If `subnets` has none, the leader allocates a /64 from the cluster's own prefix.
-    #[serde(default)]
-    pub ipv6: bool,
-}
-
-impl CreateNetwork {
-    /// Returns a request for an overlay network with default values.
-    pub fn overlay(name: Name) -> Self {
-        Self {
-            name,
-            driver: overlay(),
-            options: BTreeMap::new(),
-            subnets: Vec::new(),
-            ipam: None,
-            ipv6: false,
-        }
-    }
-}
-
-fn overlay() -> Name {
-    Name::new("overlay").expect("`overlay` is a valid name")
 }
 
 /// `GET /v1/networks/{network}`: a network, its endpoints, and its state on this node.
@@ -309,15 +246,6 @@ pub struct JoinQuery {
     /// Name of a TAP device for a virtual machine, instead of `netns`. It is created unless it exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tap: Option<String>,
-}
-
-/// One table of `GET /v1/networks/{network}/tables`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Table {
-    /// The table.
-    pub name: TableName,
-    /// Number of visible entries.
-    pub entries: u64,
 }
 
 /// An entry of a table.

@@ -7,21 +7,17 @@ use super::{
     error::{Code, Failure},
     members, problems,
     types::{
-        Applied, Blob, Change, ChangeKind, Clock, DataplaneReadiness, DataplaneStatus, Disk,
-        DockerEngine, Endpoint, Entry, Lacking, NetworkCounts, NetworkDetail, RaftStatus, Setup,
-        Status, SyncCounts, SyncState, Table, Version,
+        Blob, Change, ChangeKind, Clock, Endpoint, Entry, NetworkCounts, NetworkDetail, RaftStatus,
+        Setup, Status, SyncCounts, SyncState,
     },
 };
 use crate::{
-    controller::{
-        AppliedView, EndpointView, EngineView, MemberView, NetworkView, StatusView, TableView,
-    },
+    controller::{EndpointView, MemberView, NetworkView, StatusView},
     core::{
         model::{Name, NetworkId, NetworkRecord, NodeId},
         netdb::{self, EntryView, RemovalReason},
         watch::RevisedChange,
     },
-    driver,
     runtime::streams::StreamStats,
 };
 
@@ -87,11 +83,8 @@ pub(super) fn status(
         sync: sync_counts(&view.runtime.networks),
         cluster_sync: cluster_sync(&view.runtime.networks),
         endpoints: view.endpoints as u64,
-        disk: Disk {
-            file: view.disk.file,
-            full: view.disk.full,
-        },
-        certificate: Some(view.certificate.into()),
+        disk: view.disk,
+        certificate: Some(view.certificate),
         clock: Some(Clock {
             ahead_ms: view.runtime.stats.clocks.offset.map(i64::wrapping_neg),
             compared: view.runtime.stats.clocks.members as u64,
@@ -110,62 +103,12 @@ pub(super) fn status(
         encryption: view
             .encryption
             .map(|view| encryption::show(view, &Names::of(members, &[]).nodes)),
-        dataplane: view
-            .dataplane
-            .map(|state| dataplane(state, &view.network_names))
-            .map(|dataplane| DataplaneStatus {
-                warnings: view.dataplane_warnings,
-                ..dataplane
-            }),
-        docker: view
-            .engine
-            .map(|engine| docker(engine, view.engine_problems)),
+        dataplane: view.dataplane,
+        docker: view.docker,
         dns: None,
         warnings: view.faults.warnings,
         counters: counters.collect(),
     })
-}
-
-fn dataplane(state: driver::DataplaneHealth, names: &BTreeMap<NetworkId, Name>) -> DataplaneStatus {
-    let (state, problems) = match state {
-        driver::DataplaneHealth::Active {
-            failures,
-            is_isolated,
-            ..
-        } => {
-            let failures = failures.into_iter().map(|(network, reason)| {
-                let name = names.get(&network);
-                let name = name.map_or_else(|| network.to_string(), Name::to_string);
-                format!("network {name}: {reason}")
-            });
-            let failures: Vec<String> = failures.collect();
-            let state = match failures.is_empty() && !is_isolated {
-                true => DataplaneReadiness::Ready,
-                false => DataplaneReadiness::Degraded,
-            };
-            (state, failures)
-        }
-        driver::DataplaneHealth::Disabled => (DataplaneReadiness::Disabled, Vec::new()),
-        driver::DataplaneHealth::Unavailable { missing } => {
-            (DataplaneReadiness::Unavailable, missing)
-        }
-    };
-    DataplaneStatus {
-        state,
-        problems,
-        warnings: Vec::new(),
-    }
-}
-
-fn docker(engine: EngineView, problems: BTreeMap<Name, String>) -> DockerEngine {
-    let of_networks = problems.into_iter();
-    let of_networks = of_networks.map(|(name, problem)| format!("network {name}: {problem}"));
-    let of_engine = engine.swarm_conflict.into_iter().chain(engine.dns_blocked);
-    DockerEngine {
-        version: engine.version,
-        untested: engine.untested,
-        problems: of_engine.chain(of_networks).collect(),
-    }
 }
 
 fn network_counts(setups: &BTreeMap<NetworkId, Setup>) -> NetworkCounts {
@@ -199,21 +142,6 @@ fn cluster_sync(states: &[(NetworkId, SyncState)]) -> Option<SyncState> {
     found.map(|(_, state)| *state)
 }
 
-pub(super) fn applied(view: AppliedView) -> Applied {
-    let lacking = view.lacking.into_iter();
-    let lacking: Vec<Lacking> = lacking.map(|(node, name)| Lacking { node, name }).collect();
-    Applied {
-        network: view.network,
-        version: Version {
-            generation: view.version.log.generation,
-            epoch: view.version.log.epoch,
-            seq: view.version.seq,
-        },
-        applied: lacking.is_empty(),
-        lacking,
-    }
-}
-
 pub(super) fn network_detail(view: NetworkView, names: &Names) -> NetworkDetail {
     let endpoints = view.endpoints.into_iter();
     NetworkDetail {
@@ -242,13 +170,6 @@ pub(super) fn endpoint(view: EndpointView, names: &Names) -> Endpoint {
         mac: view.record.mac,
         state: view.state,
         sandbox: view.sandbox,
-    }
-}
-
-pub(super) fn table(view: TableView) -> Table {
-    Table {
-        name: view.table,
-        entries: view.entries as u64,
     }
 }
 

@@ -6,7 +6,7 @@ use tempfile::tempdir;
 
 use super::rig::{Node, Rig, SECRET, SOON, Spy, TIMINGS, key, name};
 use crate::{
-    controller::{ControllerError, IpamRequest, NetworkRequest, certificate::CertifyAnswer},
+    controller::{ControllerError, CreateIpam, CreateNetwork, certificate::CertifyAnswer},
     core::{
         allocator::Action,
         model::{ClusterId, NetworkId, NodeId, TableName},
@@ -82,12 +82,12 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
     let (rig, disk) = (Rig::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
-    let unknown = NetworkRequest {
+    let unknown = CreateNetwork {
         driver: name("nosuch"),
         ..request("app")
     };
 
-    let nobodys = IpamRequest {
+    let nobodys = CreateIpam {
         driver: name("nosuch"),
         options: BTreeMap::new(),
     };
@@ -99,10 +99,10 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
         .read(|state| state.last_entry_seq());
 
     let refused = a.controller.networks.create(unknown).await;
-    let of_ipam = a
-        .controller
-        .networks
-        .create_with(request("app"), Some(nobodys));
+    let of_ipam = a.controller.networks.create(CreateNetwork {
+        ipam: Some(nobodys),
+        ..request("app")
+    });
 
     assert!(matches!(refused, Err(ControllerError::Registry(_))));
     assert!(matches!(of_ipam.await, Err(ControllerError::Registry(_))));
@@ -374,12 +374,13 @@ async fn two(rig: &Rig, disks: &(tempfile::TempDir, tempfile::TempDir)) -> (Node
     (a, b)
 }
 
-fn request(text: &str) -> NetworkRequest {
-    NetworkRequest {
+fn request(text: &str) -> CreateNetwork {
+    CreateNetwork {
         name: name(text),
         driver: name("spy"),
         options: BTreeMap::new(),
         ipv6: false,
+        ipam: None,
         subnets: Vec::new(),
     }
 }

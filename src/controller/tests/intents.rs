@@ -90,12 +90,13 @@ async fn allocation_state_cannot_be_set_by_users() {
     let rig = Rig::new();
     let disk = tempdir().unwrap();
     let a: Node = rig.start(1, &disk, Spy::new().0).await;
-    let request = crate::controller::NetworkRequest {
+    let request = crate::controller::CreateNetwork {
         name: name("app"),
         driver: name("spy"),
         options: [("weft.allocation".to_owned(), "made".to_owned())].into(),
         subnets: Vec::new(),
         ipv6: false,
+        ipam: None,
     };
 
     let refused = a.controller.networks.create(request).await;

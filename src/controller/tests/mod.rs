@@ -158,7 +158,7 @@ async fn driver_with_local_scope_publishes_no_entries() {
     join(&a, "web").await;
 
     let tables = a.controller.tables.list("app").await.unwrap();
-    let tables: Vec<_> = tables.iter().map(|view| view.table.as_str()).collect();
+    let tables: Vec<_> = tables.iter().map(|view| view.name.as_str()).collect();
     assert_eq!(tables, ["endpoints"]);
     a.until(network.id, "spied", |entries| entries == 0).await;
 }

@@ -80,7 +80,7 @@ async fn leave_succeeds_and_names_nodes_that_do_not_answer() {
     let leave = a.controller.endpoints.leave_applied("app", "web", SHORT);
     let (left, applied) = leave.await.unwrap();
 
-    assert_eq!(applied.lacking, [(NodeId(2), Some(name("n2")))]);
+    assert_eq!(applied.lacking, [second_node()]);
     assert_eq!(left.state, EndpointState::Created);
     assert_eq!(spy.called("leave"), 1);
     // The barrier does not wait for a node that is down.
@@ -108,7 +108,7 @@ async fn barrier_fails_while_a_removal_is_pending() {
     drop(leases);
     let late = a.controller.context.applied("app", LONG).await.unwrap();
 
-    assert_eq!(early.lacking, [(NodeId(2), Some(name("n2")))]);
+    assert_eq!(early.lacking, [second_node()]);
     assert_eq!(late.lacking, []);
     assert_eq!(late.version.seq, early.version.seq + 1);
     let there = b
@@ -293,5 +293,12 @@ fn state(network: &NetworkRecord, state: Option<SyncState>) -> WatchEvent {
     WatchEvent::State {
         network: network.id,
         state,
+    }
+}
+
+fn second_node() -> crate::controller::Lacking {
+    crate::controller::Lacking {
+        node: NodeId(2),
+        name: Some(name("n2")),
     }
 }
