@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::Path, time::Duration, vec};
 use super::{
     AddressLeases, Applied, Context, ControllerError, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, SandboxRequest, context::entropy, endpoint_names::with_aliases,
-    ipam::Ipam, ipam_journal::ReleaseScope, publish::is_names_table,
+    ipam::Ipam, ipam_journal::ReleaseScope, publish::is_names_table, sandboxes::remember_sandbox,
 };
 use crate::{
     core::{
@@ -286,7 +286,7 @@ impl Endpoints {
         let stored = self.context.own_endpoint(network, endpoint).await?;
         let driver = self.context.driver(network).await?;
         if let Some(path) = engines {
-            self.remember_sandbox(stored.record.id, path).await?;
+            remember_sandbox(&self.context, stored.record.id, path).await?;
         }
         let (now, joined) = self.join_on_driver(&*driver, stored).await?;
         if let Some(sandbox) = engines {
@@ -311,8 +311,7 @@ impl Endpoints {
         let driver = self.context.driver(network).await?;
         // A joined endpoint stays in its sandbox if it cannot be moved.
         if !before.joined {
-            self.remember_sandbox(before.record.id, &sandbox.path)
-                .await?;
+            remember_sandbox(&self.context, before.record.id, &sandbox.path).await?;
         }
         let (now, mut joined) = self.join_on_driver(&*driver, before.clone()).await?;
         if !has_default_route {
@@ -323,8 +322,7 @@ impl Endpoints {
             Ok(name) => {
                 if before.joined {
                     self.release_tap(before.record.id).await?;
-                    self.remember_sandbox(before.record.id, &sandbox.path)
-                        .await?;
+                    remember_sandbox(&self.context, before.record.id, &sandbox.path).await?;
                 }
                 tracing::info!(network = %network.name, endpoint = %now.record.name, sandbox = %path, %name, "endpoint joined in a sandbox");
                 let mut view = self.context.view(&now, Some(joined));

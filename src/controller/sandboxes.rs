@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path};
 
-use super::{ControllerError, Endpoints, EngineEndpoints, publish::created};
+use super::{Context, ControllerError, EngineEndpoints, NetworkAttachments, publish::created};
 use crate::{
     core::model::EndpointId,
     store::{StoredEndpoint, StoredSandbox},
@@ -14,22 +14,22 @@ use crate::{
 /// Changes with every boot of the host.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-impl Endpoints {
-    /// Stores the path of an endpoint's sandbox, before the endpoint is published.
-    pub(super) async fn remember_sandbox(
-        &self,
-        endpoint: EndpointId,
-        path: &Path,
-    ) -> Result<(), ControllerError> {
-        let path = path.display().to_string();
-        self.context
-            .disk(move |store| {
-                let host_boot = host_boot();
-                store.put_sandbox(endpoint, &StoredSandbox { host_boot, path })
-            })
-            .await
-    }
+/// Stores the path of an endpoint's sandbox, before the endpoint is published.
+pub(super) async fn remember_sandbox(
+    context: &Context,
+    endpoint: EndpointId,
+    path: &Path,
+) -> Result<(), ControllerError> {
+    let path = path.display().to_string();
+    context
+        .disk(move |store| {
+            let host_boot = host_boot();
+            store.put_sandbox(endpoint, &StoredSandbox { host_boot, path })
+        })
+        .await
+}
 
+impl NetworkAttachments {
     /// Marks the stored endpoints whose sandbox does not exist as not joined. It takes no locks, so it must end before the
     /// controller runs and receives requests.
     pub async fn check_sandboxes(&self) -> Result<(), ControllerError> {

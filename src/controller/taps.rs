@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use nix::net::if_::if_nametoindex;
 use tun_rs::{DeviceBuilder, Layer};
 
-use super::{ControllerError, EndpointView, Endpoints};
+use super::{ControllerError, EndpointView, Endpoints, sandboxes::remember_sandbox};
 use crate::{
     core::model::{EndpointId, EndpointRecord, NetworkRecord},
     dataplane::{DataplaneError, Kernel},
@@ -70,8 +70,7 @@ impl Endpoints {
         if self.tap_of(id).await?.as_deref() != Some(tap) {
             self.release_tap(id).await?;
         }
-        self.remember_sandbox(id, Path::new(&format!("{PREFIX}{tap}")))
-            .await
+        remember_sandbox(&self.context, id, Path::new(&format!("{PREFIX}{tap}"))).await
     }
 
     /// Disconnects the TAP device of an endpoint, if it has one.

@@ -100,14 +100,13 @@ pub(crate) struct Daemon {
     raft: Raft,
     controller: Controller,
     overlay: Arc<Overlay>,
-    /// Configuration of the Docker engine, if the integration is active.
-    engine: Option<engine::Config>,
+    /// If the Docker integration is active: the engine, and the token that stops the synchronisation with it before all other
+    /// services.
+    engine: Option<(engine::Config, CancellationToken)>,
     /// Servers and background services. One that ends before the shutdown has failed.
     services: JoinSet<&'static str>,
     tasks: TaskTracker,
     stop_services: CancellationToken,
-    /// Stops the synchronisation with the engine, before all other services.
-    stop_following: CancellationToken,
     stop_loop: CancellationToken,
 }
 
@@ -162,7 +161,7 @@ impl Daemon {
             clock,
         });
         reject_expired_certificate(&tls, &controller, &raft).await?;
-        let checked = controller.endpoints.check_sandboxes().await;
+        let checked = controller.attachments.check_sandboxes().await;
         checked.map_err(anyhow::Error::from)?;
         let stop_services = CancellationToken::new();
         let (moves, moved) = oneshot::channel();
@@ -180,7 +179,6 @@ impl Daemon {
             engine: None,
             services: JoinSet::new(),
             tasks,
-            stop_following: stop_services.child_token(),
             stop_services,
             stop_loop,
         };
@@ -223,8 +221,8 @@ impl Daemon {
             let ours = (changes.clone(), Starting::new(&engine));
             let served = docker::serve(unix_server, controller.clone(), ours, stop.clone());
             self.serve("the Docker plugin", served);
-            self.engine = Some(engine.clone());
-            let stop = self.stop_following.clone();
+            let stop = stop.child_token();
+            self.engine = Some((engine.clone(), stop.clone()));
             let dns = (clients.clone(), listeners.dns.as_ref().map(|dns| dns.addr));
             let followed = engine::run(engine, controller, changes, dns, stop);
             self.serve("the Docker integration", followed);
@@ -433,8 +431,8 @@ impl Daemon {
 
     /// Removes this node's networks from the engine. The engine calls the plugin for that, so the plugin must still be served.
     async fn leave_engine(&mut self) {
-        self.stop_following.cancel();
-        if let Some(engine) = &self.engine {
+        if let Some((engine, stop_following)) = &self.engine {
+            stop_following.cancel();
             engine::withdraw(engine).await;
         }
     }

@@ -280,7 +280,7 @@ impl Rig {
             lifetimes: Lifetimes::default(),
             clock: Clock::start(),
         });
-        controller.endpoints.check_sandboxes().await.unwrap();
+        controller.attachments.check_sandboxes().await.unwrap();
         let handler = Arc::new(controller.clone());
         tasks.spawn(streams::serve(sockets.tcp, tls, handler, stop.clone()));
         tasks.spawn(controller.clone().run(updates, stop.clone()));
