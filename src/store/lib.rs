@@ -73,12 +73,7 @@ impl Store {
             endpoint_index: Arc::default(),
             fault_point: FaultPoint::default(),
         };
-        store.write(|transaction| {
-            transaction.open_table(ENDPOINTS)?;
-            transaction.open_table(ENTRIES)?;
-            intent::create_tables(transaction)?;
-            engine::create_tables(transaction)
-        })?;
+        store.write(create_tables)?;
         Ok(store)
     }
 
@@ -202,10 +197,7 @@ impl Store {
             {
                 transaction.delete_table(name)?;
             }
-            transaction.open_table(ENDPOINTS)?;
-            transaction.open_table(ENTRIES)?;
-            intent::create_tables(transaction)?;
-            engine::create_tables(transaction)?;
+            create_tables(transaction)?;
             let mut meta = transaction.open_table(META)?;
             meta.remove(IDENTITY)?;
             meta.remove(MEMBERS)?;
@@ -287,4 +279,12 @@ impl Store {
             Ok(())
         })
     }
+}
+
+/// Creates the tables that do not exist.
+fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
+    transaction.open_table(ENDPOINTS)?;
+    transaction.open_table(ENTRIES)?;
+    intent::create_tables(transaction)?;
+    engine::create_tables(transaction)
 }
