@@ -1,7 +1,6 @@
 //! Client of the control API, over its Unix socket. The command line and the tests use it.
 
 mod cluster;
-mod dataplane;
 mod members;
 mod trust;
 mod uri;
@@ -24,12 +23,12 @@ pub use watch::Watch;
 use self::uri::{
     at_driver, at_endpoint, at_join, at_key, at_network, at_plugin, at_table, at_watch, waiting,
 };
-use super::http::ipam::Pool;
 use super::http::types::{
     Applied, Blob, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
     ErrorBody, Failure, JoinQuery, Leave, Left, LeftEndpoint, ListedNetwork, Network,
     NetworkDetail, Plugin, PutEntry, PutMode, RotateToken, Status, Table, Token, WatchQuery,
 };
+use super::http::{dataplane::Dataplane, ipam::Pool};
 use crate::plugin::ResponseStream;
 
 /// Maximum length of a response, in bytes.
@@ -198,6 +197,14 @@ impl Client {
         endpoint: &str,
     ) -> Result<EndpointDetail, ClientError> {
         self.get(&at_endpoint(network, endpoint, "")).await
+    }
+
+    /// Requests the desired and the actual kernel state of one network, or of all.
+    pub async fn dataplane(&self, network: Option<&str>) -> Result<Vec<Dataplane>, ClientError> {
+        match network {
+            Some(network) => self.get(&at_network(network, "/dataplane")).await,
+            None => self.get("/v1/dataplane").await,
+        }
     }
 
     /// Requests the drivers of the node.
