@@ -304,7 +304,7 @@ impl EventLoop {
             }
         }
         if changed {
-            self.revision.send_replace(self.node.revision());
+            self.revision.send_replace(self.node.history().revision());
             self.with_reads(WaitingReads::handle_changes);
         }
         if members {

@@ -160,7 +160,7 @@ impl ArrivalObserver {
 
 impl Observer for ArrivalObserver {
     fn started(&mut self, at: usize, node: &Node) {
-        self.read_up_to(at, node.revision());
+        self.read_up_to(at, node.history().revision());
     }
 
     fn member(&mut self, at: usize, _now: Instant, event: &MembershipEvent) {
@@ -170,11 +170,14 @@ impl Observer for ArrivalObserver {
     }
 
     fn changed(&mut self, at: usize, now: Instant, node: &Node) {
-        let read = self.read_up_to(at, node.revision());
+        let read = self.read_up_to(at, node.history().revision());
         if self.pending.is_empty() {
             return;
         }
-        match node.changes(read, &WatchFilter::default(), usize::MAX) {
+        match node
+            .history()
+            .since(read, &WatchFilter::default(), usize::MAX)
+        {
             Ok(received) => {
                 for revised in received.changes {
                     let change = revised.change;

@@ -146,7 +146,7 @@ impl World {
                 Sealer::new(CLUSTER, peer(at), Boot(1), &keyring()),
             )
         };
-        let revision = node.revision();
+        let revision = node.history().revision();
         let mut world = Self {
             node,
             now,
@@ -332,7 +332,7 @@ impl World {
     fn check_watch(&mut self) {
         let all = WatchFilter::default();
         let (entries, revision) = self.node.list(&all);
-        if let Ok(received) = self.node.changes(self.revision, &all, usize::MAX) {
+        if let Ok(received) = self.node.history().since(self.revision, &all, usize::MAX) {
             for revised in received.changes {
                 let change = revised.change;
                 let address = (change.network, change.table, change.key);

@@ -57,7 +57,7 @@ use self::{
 use super::{
     ipam::DefaultPools,
     model::{
-        BlockRecord, ClusterId, Family, Hlc, Name, NetworkId, NetworkRecord, NodeId, OwnedLogEntry,
+        BlockRecord, ClusterId, Family, Hlc, NetworkId, NetworkRecord, NodeId, OwnedLogEntry,
         Prefix, Subnet, UnixMillis,
     },
     wire::{ca_rotation::AgreedAuthorities, keyring::AgreedRing},
@@ -314,11 +314,6 @@ impl Allocator {
     /// Returns all networks.
     pub fn networks(&self) -> &BTreeMap<NetworkId, NetworkRecord> {
         &self.networks.networks
-    }
-
-    /// Returns the network with this name.
-    pub fn network_named(&self, name: &Name) -> Option<&NetworkRecord> {
-        self.networks.named(name)
     }
 
     /// Returns the prefixes of a network that were returned less than the cool-down ago.

@@ -10,16 +10,16 @@ impl NetDb {
     /// Sets the difference between the time that a majority of the nodes agrees on and this node's wall clock, in
     /// milliseconds.
     pub fn set_clock_offset(&mut self, offset: i64) {
-        self.store.set_clock_offset(offset);
+        self.store.clock.offset = offset;
     }
 
     /// Writes this node's entries again if some of them have timestamps in the future.
     pub(super) fn republish_future_entries(&mut self, now: Now) {
-        let wall = self.store.corrected(now.wall);
-        if !self.store.newest_own().is_too_far_ahead(wall) {
+        let wall = self.store.clock.corrected(now.wall);
+        if !self.store.clock.newest_own.is_too_far_ahead(wall) {
             return;
         }
-        let newest = std::mem::take(self.store.newest_own());
+        let newest = std::mem::take(&mut self.store.clock.newest_own);
         let mut written = 0;
         // The cluster scope is the first network. It contains the attachments, and they identify the other logs.
         for network in self.store.networks() {
@@ -30,7 +30,7 @@ impl NetDb {
                 Ok(entries) => written += entries,
                 Err(error) => {
                     tracing::debug!(%network, %error, "cannot publish entries with timestamps in the future again, retrying");
-                    *self.store.newest_own() = newest;
+                    self.store.clock.newest_own = newest;
                 }
             }
         }
@@ -43,7 +43,7 @@ impl NetDb {
     }
 
     fn republish_log(&mut self, now: Now, log: LogId) -> Result<usize, WriteError> {
-        let wall = self.store.corrected(now.wall);
+        let wall = self.store.clock.corrected(now.wall);
         let mut entries = self.store.entries(&log);
         entries.retain(|entry| entry.written.is_too_far_ahead(wall));
         for entry in &entries {

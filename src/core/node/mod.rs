@@ -15,7 +15,6 @@ mod member_list;
 mod replay_tests;
 mod sending;
 mod streamed_datagrams;
-mod synced_state;
 mod udp_paths;
 
 use std::collections::VecDeque;
@@ -32,7 +31,7 @@ use super::{
     netdb::{
         BarrierId, CallId, EntryView, NetDb, PutMode, RejectReason, StreamCall, WriteError, WriteId,
     },
-    watch::{ChangeBatch, ChangeHistory, Lagged, WatchFilter},
+    watch::{ChangeHistory, WatchFilter},
     wire::{
         codec,
         envelope::{OpenedDatagram, Opener, Sealer},
@@ -528,21 +527,6 @@ impl Node {
             .flat_map(|network| self.netdb.list(network, filter.table.as_ref()));
         let entries = entries.filter(|entry| entry.key.as_bytes().starts_with(&filter.prefix));
         (entries.collect(), self.history.revision())
-    }
-
-    /// Returns the changes after a revision.
-    pub fn changes(
-        &self,
-        after: u64,
-        filter: &WatchFilter,
-        limit: usize,
-    ) -> Result<ChangeBatch, Lagged> {
-        self.history.since(after, filter, limit)
-    }
-
-    /// Returns the revision of the newest change.
-    pub fn revision(&self) -> u64 {
-        self.history.revision()
     }
 
     /// Returns the history of changes.

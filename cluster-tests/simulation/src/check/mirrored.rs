@@ -95,6 +95,7 @@ pub fn mirrored(world: &Simulation) -> Result<(), Violation> {
 
 /// Returns the changes since a revision, or `None` if the watcher must list again.
 fn changes_after(node: &Node, after: u64) -> Option<ChangeBatch> {
-    node.changes(after, &WatchFilter::default(), usize::MAX)
+    node.history()
+        .since(after, &WatchFilter::default(), usize::MAX)
         .ok()
 }

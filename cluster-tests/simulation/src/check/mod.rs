@@ -139,7 +139,9 @@ impl Observer for Checkers {
     fn changed(&mut self, at: usize, _now: Instant, node: &Node) {
         let mirror = self.mirrors.entry(at).or_default();
         if tracing::enabled!(tracing::Level::INFO) {
-            let received = node.changes(mirror.revision(), &WatchFilter::default(), usize::MAX);
+            let received =
+                node.history()
+                    .since(mirror.revision(), &WatchFilter::default(), usize::MAX);
             for revised in received.into_iter().flat_map(|received| received.changes) {
                 tracing::info!(at, change = ?revised.change, "visible");
             }

@@ -23,7 +23,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use super::{vni::VniSet, *};
 use crate::{
     ipam::{AddressSpace, AddressSpaceName},
-    model::{Family, Hlc, Key, Prefix, Subnet, Vni},
+    model::{Family, Hlc, Key, Name, Prefix, Subnet, Vni},
     wire::{
         codec,
         keyring::{ClusterKey, KeyId, Keyring},

@@ -34,6 +34,17 @@ impl PageHashes {
     pub(crate) fn touch(&mut self, seq: u64) {
         self.stale.insert(seq >> PAGE_BITS);
     }
+
+    /// Stores recomputed hashes.
+    fn store(&mut self, pages: HashChanges) {
+        self.stale.clear();
+        for (page, hash) in pages {
+            match hash {
+                Some(hash) => self.hashes.insert(page, hash),
+                None => self.hashes.remove(&page),
+            };
+        }
+    }
 }
 
 /// Returns the key of a page. Pages in level 0 contain log entries; pages in higher levels contain the pages of the
@@ -75,7 +86,7 @@ impl Replica {
             kept: None,
         };
         let NextHead { head, pages } = self.compute_head(id, &next);
-        self.store_pages(id, pages);
+        self.with_log(id, |log| log.pages.store(pages));
         Some(head)
     }
 
@@ -98,24 +109,12 @@ impl Replica {
 
     /// Stores the computed page hashes and the signed head after the update was applied.
     pub(crate) fn store_head(&mut self, id: &LogId, next_head: NextHead, signed_head: SignedHead) {
-        self.store_pages(id, next_head.pages);
+        self.with_log(id, |log| log.pages.store(next_head.pages));
         self.set_signed_head(id, signed_head);
     }
 
     pub(crate) fn set_signed_head(&mut self, id: &LogId, signed_head: SignedHead) {
         self.with_log(id, |log| log.signed_head = Some(signed_head.into()));
-    }
-
-    fn store_pages(&mut self, id: &LogId, pages: HashChanges) {
-        self.with_log(id, |log| {
-            log.pages.stale.clear();
-            for (page, hash) in pages {
-                match hash {
-                    Some(hash) => log.pages.hashes.insert(page, hash),
-                    None => log.pages.hashes.remove(&page),
-                };
-            }
-        });
     }
 
     /// Returns the log entries that an update adds and removes.
@@ -308,7 +307,7 @@ mod tests {
                 let next_head = log.compute_head(&LOG, &next(&entries[applied..to]));
                 proceed(&mut log, &next(&entries[applied..to]));
                 if is_noted {
-                    log.store_pages(&LOG, next_head.pages);
+                    log.with_log(&LOG, |log| log.pages.store(next_head.pages));
                 }
                 applied = to;
                 // An empty replica receives only the log entries that still exist.

@@ -6,6 +6,7 @@
 //!
 //! New log entries are queued for other nodes: see [`LogStore::poll_forward`].
 
+mod clock;
 mod cow_map;
 mod hash_tree;
 mod key_table;
@@ -32,6 +33,10 @@ use std::{
 };
 
 pub use self::view::LogView;
+use self::{
+    clock::WriteClock, replica::ApplyResult, signing::Verifier, tombstone_gc::AckTracker,
+    visibility::ReadyHeads,
+};
 pub(super) use self::{
     hash_tree::{BucketSet, Sums, WIDTH, differing},
     log::Log,
@@ -46,9 +51,6 @@ pub(super) use self::{
 };
 #[cfg(test)]
 pub(super) use self::{merkle::NextHead, signing::LogHead};
-use self::{
-    replica::ApplyResult, signing::Verifier, tombstone_gc::AckTracker, visibility::ReadyHeads,
-};
 use super::{
     ATTACH_TABLE, Config, READY_TABLE, RejectReason, RemovalReason, WriteError, WriteId,
     attach_keys::attached_network,
@@ -57,10 +59,7 @@ use super::{
     rejection::RejectCounters,
 };
 use crate::{
-    model::{
-        Generation, Hlc, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName,
-        UnixMillis, Value,
-    },
+    model::{Generation, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
     wire::signature::Signer,
 };
 
@@ -123,11 +122,7 @@ pub(crate) struct LogStore {
     me: NodeId,
     generation: Generation,
     config: Arc<Config>,
-    clock: Hlc,
-    /// The time that the cluster agrees on minus the wall clock of this node, in milliseconds.
-    clock_offset: i64,
-    /// The greatest timestamp of this node's entries.
-    newest_own: Hlc,
+    pub(crate) clock: WriteClock,
     /// Seed of the hash function for keys.
     secret: u64,
     owners: Owners,
@@ -153,9 +148,7 @@ impl LogStore {
         let mut store = Self {
             me,
             generation,
-            clock: Hlc::default().tick(now.wall),
-            clock_offset: 0,
-            newest_own: Hlc::default(),
+            clock: WriteClock::new(now.wall),
             secret,
             owners: Owners::new(me, generation),
             replicas: BTreeMap::new(),
@@ -233,7 +226,7 @@ impl LogStore {
             .is_some_and(|log| log.entries.contains_key(&seq))
     }
 
-    /// Returns the next change of a visible entry.
+    /// Returns the queue of changes of visible entries.
     pub(crate) fn changes(&mut self) -> &mut ChangeQueue {
         &mut self.changes
     }
@@ -255,7 +248,7 @@ impl LogStore {
     /// Replaces the logs of all networks that both nodes carry by those of `other`. Returns these networks.
     pub(crate) fn clone_logs_from(&mut self, other: &Self) -> Vec<NetworkId> {
         self.owners = other.owners.viewed_by(&self.owners);
-        self.clock = self.clock.max(other.clock);
+        self.clock.observe(other.clock.latest());
         let mut cloned = Vec::new();
         for (network, replica) in &mut self.replicas {
             if let Some(theirs) = other.replicas.get(network) {
@@ -307,22 +300,6 @@ impl LogStore {
         found.map_or_else(Vec::new, |(replica, log)| copy_entries(replica, log))
     }
 
-    /// Sets the difference between the time that a majority of the nodes agrees on and this node's wall clock, in
-    /// milliseconds.
-    pub(crate) fn set_clock_offset(&mut self, offset: i64) {
-        self.clock_offset = offset;
-    }
-
-    /// Returns the wall clock, corrected by the known offset.
-    pub(crate) fn corrected(&self, wall: UnixMillis) -> UnixMillis {
-        UnixMillis(wall.0.saturating_add_signed(self.clock_offset))
-    }
-
-    /// Returns the greatest timestamp of this node's entries, for changes.
-    pub(crate) fn newest_own(&mut self) -> &mut Hlc {
-        &mut self.newest_own
-    }
-
     /// Records that this node has detached from a network, and drops the entries of all owners there.
     pub(crate) fn detach(&mut self, network: NetworkId, made: WriteId) {
         let log = LogId {
@@ -349,7 +326,7 @@ impl LogStore {
         (table, key): (&TableName, &Key),
         value: Option<&Value>,
     ) -> Result<WriteId, WriteError> {
-        let written = self.clock.tick(self.corrected(now.wall));
+        let written = self.clock.next(now.wall);
         let replica = self.replicas.get_mut(&log.network);
         let replica = replica.ok_or(WriteError::NotAttached(log.network))?;
         let at = replica
@@ -368,8 +345,7 @@ impl LogStore {
             &HashedEntry::new(entry, &mut Vec::with_capacity(2 * ENTRY_LEN)),
         ) {
             ApplyResult::New(difference) => {
-                self.clock = written;
-                self.newest_own = self.newest_own.max(written);
+                self.clock.record_write(written);
                 self.stats.applied += 1;
                 self.changes
                     .report(log.network, difference, RemovalReason::Removed);
@@ -391,7 +367,7 @@ impl LogStore {
         WriteId {
             log,
             seq: self.position(&log).0,
-            written: self.clock,
+            written: self.clock.latest(),
         }
     }
 
@@ -494,7 +470,7 @@ impl LogStore {
                 ApplyResult::LimitReached => return Err(RejectReason::NoRoom),
                 ApplyResult::New(difference) => {
                     self.stats.applied += 1;
-                    self.clock = self.clock.max(hashed.entry.written);
+                    self.clock.observe(hashed.entry.written);
                     self.changes
                         .report(log.network, difference, RemovalReason::Removed);
                 }

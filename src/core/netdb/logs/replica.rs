@@ -191,10 +191,6 @@ impl Replica {
         Some(at)
     }
 
-    fn log_at(&mut self, at: u32) -> &mut Log {
-        &mut self.logs[at]
-    }
-
     /// Applies the next log entry to the log in slot `at`.
     pub(crate) fn apply(&mut self, at: u32, hashed: &HashedEntry<'_>) -> ApplyResult {
         let HashedEntry { entry, hash } = hashed;
@@ -236,7 +232,7 @@ impl Replica {
                 (place, former, before)
             }
         };
-        let log = self.log_at(at);
+        let log = &mut self.logs[at];
         if let Some(former) = former {
             log.entries.remove(&former.seq);
             log.tombstones.remove(&former.seq);
@@ -283,7 +279,7 @@ impl Replica {
     }
 
     fn remove_entry(&mut self, at: u32, seq: u64) -> Option<VisibleChange> {
-        let log = self.log_at(at);
+        let log = &mut self.logs[at];
         let place = log.entries.remove(&seq)?;
         log.tombstones.remove(&seq);
         log.pages.touch(seq);
@@ -369,17 +365,13 @@ impl Replica {
 
     /// Returns the owner of the visible entry of a key.
     pub(crate) fn owner(&self, table: &str, key: &[u8]) -> Option<NodeId> {
-        let (_, owner) = winner((&self.logs, self.mutated), self.versions(table, key)?)?;
+        let (_, owner) = winner((&self.logs, self.mutated), &self.find(table, key)?.versions)?;
         Some(owner)
     }
 
     fn find(&self, table: &str, key: &[u8]) -> Option<&KeyRecord> {
         let table = self.tables.find(table)?;
         self.keys.get((table, key))
-    }
-
-    fn versions(&self, table: &str, key: &[u8]) -> Option<&KeyVersions> {
-        self.find(table, key).map(|stored| &stored.versions)
     }
 
     /// Returns the visible entry of a stored key, with its table and key.
@@ -397,14 +389,14 @@ impl Replica {
     /// Modifies fields of a log that do not affect its hash.
     pub(crate) fn with_log(&mut self, id: &LogId, f: impl FnOnce(&mut Log)) {
         if let Some(&at) = self.index.get(id) {
-            f(self.log_at(at));
+            f(&mut self.logs[at]);
         }
     }
 
     /// Returns the number of the log entry that a log has for a key.
     pub(crate) fn entry_number(&self, id: &LogId, table: &str, key: &[u8]) -> Option<u64> {
-        let (at, versions) = self.index.get(id).zip(self.versions(table, key))?;
-        versions.of(*at).map(|version| version.seq)
+        let (at, stored) = self.index.get(id).zip(self.find(table, key))?;
+        stored.versions.of(*at).map(|version| version.seq)
     }
 
     /// Returns the hash of the log entry that a log has for the key in a slot.
@@ -415,9 +407,9 @@ impl Replica {
 
     /// Returns whether a log has an entry for a key that is not a tombstone.
     pub(crate) fn has_entry(&self, id: &LogId, table: &str, key: &[u8]) -> bool {
-        let stored = self.index.get(id).zip(self.versions(table, key));
+        let stored = self.index.get(id).zip(self.find(table, key));
         stored
-            .and_then(|(at, versions)| versions.of(*at))
+            .and_then(|(at, stored)| stored.versions.of(*at))
             .is_some_and(|version| version.value.is_some())
     }
 
