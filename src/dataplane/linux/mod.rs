@@ -5,9 +5,11 @@
 //! network. All state can be read from the kernel: namespaces are found by their mounts, links by name and alias, and
 //! source filters by the names of their sets.
 
+mod actual_state;
 mod address;
 mod announce;
 mod changed_networks;
+mod entries;
 mod expected;
 mod fdb;
 mod filter_rules;
@@ -52,18 +54,20 @@ pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 
 use self::{
+    actual_state::{expect, has_no_link, read_links},
     announce::UnusualMacs,
     changed_networks::ChangedNetworks,
-    expected::{Expected, LinkState, Object},
+    entries::{take_entries, tunnel_of},
+    expected::Expected,
     link::LinkFactory,
     name::Names,
-    netlink::{Change, Netlink, refused},
+    netlink::{Netlink, refused},
     remembered::Remembered,
     vtep_allowlist::VtepAllowlists,
 };
 use super::{Dataplane, DataplaneError, Placement, ProbePath, SandboxAttachment, SandboxId, Step};
 use crate::core::{
-    model::{EndpointId, NetworkId, Vni, Vtep},
+    model::{EndpointId, NetworkId, Vtep},
     overlay::{DataplaneState, Link, LinkId, Underlay},
 };
 
@@ -525,84 +529,6 @@ impl Dataplane for Kernel {
     }
 }
 
-/// Adds the links of a namespace to `plane`, and returns its VXLAN interfaces: the VNI by index.
-async fn read_links(
-    netlink: &Netlink,
-    (found, isolates): (&[link::Found], bool),
-    plane: &mut DataplaneState,
-) -> Result<BTreeMap<u32, Vni>, DataplaneError> {
-    let addresses = address::list(netlink).await?;
-    let bridges: BTreeMap<&str, u32> = found
-        .iter()
-        .map(|link| (link.name.as_str(), link.index))
-        .collect();
-    let mut tunnels = BTreeMap::new();
-    for link in found {
-        let alias = link.alias.as_deref();
-        let Some((id, read)) = name::read(&link.name, alias, link.mtu) else {
-            continue;
-        };
-        // A link without complete alias was not finished. It equals no desired link, so it is created again.
-        let mut made = read.unwrap_or(UNFINISHED);
-        let bridge = made.port_of().map(name::bridge);
-        let is_port = bridge.is_none_or(|bridge| bridges.get(&*bridge) == Some(&link.bridge));
-        let is_complete = match &mut made {
-            Link::Bridge { gateways, .. } => {
-                *gateways = address::of(link.index, &addresses).collect();
-                let has_ipv6 = gateways.iter().any(|gateway| gateway.0.addr().is_ipv6());
-                !has_ipv6 || addresses.contains(&(link.index, address::LINK_LOCAL))
-            }
-            Link::Vxlan { .. } => link.is_isolated || !isolates,
-            Link::Endpoint { .. } => true,
-        };
-        if !(link.is_up && is_port && is_complete) {
-            plane.degraded.insert(id);
-        }
-        if let LinkId::Vxlan(vni) = id {
-            tunnels.insert(link.index, vni);
-        }
-        plane.links.insert(id, made);
-    }
-    Ok(tunnels)
-}
-
-/// A link that equals no desired one, because its VXLAN port is 0.
-const UNFINISHED: Link = Link::Vxlan {
-    bridge: Vni::MAX,
-    port: 0,
-    source: std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED),
-    mtu: 0,
-};
-
-/// Stores the listed objects, to recognise changes by other programs.
-fn expect(
-    expected: &Expected,
-    found: &[link::Found],
-    tunnels: &BTreeMap<u32, Vni>,
-    plane: &DataplaneState,
-) {
-    let ours = found
-        .iter()
-        .filter(|link| name::id_of(&link.name).is_some());
-    let links = ours.map(|link| {
-        let (mtu, bridge) = (link.mtu, link.bridge);
-        (link.index, LinkState { mtu, bridge })
-    });
-    let tunnels: BTreeMap<Vni, u32> = tunnels.iter().map(|(index, vni)| (*vni, *index)).collect();
-    let fdb = plane.fdb.keys();
-    let fdb = fdb.filter_map(|(vni, mac)| Some(Object::Fdb(*tunnels.get(vni)?, *mac)));
-    let neighbours = plane.neighbours.keys();
-    let neighbours =
-        neighbours.filter_map(|(vni, ip)| Some(Object::Neighbour(*tunnels.get(vni)?, *ip)));
-    let entries = fdb.chain(neighbours).collect();
-    expected.replace(links.collect(), tunnels, entries);
-}
-
-async fn has_no_link(netlink: &Netlink) -> Result<bool, DataplaneError> {
-    let left = link::list(netlink).await?;
-    Ok(!left.iter().any(|link| name::id_of(&link.name).is_some()))
-}
-
 /// Replaces what endpoints and the bridge itself have cached of addresses that these steps changed.
 async fn announce_changes(space: &NetworkNamespace, steps: &[Step]) -> Result<(), DataplaneError> {
     let announced = space.unusual_macs().announced(steps);
@@ -616,73 +542,6 @@ async fn announce_changes(space: &NetworkNamespace, steps: &[Step]) -> Result<()
     let removed = addresses.map(|address| neighbour::remove(bridge, address));
     let removed = space.netlink.execute_all(removed.collect()).await;
     removed.map_err(|(_, error)| refused("remove neighbours of a bridge")(error))
-}
-
-/// Returns the VNI of a step that changes a forwarding or neighbour entry. Such steps can be executed in any order.
-fn tunnel_of(step: &Step) -> Option<Vni> {
-    match *step {
-        Step::SetFdb { vni, .. }
-        | Step::RemoveFdb { vni, .. }
-        | Step::SetNeighbour { vni, .. }
-        | Step::RemoveNeighbour { vni, .. } => Some(vni),
-        Step::SetAllowlist { .. }
-        | Step::RemoveAllowlist(_)
-        | Step::AddLink(..)
-        | Step::UpdateLink(..)
-        | Step::RemoveLink(_) => None,
-    }
-}
-
-/// Executes steps for forwarding and neighbour entries.
-async fn take_entries(
-    network: NetworkId,
-    space: &NetworkNamespace,
-    steps: &[Step],
-) -> Result<(), DataplaneError> {
-    let (mut changes, mut added) = (Vec::new(), Vec::new());
-    for step in steps {
-        let tunnel = tunnel_of(step).and_then(|vni| space.expected.tunnel(vni));
-        let tunnel = tunnel.ok_or(DataplaneError::LinkGone(network))?;
-        let Some((change, entry, exists)) = change_entry(tunnel, step) else {
-            continue;
-        };
-        changes.push(change);
-        match exists {
-            true => added.push(entry),
-            false => space.expected.remove(&entry),
-        }
-    }
-    let executed = space.netlink.execute_all(changes).await;
-    executed.map_err(|(number, error)| {
-        netlink::refused_in(network, format!("execute {:?}", steps.get(number)))(error)
-    })?;
-    for entry in added {
-        space.expected.add(entry);
-    }
-    Ok(())
-}
-
-/// Returns the change for a step, its entry, and whether the entry exists afterwards.
-fn change_entry(tunnel: u32, step: &Step) -> Option<(Change, Object, bool)> {
-    let fdb = |mac| Object::Fdb(tunnel, mac);
-    let neighbour = |address| Object::Neighbour(tunnel, address);
-    match *step {
-        Step::SetFdb { mac, vtep, .. } => Some((fdb::set(tunnel, (mac, vtep)), fdb(mac), true)),
-        Step::RemoveFdb { mac, .. } => Some((fdb::remove(tunnel, mac), fdb(mac), false)),
-        Step::SetNeighbour { address, mac, .. } => {
-            let change = neighbour::set(tunnel, (address, mac));
-            Some((change, neighbour(address), true))
-        }
-        Step::RemoveNeighbour { address, .. } => {
-            let change = neighbour::remove(tunnel, address);
-            Some((change, neighbour(address), false))
-        }
-        Step::SetAllowlist { .. }
-        | Step::RemoveAllowlist(_)
-        | Step::AddLink(..)
-        | Step::UpdateLink(..)
-        | Step::RemoveLink(_) => None,
-    }
 }
 
 #[cfg(test)]

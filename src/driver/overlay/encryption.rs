@@ -9,7 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::DEBOUNCE;
+use super::repair::DEBOUNCE;
 use crate::{
     EncryptionView,
     core::{

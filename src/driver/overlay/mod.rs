@@ -6,6 +6,7 @@ mod encryption;
 mod network;
 mod options;
 mod records;
+mod repair;
 mod sandboxes;
 mod show;
 mod tunnels;
@@ -14,7 +15,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -44,13 +44,6 @@ use crate::{
     dataplane::{Dataplane, DataplaneError, reconcile, steps},
     former_names::former_names,
 };
-
-/// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
-const DEBOUNCE: Duration = Duration::from_millis(50);
-/// Interval of periodic work: networks whose last reconciliation failed are reconciled again, and a part of the others.
-const EVERY: Duration = Duration::from_secs(10);
-/// Number of intervals in which all networks are reconciled once, even without kernel events.
-const ROUND: usize = 30;
 
 /// The driver `overlay`.
 pub struct Overlay {
@@ -117,88 +110,6 @@ impl Overlay {
     pub async fn keep(&self) {
         let encryption = OptionFuture::from(self.encryption().map(Encryption::repair));
         tokio::join!(self.repair(), self.probe_tunnels(), encryption);
-    }
-
-    async fn repair(&self) {
-        let mut clock = tokio::time::interval(EVERY);
-        let mut interval = 0;
-        loop {
-            tokio::select! {
-                network = self.dataplane.changed() => self.repair_state(network, Why::Changed).await,
-                () = self.dataplane.underlay_changed() => {
-                    tokio::time::sleep(DEBOUNCE).await;
-                    self.follow_underlay().await;
-                }
-                () = self.mtu_limits_changed.notified() => {
-                    tokio::time::sleep(DEBOUNCE).await;
-                    self.repair_all(Why::Underlay).await;
-                }
-                _ = clock.tick() => {
-                    self.follow_underlay().await;
-                    if interval % ROUND == 0 {
-                        self.dataplane.invalidate_cache().await;
-                    }
-                    for network in self.due(interval) {
-                        self.repair_state(network, Why::Clock).await;
-                    }
-                    interval += 1;
-                }
-            }
-        }
-    }
-
-    /// Returns the networks to reconcile in an interval: those whose last reconciliation failed, and a share of the others.
-    fn due(&self, interval: usize) -> Vec<NetworkId> {
-        let networks = self.networks();
-        let due = (0..).zip(networks.iter()).filter(|(number, (_, of))| {
-            number % ROUND == interval % ROUND || of.failure().is_some()
-        });
-        due.map(|(_, (id, _))| *id).collect()
-    }
-
-    async fn repair_all(&self, why: Why) {
-        let networks: Vec<NetworkId> = self.networks().keys().copied().collect();
-        for network in networks {
-            self.repair_state(network, why).await;
-        }
-    }
-
-    async fn repair_state(&self, id: NetworkId, why: Why) {
-        if let Ok(network) = self.network(id) {
-            network.repair_state(why).await;
-        }
-    }
-
-    /// Reads the underlay's address and MTU. After a change, reconfigures all networks.
-    async fn follow_underlay(&self) {
-        let before = self.underlay();
-        let now = match self.dataplane.underlay(before.vtep).await {
-            // Ignore an address that is missing for a moment: tunnels are kept.
-            Ok(now) => now.unwrap_or(before),
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the underlay interface, retrying");
-                return;
-            }
-        };
-        if now == before {
-            return;
-        }
-        tracing::info!(address = %now.vtep.0, mtu = now.mtu, mtu_before = before.mtu, "underlay interface changed, updating tunnels");
-        self.underlay.send_replace(now);
-        if let Some(encryption) = self.encryption() {
-            encryption.set_underlay(now).await;
-        }
-        let networks: Vec<Arc<Network>> = self.networks().values().cloned().collect();
-        for network in networks {
-            let mut state = network.state.lock().await;
-            let underlay = self.underlay_for(state.overlay.is_encrypted());
-            // The options were valid when the network was created.
-            if let Ok(settings) = settings(&network.record.options, underlay) {
-                state.overlay.set_settings(settings);
-            }
-            drop(state);
-            network.repair_state(Why::Underlay).await;
-        }
     }
 
     /// Returns the data plane, for other components that move interfaces.

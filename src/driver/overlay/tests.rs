@@ -307,7 +307,7 @@ async fn each_round_reconciles_all_networks_once_and_failed_ones_in_each_interva
     driver.repair_state(NetworkId(50), Why::Clock).await;
 
     let mut all = Vec::new();
-    for interval in 0..ROUND {
+    for interval in 0..repair::ROUND {
         let due = driver.due(interval);
         assert!(due.contains(&NetworkId(50)) && due.len() <= 4, "{due:?}");
         all.extend(due.into_iter().filter(|id| *id != NetworkId(50)));

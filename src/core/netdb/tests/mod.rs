@@ -1,6 +1,7 @@
 //! Behaviour of the database on a few nodes that exchange messages in memory.
 
 mod barrier;
+mod departures;
 mod digests;
 mod hostile;
 mod lossy;
@@ -204,124 +205,6 @@ fn w8_empty_value_is_valid() {
 
     assert_eq!(net.seen(2, "k"), Some(String::new()));
     assert_eq!(net.changes(2)[0].kind, EntryChangeKind::Created);
-}
-
-#[test]
-fn n32_n33_entries_of_a_down_node_are_hidden_until_it_returns() {
-    let mut net = Net::new(3);
-    net.attach([1, 2, 3], APP);
-    net.put(3, "k", "v");
-    net.changes(1);
-
-    net.down(3);
-    let hidden = net.changes(1);
-    net.up(3, 1);
-
-    assert_eq!(
-        hidden[0].kind,
-        EntryChangeKind::Deleted(RemovalReason::OwnerDown)
-    );
-    assert_eq!(net.changes(1)[0].kind, EntryChangeKind::Created);
-    assert_eq!(net.seen(2, "k"), Some("v".into()));
-}
-
-#[test]
-fn n34_entries_of_a_node_that_leaves_are_removed() {
-    let mut net = Net::new(2);
-    net.attach([1, 2], APP);
-    net.put(2, "k", "v");
-
-    net.dbs
-        .get_mut(&1)
-        .unwrap()
-        .handle_member_left(NodeId(2), Boot(1));
-
-    assert_eq!(net.seen(1, "k"), None);
-    assert_eq!(
-        net.changes(1).last().unwrap().kind,
-        EntryChangeKind::Deleted(RemovalReason::OwnerLeft)
-    );
-    assert_eq!(net.dbs[&1].store.replica(APP).unwrap().logs().count(), 0);
-}
-
-#[test]
-fn leave_with_an_unknown_boot_id_removes_all_logs() {
-    let mut net = Net::new(2);
-    net.attach([1, 2], APP);
-    net.put(2, "k", "v");
-    net.deliver_all();
-    let db = net.dbs.get_mut(&1).unwrap();
-
-    db.handle_member_left(NodeId(2), Boot(7));
-
-    assert!(db.logs().all(|(log, ..)| log.owner != NodeId(2)));
-}
-
-#[test]
-fn leave_of_a_former_boot_keeps_entries_of_the_current_one() {
-    let mut net = Net::new(2);
-    net.attach([1, 2], APP);
-    net.restart(2, 3);
-    net.attach([2], APP);
-    net.put(2, "k", "new");
-    net.ready(2);
-    net.down(2);
-    let db = net.dbs.get_mut(&1).unwrap();
-
-    db.handle_member_left(NodeId(2), Boot(1));
-    db.handle_member_up(NodeId(2), Boot(3));
-
-    assert_eq!(net.seen(1, "k").as_deref(), Some("new"));
-}
-
-#[test]
-fn log_of_an_ended_attachment_is_rejected_after_its_tombstone_was_collected() {
-    let mut net = Net::new(3);
-    net.attach([1, 2, 3], APP);
-    net.put(1, "k", "v");
-    let former = net.dbs[&1].written(APP).unwrap().log;
-    let now = net.now;
-    net.dbs.get_mut(&1).unwrap().detach(now, APP).unwrap();
-    net.run(Duration::from_secs(10));
-    net.restart(2, 2);
-    net.attach([2], APP);
-    net.run(Duration::from_secs(5));
-    let db = net.dbs.get_mut(&2).unwrap();
-    let scope = LogId {
-        network: NetworkId::CLUSTER,
-        epoch: 0,
-        ..former
-    };
-    let log = db
-        .store
-        .replica(NetworkId::CLUSTER)
-        .unwrap()
-        .log(&scope)
-        .unwrap();
-    assert!(log.tombstones.is_empty() && former.epoch <= log.through);
-
-    // A node that considered the owner down may still have the log and announce it.
-    assert_eq!(db.store.check_log(&former), Err(RejectReason::Over));
-
-    net.attach([1], APP);
-    net.put(1, "k", "again");
-    assert_eq!(net.seen(2, "k").as_deref(), Some("again"));
-}
-
-#[test]
-fn late_leave_keeps_entries_of_a_newer_boot() {
-    let mut net = Net::new(2);
-    net.attach([1, 2], APP);
-    net.restart_unnoticed(2, 3);
-    net.attach([2], APP);
-    net.put(2, "k", "new");
-    net.ready(2);
-    let db = net.dbs.get_mut(&1).unwrap();
-
-    db.handle_member_left(NodeId(2), Boot(1));
-    db.handle_member_up(NodeId(2), Boot(3));
-
-    assert_eq!(net.seen(1, "k").as_deref(), Some("new"));
 }
 
 #[test]

@@ -1,0 +1,41 @@
+//! Admission of members.
+
+use super::*;
+
+#[test]
+fn names_and_ids_are_unique_and_repeated_admission_succeeds() {
+    let mut rig = Rig::founded();
+    assert_eq!(rig.apply(admit(NodeId(2), "n2")), Ok(Outcome::Done));
+    assert_eq!(rig.apply(admit(NodeId(2), "n2")), Ok(Outcome::Done));
+    assert_eq!(
+        rig.apply(admit(NodeId(3), "n2")),
+        Err(AllocatorError::NameTaken {
+            name: name("n2"),
+            node: NodeId(2)
+        })
+    );
+    assert_eq!(
+        rig.apply(admit(NodeId(2), "other")),
+        Err(AllocatorError::IdTaken {
+            node: NodeId(2),
+            name: name("n2")
+        })
+    );
+}
+
+#[test]
+fn batch_admission_skips_nodes_that_cannot_be_admitted() {
+    let mut rig = Rig::founded();
+    let admission = |node, text| NodeAdmission {
+        node: NodeId(node),
+        name: name(text),
+        key: [7; 32],
+    };
+    let together = [(2, "n2"), (3, "n2"), (4, "n4")].map(|(node, text)| admission(node, text));
+
+    let outcome = rig.apply(Action::AdmitNodes(together.to_vec()));
+
+    let is_in = |admission: &NodeAdmission| rig.allocator.has_admitted(admission);
+    assert_eq!(outcome, Ok(Outcome::Done));
+    assert_eq!(together.each_ref().map(is_in), [true, false, true]);
+}

@@ -1,0 +1,259 @@
+//! Computes the answer to a DNS query from its bytes and the table of names, without IO.
+
+use std::{net::IpAddr, time::Duration};
+
+use hickory_proto::{
+    op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode},
+    rr::{
+        DNSClass, Name, RData, Record, RecordType,
+        rdata::{A, AAAA, PTR},
+    },
+};
+
+use super::{Client, NameTable, Resolvers, Rotation};
+
+/// Default time for which a resolver may cache an answer. It is short because an address is reused after its endpoint is removed.
+pub const TTL: Duration = Duration::from_secs(5);
+
+/// Maximum length of an answer over UDP, in bytes: no path fragments it (DNS flag day 2020).
+const UDP_MAX: u16 = 1232;
+
+/// Maximum number of records in an answer. If there are more, the rotation decides which ones are sent.
+const RECORDS_MAX: usize = 64;
+
+/// How a query arrived.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Transport {
+    /// An answer that is too long for a datagram is truncated.
+    Udp,
+    /// Answers have any length.
+    Tcp,
+}
+
+/// What an answer depends on, except for the query and the names.
+#[derive(Clone, Debug)]
+pub struct QueryContext<'a> {
+    /// How the query arrived.
+    pub transport: Transport,
+    /// The sender, which limits the names that it can resolve.
+    pub client: Client,
+    /// Selects the first of several addresses.
+    pub rotation: &'a Rotation,
+    /// Time for which a resolver may cache the answer.
+    pub ttl: Duration,
+}
+
+/// The result of a query.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// Not a query, or a response: send no answer.
+    Ignore,
+    /// Send this answer.
+    Reply(Vec<u8>),
+    /// Forward the query to these resolvers. If there is none, send `fallback`.
+    Forward {
+        /// The resolvers that may receive the query.
+        to: Resolvers,
+        /// The answer without a resolver.
+        fallback: Vec<u8>,
+    },
+    /// The answer depends on the networks of the client, which is [`Client::Pending`].
+    LookUpClient,
+}
+
+/// Answers one query. A response gets no answer, so two servers cannot send each other messages forever.
+pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Outcome {
+    let Ok(request) = Message::from_vec(query) else {
+        return malformed(query).map_or(Outcome::Ignore, Outcome::Reply);
+    };
+    if request.metadata.message_type != MessageType::Query {
+        return Outcome::Ignore;
+    }
+    let mut response = empty_response(&request);
+    let mut forward_to = None;
+    response.metadata.response_code = match &request.queries[..] {
+        _ if request.version() > 0 => ResponseCode::BADVERS,
+        _ if request.metadata.op_code != OpCode::Query => ResponseCode::NotImp,
+        [question] => {
+            response.queries = vec![question.clone()];
+            match resolve(question, names, context) {
+                Resolution::Records(records) => {
+                    response.metadata.authoritative = true;
+                    response.add_answers(records);
+                    ResponseCode::NoError
+                }
+                Resolution::NoSuchName => {
+                    response.metadata.authoritative = true;
+                    ResponseCode::NXDomain
+                }
+                Resolution::Forward(Resolvers::All) => {
+                    forward_to = Some(Resolvers::All);
+                    ResponseCode::Refused
+                }
+                Resolution::Forward(Resolvers::Local) => {
+                    forward_to = Some(Resolvers::Local);
+                    ResponseCode::NXDomain
+                }
+                Resolution::UnknownClient => return Outcome::LookUpClient,
+            }
+        }
+        _ => ResponseCode::FormErr,
+    };
+    let limit = match context.transport {
+        Transport::Udp => request.max_payload().min(UDP_MAX),
+        Transport::Tcp => u16::MAX,
+    };
+    let Some(bytes) = encode(response, usize::from(limit)) else {
+        return Outcome::Ignore;
+    };
+    match forward_to {
+        Some(to) => Outcome::Forward {
+            to,
+            fallback: bytes,
+        },
+        None => Outcome::Reply(bytes),
+    }
+}
+
+/// Encodes a response with as many records as fit. If some do not, the response is marked as truncated: the client can use the records
+/// or repeat the query over TCP.
+fn encode(mut response: Message, limit: usize) -> Option<Vec<u8>> {
+    loop {
+        let bytes = response.to_vec().ok()?;
+        let count = response.answers.len();
+        if bytes.len() <= limit || count == 0 {
+            return Some(bytes);
+        }
+        // Records of one type have the same length. The header is shared, so this estimate is too high at first.
+        let estimate = count * limit / bytes.len();
+        response.answers.truncate(estimate.min(count - 1));
+        response.metadata.truncation = true;
+    }
+}
+
+/// Creates the answer for a query that could not be forwarded, or whose client is unknown: server failure.
+pub(super) fn failed(query: &[u8]) -> Option<Vec<u8>> {
+    let request = Message::from_vec(query).ok()?;
+    let mut response = empty_response(&request);
+    response.metadata.response_code = ResponseCode::ServFail;
+    response.queries = request.queries.clone();
+    response.to_vec().ok()
+}
+
+/// Makes a response to `request` without records.
+fn empty_response(request: &Message) -> Message {
+    let mut response = Message::response(request.metadata.id, request.metadata.op_code);
+    response.metadata = Metadata::response_from_request(&request.metadata);
+    if request.edns.is_some() {
+        let mut edns = Edns::new();
+        edns.set_max_payload(UDP_MAX);
+        response.set_edns(edns);
+    }
+    response
+}
+
+/// Answers a query that cannot be decoded with its id and "format error". The answer is never longer than the query.
+fn malformed(query: &[u8]) -> Option<Vec<u8>> {
+    let [high, low, flags, ..] = *query.get(..12)? else {
+        return None;
+    };
+    let is_query = flags & 0x80 == 0;
+    let error = Message::error_msg(
+        u16::from_be_bytes([high, low]),
+        OpCode::Query,
+        ResponseCode::FormErr,
+    );
+    error.to_vec().ok().filter(|_| is_query)
+}
+
+enum Resolution {
+    /// The name exists. Without records it has none of the requested type.
+    Records(Vec<Record>),
+    /// The name does not exist, and no resolver can know it.
+    NoSuchName,
+    Forward(Resolvers),
+    UnknownClient,
+}
+
+fn resolve(question: &Query, names: &NameTable, context: &QueryContext<'_>) -> Resolution {
+    if question.query_class() != DNSClass::IN {
+        return Resolution::Forward(Resolvers::All);
+    }
+    let found = match question.name().parse_arpa_name() {
+        Ok(prefix) if prefix.prefix_len() == prefix.max_prefix_len() => {
+            reverse(prefix.addr(), names, &context.client)
+        }
+        Ok(_subnet) => Err(Resolution::Forward(Resolvers::All)),
+        Err(_not_reverse) => forward(question, names, context),
+    };
+    let data = match found {
+        Ok(data) => data,
+        Err(other) => return other,
+    };
+    if context.client == Client::Pending {
+        return Resolution::UnknownClient;
+    }
+    let ttl = context.ttl.as_secs().try_into().unwrap_or(u32::MAX);
+    let owner = question.name();
+    let wanted = data.into_iter();
+    let wanted = wanted.filter(|data| data.record_type() == question.query_type());
+    let records = wanted.map(|data| Record::from_rdata(owner.clone(), ttl, data));
+    Resolution::Records(records.take(RECORDS_MAX).collect())
+}
+
+/// Resolves a name to addresses.
+fn forward(
+    question: &Query,
+    names: &NameTable,
+    context: &QueryContext<'_>,
+) -> Result<Vec<RData>, Resolution> {
+    let labels = question
+        .name()
+        .iter()
+        .map(|label| str::from_utf8(label).ok());
+    let Some(labels) = labels.collect::<Option<Vec<&str>>>() else {
+        return Err(Resolution::Forward(Resolvers::All));
+    };
+    let name = labels.join(".").to_ascii_lowercase();
+    let kind = question.query_type();
+    if let Some(addresses) = names.resolve(&name, &context.client) {
+        let data = addresses.into_iter().map(record);
+        let mut data: Vec<RData> = data.filter(|data| data.record_type() == kind).collect();
+        if data.len() > 1 && context.client != Client::Pending {
+            let first = context.rotation.next(&name, kind) % data.len();
+            data.rotate_left(first);
+        }
+        return Ok(data);
+    }
+    // A resolver that validates signatures requests other types of top-level domains.
+    let is_address = matches!(kind, RecordType::A | RecordType::AAAA);
+    match (&labels[..], is_address) {
+        // "Does not exist" would also apply to the names below it (RFC 8020).
+        ([_], true) if names.has_network(&name) => Ok(Vec::new()),
+        ([_], true) => Err(Resolution::Forward(Resolvers::Local)),
+        _ => Err(Resolution::Forward(Resolvers::All)),
+    }
+}
+
+fn record(address: IpAddr) -> RData {
+    match address {
+        IpAddr::V4(address) => RData::A(A(address)),
+        IpAddr::V6(address) => RData::AAAA(AAAA(address)),
+    }
+}
+
+/// Resolves an address to names.
+fn reverse(address: IpAddr, names: &NameTable, client: &Client) -> Result<Vec<RData>, Resolution> {
+    match names.names(address, client) {
+        None => Err(Resolution::Forward(Resolvers::All)),
+        Some(found) if found.is_empty() => Err(Resolution::NoSuchName),
+        Some(found) => {
+            let targets = found.iter();
+            let targets = targets.filter_map(|name| Name::from_utf8(format!("{name}.")).ok());
+            Ok(targets.map(|target| RData::PTR(PTR(target))).collect())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,97 @@
+//! Repairs the kernel state of overlay networks: periodically, and after changes by other programs or of the underlay.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{Overlay, network::Network, options::settings};
+use crate::{Why, core::model::NetworkId};
+
+/// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
+pub(super) const DEBOUNCE: Duration = Duration::from_millis(50);
+/// Interval of periodic work: networks whose last reconciliation failed are reconciled again, and a part of the others.
+const EVERY: Duration = Duration::from_secs(10);
+/// Number of intervals in which all networks are reconciled once, even without kernel events.
+pub(super) const ROUND: usize = 30;
+
+impl Overlay {
+    pub(super) async fn repair(&self) {
+        let mut clock = tokio::time::interval(EVERY);
+        let mut interval = 0;
+        loop {
+            tokio::select! {
+                network = self.dataplane.changed() => self.repair_state(network, Why::Changed).await,
+                () = self.dataplane.underlay_changed() => {
+                    tokio::time::sleep(DEBOUNCE).await;
+                    self.follow_underlay().await;
+                }
+                () = self.mtu_limits_changed.notified() => {
+                    tokio::time::sleep(DEBOUNCE).await;
+                    self.repair_all(Why::Underlay).await;
+                }
+                _ = clock.tick() => {
+                    self.follow_underlay().await;
+                    if interval % ROUND == 0 {
+                        self.dataplane.invalidate_cache().await;
+                    }
+                    for network in self.due(interval) {
+                        self.repair_state(network, Why::Clock).await;
+                    }
+                    interval += 1;
+                }
+            }
+        }
+    }
+
+    /// Returns the networks to reconcile in an interval: those whose last reconciliation failed, and a share of the others.
+    pub(super) fn due(&self, interval: usize) -> Vec<NetworkId> {
+        let networks = self.networks();
+        let due = (0..).zip(networks.iter()).filter(|(number, (_, of))| {
+            number % ROUND == interval % ROUND || of.failure().is_some()
+        });
+        due.map(|(_, (id, _))| *id).collect()
+    }
+
+    pub(super) async fn repair_all(&self, why: Why) {
+        let networks: Vec<NetworkId> = self.networks().keys().copied().collect();
+        for network in networks {
+            self.repair_state(network, why).await;
+        }
+    }
+
+    pub(super) async fn repair_state(&self, id: NetworkId, why: Why) {
+        if let Ok(network) = self.network(id) {
+            network.repair_state(why).await;
+        }
+    }
+
+    /// Reads the underlay's address and MTU. After a change, reconfigures all networks.
+    pub(super) async fn follow_underlay(&self) {
+        let before = self.underlay();
+        let now = match self.dataplane.underlay(before.vtep).await {
+            // Ignore an address that is missing for a moment: tunnels are kept.
+            Ok(now) => now.unwrap_or(before),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the underlay interface, retrying");
+                return;
+            }
+        };
+        if now == before {
+            return;
+        }
+        tracing::info!(address = %now.vtep.0, mtu = now.mtu, mtu_before = before.mtu, "underlay interface changed, updating tunnels");
+        self.underlay.send_replace(now);
+        if let Some(encryption) = self.encryption() {
+            encryption.set_underlay(now).await;
+        }
+        let networks: Vec<Arc<Network>> = self.networks().values().cloned().collect();
+        for network in networks {
+            let mut state = network.state.lock().await;
+            let underlay = self.underlay_for(state.overlay.is_encrypted());
+            // The options were valid when the network was created.
+            if let Ok(settings) = settings(&network.record.options, underlay) {
+                state.overlay.set_settings(settings);
+            }
+            drop(state);
+            network.repair_state(Why::Underlay).await;
+        }
+    }
+}
