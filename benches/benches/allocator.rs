@@ -6,8 +6,8 @@ use benches::processor::ProcessorTime;
 use criterion::{BatchSize, Criterion, Throughput};
 use weft::core::{
     allocator::{
-        Action, Allocator, Command, NetworkSpec, Outcome, Secret, SubnetRequest, SubnetSpec,
-        TokenSecret,
+        Action, ActionResult, Allocator, NetworkSpec, Proposal, RequestedSubnet, Secret,
+        SubnetSpec, TokenSecret,
     },
     model::{ClusterId, Family, Hlc, Name, NetworkId, NodeId, Prefix},
 };
@@ -98,14 +98,14 @@ impl State {
 
     fn create_wide(&mut self) -> NetworkId {
         let prefix = "172.16.0.0/12".parse().expect("a prefix");
-        let wide = SubnetRequest {
+        let wide = RequestedSubnet {
             prefix: Some(Prefix(prefix)),
             gateway: None,
         };
         self.create_with(name("wide"), vec![wide])
     }
 
-    fn create_with(&mut self, name: Name, subnets: Vec<SubnetRequest>) -> NetworkId {
+    fn create_with(&mut self, name: Name, subnets: Vec<RequestedSubnet>) -> NetworkId {
         let outcome = self.apply(Action::AllocateNetwork(NetworkSpec {
             name,
             driver: Name::new("overlay").expect("within the limits"),
@@ -116,12 +116,12 @@ impl State {
             avoid: Vec::new(),
         }));
         match outcome {
-            Outcome::Network(record) => record.id,
-            Outcome::Done
-            | Outcome::Block(_)
-            | Outcome::Key(_)
-            | Outcome::Leased(..)
-            | Outcome::Leases { .. } => {
+            ActionResult::Network(record) => record.id,
+            ActionResult::Done
+            | ActionResult::Block(_)
+            | ActionResult::Key(_)
+            | ActionResult::Leased(..)
+            | ActionResult::Leases { .. } => {
                 unreachable!("the action creates a network")
             }
         }
@@ -144,9 +144,9 @@ impl State {
         });
     }
 
-    fn apply(&mut self, action: Action) -> Outcome {
+    fn apply(&mut self, action: Action) -> ActionResult {
         self.requests += 1;
-        let command = Command {
+        let command = Proposal {
             at: Hlc(self.requests),
             request: u128::from(self.requests),
             action,

@@ -153,7 +153,7 @@ pub fn db(node: NodeId, others: &[NodeId]) -> NetDb {
 }
 
 fn bare(node: NodeId, others: &[NodeId]) -> NetDb {
-    let config = netdb::Config::default();
+    let config = netdb::NetDbConfig::default();
     let mut db = NetDb::new(
         config,
         (node, Generation(1)),
@@ -319,7 +319,7 @@ pub fn node(node: NodeId, others: &[NodeId]) -> Node {
             membership: MembershipConfig::lan(),
             signer: Arc::new(Unsigned),
             newest: weft::core::wire::versions::NEWEST,
-            netdb: netdb::Config::default(),
+            netdb: netdb::NetDbConfig::default(),
             seed: node.0,
         },
         now(),

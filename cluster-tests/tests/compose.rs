@@ -7,7 +7,7 @@ use std::cell::Cell;
 use anyhow::Context;
 use cluster_tests::cluster::{Compose, Docker, Seen, Service, until};
 use weft::api::http::{
-    trust::{Keys, Rotated},
+    trust::{KeyRotationReport, Keys},
     types::{ChangeKind, Endpoint, Entry, Member, MemberState, Network, Status},
 };
 
@@ -144,7 +144,8 @@ async fn keys_rotate_under_load(cluster: &Compose) -> anyhow::Result<()> {
     let rotate = async {
         let mut seals = vec![first.primary];
         for asked in nodes {
-            let rotated: Result<Rotated, _> = cluster.ask(asked, &["keys", "rotate"]).await;
+            let rotated: Result<KeyRotationReport, _> =
+                cluster.ask(asked, &["keys", "rotate"]).await;
             // If the rotation fails, the writes end too.
             is_rotated.set(rotated.is_err() || asked == N3);
             let rotated = rotated?;

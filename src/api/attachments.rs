@@ -27,14 +27,14 @@ pub(super) struct Attachments {
 
 /// A container's interface, as its runtime identifies it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Interface {
+pub(super) struct ContainerInterface {
     pub(super) container: String,
     pub(super) name: String,
 }
 
 /// The requested properties of an attachment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct AttachmentSpec {
     /// The names in DNS, the most important one first.
     pub(super) names: Vec<DnsName>,
     /// At most one address of each family.
@@ -63,7 +63,7 @@ impl Attachments {
     }
 
     /// Returns the id of an attachment's endpoint.
-    pub(super) fn id(&self, interface: &Interface) -> EndpointId {
+    pub(super) fn id(&self, interface: &ContainerInterface) -> EndpointId {
         let own = hash(&[&interface.container, &interface.name]);
         EndpointId(u128::from(own) << 64 | u128::from(self.group))
     }
@@ -71,9 +71,9 @@ impl Attachments {
     /// Attaches a container. If that fails, an endpoint that this call has created is removed.
     pub(super) async fn attach(
         &self,
-        interface: &Interface,
+        interface: &ContainerInterface,
         netns: &str,
-        wanted: &Wanted,
+        wanted: &AttachmentSpec,
     ) -> Result<Endpoint, ClientError> {
         let id = self.id(interface);
         let is_new = match self.create(id, wanted).await {
@@ -97,7 +97,11 @@ impl Attachments {
         joined
     }
 
-    async fn create(&self, id: EndpointId, wanted: &Wanted) -> Result<Endpoint, ClientError> {
+    async fn create(
+        &self,
+        id: EndpointId,
+        wanted: &AttachmentSpec,
+    ) -> Result<Endpoint, ClientError> {
         let mut addresses = wanted.addresses.iter().copied();
         let mut names = wanted.names.iter();
         // Nodes of version 0.1.0 resolve only names that fit `Name`.
@@ -118,7 +122,7 @@ impl Attachments {
     async fn replace_unless_usable(
         &self,
         id: EndpointId,
-        wanted: &Wanted,
+        wanted: &AttachmentSpec,
     ) -> Result<bool, ClientError> {
         let Some(there) = self.find(|endpoint| endpoint.id == id).await? else {
             return self.create(id, wanted).await.map(|_endpoint| true);
@@ -155,7 +159,7 @@ impl Attachments {
     }
 
     /// Removes the attachments of the runtime's network that are not in `valid`.
-    pub(super) async fn keep_only(&self, valid: &[Interface]) -> Result<(), ClientError> {
+    pub(super) async fn keep_only(&self, valid: &[ContainerInterface]) -> Result<(), ClientError> {
         let valid: Vec<EndpointId> = valid.iter().map(|valid| self.id(valid)).collect();
         let all = match self.client.endpoints(Some(&self.network)).await {
             Err(refused) if is_gone(&refused) => return Ok(()),
@@ -234,7 +238,7 @@ mod tests {
         };
         let here = open("0000000000000001", "app");
         let id = |of: &Attachments, container: &str, name: &str| {
-            of.id(&Interface {
+            of.id(&ContainerInterface {
                 container: container.to_owned(),
                 name: name.to_owned(),
             })

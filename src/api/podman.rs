@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{
-    attachments::{Attachments, Interface, Wanted, is},
+    attachments::{AttachmentSpec, Attachments, ContainerInterface, is},
     client::{Client, ClientError},
     http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, Network},
 };
@@ -36,7 +36,7 @@ const NAMES_MAX: usize = 63;
 
 /// A command of the plugin API.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Command {
+pub enum PodmanCommand {
     /// Returns versions.
     Info,
     /// Prepares the description of a new network.
@@ -47,7 +47,7 @@ pub enum Command {
     Teardown(String),
 }
 
-impl Command {
+impl PodmanCommand {
     /// Recognises a command by the program's arguments. None of them is a command of `weft` itself.
     pub fn parse(arguments: &[String]) -> Option<Self> {
         let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -94,7 +94,7 @@ fn all(prefixes: &[Prefix]) -> String {
 
 /// Podman's description of a network. Fields that Weft does not use are returned unchanged.
 #[derive(Deserialize, Serialize)]
-struct Description {
+struct PodmanNetwork {
     name: String,
     id: String,
     #[serde(default, deserialize_with = "null_as_default")]
@@ -117,7 +117,7 @@ struct DescribedSubnet {
     lease_range: Option<Value>,
 }
 
-impl Description {
+impl PodmanNetwork {
     /// Returns the name of the network in Weft.
     fn network(&self) -> &str {
         self.options.get(NETWORK_OPTION).unwrap_or(&self.name)
@@ -126,11 +126,11 @@ impl Description {
 
 /// The input of `setup` and `teardown`.
 #[derive(Deserialize)]
-struct Container {
+struct PodmanContainer {
     container_id: String,
     #[serde(default, deserialize_with = "null_as_default")]
     container_name: String,
-    network: Description,
+    network: PodmanNetwork,
     network_options: NetworkOptions,
 }
 
@@ -146,16 +146,20 @@ struct NetworkOptions {
 }
 
 /// Runs a command. Returns its output, or an error object as the second case.
-pub async fn answer(command: Command, input: impl Read, socket: PathBuf) -> Result<String, String> {
+pub async fn answer(
+    command: PodmanCommand,
+    input: impl Read,
+    socket: PathBuf,
+) -> Result<String, String> {
     let client = Client::new(socket);
     let done = match command {
-        Command::Info => Ok(json!({
+        PodmanCommand::Info => Ok(json!({
             "version": env!("CARGO_PKG_VERSION"),
             "api_version": API_VERSION,
         })),
-        Command::Create => create(&client, input).await,
-        Command::Setup(netns) => setup(client, input, &netns).await,
-        Command::Teardown(_netns) => teardown(client, input).await,
+        PodmanCommand::Create => create(&client, input).await,
+        PodmanCommand::Setup(netns) => setup(client, input, &netns).await,
+        PodmanCommand::Teardown(_netns) => teardown(client, input).await,
     };
     match done {
         Ok(Value::Null) => Ok(String::new()),
@@ -170,7 +174,7 @@ fn read<T: for<'de> Deserialize<'de>>(input: impl Read) -> Result<T, PluginError
 
 /// Uses the Weft network of that name, or creates it.
 async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError> {
-    let mut described: Description = read(input)?;
+    let mut described: PodmanNetwork = read(input)?;
     let mut subnets = described.subnets.iter();
     if subnets.any(|subnet| subnet.lease_range.is_some()) {
         return Err(PluginError::Range);
@@ -193,7 +197,7 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
 }
 
 /// Returns the request for a new network. Options without a prefix are those of the network driver.
-fn network_request(name: Name, described: &Description) -> CreateNetwork {
+fn network_request(name: Name, described: &PodmanNetwork) -> CreateNetwork {
     let subnets = described.subnets.iter().map(|subnet| CreateSubnet {
         prefix: Some(subnet.subnet),
         gateway: subnet.gateway,
@@ -210,7 +214,7 @@ fn network_request(name: Name, described: &Description) -> CreateNetwork {
 }
 
 /// Adds the subnets, and disables Podman's own address assignment and DNS for the network.
-fn describe(described: &mut Description, network: &Network) -> Result<(), PluginError> {
+fn describe(described: &mut PodmanNetwork, network: &Network) -> Result<(), PluginError> {
     let has = |asked: &Prefix| network.subnets.iter().any(|subnet| subnet.prefix == *asked);
     let mut asked = described.subnets.iter().map(|subnet| subnet.subnet);
     if let Some(asked) = asked.find(|asked| !has(asked)) {
@@ -240,13 +244,13 @@ fn describe(described: &mut Description, network: &Network) -> Result<(), Plugin
     Ok(())
 }
 
-async fn attachments(client: Client, network: &Description) -> Result<Attachments, ClientError> {
+async fn attachments(client: Client, network: &PodmanNetwork) -> Result<Attachments, ClientError> {
     let scope = format!("podman/{}", network.id);
     Attachments::open(client, network.network().to_owned(), &scope).await
 }
 
 async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, PluginError> {
-    let container: Container = read(input)?;
+    let container: PodmanContainer = read(input)?;
     let wanted = wanted(&container)?;
     let attachments = attachments(client, &container.network).await?;
     let interface = interface(&container);
@@ -255,21 +259,21 @@ async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, P
 }
 
 async fn teardown(client: Client, input: impl Read) -> Result<Value, PluginError> {
-    let container: Container = read(input)?;
+    let container: PodmanContainer = read(input)?;
     let attachments = attachments(client, &container.network).await?;
     let id = attachments.id(&interface(&container));
     attachments.remove(&id.to_string()).await?;
     Ok(Value::Null)
 }
 
-fn interface(container: &Container) -> Interface {
-    Interface {
+fn interface(container: &PodmanContainer) -> ContainerInterface {
+    ContainerInterface {
         container: container.container_id.clone(),
         name: container.network_options.interface_name.clone(),
     }
 }
 
-fn wanted(container: &Container) -> Result<Wanted, PluginError> {
+fn wanted(container: &PodmanContainer) -> Result<AttachmentSpec, PluginError> {
     let options = &container.network_options;
     let id = &container.container_id;
     // Podman adds the beginning of the container's id, which other hosts do not need.
@@ -286,7 +290,7 @@ fn wanted(container: &Container) -> Result<Wanted, PluginError> {
             source,
         })?),
     };
-    Ok(Wanted {
+    Ok(AttachmentSpec {
         names: names.take(NAMES_MAX).collect(),
         addresses: options.static_ips.clone(),
         mac,
@@ -296,7 +300,7 @@ fn wanted(container: &Container) -> Result<Wanted, PluginError> {
 }
 
 /// Returns the status block of an attached container, which `podman inspect` shows.
-fn status(container: &Container, endpoint: &Endpoint, resolver: Option<IpAddr>) -> Value {
+fn status(container: &PodmanContainer, endpoint: &Endpoint, resolver: Option<IpAddr>) -> Value {
     let subnets = container.network.subnets.iter();
     let gateway = |address: &IpNet| {
         let mut subnets = subnets.clone();
@@ -328,7 +332,7 @@ mod tests {
         .unwrap()
     }
 
-    fn description(subnets: Value) -> Description {
+    fn description(subnets: Value) -> PodmanNetwork {
         serde_json::from_value(json!({
             "name": "app", "id": "82032bce", "driver": "weft", "created": "0001-01-01T00:00:00Z",
             "subnets": subnets, "ipv6_enabled": false, "internal": false, "dns_enabled": true,
@@ -372,7 +376,7 @@ mod tests {
 
     #[test]
     fn container_has_its_names_without_its_id() {
-        let container: Container = serde_json::from_value(json!({
+        let container: PodmanContainer = serde_json::from_value(json!({
             "container_id": "37dd451b87c87ce370641a83", "container_name": "web", "port_mappings": null,
             "network": {"name": "app", "id": "82032bce", "subnets": [{"subnet": "10.0.0.0/24", "gateway": "10.0.0.1", "lease_range": null}]},
             "network_options": {
@@ -402,14 +406,14 @@ mod tests {
     fn commands_are_recognised_by_their_arguments() {
         let parse = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            Command::parse(&words)
+            PodmanCommand::parse(&words)
         };
 
         assert_eq!(
             parse("setup /run/netns/c1"),
-            Some(Command::Setup("/run/netns/c1".into()))
+            Some(PodmanCommand::Setup("/run/netns/c1".into()))
         );
-        assert_eq!(parse("create"), Some(Command::Create));
+        assert_eq!(parse("create"), Some(PodmanCommand::Create));
         assert_eq!(parse("network create app"), None);
         assert_eq!(parse("status"), None);
     }

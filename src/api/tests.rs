@@ -22,7 +22,7 @@ use super::{
         UnixServer, serve,
         types::{
             Applied, Blob, Change, ChangeKind, Code, CreateNetwork, Entry, Failure, KeyQuery,
-            Lacking, Network, SyncState, Version, WatchEvent, WatchQuery,
+            LaggingMember, LogPosition, Network, SyncState, WatchEvent, WatchQuery,
         },
     },
 };
@@ -198,7 +198,9 @@ async fn request_is_answered_after_its_body_even_if_the_handler_needs_none() {
 #[tokio::test]
 async fn names_with_any_characters_reach_their_route() {
     let echo =
-        async |super::http::extract::At(network): super::http::extract::At<String>,
+        async |super::http::extract::PathParams(network): super::http::extract::PathParams<
+            String,
+        >,
                super::http::extract::QueryString(query): super::http::extract::QueryString<
             KeyQuery,
         >| {
@@ -375,13 +377,13 @@ fn json_of_watch_events_is_stable() {
 fn json_of_replication_progress_is_stable() {
     let applied = Applied {
         network: NetworkId(1),
-        version: Version {
+        version: LogPosition {
             generation: Generation(2),
             epoch: 5,
             seq: 40,
         },
         applied: false,
-        lacking: vec![Lacking {
+        lacking: vec![LaggingMember {
             node: NodeId(3),
             name: Some(Name::new("n3").unwrap()),
         }],

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{args::CniCommand, error::CliError, output::Output};
 use crate::{
     api::{client::Client, cni, podman},
-    config::Host,
+    config::HostDefaults,
     core::model::Name,
 };
 
@@ -38,7 +38,7 @@ pub(super) fn answer_if_called() -> Option<ExitCode> {
     let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
     let (input, output) = (io::stdin(), io::stdout());
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let done = match podman::Command::parse(&arguments) {
+    let done = match podman::PodmanCommand::parse(&arguments) {
         Some(command) if !input.is_terminal() => {
             answer_podman(command, variable, input.lock(), output.lock())
         }
@@ -64,7 +64,7 @@ fn answer(
 }
 
 fn answer_podman(
-    command: podman::Command,
+    command: podman::PodmanCommand,
     variable: impl Fn(&str) -> Option<String>,
     input: impl Read,
     output: impl Write,
@@ -80,7 +80,7 @@ fn answer_podman(
 
 fn socket(variable: impl Fn(&str) -> Option<String>) -> PathBuf {
     let socket = variable("WEFT_SOCKET").map(PathBuf::from);
-    socket.unwrap_or_else(|| Host::here().socket())
+    socket.unwrap_or_else(|| HostDefaults::here().socket())
 }
 
 /// Writes the answer, and returns the exit code. The answer consists of JSON, which may be empty, and whether it is an error.
@@ -121,7 +121,7 @@ pub(super) async fn run(
             None => uplink(free_subnet()?),
         },
     };
-    let is_default = client.socket() == Host::here().socket();
+    let is_default = client.socket() == HostDefaults::here().socket();
     let socket = (!is_default).then(|| client.socket());
     let file = config_dir.join(format!("{PREFIX}{network}.conflist"));
     let text = serde_json::to_string_pretty(&configuration(&network, &uplink, socket))
@@ -271,8 +271,8 @@ mod tests {
             (code, answer)
         };
 
-        let (info, versions) = call(podman::Command::Info, "");
-        let (create, refusal) = call(podman::Command::Create, r#"{"name":"app","id":"1"}"#);
+        let (info, versions) = call(podman::PodmanCommand::Info, "");
+        let (create, refusal) = call(podman::PodmanCommand::Create, r#"{"name":"app","id":"1"}"#);
 
         assert_eq!((info, create), (Some(0), Some(1)));
         assert_eq!(versions["api_version"], "1.0.0");

@@ -28,7 +28,7 @@ impl DaemonProcess {
     /// container that ends together with the daemon.
     pub(super) async fn find(client: &Client) -> Option<Self> {
         let pid = client.daemon_pid().await.filter(|pid| *pid != 1)?;
-        let found = Stat::read(pid)?;
+        let found = ProcStat::read(pid)?;
         let ends_container = found.parent == 1 && has_container_init();
         let started = found.started;
         (!ends_container).then_some(Self { pid, started })
@@ -49,7 +49,7 @@ impl DaemonProcess {
     }
 
     fn is_running(self) -> bool {
-        Stat::read(self.pid).is_some_and(|stat| stat.started == self.started && !stat.has_ended)
+        ProcStat::read(self.pid).is_some_and(|stat| stat.started == self.started && !stat.has_ended)
     }
 }
 
@@ -85,14 +85,14 @@ fn has_container_init() -> bool {
 }
 
 /// Fields of `/proc/PID/stat` (proc_pid_stat(5)).
-struct Stat {
+struct ProcStat {
     /// The process has ended; its parent has not read the exit code yet.
     has_ended: bool,
     parent: i32,
     started: u64,
 }
 
-impl Stat {
+impl ProcStat {
     fn read(pid: i32) -> Option<Self> {
         Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
@@ -121,7 +121,7 @@ mod tests {
     async fn end_of_a_process_is_detected_before_its_parent_has_reaped_it() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
-        let started = Stat::read(pid).unwrap().started;
+        let started = ProcStat::read(pid).unwrap().started;
         let process = DaemonProcess { pid, started };
 
         let before = process.is_running();
@@ -137,7 +137,7 @@ mod tests {
     fn name_with_parentheses_and_spaces_does_not_shift_the_fields() {
         let line = "7 (a) R 9 (b) S 3 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 5 0 1234 0 0";
 
-        let stat = Stat::parse(line).unwrap();
+        let stat = ProcStat::parse(line).unwrap();
 
         assert_eq!((stat.parent, stat.started), (3, 1234));
         assert!(!stat.has_ended);

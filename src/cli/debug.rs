@@ -13,8 +13,8 @@ use crate::{
         client::{Client, ClientError},
         http::{
             Exit,
-            dataplane::{Dataplane, Item},
-            members::Membership,
+            dataplane::{KernelObject, NetworkDataplane},
+            members::MembershipSettings,
             types::{Code, Failure},
         },
     },
@@ -90,7 +90,7 @@ async fn open(place: &Path) -> Result<Kernel, CliError> {
     })
 }
 
-fn show(all: &[Dataplane]) -> String {
+fn show(all: &[NetworkDataplane]) -> String {
     match all {
         [] => "no network on this node has a data plane".to_owned(),
         all => all.iter().map(show_one).collect::<Vec<_>>().join("\n"),
@@ -98,7 +98,7 @@ fn show(all: &[Dataplane]) -> String {
 }
 
 /// Shows the desired and the actual state of one network.
-pub(super) fn show_one(one: &Dataplane) -> String {
+pub(super) fn show_one(one: &NetworkDataplane) -> String {
     let differing = one.items.iter().filter(|item| item.differs).count();
     let state = match (&one.problem, differing) {
         (Some(problem), _) => Tone::Bad.paint(problem),
@@ -119,7 +119,7 @@ pub(super) fn show_one(one: &Dataplane) -> String {
     format!("{name}: {state}{memory}\n{last}\n{}", listing.render())
 }
 
-fn cells(item: &Item) -> Vec<String> {
+fn cells(item: &KernelObject) -> Vec<String> {
     let or_none = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     vec![
         item.kind.as_str().to_owned(),
@@ -129,7 +129,7 @@ fn cells(item: &Item) -> Vec<String> {
     ]
 }
 
-fn show_last(one: &Dataplane) -> String {
+fn show_last(one: &NetworkDataplane) -> String {
     let Some(last) = &one.last else {
         return "not reconciled yet".to_owned();
     };
@@ -147,7 +147,7 @@ fn show_last(one: &Dataplane) -> String {
     )
 }
 
-fn show_membership(membership: &Membership) -> String {
+fn show_membership(membership: &MembershipSettings) -> String {
     let mut listing = Listing::new(&["FIGURE", "VALUE", "PROFILE", "LEAST", "MOST", "WHAT"]);
     for figure in &membership.figures {
         let tone = match figure.value == figure.default {
@@ -180,7 +180,7 @@ fn show_membership(membership: &Membership) -> String {
 mod tests {
     use super::*;
     use crate::{
-        api::http::dataplane::{ItemKind, LastReconciliation},
+        api::http::dataplane::{KernelObjectKind, LastReconciliation},
         core::{
             membership::{MembershipConfig, TUNABLES},
             model::NetworkId,
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn differences_are_shown_with_the_desired_state() {
-        let mut one = Dataplane {
+        let mut one = NetworkDataplane {
             network: NetworkId(1),
             name: Name::new("app").unwrap(),
             carries_packets: true,
@@ -202,8 +202,8 @@ mod tests {
             failures: 1,
         };
         assert!(show(&[one.clone()]).contains("as desired"));
-        one.items.push(Item {
-            kind: ItemKind::Fdb,
+        one.items.push(KernelObject {
+            kind: KernelObjectKind::Fdb,
             name: "vxlan 4096 02:00:00:00:00:02".to_owned(),
             desired: Some("192.0.2.2".to_owned()),
             actual: None,

@@ -28,7 +28,7 @@ const DNS: &str = "dns";
 
 /// Result of the command.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Changed {
+struct DnsChange {
     file: PathBuf,
     before: Option<Vec<String>>,
     after: Option<Vec<String>>,
@@ -55,7 +55,7 @@ pub(super) fn run(output: Output, command: DockerCommand) -> Result<(), CliError
     Ok(())
 }
 
-fn show(changed: &Changed) -> String {
+fn show(changed: &DnsChange) -> String {
     let line = |sign, servers: &Option<Vec<String>>| {
         let servers = servers.as_ref();
         servers.map_or_else(String::new, |servers| {
@@ -120,8 +120,8 @@ fn add(
     file: &Path,
     (first, second): (IpAddr, Option<IpAddr>),
     is_confirmed: bool,
-) -> Result<Changed, CliError> {
-    let (text, mut settings) = Settings::read(file)?;
+) -> Result<DnsChange, CliError> {
+    let (text, mut settings) = DaemonJson::read(file)?;
     let before = settings.dns(file)?;
     let first = first.to_string();
     let mut after = before.clone().unwrap_or_default();
@@ -145,7 +145,7 @@ fn add(
         settings.set_dns(after.as_ref());
         write(file, &settings.text()?)?;
     }
-    Ok(Changed {
+    Ok(DnsChange {
         file: file.to_owned(),
         before,
         after,
@@ -154,7 +154,7 @@ fn add(
 }
 
 /// Restores the DNS servers from before the first change. Later changes of other settings are kept.
-fn restore(file: &Path, is_confirmed: bool) -> Result<Changed, CliError> {
+fn restore(file: &Path, is_confirmed: bool) -> Result<DnsChange, CliError> {
     let former = former(file);
     if !former.exists() {
         return Err(CliError::Usage(format!(
@@ -162,9 +162,9 @@ fn restore(file: &Path, is_confirmed: bool) -> Result<Changed, CliError> {
             former.display()
         )));
     }
-    let (_, mut settings) = Settings::read(file)?;
+    let (_, mut settings) = DaemonJson::read(file)?;
     let before = settings.dns(file)?;
-    let (text, old) = Settings::read(&former)?;
+    let (text, old) = DaemonJson::read(&former)?;
     let after = old.dns(&former)?;
     if is_confirmed {
         settings.set_dns(after.as_ref());
@@ -176,7 +176,7 @@ fn restore(file: &Path, is_confirmed: bool) -> Result<Changed, CliError> {
         }
         remove(&former)?;
     }
-    Ok(Changed {
+    Ok(DnsChange {
         file: file.to_owned(),
         before,
         after,
@@ -216,9 +216,9 @@ fn write(file: &Path, text: &str) -> anyhow::Result<()> {
 
 /// The settings of the engine, in the order of the file.
 #[derive(Debug, Default)]
-struct Settings(Vec<(String, Value)>);
+struct DaemonJson(Vec<(String, Value)>);
 
-impl Settings {
+impl DaemonJson {
     /// Reads a file. Returns its text, too; `None` if there is none.
     fn read(file: &Path) -> anyhow::Result<(Option<String>, Self)> {
         let text = match read_text(file) {
@@ -259,29 +259,29 @@ impl Settings {
     }
 }
 
-impl Serialize for Settings {
+impl Serialize for DaemonJson {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(key, value)| (key, value)))
     }
 }
 
-impl<'de> Deserialize<'de> for Settings {
+impl<'de> Deserialize<'de> for DaemonJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Pairs;
 
         impl<'de> Visitor<'de> for Pairs {
-            type Value = Settings;
+            type Value = DaemonJson;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object with settings")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Settings, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<DaemonJson, A::Error> {
                 let mut pairs = Vec::new();
                 while let Some(pair) = map.next_entry()? {
                     pairs.push(pair);
                 }
-                Ok(Settings(pairs))
+                Ok(DaemonJson(pairs))
             }
         }
 
@@ -296,7 +296,7 @@ mod tests {
     const WEFT: &str = "10.1.0.1";
     const SECOND: &str = "192.0.2.53";
 
-    fn set_up(file: &Path, is_confirmed: bool) -> Result<Changed, CliError> {
+    fn set_up(file: &Path, is_confirmed: bool) -> Result<DnsChange, CliError> {
         let servers = (IpAddr::from([10, 1, 0, 1]), SECOND.parse().ok());
         add(file, servers, is_confirmed)
     }

@@ -13,7 +13,7 @@ use crate::{
     api::{
         client::Client,
         http::types::{
-            Blob, CreateEndpoint, Endpoint, EndpointDetail, EndpointState, JoinQuery, Lacking,
+            Blob, CreateEndpoint, Endpoint, EndpointDetail, EndpointState, JoinQuery, LaggingMember,
         },
     },
     core::model::{Family, Name},
@@ -156,7 +156,7 @@ fn show_detail(detail: &EndpointDetail) -> String {
         None => Tone::Faint.paint("unknown: run this command on the endpoint's node"),
         Some(applied) if applied.applied => Tone::Good.paint("all live members"),
         Some(applied) => {
-            let name = |lacking: &Lacking| match &lacking.name {
+            let name = |lacking: &LaggingMember| match &lacking.name {
                 Some(name) => name.to_string(),
                 None => lacking.node.to_string(),
             };

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::{
-    args::{Global, InitArgs},
+    args::{GlobalArgs, InitArgs},
     error::CliError,
     output::Output,
 };
@@ -14,7 +14,7 @@ use crate::{
         pools::agreed,
         types::{Code, Failure},
     },
-    config::{Config, Host, Layer, PORT},
+    config::{Config, HostDefaults, Layer, PORT},
     core::{
         allocator::Action,
         ipam::DefaultPools,
@@ -25,7 +25,7 @@ use crate::{
 
 /// Result of `weft init`.
 #[derive(Debug, Serialize)]
-struct Founded<'a> {
+struct InitReport<'a> {
     cluster: ClusterId,
     node: NodeId,
     name: &'a Name,
@@ -33,12 +33,16 @@ struct Founded<'a> {
     token: String,
 }
 
-pub(super) async fn run(args: InitArgs, global: &Global, output: Output) -> Result<(), CliError> {
+pub(super) async fn run(
+    args: InitArgs,
+    global: &GlobalArgs,
+    output: Output,
+) -> Result<(), CliError> {
     let file = match &args.place.config {
         Some(path) => Layer::from_file(path)?,
         None => Layer::default(),
     };
-    let config = Config::resolve(args.place.layer(global).over(file), &Host::here())?;
+    let config = Config::resolve(args.place.layer(global).over(file), &HostDefaults::here())?;
     let pools = agreed(&args.default_address_pool);
     if let Err(refused) = pools.check() {
         return Err(CliError::Usage(refused.to_string()));
@@ -62,7 +66,7 @@ pub(super) async fn run(args: InitArgs, global: &Global, output: Output) -> Resu
     let settings = pools.into_iter().chain(encryption).collect();
     let (identity, token) = found(&store, config.name, (life, settings)).await?;
     offer_or_clear(&store, config.token_file.as_deref(), &token)?;
-    let founded = Founded {
+    let founded = InitReport {
         cluster: identity.cluster,
         node: identity.node,
         name: &identity.name,
@@ -73,7 +77,7 @@ pub(super) async fn run(args: InitArgs, global: &Global, output: Output) -> Resu
     Ok(())
 }
 
-fn show(founded: &Founded<'_>) -> String {
+fn show(founded: &InitReport<'_>) -> String {
     format!(
         "cluster {} is initialised; {} is its first node\n\nstart it:\n  weft up --data-dir {}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",
         founded.cluster,

@@ -127,8 +127,8 @@ mod tests {
     use super::*;
     use crate::{
         api::http::{
-            members::Health,
-            transitions::{Transition, What, Why},
+            members::ProbeHealth,
+            transitions::{MemberEventCause, MemberEventKind, Transition},
         },
         core::model::NodeId,
     };
@@ -143,9 +143,9 @@ mod tests {
             since_ms: 1_000,
             last: None,
             rtt_us: leader.then_some(421),
-            health: Health {
+            health: ProbeHealth {
                 percent: leader.then_some(93),
-                ..Health::default()
+                ..ProbeHealth::default()
             },
             boot: 1,
             rejoin: 0,
@@ -184,8 +184,8 @@ mod tests {
             at_ms: 1_000,
             node: NodeId(1),
             name: None,
-            what: What::Down,
-            why: Why::NotRefuted,
+            what: MemberEventKind::Down,
+            why: MemberEventCause::NotRefuted,
             by: Some(NodeId(2)),
             by_name,
             state: Some(MemberState::Down),

@@ -38,7 +38,7 @@ use self::{
 };
 use crate::{
     api::{client::Client, http::Exit},
-    config::Host,
+    config::HostDefaults,
 };
 
 /// Maximum number of threads for blocking operations; further operations wait. The data file has one writer at a time and each
@@ -93,7 +93,7 @@ async fn dispatch(args: Args, isolated: Result<(), String>) -> Result<(), CliErr
         global
             .socket
             .clone()
-            .unwrap_or_else(|| Host::here().socket())
+            .unwrap_or_else(|| HostDefaults::here().socket())
     };
     let client = || Client::new(socket());
     match args.command {

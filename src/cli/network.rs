@@ -14,7 +14,7 @@ use crate::{
     api::{
         client::Client,
         http::types::{
-            Applied, Code, CreateIpam, CreateNetwork, CreateSubnet, Failure, Lacking,
+            Applied, Code, CreateIpam, CreateNetwork, CreateSubnet, Failure, LaggingMember,
             ListedNetwork, Network, NetworkDetail, Setup, SyncState,
         },
     },
@@ -126,7 +126,7 @@ pub(super) fn check_replicated(applied: Option<&Applied>, limit: Duration) -> Re
     if lacking.is_empty() {
         return Ok(());
     }
-    let name = |lacking: &Lacking| match &lacking.name {
+    let name = |lacking: &LaggingMember| match &lacking.name {
         Some(name) => name.to_string(),
         None => lacking.node.to_string(),
     };
@@ -328,7 +328,7 @@ fn show_detail(detail: &NetworkDetail) -> String {
 mod tests {
     use super::*;
     use crate::{
-        api::http::types::Version,
+        api::http::types::LogPosition,
         core::model::{Generation, Name, NetworkId, NodeId},
     };
 
@@ -398,9 +398,9 @@ mod tests {
 
     #[test]
     fn members_without_confirmation_are_named_and_exit_code_is_6() {
-        let applied = |lacking: Vec<Lacking>| Applied {
+        let applied = |lacking: Vec<LaggingMember>| Applied {
             network: NetworkId(1),
-            version: Version {
+            version: LogPosition {
                 generation: Generation(1),
                 epoch: 2,
                 seq: 3,
@@ -408,7 +408,7 @@ mod tests {
             applied: lacking.is_empty(),
             lacking,
         };
-        let lacking = |node, name: Option<&str>| Lacking {
+        let lacking = |node, name: Option<&str>| LaggingMember {
             node: NodeId(node),
             name: name.map(|name| Name::new(name).unwrap()),
         };

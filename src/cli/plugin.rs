@@ -7,7 +7,7 @@ use super::{
 };
 use crate::api::{
     client::Client,
-    http::types::{Plugin, PluginState},
+    http::types::{PluginInfo, PluginState},
 };
 
 pub(super) async fn run(
@@ -28,7 +28,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn show(plugins: &[Plugin]) -> String {
+fn show(plugins: &[PluginInfo]) -> String {
     let mut listing = Listing::new(&["NAME", "KIND", "STATE", "USERS", "IMPLEMENTS", "ADDRESS"]);
     for plugin in plugins {
         let (tone, state) = match &plugin.state {
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn plugin_list_shows_why_a_plugin_is_broken() {
-        let plugin = |name: &str, state, implements: &[&str]| Plugin {
+        let plugin = |name: &str, state, implements: &[&str]| PluginInfo {
             name: name.to_owned(),
             managed: None,
             address: Some(format!("unix:///p/{name}.sock")),

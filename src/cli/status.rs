@@ -14,10 +14,10 @@ use crate::{
         client::Client,
         http::{
             Exit,
-            cluster::{Voter, VoterRole, Voters, WaitsFor},
+            cluster::{Voter, VoterRole, Voters, WaitCondition},
             types::{
-                Certificate, Clock, DataplaneReadiness, DataplaneStatus, DockerEngine, Left,
-                Member, MemberCounts, RaftStatus, Status, SyncState,
+                Certificate, ClockStatus, DataplaneReadiness, DataplaneStatus, DockerEngine, Left,
+                Member, MemberCounts, RaftSummary, Status, SyncState,
             },
         },
     },
@@ -27,11 +27,11 @@ use crate::{
 pub(super) async fn status(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
     let status = client.status().await?;
     let (names, voters) = if output.is_json() {
-        (Names::default(), None)
+        (NodeNames::default(), None)
     } else {
         // The status of the voters is optional: without a leader it is omitted.
         (
-            Names::of(&client.members().await?),
+            NodeNames::of(&client.members().await?),
             client.voters().await.ok(),
         )
     };
@@ -81,9 +81,9 @@ pub(super) async fn leave(client: &Client, output: Output, force: bool) -> Resul
 
 /// Names of nodes, if known.
 #[derive(Debug, Default)]
-pub(super) struct Names(BTreeMap<NodeId, Name>);
+pub(super) struct NodeNames(BTreeMap<NodeId, Name>);
 
-impl Names {
+impl NodeNames {
     /// Collects the names of the members.
     pub(super) fn of(members: &[Member]) -> Self {
         let named = |member: &Member| Some((member.node, member.name.clone()?));
@@ -114,7 +114,7 @@ pub(super) fn show_certificate(certificate: &Certificate) -> String {
     format!("certificate of CA {authority}, valid for {left}")
 }
 
-fn show_status(status: &Status, names: &Names, voters: Option<&Voters>) -> String {
+fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> String {
     let readiness = if status.ready {
         Tone::Good.paint("ready")
     } else {
@@ -193,7 +193,7 @@ fn show_status(status: &Status, names: &Names, voters: Option<&Voters>) -> Strin
 }
 
 /// Shows the difference from the clocks of other members; `None` if it is not known.
-fn show_clock(clock: &Clock) -> Option<String> {
+fn show_clock(clock: &ClockStatus) -> Option<String> {
     let ahead = clock.ahead_ms?;
     let difference = show_duration(Duration::from_millis(ahead.unsigned_abs()));
     Some(match ahead {
@@ -237,7 +237,7 @@ pub(super) fn show_docker(docker: &DockerEngine) -> String {
 }
 
 /// Shows the voters as the leader reports them; without a leader, as this node knows them.
-fn show_voters(raft: &RaftStatus, names: &Names, voters: Option<&Voters>) -> String {
+fn show_voters(raft: &RaftSummary, names: &NodeNames, voters: Option<&Voters>) -> String {
     let votes = |voter: &&Voter| matches!(voter.role, VoterRole::Leader | VoterRole::Voter);
     let nodes: Vec<String> = match voters {
         Some(voters) => {
@@ -247,7 +247,7 @@ fn show_voters(raft: &RaftStatus, names: &Names, voters: Option<&Voters>) -> Str
         None => raft.voters.iter().map(|node| names.show(*node)).collect(),
     };
     let waits = match voters {
-        Some(voters) if voters.waits.what != WaitsFor::Nothing => {
+        Some(voters) if voters.waits.what != WaitCondition::Nothing => {
             format!("; {}", waits(&voters.waits))
         }
         Some(_) | None => String::new(),

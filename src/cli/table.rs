@@ -3,11 +3,11 @@
 use std::io::Read;
 
 use super::{
-    args::{TableCommand, TableKey, Wait},
+    args::{TableCommand, TableKey, WaitArgs},
     error::CliError,
     network::check_replicated,
     output::{Listing, Output, Tone},
-    status::Names,
+    status::NodeNames,
 };
 use crate::{
     api::{
@@ -118,7 +118,11 @@ fn encoding(base64: bool) -> Encoding {
 }
 
 /// With `--wait`, waits until all live members have applied the changes of this node.
-async fn wait_for_replication(client: &Client, network: &str, wait: Wait) -> Result<(), CliError> {
+async fn wait_for_replication(
+    client: &Client,
+    network: &str,
+    wait: WaitArgs,
+) -> Result<(), CliError> {
     let Some(limit) = wait.limit() else {
         return Ok(());
     };
@@ -165,11 +169,11 @@ async fn watch(client: &Client, output: Output, query: &WatchQuery) -> Result<()
     Err(anyhow::anyhow!("the daemon ended the watch").into())
 }
 
-async fn names(client: &Client, output: Output) -> Result<Names, CliError> {
+async fn names(client: &Client, output: Output) -> Result<NodeNames, CliError> {
     if output.is_json() {
-        return Ok(Names::default());
+        return Ok(NodeNames::default());
     }
-    Ok(Names::of(&client.members().await?))
+    Ok(NodeNames::of(&client.members().await?))
 }
 
 fn show_tables(tables: &[Table]) -> String {
@@ -183,7 +187,7 @@ fn show_tables(tables: &[Table]) -> String {
     listing.render()
 }
 
-fn show_entries(entries: &[Entry], names: &Names) -> String {
+fn show_entries(entries: &[Entry], names: &NodeNames) -> String {
     let mut listing = Listing::new(&["KEY", "VALUE", "OWNER"]);
     for entry in entries {
         listing.row(
@@ -198,7 +202,7 @@ fn show_entries(entries: &[Entry], names: &Names) -> String {
     listing.render()
 }
 
-fn show_event(event: &WatchEvent, names: &Names) -> String {
+fn show_event(event: &WatchEvent, names: &NodeNames) -> String {
     match event {
         WatchEvent::Entry(entry) => Tone::Faint.paint(&format!(
             "{:<10} {} {} = {}  ({})",
@@ -217,7 +221,7 @@ fn show_event(event: &WatchEvent, names: &Names) -> String {
     }
 }
 
-fn show_change(change: &Change, names: &Names) -> String {
+fn show_change(change: &Change, names: &NodeNames) -> String {
     let tone = match change.kind {
         ChangeKind::Created => Tone::Good,
         ChangeKind::Updated => Tone::Plain,
@@ -241,7 +245,7 @@ fn show_change(change: &Change, names: &Names) -> String {
 }
 
 /// Returns the owner's name, with `*` for this node.
-fn owner(owner: NodeId, ours: bool, names: &Names) -> String {
+fn owner(owner: NodeId, ours: bool, names: &NodeNames) -> String {
     let here = if ours { " *" } else { "" };
     format!("{}{here}", names.show(owner))
 }
@@ -300,7 +304,7 @@ mod tests {
             entry(Blob(vec![255].into()), false),
         ];
 
-        let shown = show_entries(&entries, &Names::default());
+        let shown = show_entries(&entries, &NodeNames::default());
 
         insta::assert_snapshot!(anstream::adapter::strip_str(&shown).to_string(), @r"
         KEY          VALUE  OWNER
@@ -324,7 +328,7 @@ mod tests {
             ours: false,
         };
 
-        let shown = show_event(&WatchEvent::Change(change), &Names::default());
+        let shown = show_event(&WatchEvent::Change(change), &NodeNames::default());
 
         assert_eq!(
             anstream::adapter::strip_str(&shown).to_string(),

@@ -13,7 +13,7 @@ use crate::{
         client::Client,
         http::{
             members::MemberDetail,
-            transitions::{MemberEvent, Transition, What, Why},
+            transitions::{MemberEvent, MemberEventCause, MemberEventKind, Transition},
             types::Member,
         },
     },
@@ -88,12 +88,14 @@ fn show_transition(transition: &Transition) -> String {
     format!("{} {what} {name}: {why}{revision}", faint(&time))
 }
 
-fn tone(what: What) -> Tone {
+fn tone(what: MemberEventKind) -> Tone {
     match what {
-        What::Joined | What::Refuted | What::Returned => Tone::Good,
-        What::Suspected | What::Restarted => Tone::Warning,
-        What::Down => Tone::Bad,
-        What::Left | What::Forgotten => Tone::Faint,
+        MemberEventKind::Joined | MemberEventKind::Refuted | MemberEventKind::Returned => {
+            Tone::Good
+        }
+        MemberEventKind::Suspected | MemberEventKind::Restarted => Tone::Warning,
+        MemberEventKind::Down => Tone::Bad,
+        MemberEventKind::Left | MemberEventKind::Forgotten => Tone::Faint,
     }
 }
 
@@ -109,20 +111,28 @@ fn reason(transition: &Transition) -> String {
         (None, Some(node)) => node.to_string(),
         (None, None) => "a member list".to_owned(),
     };
-    let is_end = transition.what == What::Down;
+    let is_end = transition.what == MemberEventKind::Down;
     let why = match transition.why {
-        Why::Started => "this node started".to_owned(),
-        Why::SaidOfUs if transition.what == What::Returned => format!("{by} reported it down"),
-        Why::SaidOfUs => format!("{by} suspected it"),
-        Why::SaidItself => "reported by the node itself".to_owned(),
-        Why::Told | Why::Listed => format!("reported by {by}"),
-        Why::NoAck => format!("{by} received no ack to a probe"),
-        Why::NoAnswer => format!("{by} received no ack to a probe, and no response on a stream"),
-        Why::NotRefuted => format!("{by} suspected it, and it did not refute"),
-        Why::Accused if is_end => format!("{by} reported it down, and it did not refute"),
-        Why::Accused => format!("{by} reported it down"),
-        Why::Removed => "removed from the cluster".to_owned(),
-        Why::Outlived => "expired, or evicted because too many members were gone".to_owned(),
+        MemberEventCause::Started => "this node started".to_owned(),
+        MemberEventCause::SaidOfUs if transition.what == MemberEventKind::Returned => {
+            format!("{by} reported it down")
+        }
+        MemberEventCause::SaidOfUs => format!("{by} suspected it"),
+        MemberEventCause::SaidItself => "reported by the node itself".to_owned(),
+        MemberEventCause::Told | MemberEventCause::Listed => format!("reported by {by}"),
+        MemberEventCause::NoAck => format!("{by} received no ack to a probe"),
+        MemberEventCause::NoAnswer => {
+            format!("{by} received no ack to a probe, and no response on a stream")
+        }
+        MemberEventCause::NotRefuted => format!("{by} suspected it, and it did not refute"),
+        MemberEventCause::Accused if is_end => {
+            format!("{by} reported it down, and it did not refute")
+        }
+        MemberEventCause::Accused => format!("{by} reported it down"),
+        MemberEventCause::Removed => "removed from the cluster".to_owned(),
+        MemberEventCause::Outlived => {
+            "expired, or evicted because too many members were gone".to_owned()
+        }
     };
     let moved = transition.moved_from.map_or_else(String::new, |from| {
         format!("; moved from {from} to {}", transition.address)
@@ -217,11 +227,11 @@ fn show_answers(member: &Member) -> String {
 mod tests {
     use super::*;
     use crate::{
-        api::http::{members::Health, types::MemberState},
+        api::http::{members::ProbeHealth, types::MemberState},
         core::model::{Labels, NodeId},
     };
 
-    fn transition(what: What, why: Why) -> Transition {
+    fn transition(what: MemberEventKind, why: MemberEventCause) -> Transition {
         Transition {
             revision: Some(7),
             at_ms: 1_764_445_311_042,
@@ -244,24 +254,24 @@ mod tests {
     fn transition_is_one_line_with_event_and_cause() {
         let moved = Transition {
             moved_from: "10.0.0.9:9338".parse().ok(),
-            ..transition(What::Returned, Why::SaidItself)
+            ..transition(MemberEventKind::Returned, MemberEventCause::SaidItself)
         };
         let listed = Transition {
             by: None,
             by_name: None,
-            ..transition(What::Joined, Why::Listed)
+            ..transition(MemberEventKind::Joined, MemberEventCause::Listed)
         };
         for (transition, reported) in [
             (
-                transition(What::Suspected, Why::NoAnswer),
+                transition(MemberEventKind::Suspected, MemberEventCause::NoAnswer),
                 "suspected n3: n1 received no ack to a probe, and no response on a stream",
             ),
             (
-                transition(What::Down, Why::Accused),
+                transition(MemberEventKind::Down, MemberEventCause::Accused),
                 "down      n3: n1 reported it down, and it did not refute",
             ),
             (
-                transition(What::Refuted, Why::SaidOfUs),
+                transition(MemberEventKind::Refuted, MemberEventCause::SaidOfUs),
                 "refuted   n3: n1 suspected it",
             ),
             (
@@ -286,9 +296,12 @@ mod tests {
                 address: "10.0.0.3:9338".parse().unwrap(),
                 state: MemberState::Down,
                 since_ms: 1_764_445_311_042,
-                last: Some(transition(What::Down, Why::NotRefuted)),
+                last: Some(transition(
+                    MemberEventKind::Down,
+                    MemberEventCause::NotRefuted,
+                )),
                 rtt_us: Some(421),
-                health: Health {
+                health: ProbeHealth {
                     percent: Some(87),
                     rtt_variation_us: 90,
                     probes: 16,
@@ -308,8 +321,8 @@ mod tests {
                 capabilities: Vec::new(),
             },
             history: vec![
-                transition(What::Suspected, Why::NoAck),
-                transition(What::Down, Why::NotRefuted),
+                transition(MemberEventKind::Suspected, MemberEventCause::NoAck),
+                transition(MemberEventKind::Down, MemberEventCause::NotRefuted),
             ],
             dropped: 2,
         };

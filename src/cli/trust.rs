@@ -10,7 +10,7 @@ use super::{
 use crate::{
     api::{
         client::Client,
-        http::trust::{Keys, RemovedMember, Rotated},
+        http::trust::{KeyRotationReport, Keys, RemovedMember},
     },
     core::model::Name,
 };
@@ -62,7 +62,7 @@ fn show_keys(keys: &Keys) -> String {
     }
 }
 
-fn show_rotated(rotated: &Rotated) -> String {
+fn show_rotated(rotated: &KeyRotationReport) -> String {
     let former = if rotated.retired {
         "previous keys are rejected"
     } else {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Host, Layer};
+use super::{HostDefaults, Layer};
 
 /// Default path of the plugin socket, in the directory where the engine searches for plugins.
 const PLUGIN: &str = "/run/docker/plugins/weft.sock";
@@ -23,7 +23,7 @@ pub enum DockerMode {
 
 /// Sockets of the Docker integration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Docker {
+pub struct DockerSockets {
     /// The plugin socket, served by this node.
     pub plugin: PathBuf,
     /// The socket of the engine.
@@ -32,7 +32,7 @@ pub struct Docker {
     pub is_chosen: bool,
 }
 
-impl Docker {
+impl DockerSockets {
     /// Returns the name of the driver in Docker: the file name of the plugin socket without its extension.
     pub fn driver(&self) -> String {
         let stem = self.plugin.file_stem().unwrap_or_default();
@@ -40,7 +40,7 @@ impl Docker {
     }
 
     /// Returns the sockets, or `None` if the integration is disabled by the settings or, with `auto`, by the host.
-    pub(super) fn resolve(layer: &Layer, host: &Host) -> Option<Self> {
+    pub(super) fn resolve(layer: &Layer, host: &HostDefaults) -> Option<Self> {
         let is_placed = layer.docker_plugin.is_some();
         let is_served = match layer.docker.unwrap_or_default() {
             DockerMode::Off => false,
@@ -73,14 +73,14 @@ mod tests {
             docker_plugin: plugin.map(PathBuf::from),
             ..Layer::default()
         };
-        let here = Host {
+        let here = HostDefaults {
             is_root: true,
             has_docker: true,
-            ..Host::default()
+            ..HostDefaults::default()
         };
-        let elsewhere = Host::default();
-        let chosen = |layer: &Layer, host: &Host| {
-            Docker::resolve(layer, host).map(|docker| (docker.driver(), docker.is_chosen))
+        let elsewhere = HostDefaults::default();
+        let chosen = |layer: &Layer, host: &HostDefaults| {
+            DockerSockets::resolve(layer, host).map(|docker| (docker.driver(), docker.is_chosen))
         };
         let weft = |is_chosen| Some(("weft".to_owned(), is_chosen));
 

@@ -7,44 +7,44 @@ use serde::{
     de::{self, DeserializeSeed, MapAccess, Visitor},
 };
 
-use super::setting::Written;
+use super::setting::RawSetting;
 use crate::core::membership::{
     MembershipConfig, Profile, Tunable, TunableError, TunableOverride, TunableValue,
 };
 
 /// The explicit settings of failure detection. The profile provides the others.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Figures(BTreeMap<&'static str, TunableValue>);
+pub struct MembershipOverrides(BTreeMap<&'static str, TunableValue>);
 
-impl<'de> Deserialize<'de> for Figures {
+impl<'de> Deserialize<'de> for MembershipOverrides {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Table)
+        deserializer.deserialize_map(OverridesVisitor)
     }
 }
 
 /// Reads the table `[membership]`. Each setting is checked where it is read, so that an error has its line number.
-struct Table;
+struct OverridesVisitor;
 
-impl<'de> Visitor<'de> for Table {
-    type Value = Figures;
+impl<'de> Visitor<'de> for OverridesVisitor {
+    type Value = MembershipOverrides;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a table with settings of failure detection")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut table: A) -> Result<Figures, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut table: A) -> Result<MembershipOverrides, A::Error> {
         let mut settings = Vec::new();
         while let Some(name) = table.next_key::<String>()? {
-            settings.push(table.next_value_seed(Setting(&name))?);
+            settings.push(table.next_value_seed(SettingSeed(&name))?);
         }
         Ok(settings.into_iter().collect())
     }
 }
 
 /// Reads the value of the setting with this name.
-struct Setting<'a>(&'a str);
+struct SettingSeed<'a>(&'a str);
 
-impl<'de> DeserializeSeed<'de> for Setting<'_> {
+impl<'de> DeserializeSeed<'de> for SettingSeed<'_> {
     type Value = TunableOverride;
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<TunableOverride, D::Error> {
@@ -56,13 +56,13 @@ impl<'de> DeserializeSeed<'de> for Setting<'_> {
             );
             return Err(de::Error::custom(message));
         }
-        let value = Written::deserialize(value)?.text();
+        let value = RawSetting::deserialize(value)?.text();
         let setting = format!("{name}={}", value.trim()).parse();
         setting.map_err(de::Error::custom)
     }
 }
 
-impl FromIterator<TunableOverride> for Figures {
+impl FromIterator<TunableOverride> for MembershipOverrides {
     /// If a setting occurs twice, the last value applies.
     fn from_iter<I: IntoIterator<Item = TunableOverride>>(settings: I) -> Self {
         let set = settings.into_iter();
@@ -70,7 +70,7 @@ impl FromIterator<TunableOverride> for Figures {
     }
 }
 
-impl Figures {
+impl MembershipOverrides {
     /// Merges two layers. Values of `self` override those of `lower`.
     pub(super) fn over(self, lower: Self) -> Self {
         let mut all = lower.0;

@@ -20,11 +20,11 @@ use std::{
 use serde::{Deserialize, de::IgnoredAny};
 
 pub use api::TlsApi;
-pub use docker::{Docker, DockerMode};
-pub use figures::Figures;
+pub use docker::{DockerMode, DockerSockets};
+pub use figures::MembershipOverrides;
 pub use setting::{
     Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, HttpListen, KeyRotation, Listen,
-    LogFormat, Profile, Resolver, Secret, Seed, SettingError, WireVersion,
+    LogFormat, Profile, Resolver, SecretSetting, Seed, SettingError, WireVersion,
 };
 pub use text::read_text;
 pub use wireguard::{WIREGUARD_PORT, WireguardMode};
@@ -128,7 +128,7 @@ pub struct Layer {
     pub replace: Option<bool>,
     /// The join token.
     #[serde(default)]
-    pub token: Option<Secret>,
+    pub token: Option<SecretSetting>,
     /// File with the join token.
     #[serde(default)]
     pub token_file: Option<PathBuf>,
@@ -143,7 +143,7 @@ pub struct Layer {
     pub profile: Option<Profile>,
     /// Settings of failure detection that replace those of the profile.
     #[serde(default)]
-    pub membership: Option<Figures>,
+    pub membership: Option<MembershipOverrides>,
     /// Address of the DNS server, UDP and TCP.
     #[serde(default, deserialize_with = "setting::one")]
     pub dns: Option<DnsListen>,
@@ -308,7 +308,7 @@ pub struct Config {
     /// Whether this node replaces the node with the same name, if that is down.
     pub replace: bool,
     /// The join token.
-    pub token: Option<Secret>,
+    pub token: Option<SecretSetting>,
     /// File with the join token. The first node of a cluster writes it.
     pub token_file: Option<PathBuf>,
     /// Log filter.
@@ -326,7 +326,7 @@ pub struct Config {
     /// TTL of DNS answers; `None` uses the default.
     pub dns_ttl: Option<DnsTtl>,
     /// Sockets of the Docker integration; `None` disables it.
-    pub docker: Option<Docker>,
+    pub docker: Option<DockerSockets>,
     /// Directory of driver plugins, instead of Docker's.
     pub plugin_dir: Option<PathBuf>,
     /// Data plane of overlay networks; `None` uses the kernel if possible.
@@ -345,8 +345,8 @@ pub struct Config {
 
 impl Config {
     /// Adds the defaults and validates the combination.
-    pub fn resolve(layer: Layer, host: &Host) -> Result<Self, ConfigError> {
-        let docker = Docker::resolve(&layer, host);
+    pub fn resolve(layer: Layer, host: &HostDefaults) -> Result<Self, ConfigError> {
+        let docker = DockerSockets::resolve(&layer, host);
         let api = TlsApi::resolve(&layer)?;
         let upstream = layer.dns_upstream;
         let profile = layer.profile.unwrap_or_default();
@@ -393,7 +393,7 @@ impl Config {
 
 /// Properties of the host that determine defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Host {
+pub struct HostDefaults {
     /// The host name.
     pub name: String,
     /// Whether the process runs as root.
@@ -406,7 +406,7 @@ pub struct Host {
     pub state_dir: Option<PathBuf>,
 }
 
-impl Host {
+impl HostDefaults {
     /// Reads the properties of this host.
     pub fn here() -> Self {
         let directory = |name| {

@@ -19,9 +19,9 @@ const DNS_PORT: u16 = 53;
 /// A secret. Its `Debug` output hides the value.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
-pub struct Secret(pub String);
+pub struct SecretSetting(pub String);
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for SecretSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(…)")
     }
@@ -391,13 +391,13 @@ impl fmt::Display for Seed {
     untagged,
     expecting = "expected a string, a whole number, true or false"
 )]
-pub(super) enum Written {
+pub(super) enum RawSetting {
     Switch(bool),
     Count(u64),
     Text(String),
 }
 
-impl Written {
+impl RawSetting {
     pub(super) fn text(self) -> String {
         match self {
             Self::Switch(on) => if on { "on" } else { "off" }.to_owned(),
@@ -413,7 +413,7 @@ where
     D: Deserializer<'de>,
     T: FromStr<Err: fmt::Display>,
 {
-    let text = Written::deserialize(deserializer)?.text();
+    let text = RawSetting::deserialize(deserializer)?.text();
     text.trim().parse().map(Some).map_err(de::Error::custom)
 }
 

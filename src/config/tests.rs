@@ -42,7 +42,7 @@ fn file_accepts_every_setting() {
         "#,
     );
 
-    let config = Config::resolve(layer, &Host::default()).unwrap();
+    let config = Config::resolve(layer, &HostDefaults::default()).unwrap();
 
     let join: Vec<String> = config.join.iter().map(Seed::to_string).collect();
     assert_eq!(join, ["a:9338", "b:9000", "[::1]:9001"]);
@@ -122,9 +122,9 @@ fn settings_are_accepted_as_they_are_written_on_the_command_line() {
 
     let config = Config::resolve(
         layer,
-        &Host {
+        &HostDefaults {
             name: "n1".to_owned(),
-            ..Host::default()
+            ..HostDefaults::default()
         },
     )
     .unwrap();
@@ -143,9 +143,9 @@ fn settings_are_accepted_as_they_are_written_on_the_command_line() {
 
 #[test]
 fn membership_settings_are_merged_one_by_one_and_validated_together() {
-    let host = Host {
+    let host = HostDefaults {
         name: "n1".to_owned(),
-        ..Host::default()
+        ..HostDefaults::default()
     };
     let flags = layer("[membership]\nprobe-period = \"500ms\"");
     let file = layer("[membership]\nprobe-period = \"9s\"\nsuspect-for = \"2s\"");
@@ -171,7 +171,7 @@ fn higher_layer_overrides_lower_one() {
     let flags = layer("name = \"flag\"\nlog = \"debug\"");
     let file = layer("name = \"file\"\nprofile = \"local\"");
 
-    let config = Config::resolve(flags.over(file), &Host::default()).unwrap();
+    let config = Config::resolve(flags.over(file), &HostDefaults::default()).unwrap();
 
     assert_eq!(config.name.as_str(), "flag");
     assert_eq!(config.log, "debug");
@@ -186,20 +186,20 @@ fn token_overrides_a_token_file_of_a_lower_layer() {
 
     let both = flags.over(file);
 
-    assert_eq!(both.token, Some(Secret("weft-1-x".to_owned())));
+    assert_eq!(both.token, Some(SecretSetting("weft-1-x".to_owned())));
     assert_eq!(both.token_file, None);
 }
 
 #[test]
 fn defaults_depend_on_the_user() {
-    let user = Host {
+    let user = HostDefaults {
         name: "box.example.org".to_owned(),
         is_root: false,
         has_docker: false,
         runtime_dir: Some("/run/user/1000".into()),
         state_dir: Some("/home/u/.local/state".into()),
     };
-    let root = Host {
+    let root = HostDefaults {
         is_root: true,
         ..user.clone()
     };

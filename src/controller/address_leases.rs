@@ -10,7 +10,7 @@ use super::{Context, ControllerError, MemberDirectory};
 use crate::{
     core::{
         allocator::{
-            Action, AllocatorError, LeaseAnswer, LeaseClient, LeaseRequest, LeaseStep, Outcome,
+            Action, ActionResult, AllocatorError, LeaseClient, LeaseReply, LeaseRequest, LeaseStep,
             ReturnableLease,
         },
         ipam::AddressError,
@@ -144,7 +144,7 @@ impl AddressLeases {
             };
             let used = self.used_addresses(network.id).await?;
             let (answer, refused) = match self.propose_lease(question).await {
-                Ok(outcome) => (LeaseAnswer::Applied(outcome), None),
+                Ok(outcome) => (LeaseReply::Applied(outcome), None),
                 Err(error) => (lease_answer(&error), Some(error)),
             };
             step = leases.handle_answer(
@@ -166,7 +166,7 @@ impl AddressLeases {
 
     /// Proposes an action, or the most similar earlier one while a node runs an older version: it may become a voter, and would then
     /// have to read the log.
-    async fn propose_lease(&self, action: Action) -> Result<Outcome, ControllerError> {
+    async fn propose_lease(&self, action: Action) -> Result<ActionResult, ControllerError> {
         if let Action::SplitLease {
             network,
             prefix,
@@ -300,7 +300,7 @@ impl AddressLeases {
     async fn return_all_of(&self, network: NetworkId) -> Result<(), ControllerError> {
         let node = self.context.parts.node;
         let leases = self.propose_lease(Action::RenewLeases { network, node });
-        let Outcome::Leases { blocks, .. } = leases.await? else {
+        let ActionResult::Leases { blocks, .. } = leases.await? else {
             return Ok(());
         };
         // No node may still assign an address to a removed endpoint when the next one gets it.
@@ -341,13 +341,13 @@ impl AddressLeases {
 }
 
 /// Converts the error of a proposal to its meaning for the leases of this node.
-fn lease_answer(error: &ControllerError) -> LeaseAnswer {
+fn lease_answer(error: &ControllerError) -> LeaseReply {
     if let ControllerError::Refused(AllocatorError::NoFreeAddress(_)) = error {
-        LeaseAnswer::NothingFree
+        LeaseReply::NothingFree
     } else if changes_nothing(error) {
-        LeaseAnswer::Rejected
+        LeaseReply::Rejected
     } else {
-        LeaseAnswer::Unknown
+        LeaseReply::Unknown
     }
 }
 

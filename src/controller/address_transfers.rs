@@ -11,8 +11,8 @@ use bincode::{Decode, Encode};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    AddressLeases, ControllerError, EngineEndpoints, address_leases::APPLIED_WITHIN, keys::Request,
-    lookups::has_address, table_names::blocks_table,
+    AddressLeases, ControllerError, EngineEndpoints, address_leases::APPLIED_WITHIN,
+    keys::TrustRequest, lookups::has_address, table_names::blocks_table,
 };
 use crate::{
     core::{
@@ -278,7 +278,7 @@ impl AddressLeases {
         if let Err(older) = self.members.check_versions(TRANSFER_VERSION).await {
             return Err(self.context.with_names(older).await.to_string());
         }
-        let query = Request::TransferAddress(AddressQuery { network, wanted });
+        let query = TrustRequest::TransferAddress(AddressQuery { network, wanted });
         let (dialer, query) = (&self.context.parts.dialer, codec::encode(&query).into());
         let call = dialer.call(node, member.addr, Service::Keys, query, ANSWER_WITHIN);
         let reply = match call.await {

@@ -10,7 +10,7 @@ use super::{
     NetworkAllocators, NetworkTables, Setup, encryption,
     error::ignore_refusal,
     feed::{Feed, FeedPositions},
-    ipam::{Ipam, for_driver},
+    ipam::{NetworkIpam, for_driver},
     ipam_journal::ReleaseScope,
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
         model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
         netdb::WriteError,
     },
-    driver::{Driver, Kind, NodePlace, Registry, Scope, TableInterest},
+    driver::{Driver, NodePlace, Registry, RegistryKind, Scope, TableInterest},
     runtime::{Backoff, PutError, RetryLog, Stopped},
     store::{NetworkIntent, StoredEndpoint},
 };
@@ -52,7 +52,7 @@ impl NetworkAttachments {
     ) {
         let network = record.borrow().clone();
         let id = network.id;
-        let mut used = Used::default();
+        let mut used = AcquiredDrivers::default();
         tokio::select! {
             () = self.serve(record, &mut used) => {}
             () = removed.cancelled() => {}
@@ -76,7 +76,7 @@ impl NetworkAttachments {
 
     /// Sets up the network and feeds its driver. Repeats this whenever the driver has lost its state or the record has changed.
     /// Ends only with the removal.
-    async fn serve(&self, mut record: watch::Receiver<NetworkRecord>, used: &mut Used) {
+    async fn serve(&self, mut record: watch::Receiver<NetworkRecord>, used: &mut AcquiredDrivers) {
         let mut feed = Feed::new(
             self.context.parts.handle.clone(),
             record.borrow().id,
@@ -138,7 +138,7 @@ impl NetworkAttachments {
         }
     }
 
-    async fn set_up_with_retries(&self, network: &NetworkRecord) -> Ready {
+    async fn set_up_with_retries(&self, network: &NetworkRecord) -> ReadyDriver {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {
@@ -156,7 +156,7 @@ impl NetworkAttachments {
         }
     }
 
-    async fn set_up(&self, network: &NetworkRecord) -> Result<Ready, ControllerError> {
+    async fn set_up(&self, network: &NetworkRecord) -> Result<ReadyDriver, ControllerError> {
         self.context.parts.handle.attach(network.id).await?;
         let driver = self.context.driver(network).await?;
         // Read the session before the first call, so that a later loss of the driver's state is detected.
@@ -173,7 +173,7 @@ impl NetworkAttachments {
             Scope::Global => interests,
             Scope::Local => Vec::new(),
         };
-        Ok(Ready {
+        Ok(ReadyDriver {
             driver,
             session,
             interests,
@@ -184,7 +184,7 @@ impl NetworkAttachments {
     /// latest with the driver's session.
     async fn complete_setup(
         &self,
-        ready: &Ready,
+        ready: &ReadyDriver,
         network: &NetworkRecord,
         all_delivered: oneshot::Receiver<()>,
     ) {
@@ -202,7 +202,7 @@ impl NetworkAttachments {
 
     /// Restores the stored endpoints in the driver. The network is ready after the first attempt. Ends at the latest with the
     /// driver's session, but never within a step.
-    async fn restore_with_retries(&self, ready: &Ready, network: &NetworkRecord) {
+    async fn restore_with_retries(&self, ready: &ReadyDriver, network: &NetworkRecord) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         let mut all = self.restore_endpoints(&*ready.driver, network, &log).await;
@@ -352,7 +352,7 @@ impl NetworkAttachments {
                 failed = Some(error);
                 continue;
             }
-            if let Some(ipam) = Ipam::of(network) {
+            if let Some(ipam) = NetworkIpam::of(network) {
                 let leaving: Vec<Prefix> = record.addresses().collect();
                 let address_owner = (record.id, Some(record.mac));
                 self.ipam
@@ -450,7 +450,7 @@ impl NetworkAttachments {
 }
 
 /// A driver that has created the network, and its session at that time.
-struct Ready {
+struct ReadyDriver {
     driver: Arc<dyn Driver>,
     session: CancellationToken,
     interests: Vec<TableInterest>,
@@ -458,13 +458,13 @@ struct Ready {
 
 /// The drivers that are counted as used by a network.
 #[derive(Default)]
-struct Used(Vec<(Kind, Name)>);
+struct AcquiredDrivers(Vec<(RegistryKind, Name)>);
 
-impl Used {
+impl AcquiredDrivers {
     /// Registers the network as a user of its driver and its IPAM driver, once each.
     async fn acquire(&mut self, registry: &Registry, network: &NetworkRecord) {
-        let ipam = Ipam::of(network).map(|ipam| (Kind::Ipam, ipam.driver));
-        let all = [Some((Kind::Network, network.driver.clone())), ipam];
+        let ipam = NetworkIpam::of(network).map(|ipam| (RegistryKind::Ipam, ipam.driver));
+        let all = [Some((RegistryKind::Network, network.driver.clone())), ipam];
         for (kind, name) in all.into_iter().flatten() {
             if self.0.contains(&(kind, name.clone())) {
                 continue;

@@ -20,10 +20,10 @@ use tokio::{
 };
 
 use super::{
-    Certificates, Context, ControllerError, Owner, TrustClient,
+    Certificates, Context, ControllerError, OwnerNode, TrustClient,
     certificate::hex,
     context::entropy,
-    keys::{ASK_AGAIN, NEWEST_WITHIN, REQUESTS_MAX, Request},
+    keys::{ASK_AGAIN, NEWEST_WITHIN, REQUESTS_MAX, TrustRequest},
 };
 use crate::{
     core::{
@@ -31,15 +31,15 @@ use crate::{
         model::{Name, NodeId},
         wire::{
             ca_rotation::{
-                AgreedAuthorities, CaRotationPlanner, CaRotationStep, MemberTrust, MembersByState,
-                OtherAuthority,
+                CaRotationPlanner, CaRotationStep, CommittedAuthorities, MemberTrust,
+                MembersByState, OtherAuthority,
             },
             codec,
         },
     },
     runtime::{
         Stopped, clock,
-        trust::{CaSigned, Statement, Token, digest},
+        trust::{CaSigned, JoinToken, Statement, digest},
     },
 };
 
@@ -51,27 +51,27 @@ const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Answer of a voter with the certificate authorities.
 #[derive(Clone, Encode, Decode)]
-pub(super) struct Authorities {
-    agreed: AgreedAuthorities,
+pub(super) struct AuthoritiesReply {
+    agreed: CommittedAuthorities,
     /// Nodes that the rotation waits for. Only the leader knows them.
     lacking: Vec<NodeId>,
 }
 
 #[cfg(test)]
-impl Authorities {
-    pub(super) fn new(agreed: AgreedAuthorities) -> Self {
+impl AuthoritiesReply {
+    pub(super) fn new(agreed: CommittedAuthorities) -> Self {
         let lacking = Vec::new();
         Self { agreed, lacking }
     }
 }
 
-impl Statement for Authorities {
+impl Statement for AuthoritiesReply {
     const WHAT: &'static str = "list of authorities";
 }
 
 /// Answer of the leader to a request to replace the authority.
 #[derive(Encode, Decode)]
-pub(super) enum SucceedAnswer {
+pub(super) enum CaRotationReply {
     /// The rotation has started or was in progress.
     Begun,
     /// The node is not the leader.
@@ -138,8 +138,8 @@ impl AuthorityRotation {
         self.show_change(newest).await
     }
 
-    async fn show_change(&self, newest: Authorities) -> Result<Authority, ControllerError> {
-        let Authorities { agreed, lacking } = newest;
+    async fn show_change(&self, newest: AuthoritiesReply) -> Result<Authority, ControllerError> {
+        let AuthoritiesReply { agreed, lacking } = newest;
         let names = self.trust.names_of(lacking.into_iter().collect()).await?;
         let fingerprint = |cert_der: &[u8]| hex(&digest(cert_der));
         let mut change = Authority {
@@ -177,33 +177,33 @@ impl AuthorityRotation {
         } else {
             let address = self.context.parts.handle.address(leader).await?;
             let peer = (leader, address.ok_or(ControllerError::NoLeader)?);
-            let request = Request::RotateCa { skips_unreachable };
+            let request = TrustRequest::RotateCa { skips_unreachable };
             let answer = self.trust.ask(peer, &request).await;
             let answer = answer.ok_or(ControllerError::NoLeader)?;
             codec::decode(&answer).map_err(|_malformed| ControllerError::NoLeader)?
         };
         match answer {
-            SucceedAnswer::Begun => Ok(()),
-            SucceedAnswer::NotLeader => Err(ControllerError::NoLeader),
-            SucceedAnswer::NotAgreed(refused) => Err(ControllerError::Refused(refused)),
-            SucceedAnswer::Refused(reason) => {
+            CaRotationReply::Begun => Ok(()),
+            CaRotationReply::NotLeader => Err(ControllerError::NoLeader),
+            CaRotationReply::NotAgreed(refused) => Err(ControllerError::Refused(refused)),
+            CaRotationReply::Refused(reason) => {
                 let name = self.context.admitted_names().await?.remove(&leader);
-                let leader = Owner { node: leader, name };
+                let leader = OwnerNode { node: leader, name };
                 Err(ControllerError::NoAuthority { leader, reason })
             }
         }
     }
 
     /// Creates and announces the next authority, unless a rotation is in progress.
-    pub(super) async fn begin_ca_rotation(&self, skips_unreachable: bool) -> SucceedAnswer {
+    pub(super) async fn begin_ca_rotation(&self, skips_unreachable: bool) -> CaRotationReply {
         let Some(present) = self.certificates.authority().filter(|_| self.leads()) else {
-            return SucceedAnswer::NotLeader;
+            return CaRotationReply::NotLeader;
         };
         let (next, cross_der) = match present.successor(self.context.parts.cluster) {
             Ok(made) => made,
             Err(error) => {
                 tracing::error!(%error, "cannot create a certificate authority");
-                return SucceedAnswer::Refused(error.to_string());
+                return CaRotationReply::Refused(error.to_string());
             }
         };
         let announced = self.context.propose(Action::AnnounceAuthority {
@@ -221,10 +221,10 @@ impl AuthorityRotation {
             announced => unless_changed(announced),
         };
         match begun {
-            Ok(()) => SucceedAnswer::Begun,
-            Err(ControllerError::Refused(refused)) => SucceedAnswer::NotAgreed(refused),
-            Err(older @ ControllerError::Older(_)) => SucceedAnswer::Refused(older.to_string()),
-            Err(_unavailable) => SucceedAnswer::NotLeader,
+            Ok(()) => CaRotationReply::Begun,
+            Err(ControllerError::Refused(refused)) => CaRotationReply::NotAgreed(refused),
+            Err(older @ ControllerError::Older(_)) => CaRotationReply::Refused(older.to_string()),
+            Err(_unavailable) => CaRotationReply::NotLeader,
         }
     }
 
@@ -261,7 +261,7 @@ impl AuthorityRotation {
     async fn take_step(
         &self,
         change: &mut CaRotationPlanner,
-        agreed: &AgreedAuthorities,
+        agreed: &CommittedAuthorities,
     ) -> Result<bool, ControllerError> {
         let others = self.trust.live_others().await?;
         let present = self.present(&others);
@@ -274,7 +274,7 @@ impl AuthorityRotation {
                 }
             }
             CaRotationStep::Promote => {
-                let token = Token::random([0; 32], &mut entropy());
+                let token = JoinToken::random([0; 32], &mut entropy());
                 let secret = TokenSecret(token.secret);
                 unless_changed(
                     self.context
@@ -324,7 +324,7 @@ impl AuthorityRotation {
                 return Some((node, self.update_trust(version, node).await.ok()?));
             }
             let peer = (node, *others.get(&node)?);
-            let answer = self.trust.ask(peer, &Request::Trust(version)).await?;
+            let answer = self.trust.ask(peer, &TrustRequest::Trust(version)).await?;
             Some((node, codec::decode(&answer).ok()?))
         });
         let responses: Vec<_> = responses.buffer_unordered(REQUESTS_MAX).collect().await;
@@ -362,7 +362,10 @@ impl AuthorityRotation {
         Ok(())
     }
 
-    async fn authorities_of(&self, voter: NodeId) -> Result<Option<Authorities>, ControllerError> {
+    async fn authorities_of(
+        &self,
+        voter: NodeId,
+    ) -> Result<Option<AuthoritiesReply>, ControllerError> {
         if voter == self.context.parts.node {
             return Ok(self.own_authorities());
         }
@@ -376,9 +379,9 @@ impl AuthorityRotation {
     async fn authorities_from(
         &self,
         peer: (NodeId, SocketAddr),
-    ) -> Result<Option<Authorities>, ControllerError> {
-        let asked = self.trust.ask_voter(peer, &Request::Authorities);
-        let Some(known): Option<CaSigned<Authorities>> = asked.await else {
+    ) -> Result<Option<AuthoritiesReply>, ControllerError> {
+        let asked = self.trust.ask_voter(peer, &TrustRequest::Authorities);
+        let Some(known): Option<CaSigned<AuthoritiesReply>> = asked.await else {
             return Ok(None);
         };
         let credentials = self.trust.own_credentials().await?;
@@ -411,20 +414,20 @@ impl AuthorityRotation {
     }
 
     /// The committed authorities, and the nodes that this node waits for; `None` if it is no voter.
-    pub(super) fn own_authorities(&self) -> Option<Authorities> {
+    pub(super) fn own_authorities(&self) -> Option<AuthoritiesReply> {
         let agreed = self.agreed_authorities()?;
         let lacking = self.lacking.borrow().iter().copied().collect();
-        Some(Authorities { agreed, lacking })
+        Some(AuthoritiesReply { agreed, lacking })
     }
 
-    fn agreed_authorities(&self) -> Option<AgreedAuthorities> {
+    fn agreed_authorities(&self) -> Option<CommittedAuthorities> {
         let raft = &self.context.parts.raft;
         let votes = raft.status().voters.contains(&self.context.parts.node);
         votes.then(|| raft.read(|state| state.authorities()))?
     }
 
     /// Repeats the request until a confirmed leader answers: a restarted voter may have an older state.
-    async fn newest_authorities(&self) -> Result<Authorities, ControllerError> {
+    async fn newest_authorities(&self) -> Result<AuthoritiesReply, ControllerError> {
         let asked = timeout(NEWEST_WITHIN, async {
             loop {
                 if let Some(confirmed) = self.context.parts.raft.confirmed().await
@@ -455,7 +458,7 @@ impl AuthorityRotation {
     }
 
     /// Trusts other authorities if they are newer than the current ones. Stores them on disk first.
-    async fn adopt_authorities(&self, agreed: AgreedAuthorities) -> Result<(), ControllerError> {
+    async fn adopt_authorities(&self, agreed: CommittedAuthorities) -> Result<(), ControllerError> {
         let _one = self.trust.adopting.lock().await;
         let credentials = self.trust.own_credentials().await?;
         if credentials.trusts_version() >= agreed.version {
@@ -475,8 +478,8 @@ impl AuthorityRotation {
     }
 
     /// Replaces the secret of the join token. The previous token becomes invalid.
-    pub(super) async fn rotate_token(&self) -> Result<Token, ControllerError> {
-        let token = Token::random(self.signing_authority().await?, &mut entropy());
+    pub(super) async fn rotate_token(&self) -> Result<JoinToken, ControllerError> {
+        let token = JoinToken::random(self.signing_authority().await?, &mut entropy());
         let secret = TokenSecret(token.secret);
         self.context.propose(Action::RotateToken { secret }).await?;
         Ok(token)

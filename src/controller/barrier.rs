@@ -17,18 +17,18 @@ pub struct Applied {
     /// The network.
     pub network: NetworkId,
     /// The last of these changes.
-    pub version: Version,
+    pub version: LogPosition,
     /// Whether all live members have applied it.
     pub applied: bool,
     /// Live members that have not confirmed it in time.
-    pub lacking: Vec<Lacking>,
+    pub lacking: Vec<LaggingMember>,
 }
 
 /// Position in the log of a node.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
-pub struct Version {
+pub struct LogPosition {
     /// Generation: one start of the node's process.
     pub generation: Generation,
     /// Attach epoch: one attachment of the node to the network.
@@ -39,7 +39,7 @@ pub struct Version {
 
 /// A member that may lack a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Lacking {
+pub struct LaggingMember {
     /// The node.
     pub node: NodeId,
     /// Name of the node, if known.
@@ -93,13 +93,13 @@ impl Context {
             BarrierResult::TimedOut(nodes) => nodes.into_iter().collect(),
         };
         let mut names = self.node_names().await?;
-        let named = |node| Lacking {
+        let named = |node| LaggingMember {
             node,
             name: names.remove(&node),
         };
         Ok(Applied {
             network,
-            version: Version {
+            version: LogPosition {
                 generation: version.log.generation,
                 epoch: version.log.epoch,
                 seq: version.seq,

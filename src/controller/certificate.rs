@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{Context, ControllerError, TrustClient, context::entropy, keys::Request};
+use super::{Context, ControllerError, TrustClient, context::entropy, keys::TrustRequest};
 use crate::{
     core::{
         allocator::Action,
@@ -63,8 +63,8 @@ pub struct Certificate {
 
 /// Answer of the leader to a member that renews its certificate.
 #[derive(Encode, Decode)]
-pub(super) enum CertifyAnswer {
-    Certified(Certified),
+pub(super) enum CertifyReply {
+    Certified(IssuedCertificate),
     /// The node is not the leader: retry later.
     NotLeader,
     /// Rejected for this reason. A retry would be rejected, too.
@@ -73,7 +73,7 @@ pub(super) enum CertifyAnswer {
 
 /// A certificate, and the certificate of the authority that signed it.
 #[derive(Encode, Decode)]
-pub(super) struct Certified {
+pub(super) struct IssuedCertificate {
     pub(super) ca_cert_der: Vec<u8>,
     pub(super) cert_der: Vec<u8>,
 }
@@ -188,7 +188,7 @@ impl Certificates {
         Ok(())
     }
 
-    async fn ask_certificate(&self, csr_der: Vec<u8>) -> Result<Certified, RenewError> {
+    async fn ask_certificate(&self, csr_der: Vec<u8>) -> Result<IssuedCertificate, RenewError> {
         let validity = self.context.parts.tls.validity();
         let is_valid = validity.status(self.certificate_time()) == CertificateStatus::Valid;
         match self.ask_to_certify(csr_der.clone()).await {
@@ -200,7 +200,7 @@ impl Certificates {
         }
     }
 
-    async fn ask_to_certify(&self, csr_der: Vec<u8>) -> Result<Certified, RenewError> {
+    async fn ask_to_certify(&self, csr_der: Vec<u8>) -> Result<IssuedCertificate, RenewError> {
         let leader = self
             .context
             .parts
@@ -213,21 +213,21 @@ impl Certificates {
             let address = self.context.parts.handle.address(leader).await;
             let address = address.map_err(ControllerError::from)?;
             let peer = (leader, address.ok_or(RenewError::NoLeader)?);
-            let answer = self.trust.ask(peer, &Request::Certify(csr_der)).await;
+            let answer = self.trust.ask(peer, &TrustRequest::Certify(csr_der)).await;
             let answer = answer.ok_or(RenewError::NoLeader)?;
             codec::decode(&answer).map_err(|error| RenewError::Refused(error.to_string()))?
         };
         match answer {
-            CertifyAnswer::Certified(certified) => Ok(certified),
-            CertifyAnswer::NotLeader => Err(RenewError::NoLeader),
-            CertifyAnswer::Refused(why) => Err(RenewError::Refused(why)),
+            CertifyReply::Certified(certified) => Ok(certified),
+            CertifyReply::NotLeader => Err(RenewError::NoLeader),
+            CertifyReply::Refused(why) => Err(RenewError::Refused(why)),
         }
     }
 
     /// Checks a certificate, stores it, then uses it.
-    async fn use_certificate(&self, certified: Certified) -> Result<Validity, RenewError> {
+    async fn use_certificate(&self, certified: IssuedCertificate) -> Result<Validity, RenewError> {
         let _one = self.trust.adopting.lock().await;
-        let Certified {
+        let IssuedCertificate {
             ca_cert_der,
             cert_der,
         } = certified;
@@ -245,13 +245,13 @@ impl Certificates {
     }
 
     /// Answers a member's request for a new certificate.
-    pub(super) async fn certify_member(&self, from: NodeId, csr_der: &[u8]) -> CertifyAnswer {
+    pub(super) async fn certify_member(&self, from: NodeId, csr_der: &[u8]) -> CertifyReply {
         if self.context.parts.raft.leader() != Some(self.context.parts.node) {
-            return CertifyAnswer::NotLeader;
+            return CertifyReply::NotLeader;
         }
         let key = match key_digest(csr_der) {
             Ok(key) => key,
-            Err(error) => return CertifyAnswer::Refused(error.to_string()),
+            Err(error) => return CertifyReply::Refused(error.to_string()),
         };
         let record = Action::RecordKey { node: from, key };
         let recorded = self
@@ -264,19 +264,19 @@ impl Certificates {
             && let Err(error) = self.context.propose(record).await
         {
             if let ControllerError::Refused(why) = error {
-                return CertifyAnswer::Refused(why.to_string());
+                return CertifyReply::Refused(why.to_string());
             }
-            return CertifyAnswer::NotLeader;
+            return CertifyReply::NotLeader;
         }
         match self.sign(csr_der, from) {
             Ok(certified) => {
                 tracing::debug!(node = %from, "renewed a member's certificate");
-                CertifyAnswer::Certified(certified)
+                CertifyReply::Certified(certified)
             }
-            Err(error @ TrustError::BadRequest(_)) => CertifyAnswer::Refused(error.to_string()),
+            Err(error @ TrustError::BadRequest(_)) => CertifyReply::Refused(error.to_string()),
             Err(error) => {
                 tracing::error!(%error, node = %from, "cannot renew a member's certificate");
-                CertifyAnswer::NotLeader
+                CertifyReply::NotLeader
             }
         }
     }
@@ -293,7 +293,11 @@ impl Certificates {
     }
 
     /// Signs a certificate with the cluster's authority.
-    pub(super) fn sign(&self, csr_der: &[u8], node: NodeId) -> Result<Certified, TrustError> {
+    pub(super) fn sign(
+        &self,
+        csr_der: &[u8],
+        node: NodeId,
+    ) -> Result<IssuedCertificate, TrustError> {
         let ca = self.authority();
         let ca = ca.ok_or_else(|| TrustError::BadCa("this node has none".to_owned()))?;
         let name = CertifiedName {
@@ -308,7 +312,7 @@ impl Certificates {
                 self.context.parts.lifetimes.certificate,
             ),
         )?;
-        Ok(Certified {
+        Ok(IssuedCertificate {
             ca_cert_der: ca.cert_der,
             cert_der,
         })

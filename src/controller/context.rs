@@ -11,11 +11,12 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use super::{
-    ControllerError, Dependencies, Setup, network_locks::NetworkLocks, pending_removals::Removals,
+    ControllerError, Dependencies, Setup, network_locks::NetworkLocks,
+    pending_removals::PendingRemovals,
 };
 use crate::{
     core::{
-        allocator::{Action, AllocatorError, Outcome},
+        allocator::{Action, ActionResult, AllocatorError},
         model::{Instant, Name, NetworkId, NetworkRecord},
     },
     raft::ProposeError,
@@ -31,7 +32,7 @@ const SETUP_DEADLINE: Duration = Duration::from_secs(5);
 pub struct Context {
     pub(super) parts: Arc<Dependencies>,
     pub(super) locks: Arc<NetworkLocks>,
-    pub(super) removals: Arc<Removals>,
+    pub(super) removals: Arc<PendingRemovals>,
     pub(super) setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
     /// A cache of the ids of networks by name. An entry may be stale.
     pub(super) network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
@@ -99,7 +100,7 @@ impl Context {
     }
 
     /// Proposes an action to the Raft leader.
-    pub(super) async fn propose(&self, action: Action) -> Result<Outcome, ControllerError> {
+    pub(super) async fn propose(&self, action: Action) -> Result<ActionResult, ControllerError> {
         let proposed = self.parts.raft.propose(action).await;
         proposed.map_err(|refused| match refused {
             ProposeError::NoLeader => ControllerError::NoLeader,

@@ -55,7 +55,7 @@ impl DriverReports {
             return Ok(texts);
         }
         let networks = self.context.network_list().await?.into_iter();
-        let names = Names {
+        let names = WarningNames {
             own: self.context.parts.name.clone(),
             nodes: self.context.node_names().await?,
             networks: networks.map(|network| (network.id, network.name)).collect(),
@@ -65,13 +65,13 @@ impl DriverReports {
     }
 }
 
-struct Names {
+struct WarningNames {
     own: Name,
     nodes: BTreeMap<NodeId, Name>,
     networks: BTreeMap<NetworkId, Name>,
 }
 
-impl Names {
+impl WarningNames {
     fn describe(&self, warning: &DataplaneWarning) -> String {
         let (
             Tunnel {

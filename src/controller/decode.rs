@@ -5,16 +5,16 @@ use std::vec;
 use bincode::{Decode, Encode};
 
 use super::{
-    authority::{Authorities, SucceedAnswer},
-    certificate::CertifyAnswer,
+    authority::{AuthoritiesReply, CaRotationReply},
+    certificate::CertifyReply,
     joins::{TokenAnswer, WholeTokenAnswer},
-    keys::{Request, VoterAnswer},
+    keys::{TrustRequest, VoterReply},
     reachability::{Reachability, ReachabilityRequest},
 };
 use crate::{
     core::{
         allocator::TransferReply,
-        wire::{ca_rotation::MemberTrust, codec, keyring::AgreedRing},
+        wire::{ca_rotation::MemberTrust, codec, keyring::CommittedKeyring},
     },
     raft,
     runtime::{
@@ -59,14 +59,14 @@ pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -
         (Service::Reachability, MessageDirection::Answer) => {
             vec![round_trip::<Reachability>(bytes)]
         }
-        (Service::Keys, MessageDirection::Request) => vec![round_trip::<Request>(bytes)],
+        (Service::Keys, MessageDirection::Request) => vec![round_trip::<TrustRequest>(bytes)],
         (Service::Keys, MessageDirection::Answer) => vec![
-            round_trip::<VoterAnswer<AgreedRing>>(bytes),
-            round_trip::<VoterAnswer<Authorities>>(bytes),
+            round_trip::<VoterReply<CommittedKeyring>>(bytes),
+            round_trip::<VoterReply<AuthoritiesReply>>(bytes),
             round_trip::<u64>(bytes),
-            round_trip::<CertifyAnswer>(bytes),
+            round_trip::<CertifyReply>(bytes),
             round_trip::<MemberTrust>(bytes),
-            round_trip::<SucceedAnswer>(bytes),
+            round_trip::<CaRotationReply>(bytes),
             round_trip::<TransferReply>(bytes),
         ],
     };

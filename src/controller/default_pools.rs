@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{ControllerError, Networks};
 use crate::core::{
     allocator::{Action, POOLS_TABLE, site_of},
-    ipam::{AddressSpaceName, DefaultPools, Pool},
+    ipam::{AddressSpaceName, DefaultPools, SubnetPool},
     model::{NetworkId, Prefix, TableName},
     wire::codec,
 };
@@ -39,7 +39,7 @@ impl Networks {
         let of_space = |space| [false, true].map(|v6| (space, configured.of(space, v6, site)));
         let mut views = Vec::new();
         for (space, (pools, configured)) in AddressSpaceName::ALL.into_iter().flat_map(of_space) {
-            views.extend(pools.into_iter().map(|Pool { base, length }| {
+            views.extend(pools.into_iter().map(|SubnetPool { base, length }| {
                 let inside = |subnet: &&Prefix| base.0.contains(&subnet.0);
                 let bits = length.saturating_sub(base.0.prefix_len());
                 PoolInUse {

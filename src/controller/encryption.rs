@@ -19,7 +19,7 @@ use crate::{
         overlay::{ENCRYPTED_OPTION, WireguardSecret, is_encrypted, set_encrypted},
     },
     driver::{DriverError, Encryption, EncryptionView, Overlay},
-    runtime::{Stopped, WatchEvent},
+    runtime::{Stopped, WatcherEvent},
     store::NetworkIntent,
 };
 
@@ -200,12 +200,12 @@ async fn rotate_keys(context: &Context, encryption: &Encryption) -> Result<Infal
     let mut is_synced = false;
     loop {
         match watcher.next().await? {
-            WatchEvent::State { state, .. } => is_synced |= state == Some(SyncState::Synced),
-            WatchEvent::Change(_) | WatchEvent::Lagged if is_synced => {
+            WatcherEvent::State { state, .. } => is_synced |= state == Some(SyncState::Synced),
+            WatcherEvent::Change(_) | WatcherEvent::Lagged if is_synced => {
                 let key = WireguardSecret::random(&mut entropy());
                 encryption.rotate(key).await;
             }
-            WatchEvent::Snapshot { .. } | WatchEvent::Change(_) | WatchEvent::Lagged => {}
+            WatcherEvent::Snapshot { .. } | WatcherEvent::Change(_) | WatcherEvent::Lagged => {}
         }
     }
 }

@@ -5,7 +5,8 @@ use std::{net::IpAddr, path::Path, time::Duration, vec};
 use super::{
     AddressLeases, Applied, Context, ControllerError, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, SandboxRequest, context::entropy, endpoint_names::with_aliases,
-    ipam::Ipam, ipam_journal::ReleaseScope, publish::is_names_table, sandboxes::remember_sandbox,
+    ipam::NetworkIpam, ipam_journal::ReleaseScope, publish::is_names_table,
+    sandboxes::remember_sandbox,
 };
 use crate::{
     core::{
@@ -166,7 +167,7 @@ impl Endpoints {
         let id = request.id;
         let id = id.unwrap_or_else(|| EndpointId::random(&mut entropy()));
         let mut mac = request.mac;
-        let taken = match Ipam::of(network) {
+        let taken = match NetworkIpam::of(network) {
             Some(ipam) => {
                 let driver = self.ipam.ipam_driver(&ipam.driver).await?;
                 if driver.capability().requires_mac {
@@ -452,7 +453,7 @@ impl Endpoints {
                 leaving.push(address);
             }
         }
-        if let Some(ipam) = Ipam::of(network) {
+        if let Some(ipam) = NetworkIpam::of(network) {
             let address_owner = (stored.record.id, Some(stored.record.mac));
             self.ipam
                 .store_release_intents(&ipam, network, (address_owner, &leaving))
@@ -478,7 +479,7 @@ impl Endpoints {
             driver.leave(network.id, id).await?;
             driver.delete_endpoint(network.id, id).await?;
         }
-        if Ipam::of(network).is_some() {
+        if NetworkIpam::of(network).is_some() {
             return self
                 .context
                 .disk(move |store| store.remove_endpoint(id))
@@ -497,7 +498,7 @@ impl Endpoints {
         network: &NetworkRecord,
         addresses: Vec<Prefix>,
     ) -> Result<(), ControllerError> {
-        if Ipam::of(network).is_some() {
+        if NetworkIpam::of(network).is_some() {
             return self
                 .ipam
                 .release_intents(network, ReleaseScope::Given)

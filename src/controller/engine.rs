@@ -20,7 +20,7 @@ use super::{
     address_leases::{needs_leader, requests, with_length},
     context::entropy,
     endpoint::mac_of,
-    ipam::Ipam,
+    ipam::NetworkIpam,
     ipam_journal::ReleaseScope,
     lookups::has_address,
 };
@@ -324,7 +324,7 @@ impl EngineEndpoints {
         is_fixed: bool,
     ) -> Result<Prefix, ControllerError> {
         let mut leases = self.context.locks.lock(network.id).await;
-        let ipam = Ipam::of(network);
+        let ipam = NetworkIpam::of(network);
         let taken = match &ipam {
             Some(ipam) => {
                 // The endpoint has no id yet, so use a random one.
@@ -371,7 +371,7 @@ impl EngineEndpoints {
         }
         self.reserved_since_start().remove(&(network, address));
         if let Ok(record) = self.context.network_by_id(network).await
-            && let Some(ipam) = Ipam::of(&record)
+            && let Some(ipam) = NetworkIpam::of(&record)
         {
             let no_owner = (EndpointId::random(&mut entropy()), None);
             if let Some(asked) = ipam.intent_for(&record, no_owner, address) {

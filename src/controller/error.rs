@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr};
 use crate::{
     core::{
         allocator::AllocatorError,
-        ipam::{NoAddress, ReservedRange},
+        ipam::{NoAddressReason, ReservedRange},
         model::{LabelError, LimitError, Name, NetworkId, NodeId},
         netdb::WriteError,
     },
@@ -107,7 +107,7 @@ pub enum ControllerError {
     #[error("it belongs to node {owner}: run the command there")]
     NotOwner {
         /// The node that owns it.
-        owner: Owner,
+        owner: OwnerNode,
     },
     /// No member has that name or id.
     #[error("the cluster has no member {0}; `weft members` shows the members")]
@@ -124,7 +124,7 @@ pub enum ControllerError {
     #[error("the entry exists already and belongs to node {owner}")]
     EntryExists {
         /// The node that owns it.
-        owner: Owner,
+        owner: OwnerNode,
     },
     /// The table has no entry with this key.
     #[error("the table has no entry with this key")]
@@ -151,7 +151,7 @@ pub enum ControllerError {
     NoLeader,
     /// The node must be upgraded first. No state was changed.
     #[error("node {0} runs an older version of weft that does not support this: upgrade it first")]
-    Older(Owner),
+    Older(OwnerNode),
     /// A node prevents the encryption of an existing network. No state was changed.
     #[error("cannot encrypt network {network}: node {node} {reason}")]
     CannotEncrypt {
@@ -168,7 +168,7 @@ pub enum ControllerError {
         /// The network.
         network: Name,
         /// Why the node's own blocks have no free address.
-        reason: NoAddress,
+        reason: NoAddressReason,
     },
     /// After a start, a node needs a leader to confirm its address leases.
     #[error(
@@ -182,7 +182,7 @@ pub enum ControllerError {
     #[error("the leader {leader} cannot create a new certificate authority: {reason}")]
     NoAuthority {
         /// The leader.
-        leader: Owner,
+        leader: OwnerNode,
         /// What failed, and what to do.
         reason: String,
     },
@@ -228,20 +228,20 @@ pub enum ControllerError {
 
 /// The node that owns an object. Only this node can change the object.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Owner {
+pub struct OwnerNode {
     /// The node.
     pub node: NodeId,
     /// Its name, if known.
     pub name: Option<Name>,
 }
 
-impl From<NodeId> for Owner {
+impl From<NodeId> for OwnerNode {
     fn from(node: NodeId) -> Self {
         Self { node, name: None }
     }
 }
 
-impl fmt::Display for Owner {
+impl fmt::Display for OwnerNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.name {
             Some(name) => write!(f, "{name}"),

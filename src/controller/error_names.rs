@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Names of the objects on this node.
-struct Names {
+struct ObjectNames {
     networks: BTreeMap<NetworkId, Name>,
     endpoints: BTreeMap<EndpointId, (NetworkId, Name)>,
 }
@@ -59,10 +59,10 @@ impl Context {
         }
     }
 
-    async fn object_names(&self) -> Result<Names, ControllerError> {
+    async fn object_names(&self) -> Result<ObjectNames, ControllerError> {
         let networks = self.network_list().await?.into_iter();
         let endpoints = self.disk(|store| store.endpoints()).await?.into_iter();
-        Ok(Names {
+        Ok(ObjectNames {
             networks: networks.map(|record| (record.id, record.name)).collect(),
             endpoints: endpoints
                 .map(|endpoint| endpoint.record)
@@ -73,7 +73,7 @@ impl Context {
 }
 
 /// Describes an error that contains an id. Returns `None` if it has none, or if the name is unknown.
-fn describe(refused: &ControllerError, names: &Names) -> Option<String> {
+fn describe(refused: &ControllerError, names: &ObjectNames) -> Option<String> {
     let network = |id: &NetworkId| names.networks.get(id);
     let endpoint = |id: &EndpointId| {
         let (network, name) = names.endpoints.get(id)?;
@@ -135,7 +135,7 @@ mod tests {
     fn driver_errors_are_described_with_names() {
         let name = |text: &str| Name::new(text).unwrap();
         let (network, endpoint) = (NetworkId(7), EndpointId(9));
-        let names = Names {
+        let names = ObjectNames {
             networks: [(network, name("app"))].into(),
             endpoints: [(endpoint, (network, name("web")))].into(),
         };

@@ -3,8 +3,8 @@
 use std::{ops::ControlFlow, time::Duration, vec};
 
 use super::{
-    Context, ControllerError, DriverInfo, DriverKind, EndpointDetail, Endpoints, EntryDetail,
-    Networks, ipam::Ipam, publish::places,
+    Context, ControllerError, DriverInfo, DriverKind, EndpointDetailView, Endpoints, EntryDetail,
+    Networks, ipam::NetworkIpam, publish::places,
 };
 use crate::{
     core::{
@@ -33,7 +33,7 @@ impl DriverReports {
             let all = networks.iter().filter(|network| uses(network));
             all.map(|network| network.name.clone()).collect()
         };
-        let ipam_of = |network: &NetworkRecord| Ipam::of(network).map(|ipam| ipam.driver);
+        let ipam_of = |network: &NetworkRecord| NetworkIpam::of(network).map(|ipam| ipam.driver);
         let registry = &self.context.parts.registry;
         let mut views = Vec::new();
         registry.walk(|name, driver| {
@@ -143,7 +143,7 @@ impl Endpoints {
         &self,
         network: &str,
         endpoint: &str,
-    ) -> Result<EndpointDetail, ControllerError> {
+    ) -> Result<EndpointDetailView, ControllerError> {
         let network = self.context.network(network).await?;
         let all = self.context.endpoints_of(network.id).await?;
         let by_name = |ours: bool| {
@@ -195,7 +195,7 @@ impl Endpoints {
             seen.compared.retain(|one| one.is_of(&view.record));
             (network.clone(), seen)
         });
-        Ok(EndpointDetail {
+        Ok(EndpointDetailView {
             dataplane,
             view,
             driver: network.driver,

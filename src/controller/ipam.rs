@@ -38,7 +38,7 @@ pub(super) type AddressOwner = (EndpointId, Option<Mac>);
 
 /// The IPAM driver of a network and its parameters, as stored in the network's options.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Ipam {
+pub(super) struct NetworkIpam {
     pub(super) driver: Name,
     space: String,
     options: BTreeMap<String, String>,
@@ -65,7 +65,7 @@ impl ReservedPool {
     }
 }
 
-impl Ipam {
+impl NetworkIpam {
     /// Reads the options of a network. Returns `None` if the leader allocates its addresses.
     pub(super) fn of(network: &NetworkRecord) -> Option<Self> {
         let options = &network.options;
@@ -188,10 +188,10 @@ impl IpamDrivers {
         requested: CreateIpam,
         capability: Capability,
         request: &mut CreateNetwork,
-    ) -> Result<Ipam, ControllerError> {
+    ) -> Result<NetworkIpam, ControllerError> {
         let driver = self.ipam_driver(&requested.driver).await?;
         let spaces = driver.spaces();
-        let mut ipam = Ipam {
+        let mut ipam = NetworkIpam {
             driver: requested.driver,
             space: match capability.data_scope {
                 Scope::Local => spaces.local,
@@ -235,7 +235,7 @@ impl IpamDrivers {
     }
 
     /// Releases the pools of a network that was removed or could not be created.
-    pub(super) async fn return_pools(&self, ipam: &Ipam) {
+    pub(super) async fn return_pools(&self, ipam: &NetworkIpam) {
         match self.ipam_driver(&ipam.driver).await {
             Ok(driver) => release_pools(&*driver, &ipam.pools).await,
             Err(error) => {
@@ -248,7 +248,7 @@ impl IpamDrivers {
     /// failure, releases all of them.
     pub(super) async fn ask_addresses(
         &self,
-        ipam: &Ipam,
+        ipam: &NetworkIpam,
         network: &NetworkRecord,
         (wanted, address_owner): (&[IpAddr], AddressOwner),
     ) -> Result<Vec<Prefix>, ControllerError> {
@@ -271,7 +271,7 @@ impl IpamDrivers {
     /// Requests an address: the wanted one, or any address from the first pool of the family with a free one.
     pub(super) async fn ask_address(
         &self,
-        ipam: &Ipam,
+        ipam: &NetworkIpam,
         network: &NetworkRecord,
         ((family, wanted), (endpoint, mac)): ((Family, Option<IpAddr>), AddressOwner),
     ) -> Result<Option<Prefix>, ControllerError> {
@@ -344,7 +344,7 @@ impl IpamDrivers {
     pub(super) async fn replay(
         &self,
         driver: &dyn IpamDriver,
-        ipam: &Ipam,
+        ipam: &NetworkIpam,
         network: &NetworkRecord,
     ) -> Result<(), ControllerError> {
         if !driver.capability().requires_replay {
@@ -398,7 +398,7 @@ impl IpamDrivers {
 /// address of the pool. On failure, releases everything.
 async fn take_subnet(
     driver: &dyn IpamDriver,
-    ipam: &Ipam,
+    ipam: &NetworkIpam,
     (requested, v6): (SubnetRequest, bool),
     taken: &[Prefix],
 ) -> Result<(ReservedPool, SubnetRequest), IpamError> {

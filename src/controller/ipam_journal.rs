@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use super::{
     ControllerError, IpamDrivers,
-    ipam::{AddressOwner, Ipam},
+    ipam::{AddressOwner, NetworkIpam},
 };
 use crate::{
     core::model::{NetworkId, NetworkRecord, Prefix},
@@ -63,7 +63,7 @@ impl IpamDrivers {
     /// Stores that an endpoint's addresses will be released, so that they are even if this daemon dies.
     pub(super) async fn store_release_intents(
         &self,
-        ipam: &Ipam,
+        ipam: &NetworkIpam,
         network: &NetworkRecord,
         (address_owner, addresses): (AddressOwner, &[Prefix]),
     ) -> Result<(), ControllerError> {
@@ -121,7 +121,7 @@ impl IpamDrivers {
         network: &NetworkRecord,
         asked: &AddressIntent,
     ) -> Result<(), ControllerError> {
-        let Some(ipam) = Ipam::of(network) else {
+        let Some(ipam) = NetworkIpam::of(network) else {
             return Ok(());
         };
         let Some(pool) = ipam.pool_of(network, &asked.pool) else {

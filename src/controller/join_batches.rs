@@ -4,7 +4,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use tokio::sync::{Mutex as Turn, oneshot};
+use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
 use super::{ControllerError, JoinService};
 use crate::core::allocator::{Action, NodeAdmission};
@@ -16,7 +16,7 @@ const TOGETHER_MAX: usize = 256;
 #[derive(Default)]
 pub(super) struct Admissions {
     waiting: Mutex<Vec<(NodeAdmission, oneshot::Sender<()>)>>,
-    turn: Turn<()>,
+    turn: AsyncMutex<()>,
 }
 
 impl Admissions {

@@ -23,9 +23,9 @@ use crate::{
         wire::codec,
     },
     runtime::{
-        join::{JoinRefusal, JoinReply, JoinRequest, Joined},
+        join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},
         streams::{Caller, Service},
-        trust::{Token, TrustError, digest, key_digest, secrets_match},
+        trust::{JoinToken, TrustError, digest, key_digest, secrets_match},
     },
 };
 
@@ -182,7 +182,7 @@ impl JoinService {
         })?;
         let members = self.context.parts.handle.member_states().await;
         let members = members.map_err(|_stopped| JoinRefusal::NoLeader)?;
-        Ok(Joined {
+        Ok(JoinGrant {
             cluster: self.context.parts.cluster,
             ca_cert_der: certified.ca_cert_der,
             cert_der: certified.cert_der,
@@ -223,7 +223,7 @@ impl JoinService {
 
     /// Returns the join token. The leader's answer is preferred: another voter may not have applied the latest rotation yet.
     /// Without a leader, this node's own copy is used; no node can join until there is a leader.
-    pub(super) async fn ask_token(&self) -> Result<Token, ControllerError> {
+    pub(super) async fn ask_token(&self) -> Result<JoinToken, ControllerError> {
         let leads = self.context.parts.raft.leader() == Some(self.context.parts.node);
         let asked = match leads {
             true => None,
@@ -231,7 +231,7 @@ impl JoinService {
         };
         let known = asked.or_else(|| self.own_token());
         let (secret, ca_digest) = known.ok_or(ControllerError::NoLeader)?;
-        Ok(Token { ca_digest, secret })
+        Ok(JoinToken { ca_digest, secret })
     }
 
     async fn ask_leader_for_token(&self) -> WholeTokenAnswer {
@@ -286,7 +286,7 @@ impl JoinService {
     }
 
     /// Returns the join token. With `rotate`, replaces its secret first, and the previous token becomes invalid.
-    pub async fn token(&self, rotate: bool) -> Result<Token, ControllerError> {
+    pub async fn token(&self, rotate: bool) -> Result<JoinToken, ControllerError> {
         match rotate {
             true => self.authorities.rotate_token().await,
             false => self.ask_token().await,

@@ -22,17 +22,17 @@ use super::{
 };
 use crate::{
     core::{
-        allocator::{Action, AllocatorError, KEYS_TABLE, Outcome},
+        allocator::{Action, ActionResult, AllocatorError, KEYS_TABLE},
         model::{Name, NodeId, TableName},
         netdb,
         wire::{
             codec,
             key_rotation::{KeyRotationGoal, KeyRotationPlanner, KeyRotationStep, is_due},
-            keyring::{AgreedRing, ClusterKey, KeyId},
+            keyring::{ClusterKey, CommittedKeyring, KeyId},
         },
     },
     runtime::{
-        Backoff, Stopped, WatchEvent, clock,
+        Backoff, Stopped, WatcherEvent, clock,
         trust::{CaSigned, Statement, TrustError},
     },
 };
@@ -53,7 +53,7 @@ const ASKED_MAX: usize = 8;
 
 /// Request of a member to another one.
 #[derive(Encode, Decode)]
-pub(super) enum Request {
+pub(super) enum TrustRequest {
     /// Requests the keyring.
     Ring,
     /// Asks the member to fetch the keyring if its own is older than this version. The answer is its version afterwards.
@@ -74,9 +74,9 @@ pub(super) enum Request {
     TransferAddress(AddressQuery),
 }
 
-/// Answer to [`Request::Ring`] and [`Request::Authorities`]. Only voters have this data, and they [sign](CaSigned) it.
+/// Answer to [`TrustRequest::Ring`] and [`TrustRequest::Authorities`]. Only voters have this data, and they [sign](CaSigned) it.
 #[derive(Encode, Decode)]
-pub(super) enum VoterAnswer<T> {
+pub(super) enum VoterReply<T> {
     /// The answer of a voter.
     Has(T),
     /// The node is no voter. This is the leader that it knows.
@@ -87,7 +87,7 @@ pub(super) enum VoterAnswer<T> {
 
 /// Result of a key rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Rotated {
+pub struct KeyRotationReport {
     /// Id of the new active key.
     pub primary: u8,
     /// Whether the previous keys are rejected now.
@@ -134,7 +134,7 @@ impl DatagramKeys {
     }
 
     /// Rotates the datagram keys. With `retire`, datagrams with previous keys are rejected afterwards.
-    pub async fn rotate(&self, retire: bool) -> Result<Rotated, ControllerError> {
+    pub async fn rotate(&self, retire: bool) -> Result<KeyRotationReport, ControllerError> {
         let this = self.clone();
         let goal = if retire {
             KeyRotationGoal::Replace
@@ -150,7 +150,7 @@ impl DatagramKeys {
     pub(super) async fn rotate_now(
         &self,
         goal: KeyRotationGoal,
-    ) -> Result<Rotated, ControllerError> {
+    ) -> Result<KeyRotationReport, ControllerError> {
         let _one = self.rotating.lock().await;
         let mut rotation = KeyRotationPlanner::new(goal, self.context.now());
         loop {
@@ -160,7 +160,8 @@ impl DatagramKeys {
             match rotation.step(&ring, &members, self.context.now()) {
                 KeyRotationStep::Add => {
                     let key = ClusterKey::random(&mut entropy());
-                    let Outcome::Key(id) = self.context.propose(Action::AddKey { key }).await?
+                    let ActionResult::Key(id) =
+                        self.context.propose(Action::AddKey { key }).await?
                     else {
                         return Err(ControllerError::Broken(
                             "the cluster added a key without an id",
@@ -205,10 +206,10 @@ impl DatagramKeys {
         &self,
         (key, goal): (KeyId, KeyRotationGoal),
         behind: BTreeSet<NodeId>,
-    ) -> Result<Rotated, ControllerError> {
+    ) -> Result<KeyRotationReport, ControllerError> {
         let retired = goal == KeyRotationGoal::Replace;
         tracing::info!(key = key.0, retired, "datagram keys rotated");
-        Ok(Rotated {
+        Ok(KeyRotationReport {
             primary: key.0,
             retired,
             behind: self.trust.names_of(behind).await?.into_iter().collect(),
@@ -216,7 +217,7 @@ impl DatagramKeys {
     }
 
     /// Fetches the keyring from the leader, and returns the newest one that this node has.
-    async fn newest_ring(&self) -> Result<AgreedRing, ControllerError> {
+    async fn newest_ring(&self) -> Result<CommittedKeyring, ControllerError> {
         let fetched = timeout(NEWEST_WITHIN, async {
             loop {
                 if let Some(confirmed) = self.context.parts.raft.confirmed().await
@@ -251,22 +252,22 @@ impl DatagramKeys {
         version: u64,
         until: Instant,
     ) -> Option<(NodeId, u64)> {
-        let request = Request::Fetch(version);
+        let request = TrustRequest::Fetch(version);
         let answer = timeout_at(until, self.trust.ask(peer, &request)).await;
         let has = codec::decode::<u64>(&answer.ok()??).ok()?;
         Some((peer.0, has))
     }
 
-    pub(super) async fn voter_answer<T>(&self, known: Option<T>) -> VoterAnswer<T> {
+    pub(super) async fn voter_answer<T>(&self, known: Option<T>) -> VoterReply<T> {
         if let Some(known) = known {
-            return VoterAnswer::Has(known);
+            return VoterReply::Has(known);
         }
         let Some(leader) = self.context.parts.raft.leader() else {
-            return VoterAnswer::Unknown;
+            return VoterReply::Unknown;
         };
         match self.context.parts.handle.address(leader).await {
-            Ok(Some(address)) => VoterAnswer::Ask(leader, address),
-            Ok(None) | Err(Stopped) => VoterAnswer::Unknown,
+            Ok(Some(address)) => VoterReply::Ask(leader, address),
+            Ok(None) | Err(Stopped) => VoterReply::Unknown,
         }
     }
 
@@ -286,7 +287,7 @@ impl DatagramKeys {
     }
 
     /// The keyring that this node has applied; `None` if it is no voter.
-    pub(super) fn agreed_ring(&self) -> Option<AgreedRing> {
+    pub(super) fn agreed_ring(&self) -> Option<CommittedKeyring> {
         let raft = &self.context.parts.raft;
         let votes = raft.status().voters.contains(&self.context.parts.node);
         votes.then(|| raft.read(|state| state.ring()))?
@@ -311,7 +312,7 @@ impl DatagramKeys {
         &self,
         peer: (NodeId, SocketAddr),
     ) -> Result<bool, ControllerError> {
-        let asked = self.trust.ask_voter(peer, &Request::Ring);
+        let asked = self.trust.ask_voter(peer, &TrustRequest::Ring);
         let Some(ring) = asked.await else {
             return Ok(false);
         };
@@ -331,20 +332,20 @@ impl DatagramKeys {
 
     async fn proven_ring(
         &self,
-        ring: &CaSigned<AgreedRing>,
-    ) -> Result<Result<AgreedRing, TrustError>, ControllerError> {
+        ring: &CaSigned<CommittedKeyring>,
+    ) -> Result<Result<CommittedKeyring, TrustError>, ControllerError> {
         let credentials = self.trust.own_credentials().await?;
         let checked = ring.clone();
         Ok(checked.check(self.context.parts.cluster, &credentials.trusted()))
     }
 
-    pub(super) async fn own_ring(&self) -> Result<AgreedRing, ControllerError> {
+    pub(super) async fn own_ring(&self) -> Result<CommittedKeyring, ControllerError> {
         Ok(self.trust.own_identity().await?.ring)
     }
 
     /// Uses a keyring if it is newer than the current one. Stores it on disk first, so that a restart does not restore the older
     /// one. A different keyring with the same version replaces the current one, which came unsigned with the join.
-    async fn adopt_ring(&self, ring: AgreedRing) -> Result<(), ControllerError> {
+    async fn adopt_ring(&self, ring: CommittedKeyring) -> Result<(), ControllerError> {
         let _one = self.trust.adopting.lock().await;
         let newer = ring.clone();
         let written = self.context.disk(move |store| match store.identity()? {
@@ -373,8 +374,8 @@ impl DatagramKeys {
         let mut watcher = self.context.parts.handle.watch(cluster_table(table), None);
         loop {
             match watcher.next().await? {
-                WatchEvent::Snapshot { .. } | WatchEvent::Change(_) => {}
-                WatchEvent::State { .. } | WatchEvent::Lagged => continue,
+                WatcherEvent::Snapshot { .. } | WatcherEvent::Change(_) => {}
+                WatcherEvent::State { .. } | WatcherEvent::Lagged => continue,
             }
             let mut backoff = Backoff::new((ASK_AGAIN, MISSING_KEY_INTERVAL_ALONE));
             while !self.renew_from_leader().await {

@@ -17,7 +17,7 @@ use crate::{
         watch::{RevisedChange, WatchFilter},
         wire::codec,
     },
-    runtime::{Backoff, Stopped, WatchEvent},
+    runtime::{Backoff, Stopped, WatcherEvent},
 };
 
 impl AddressLeases {
@@ -31,13 +31,13 @@ impl AddressLeases {
         let mut watcher = self.context.parts.handle.watch(filter, None);
         loop {
             let asked = match watcher.next().await? {
-                WatchEvent::Snapshot { entries, .. } => {
+                WatcherEvent::Snapshot { entries, .. } => {
                     entries.first().and_then(|entry| recovered(&entry.value))
                 }
-                WatchEvent::Change(RevisedChange { change, .. }) => {
+                WatcherEvent::Change(RevisedChange { change, .. }) => {
                     change.value.as_ref().and_then(recovered)
                 }
-                WatchEvent::State { .. } | WatchEvent::Lagged => None,
+                WatcherEvent::State { .. } | WatcherEvent::Lagged => None,
             };
             let Some(asked) = asked else { continue };
             let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, vec};
 
 use tokio::sync::watch;
 
-use super::{Context, ControllerError, EntryPublisher, MemberView};
+use super::{Context, ControllerError, EntryPublisher, NamedMember};
 use crate::{
     core::{
         membership::TransitionCause,
@@ -18,7 +18,7 @@ const EXAMINED_MAX: usize = 512;
 
 /// A state change of a member, with node names.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct TransitionView {
+pub struct NamedTransition {
     /// The change, its time and its cause.
     pub view: runtime::TransitionView,
     /// The member's name, if known.
@@ -31,11 +31,11 @@ pub struct TransitionView {
 
 /// A member and its recorded state changes.
 #[derive(Clone, Debug)]
-pub struct MemberHistory {
+pub struct MemberWithHistory {
     /// The member.
-    pub member: MemberView,
+    pub member: NamedMember,
     /// The recorded state changes, oldest first.
-    pub transitions: Vec<TransitionView>,
+    pub transitions: Vec<NamedTransition>,
     /// Number of older state changes that are no longer recorded.
     pub dropped: u64,
 }
@@ -46,12 +46,12 @@ pub enum MemberWatchEvent {
     /// All members at `revision`. Later changes follow.
     Members {
         /// The members.
-        members: Vec<MemberView>,
+        members: Vec<NamedMember>,
         /// The position from which changes follow.
         revision: u64,
     },
     /// A member changed its state.
-    Transition(TransitionView),
+    Transition(NamedTransition),
     /// The watcher was too slow, and changes were dropped. A new list follows.
     Lagged,
 }
@@ -62,7 +62,7 @@ pub struct MemberWatch {
     changed: watch::Receiver<u64>,
     /// `None` while a list is due.
     at: Option<u64>,
-    read: vec::IntoIter<TransitionView>,
+    read: vec::IntoIter<NamedTransition>,
 }
 
 impl MemberWatch {
@@ -107,11 +107,11 @@ pub struct MemberDirectory {
 
 impl MemberDirectory {
     /// Lists the members, this node included.
-    pub async fn list(&self) -> Result<Vec<MemberView>, ControllerError> {
+    pub async fn list(&self) -> Result<Vec<NamedMember>, ControllerError> {
         Ok(self.list_at().await?.0)
     }
 
-    async fn list_at(&self) -> Result<(Vec<MemberView>, u64), ControllerError> {
+    async fn list_at(&self) -> Result<(Vec<NamedMember>, u64), ControllerError> {
         let (members, revision) = self.context.parts.handle.members_at().await?;
         let records = self.context.node_records().await?;
         let mut labels = self.node_labels().await?;
@@ -121,7 +121,7 @@ impl MemberDirectory {
             self.context.parts.raft.leader(),
             self.context.parts.raft.status(),
         );
-        let views = members.into_iter().map(|member| MemberView {
+        let views = members.into_iter().map(|member| NamedMember {
             name: names.get(&member.node).cloned(),
             version: records
                 .get(&member.node)
@@ -137,21 +137,21 @@ impl MemberDirectory {
     }
 
     /// Returns a member and its state changes.
-    pub async fn history(&self, which: &str) -> Result<MemberHistory, ControllerError> {
+    pub async fn history(&self, which: &str) -> Result<MemberWithHistory, ControllerError> {
         let id: Option<NodeId> = which.parse().ok();
-        let is_it = |view: &MemberView| {
+        let is_it = |view: &NamedMember| {
             let name = view.name.as_ref();
             name.is_some_and(|name| name.as_str() == which) || Some(view.member.node) == id
         };
         let unknown = || ControllerError::NoSuchMember(which.to_owned());
         let members = self.list().await?;
         // If a name was reused, prefer the member that is alive.
-        let rank = |view: &&MemberView| u8::from(!view.member.state.is_alive());
+        let rank = |view: &&NamedMember| u8::from(!view.member.state.is_alive());
         let found = members.iter().filter(|view| is_it(view)).min_by_key(rank);
         let member = found.cloned().ok_or_else(unknown)?;
         let trail = self.context.parts.handle.trail(member.member.node).await?;
         let (transitions, dropped) = trail.ok_or_else(unknown)?;
-        Ok(MemberHistory {
+        Ok(MemberWithHistory {
             member,
             transitions: self.named(transitions).await?,
             dropped,
@@ -183,7 +183,7 @@ impl MemberDirectory {
     async fn named(
         &self,
         transitions: Vec<runtime::TransitionView>,
-    ) -> Result<Vec<TransitionView>, ControllerError> {
+    ) -> Result<Vec<NamedTransition>, ControllerError> {
         let names = self.member_names().await?;
         let named = transitions.into_iter();
         Ok(named.map(|view| self.with_name(view, &names)).collect())
@@ -193,7 +193,7 @@ impl MemberDirectory {
         &self,
         view: runtime::TransitionView,
         names: &BTreeMap<NodeId, Name>,
-    ) -> TransitionView {
+    ) -> NamedTransition {
         let node = view.transition.identity.node;
         let by = match view.transition.cause {
             TransitionCause::SelfReport => Some(node),
@@ -207,7 +207,7 @@ impl MemberDirectory {
             | TransitionCause::Removed
             | TransitionCause::Expired => None,
         };
-        TransitionView {
+        NamedTransition {
             view,
             name: names.get(&node).cloned(),
             by,

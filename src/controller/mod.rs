@@ -69,25 +69,25 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use authority::Authority;
-pub use barrier::{Applied, Freshness, Lacking, Version};
+pub use barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use certificate::{Certificate, Lifetimes};
 pub use decode::{MessageDirection, decode_any};
 pub use default_pools::PoolInUse;
 pub use endpoint_names::EndpointNames;
-pub use error::{ControllerError, Owner};
+pub use error::{ControllerError, OwnerNode};
 pub use faults::Faults;
-pub use keys::{Keys, Rotated};
+pub use keys::{KeyRotationReport, Keys};
 pub use labels::reads_actions;
-pub use members::{MemberHistory, MemberWatch, MemberWatchEvent, TransitionView};
+pub use members::{MemberWatch, MemberWatchEvent, MemberWithHistory, NamedTransition};
 pub use node_removal::RemovedMember;
 pub use pools::{BlockUsage, SubnetUsage};
 pub use reachability::Reachability;
-pub use services::{Streams, is_removal_error};
+pub use services::{RaftStreams, is_removal_error};
 pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine};
 pub use view::{
-    CreateIpam, CreateNetwork, DriverInfo, DriverKind, EndpointDetail, EndpointRequest,
+    CreateIpam, CreateNetwork, DriverInfo, DriverKind, EndpointDetailView, EndpointRequest,
     EndpointState, EndpointView, EngineEndpoint, EngineView, EntryDetail, ListedNetwork,
-    MemberView, NetworkView, ReservedAddress, Sandbox, SandboxRequest, Setup, StatusView,
+    NamedMember, NetworkView, ReservedAddress, Sandbox, SandboxRequest, Setup, StatusView,
     SubnetRequest, TableSummary,
 };
 pub use voters::{VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait};

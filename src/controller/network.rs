@@ -7,11 +7,11 @@ use tokio::sync::watch;
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, EndpointView, IpamDrivers, ListedNetwork,
     MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest, allocation, encryption,
-    ipam::{Ipam, check_options},
+    ipam::{NetworkIpam, check_options},
 };
 use crate::{
     core::{
-        allocator::{self, Action, NetworkSpec, Outcome, SubnetSpec},
+        allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
         ipam::check_range,
         model::{Name, NetworkId, NetworkRecord, Prefix},
         netdb::SyncState,
@@ -93,7 +93,7 @@ impl Networks {
                 return Err(refused);
             }
         };
-        let Outcome::Network(record) = outcome else {
+        let ActionResult::Network(record) = outcome else {
             return Err(ControllerError::Broken(
                 "unexpected answer of the leader to the creation of a network",
             ));
@@ -117,7 +117,7 @@ impl Networks {
     async fn allocated_or_gone(
         &self,
         record: NetworkRecord,
-        ipam: Option<&Ipam>,
+        ipam: Option<&NetworkIpam>,
     ) -> Result<NetworkRecord, ControllerError> {
         let id = record.id;
         let refused = match self.allocators.until_allocated(record).await {
@@ -133,7 +133,7 @@ impl Networks {
         Err(refused)
     }
 
-    async fn return_pools_of(&self, ipam: Option<&Ipam>) {
+    async fn return_pools_of(&self, ipam: Option<&NetworkIpam>) {
         if let Some(ipam) = ipam {
             self.ipam.return_pools(ipam).await;
         }
@@ -218,7 +218,8 @@ impl Networks {
         self.context
             .until(record.id, SETUP_WAIT, |setup| setup.is_none())
             .await;
-        self.return_pools_of(Ipam::of(&record).as_ref()).await;
+        self.return_pools_of(NetworkIpam::of(&record).as_ref())
+            .await;
         Ok(())
     }
 
@@ -297,7 +298,7 @@ fn spec(request: CreateNetwork, allocation: Allocation, avoid: Vec<Prefix>) -> N
         subnets.push(SubnetRequest::default());
     }
     let asked = |asked: SubnetRequest| SubnetSpec {
-        subnet: allocator::SubnetRequest {
+        subnet: allocator::RequestedSubnet {
             prefix: asked.prefix,
             gateway: asked.gateway,
         },

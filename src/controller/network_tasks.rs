@@ -17,7 +17,7 @@ use crate::{
         watch::RevisedChange,
         wire::codec,
     },
-    runtime::{Stopped, WatchEvent},
+    runtime::{Stopped, WatcherEvent},
 };
 
 impl NetworkAttachments {
@@ -43,8 +43,8 @@ impl NetworkAttachments {
                 }
             };
             match event {
-                WatchEvent::Snapshot { entries, .. } => networks.handle_list(&entries),
-                WatchEvent::Change(RevisedChange { change, .. }) => {
+                WatcherEvent::Snapshot { entries, .. } => networks.handle_list(&entries),
+                WatcherEvent::Change(RevisedChange { change, .. }) => {
                     match (change.value, change.previous) {
                         (Some(now), _) => networks.handle_record(&now),
                         (None, Some(before)) => networks.handle_removal(&before),
@@ -52,7 +52,7 @@ impl NetworkAttachments {
                     }
                 }
                 // Missing entries arrive as changes. After a lag, a snapshot follows.
-                WatchEvent::State { .. } | WatchEvent::Lagged => {}
+                WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
             }
         }
     }
@@ -61,12 +61,12 @@ impl NetworkAttachments {
 /// The networks that this node knows, with their tasks.
 struct NetworkTasks {
     attachments: NetworkAttachments,
-    known: BTreeMap<NetworkId, Known>,
+    known: BTreeMap<NetworkId, NetworkTask>,
     tasks: JoinSet<()>,
 }
 
 /// A network with a task.
-struct Known {
+struct NetworkTask {
     /// Whether the setup waits for an allocation by the network's driver.
     waits: bool,
     /// Stops the task.
@@ -120,7 +120,7 @@ impl NetworkTasks {
             }
             None => {}
         }
-        let known = Known {
+        let known = NetworkTask {
             waits: allocation::is_wanted(&record),
             over: CancellationToken::new(),
             record: watch::Sender::new(record.clone()),

@@ -20,7 +20,7 @@ use crate::{
         watch::RevisedChange,
         wire::codec,
     },
-    runtime::{PutError, Stopped, WatchEvent, Watcher},
+    runtime::{PutError, Stopped, Watcher, WatcherEvent},
 };
 
 /// Writes the record of this node.
@@ -87,7 +87,7 @@ impl NodeRecords {
         let decode = |value: &Value| codec::decode(value.as_bytes()).ok();
         let mut changed = BTreeMap::new();
         match self.watcher.next().await? {
-            WatchEvent::Snapshot { entries, .. } => {
+            WatcherEvent::Snapshot { entries, .. } => {
                 changed.extend(self.known.iter().map(|node| (*node, None)));
                 changed.extend(
                     entries
@@ -95,15 +95,15 @@ impl NodeRecords {
                         .map(|entry| (entry.owner, decode(&entry.value))),
                 );
             }
-            WatchEvent::Change(RevisedChange { change, .. }) => {
+            WatcherEvent::Change(RevisedChange { change, .. }) => {
                 changed.insert(change.owner, change.value.as_ref().and_then(decode));
             }
-            WatchEvent::State {
+            WatcherEvent::State {
                 state: Some(SyncState::Synced),
                 ..
             } => return Ok(NodeRecordEvent::Synced),
             // Missing entries arrive as changes. After a lag, a snapshot follows.
-            WatchEvent::State { .. } | WatchEvent::Lagged => {}
+            WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
         }
         changed.remove(&self.own);
         for (node, record) in &changed {

@@ -15,7 +15,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    AuthorityRotation, Context, ControllerError, DatagramKeys, Rotated, table_names::cluster_table,
+    AuthorityRotation, Context, ControllerError, DatagramKeys, KeyRotationReport,
+    table_names::cluster_table,
 };
 use crate::{
     core::{
@@ -24,7 +25,7 @@ use crate::{
         watch::RevisedChange,
         wire::key_rotation::KeyRotationGoal,
     },
-    runtime::{Backoff, Stopped, WatchEvent},
+    runtime::{Backoff, Stopped, WatcherEvent},
 };
 
 /// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.
@@ -39,7 +40,7 @@ pub struct RemovedMember {
     /// Its name, which is available again.
     pub name: Option<Name>,
     /// Result of the key rotation.
-    pub keys: Rotated,
+    pub keys: KeyRotationReport,
     /// Whether the join token was replaced.
     pub token_rotated: bool,
 }
@@ -169,17 +170,19 @@ impl NodeRemoval {
         let mut watcher = self.context.parts.handle.watch(cluster_table(table), None);
         loop {
             let keys: Vec<Key> = match watcher.next().await? {
-                WatchEvent::Snapshot { entries, .. } => entries
+                WatcherEvent::Snapshot { entries, .. } => entries
                     .into_iter()
                     .filter(|entry| entry.owner == NodeId::CLUSTER)
                     .map(|entry| entry.key)
                     .collect(),
-                WatchEvent::Change(RevisedChange { change, .. })
+                WatcherEvent::Change(RevisedChange { change, .. })
                     if change.value.is_some() && change.owner == NodeId::CLUSTER =>
                 {
                     vec![change.key]
                 }
-                WatchEvent::Change(_) | WatchEvent::State { .. } | WatchEvent::Lagged => continue,
+                WatcherEvent::Change(_) | WatcherEvent::State { .. } | WatcherEvent::Lagged => {
+                    continue;
+                }
             };
             let nodes = keys.iter().filter_map(|key| key.as_bytes().try_into().ok());
             for node in nodes.map(|bytes| NodeId(u64::from_be_bytes(bytes))) {

@@ -19,11 +19,11 @@ pub(super) type Place = (NetworkId, TableName, Key);
 /// **Invariant:** a removal is added or executed only under the lock of its network, so it cannot delete an entry that a later join
 /// has written.
 #[derive(Debug, Default)]
-pub(super) struct Removals {
+pub(super) struct PendingRemovals {
     places: watch::Sender<BTreeSet<Place>>,
 }
 
-impl Removals {
+impl PendingRemovals {
     /// Adds failed removals.
     pub(super) fn add(&self, places: impl IntoIterator<Item = Place>) {
         self.places.send_if_modified(|pending| {

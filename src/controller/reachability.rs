@@ -21,7 +21,7 @@ use crate::{
     core::{membership::MemberUpdate, model::NodeId, wire::codec},
     runtime::{
         Stopped,
-        streams::{Caller, Refusal, Service, StreamError},
+        streams::{CallRejection, Caller, Service, StreamError},
     },
 };
 
@@ -142,7 +142,8 @@ impl PeerReachability {
         addr: SocketAddr,
     ) -> Result<Reachability, StreamError> {
         let ours = self.context.parts.handle.own_state().await;
-        let member = ours.map_err(|stopped| StreamError::Refused(Refusal(stopped.to_string())))?;
+        let member =
+            ours.map_err(|stopped| StreamError::Refused(CallRejection(stopped.to_string())))?;
         let request = codec::encode(&ReachabilityRequest {
             member,
             called: addr,
@@ -161,15 +162,17 @@ impl PeerReachability {
         &self,
         (from, source): (NodeId, IpAddr),
         request: &[u8],
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Bytes, CallRejection> {
         let request: ReachabilityRequest =
-            codec::decode(request).map_err(|malformed| Refusal(malformed.to_string()))?;
+            codec::decode(request).map_err(|malformed| CallRejection(malformed.to_string()))?;
         let (advertised, source) = (request.member.identity.addr, source.to_canonical());
         if request.member.identity.node != from {
-            return Err(Refusal("the request describes another node".to_owned()));
+            return Err(CallRejection(
+                "the request describes another node".to_owned(),
+            ));
         }
         let ours = self.context.parts.handle.own_state().await;
-        let ours = ours.map_err(|stopped| Refusal(stopped.to_string()))?;
+        let ours = ours.map_err(|stopped| CallRejection(stopped.to_string()))?;
         let called = request.called.ip();
         let is_other = called != ours.identity.addr.ip();
         let seen = self.callers.called_at.lock();
@@ -196,7 +199,7 @@ impl PeerReachability {
                 .handle
                 .apply_members(vec![request.member])
                 .await;
-            reported.map_err(|stopped| Refusal(stopped.to_string()))?;
+            reported.map_err(|stopped| CallRejection(stopped.to_string()))?;
         }
         Ok(codec::encode(&Reachability {
             at_advertised,

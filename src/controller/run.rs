@@ -22,7 +22,7 @@ use crate::{
         wire::codec,
     },
     raft::{ClusterLogUpdate, Leadership, RaftHint},
-    runtime::{PutError, Stopped, WatchEvent, clock::next_tick},
+    runtime::{PutError, Stopped, WatcherEvent, clock::next_tick},
     store::StoredEndpoint,
 };
 
@@ -202,13 +202,13 @@ impl Controller {
             .watch(cluster_table(leader_table()), None);
         loop {
             match watcher.next().await? {
-                WatchEvent::Snapshot { entries, .. } => {
+                WatcherEvent::Snapshot { entries, .. } => {
                     let read = entries
                         .iter()
                         .map(|entry| (entry.owner, leads(&entry.value)));
                     published = read.collect();
                 }
-                WatchEvent::Change(RevisedChange { change, .. }) => {
+                WatcherEvent::Change(RevisedChange { change, .. }) => {
                     match &change.value {
                         Some(value) => published.insert(change.owner, leads(value)),
                         None => published.remove(&change.owner),
@@ -218,7 +218,7 @@ impl Controller {
                     }
                 }
                 // Missing entries arrive as changes. After a lag, a snapshot follows.
-                WatchEvent::State { .. } | WatchEvent::Lagged => continue,
+                WatcherEvent::State { .. } | WatcherEvent::Lagged => continue,
             }
             let leader = published.iter().max_by_key(|(_, leads)| leads.term);
             // Keep the last known voters while there is no leader.

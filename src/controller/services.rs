@@ -6,13 +6,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::{Controller, ControllerError, keys::Request};
+use super::{Controller, ControllerError, keys::TrustRequest};
 use crate::{
     core::{model::NodeId, wire::codec},
     raft::{self, RaftTransport, TransportError},
     runtime::{
         Handle,
-        streams::{Caller, Dialer, Handler, Refusal, Service, StreamError},
+        streams::{CallRejection, Caller, Dialer, Handler, Service, StreamError},
     },
 };
 
@@ -21,7 +21,7 @@ const REMOVED: &str = "the node was removed from the cluster";
 
 /// Returns whether a node rejected the request because this node was removed from the cluster.
 pub fn is_removal_error(error: &StreamError) -> bool {
-    matches!(error, StreamError::Refused(Refusal(why)) if why == REMOVED)
+    matches!(error, StreamError::Refused(CallRejection(why)) if why == REMOVED)
 }
 
 impl Handler for Controller {
@@ -30,19 +30,19 @@ impl Handler for Controller {
         caller: Caller,
         service: Service,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
         Box::pin(async move {
             if caller
                 .node
                 .is_some_and(|node| self.is_rejected(node, service))
             {
-                return Err(Refusal(REMOVED.to_owned()));
+                return Err(CallRejection(REMOVED.to_owned()));
             }
             if service == Service::Join {
                 return Ok(self.trust.joins.answer_join(caller, &request).await);
             }
             let Some(node) = caller.node else {
-                return Err(Refusal(format!("{service} is for members")));
+                return Err(CallRejection(format!("{service} is for members")));
             };
             self.reachability.record_caller(caller);
             self.answer_member((node, caller.addr.ip()), service, request)
@@ -57,11 +57,15 @@ impl Handler for Controller {
 
 impl Controller {
     /// Answers the request of a member.
-    pub(super) async fn answer_keys(&self, from: NodeId, request: &[u8]) -> Result<Bytes, Refusal> {
-        let malformed = |error: codec::CodecError| Refusal(error.to_string());
-        let failed = |error: ControllerError| Refusal(error.to_string());
+    pub(super) async fn answer_keys(
+        &self,
+        from: NodeId,
+        request: &[u8],
+    ) -> Result<Bytes, CallRejection> {
+        let malformed = |error: codec::CodecError| CallRejection(error.to_string());
+        let failed = |error: ControllerError| CallRejection(error.to_string());
         match codec::decode(request).map_err(malformed)? {
-            Request::Ring => {
+            TrustRequest::Ring => {
                 let answer = self
                     .trust
                     .keys
@@ -69,7 +73,7 @@ impl Controller {
                     .await;
                 Ok(codec::encode(&answer).into())
             }
-            Request::Fetch(version) => {
+            TrustRequest::Fetch(version) => {
                 if self.trust.keys.own_ring().await.map_err(failed)?.version < version {
                     let leader = self.context.parts.raft.leader().unwrap_or(from);
                     self.trust
@@ -81,11 +85,11 @@ impl Controller {
                 let has = self.trust.keys.own_ring().await.map_err(failed)?.version;
                 Ok(codec::encode(&has).into())
             }
-            Request::Certify(csr_der) => Ok(codec::encode(
+            TrustRequest::Certify(csr_der) => Ok(codec::encode(
                 &self.trust.certificates.certify_member(from, &csr_der).await,
             )
             .into()),
-            Request::Authorities => {
+            TrustRequest::Authorities => {
                 let known = self
                     .trust
                     .keys
@@ -93,7 +97,7 @@ impl Controller {
                 let answer = self.trust.keys.voter_answer(known).await;
                 Ok(codec::encode(&answer).into())
             }
-            Request::Trust(version) => {
+            TrustRequest::Trust(version) => {
                 let has = self
                     .trust
                     .authorities
@@ -102,7 +106,7 @@ impl Controller {
                     .map_err(failed)?;
                 Ok(codec::encode(&has).into())
             }
-            Request::RotateCa { skips_unreachable } => Ok(codec::encode(
+            TrustRequest::RotateCa { skips_unreachable } => Ok(codec::encode(
                 &self
                     .trust
                     .authorities
@@ -110,7 +114,7 @@ impl Controller {
                     .await,
             )
             .into()),
-            Request::TransferAddress(query) => {
+            TrustRequest::TransferAddress(query) => {
                 let reply = self
                     .engine
                     .answer_addresses(from, query)
@@ -135,12 +139,12 @@ impl Controller {
         (from, source): (NodeId, IpAddr),
         service: Service,
         request: Bytes,
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Bytes, CallRejection> {
         match service {
             Service::Sync | Service::Datagrams => {
                 let answer = self.context.parts.handle.answer(from, request).await;
-                let answer = answer.map_err(|stopped| Refusal(stopped.to_string()))?;
-                let answer = answer.map_err(|refused| Refusal(refused.to_string()))?;
+                let answer = answer.map_err(|stopped| CallRejection(stopped.to_string()))?;
+                let answer = answer.map_err(|refused| CallRejection(refused.to_string()))?;
                 Ok(answer.into())
             }
             Service::Raft => Ok(self.context.parts.raft.handle_raft(from, request).await),
@@ -151,7 +155,7 @@ impl Controller {
                     .answer_reachability((from, source), &request)
                     .await
             }
-            Service::Join => Err(Refusal(
+            Service::Join => Err(CallRejection(
                 "internal error: join request in the wrong handler".to_owned(),
             )),
         }
@@ -160,13 +164,13 @@ impl Controller {
 
 /// Raft transport: sends requests over the node's streams, to the addresses that membership knows.
 #[derive(Clone, Debug)]
-pub struct Streams {
+pub struct RaftStreams {
     handle: Handle,
     dialer: Dialer,
     removed: CancellationToken,
 }
 
-impl Streams {
+impl RaftStreams {
     /// Creates a transport. Both arguments must belong to the same node.
     pub fn new(handle: Handle, dialer: Dialer) -> Self {
         Self {
@@ -182,7 +186,7 @@ impl Streams {
     }
 }
 
-impl RaftTransport for Streams {
+impl RaftTransport for RaftStreams {
     fn call(
         &self,
         to: NodeId,

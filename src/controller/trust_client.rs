@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::{
     Context, ControllerError,
-    keys::{Request, VoterAnswer},
+    keys::{TrustRequest, VoterReply},
 };
 use crate::{
     core::{
@@ -91,7 +91,11 @@ impl TrustClient {
         Ok(others.map(|member| (member.node, member.addr)).collect())
     }
 
-    pub(super) async fn ask(&self, peer: (NodeId, SocketAddr), request: &Request) -> Option<Bytes> {
+    pub(super) async fn ask(
+        &self,
+        peer: (NodeId, SocketAddr),
+        request: &TrustRequest,
+    ) -> Option<Bytes> {
         let request = codec::encode(request).into();
         let call =
             self.context
@@ -115,14 +119,14 @@ impl TrustClient {
     pub(super) async fn ask_voter<T: Decode<()>>(
         &self,
         mut peer: (NodeId, SocketAddr),
-        request: &Request,
+        request: &TrustRequest,
     ) -> Option<T> {
         for _hop in 0..2 {
             let answer = self.ask(peer, request).await?;
             match codec::decode(&answer).ok()? {
-                VoterAnswer::Has(known) => return Some(known),
-                VoterAnswer::Ask(node, address) => peer = (node, address),
-                VoterAnswer::Unknown => return None,
+                VoterReply::Has(known) => return Some(known),
+                VoterReply::Ask(node, address) => peer = (node, address),
+                VoterReply::Unknown => return None,
             }
         }
         None

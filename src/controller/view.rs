@@ -298,7 +298,7 @@ pub struct EngineView {
 
 /// A member, with the data that it publishes.
 #[derive(Clone, Debug)]
-pub struct MemberView {
+pub struct NamedMember {
     /// Its state in the failure detector.
     pub member: crate::runtime::MemberView,
     /// Its name; `None` until its record arrives.
@@ -314,7 +314,7 @@ pub struct MemberView {
     /// Whether it is a voter, as far as this node knows.
     pub votes: bool,
     /// Its last state change.
-    pub last: Option<super::TransitionView>,
+    pub last: Option<super::NamedTransition>,
 }
 
 /// Kind of a driver.
@@ -368,7 +368,7 @@ pub struct DriverInfo {
 
 /// An endpoint with details from all sources.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EndpointDetail {
+pub struct EndpointDetailView {
     /// The endpoint.
     pub view: EndpointView,
     /// The driver of its network.

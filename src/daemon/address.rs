@@ -198,7 +198,7 @@ fn name_alternatives(chosen: IpAddr) {
 }
 
 /// Follows the address of this host while the daemon runs.
-pub(super) struct Follower {
+pub(super) struct AddressMonitor {
     pub(super) advertised: Advertised,
     pub(super) controller: Controller,
     pub(super) handle: Handle,
@@ -207,7 +207,7 @@ pub(super) struct Follower {
 }
 
 /// Evidence that other members reach this node.
-struct Evidence {
+struct ReachabilityEvidence {
     datagrams: u64,
     last_datagram: Instant,
     last_question: Option<Instant>,
@@ -216,7 +216,7 @@ struct Evidence {
 }
 
 /// Result of a check.
-enum Finding {
+enum AddressFinding {
     /// No change.
     Unknown,
     /// The address works, or another part reports what is wrong.
@@ -226,11 +226,11 @@ enum Finding {
     Faulty(Faults),
 }
 
-impl Follower {
+impl AddressMonitor {
     /// Runs until this node must advertise another address, and returns it.
     pub(super) async fn run(self) -> Result<IpAddr, Stopped> {
         let now = Instant::now();
-        let mut evidence = Evidence {
+        let mut evidence = ReachabilityEvidence {
             datagrams: 0,
             last_datagram: now,
             last_question: None,
@@ -240,10 +240,10 @@ impl Follower {
         loop {
             sleep(CHECK_EVERY).await;
             let faults = match self.check(&mut evidence).await? {
-                Finding::Unknown => continue,
-                Finding::Good => Faults::default(),
-                Finding::Faulty(faults) => faults,
-                Finding::Move(ip) => return Ok(ip),
+                AddressFinding::Unknown => continue,
+                AddressFinding::Good => Faults::default(),
+                AddressFinding::Faulty(faults) => faults,
+                AddressFinding::Move(ip) => return Ok(ip),
             };
             self.controller
                 .reachability
@@ -251,7 +251,7 @@ impl Follower {
         }
     }
 
-    async fn check(&self, evidence: &mut Evidence) -> Result<Finding, Stopped> {
+    async fn check(&self, evidence: &mut ReachabilityEvidence) -> Result<AddressFinding, Stopped> {
         let datagrams = self.handle.datagrams_received();
         // Members still send datagrams to a former address of this node. Therefore a datagram is no evidence for an
         // advertised address that this host does not have.
@@ -263,7 +263,7 @@ impl Follower {
             }
             evidence.datagrams = datagrams;
             (evidence.last_datagram, evidence.last_presence) = (Instant::now(), Instant::now());
-            return Ok(Finding::Good);
+            return Ok(AddressFinding::Good);
         }
         if has_address {
             evidence.last_presence = Instant::now();
@@ -272,7 +272,7 @@ impl Follower {
         if evidence.last_datagram.elapsed() < self.time_limit
             || evidence.last_question.is_some_and(is_asked)
         {
-            return Ok(Finding::Unknown);
+            return Ok(AddressFinding::Unknown);
         }
         match self.handle.live_member(evidence.turn).await? {
             Some(member) => {
@@ -285,7 +285,7 @@ impl Follower {
     }
 
     /// Asks a member that responds on streams, although no datagrams arrive.
-    async fn ask(&self, (node, addr): (NodeId, SocketAddr)) -> Finding {
+    async fn ask(&self, (node, addr): (NodeId, SocketAddr)) -> AddressFinding {
         let advertised = self.advertised.address;
         let answer = match self
             .controller
@@ -299,46 +299,51 @@ impl Follower {
                 let source = source_towards(addr.ip()).ok();
                 let other = source.filter(|ip| *ip != advertised.ip());
                 return match other {
-                    Some(source) if self.is_automatic() => Finding::Move(source),
+                    Some(source) if self.is_automatic() => AddressFinding::Move(source),
                     Some(source) => self.unreachable(source),
-                    None => Finding::Good,
+                    None => AddressFinding::Good,
                 };
             }
-            Err(_unclear) => return Finding::Unknown,
+            Err(_unclear) => return AddressFinding::Unknown,
         };
         let source = answer.source;
         match answer.at_source {
-            _ if answer.at_advertised => Finding::Good,
-            true if self.is_automatic() && is_own(source) => Finding::Move(source),
+            _ if answer.at_advertised => AddressFinding::Good,
+            true if self.is_automatic() && is_own(source) => AddressFinding::Move(source),
             _ => self.unreachable(source),
         }
     }
 
     /// Called while no other member is known to be alive.
-    async fn check_alone(&self, evidence: &Evidence) -> Result<Finding, Stopped> {
+    async fn check_alone(
+        &self,
+        evidence: &ReachabilityEvidence,
+    ) -> Result<AddressFinding, Stopped> {
         let address = self.advertised.address.ip();
         let is_other = |ip: &IpAddr| *ip != address && is_own(*ip);
         if let Some(called) = self.controller.reachability.called_at().filter(is_other)
             && self.is_automatic()
         {
-            return Ok(Finding::Move(called));
+            return Ok(AddressFinding::Move(called));
         }
         let missing = evidence.last_presence.elapsed();
         if missing > CHECK_EVERY * 2 && self.advertised.fixed_by != Some("--advertise") {
             let other = FAR.into_iter().find_map(|far| source_towards(far).ok());
             let other = other.or_else(|| Some(host_addresses().first()?.0));
             return Ok(match other.filter(is_other) {
-                Some(other) if self.is_automatic() && missing > MISSING_MAX => Finding::Move(other),
+                Some(other) if self.is_automatic() && missing > MISSING_MAX => {
+                    AddressFinding::Move(other)
+                }
                 Some(_) | None => self.missing(),
             });
         }
         let lost = self.handle.members().await?;
         let is_lost = lost.iter().any(|member| member.state == MemberStatus::Down);
         if !is_lost || evidence.last_datagram.elapsed() < ALONE_MAX {
-            return Ok(Finding::Good);
+            return Ok(AddressFinding::Good);
         }
         let warning = "no other member responds at its last known address; if the addresses have changed, restart this node with --join ADDRESS, the current address of another member";
-        Ok(Finding::Faulty(Faults {
+        Ok(AddressFinding::Faulty(Faults {
             problems: Vec::new(),
             warnings: vec![warning.to_owned()],
         }))
@@ -348,7 +353,7 @@ impl Follower {
         self.advertised.fixed_by.is_none()
     }
 
-    fn unreachable(&self, source: IpAddr) -> Finding {
+    fn unreachable(&self, source: IpAddr) -> AddressFinding {
         let address = self.advertised.address;
         let cause = match self.advertised.fixed_by {
             Some(option) => format!(" (set by {option})"),
@@ -365,7 +370,7 @@ impl Follower {
         ))
     }
 
-    fn missing(&self) -> Finding {
+    fn missing(&self) -> AddressFinding {
         let address = self.advertised.address.ip();
         let help = match self.advertised.fixed_by {
             Some(option) => format!("add it, or change {option}"),
@@ -377,8 +382,8 @@ impl Follower {
     }
 }
 
-fn problem(text: String) -> Finding {
-    Finding::Faulty(Faults {
+fn problem(text: String) -> AddressFinding {
+    AddressFinding::Faulty(Faults {
         problems: vec![text],
         warnings: Vec::new(),
     })

@@ -21,25 +21,25 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     DaemonError, StartedNode,
-    address::{self, Advertised, Follower},
+    address::{self, AddressMonitor, Advertised},
     api_tls, disk_space, drivers,
     founding::{self, VOTERS},
     known_members,
-    listeners::{Listeners, Plugin},
-    member::Member,
+    listeners::{Listeners, PluginListener},
+    member::LocalMember,
 };
 use crate::{
     api::http::{
         self,
         types::{Code, Failure},
     },
-    config::{Config, Host, Profile},
-    controller::{Controller, Dependencies, Lifetimes, Streams},
+    config::{Config, HostDefaults, Profile},
+    controller::{Controller, Dependencies, Lifetimes, RaftStreams},
     core::{model::Vtep, netdb, node, wire::renewal::CertificateStatus},
     dataplane::Kernel,
     dns::{self, Upstream},
     docker::{
-        engine::{self, ChangeNotifier, Starting},
+        engine::{self, ChangeNotifier, StartingContainers},
         plugin as docker,
     },
     driver::Overlay,
@@ -66,7 +66,7 @@ const ASK_EVERY: Duration = Duration::from_millis(10);
 
 /// Reason for the end of the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum ExitReason {
     /// A signal stopped it; the node is still a member.
     Signal,
     /// The node has left the cluster.
@@ -77,7 +77,7 @@ pub(crate) enum Ended {
     Moved(IpAddr),
 }
 
-impl Ended {
+impl ExitReason {
     /// Returns whether the node is no longer a member.
     fn is_for_good(self) -> bool {
         match self {
@@ -89,7 +89,7 @@ impl Ended {
 
 /// A running node.
 pub(crate) struct Daemon {
-    member: Member,
+    member: LocalMember,
     advertised: Advertised,
     /// Receives the next address, when it must change.
     moved: oneshot::Receiver<IpAddr>,
@@ -102,7 +102,7 @@ pub(crate) struct Daemon {
     overlay: Arc<Overlay>,
     /// If the Docker integration is active: the engine, and the token that stops the synchronisation with it before all other
     /// services.
-    engine: Option<(engine::Config, CancellationToken)>,
+    engine: Option<(engine::EngineConfig, CancellationToken)>,
     /// Servers and background services. One that ends before the shutdown has failed.
     services: JoinSet<&'static str>,
     tasks: TaskTracker,
@@ -113,7 +113,7 @@ pub(crate) struct Daemon {
 impl Daemon {
     /// Starts all parts of the daemon.
     pub(super) async fn start(
-        member: Member,
+        member: LocalMember,
         store: Store,
         sockets: Sockets,
         listeners: Listeners,
@@ -137,14 +137,14 @@ impl Daemon {
         let (handle, _ended) =
             runtime::start(node, sockets.udp, dialer.clone(), &tasks, stop_loop.clone());
         known_members::restore(&handle, remembered).await?;
-        let streams = Streams::new(handle.clone(), dialer.clone());
+        let streams = RaftStreams::new(handle.clone(), dialer.clone());
         let removed = streams.removed();
         let (raft, cluster_log) =
             start_raft(&member, &store, streams, timings(config.profile)).await?;
         let vtep = Vtep(advertised.address.ip());
         let overlay = Arc::new(drivers::overlay(config, &store, member.identity.node, vtep).await?);
         let own = config.plugin_dir.as_deref();
-        let plugins = drivers::plugins(&Host::here(), own, config.docker.as_ref());
+        let plugins = drivers::plugins(&HostDefaults::here(), own, config.docker.as_ref());
         let controller = Controller::new(Dependencies {
             node: member.identity.node,
             name: member.identity.name.clone(),
@@ -211,14 +211,14 @@ impl Daemon {
         }
         let served = http::serve(listeners.control, routes, stop.clone());
         self.serve("the control API", served);
-        let clients = dns::Clients::default();
-        if let Some(Plugin {
+        let clients = dns::DnsClients::default();
+        if let Some(PluginListener {
             unix_server,
             engine,
         }) = listeners.docker
         {
             let (changes, controller) = (ChangeNotifier::default(), self.controller.clone());
-            let ours = (changes.clone(), Starting::new(&engine));
+            let ours = (changes.clone(), StartingContainers::new(&engine));
             let served = docker::serve(unix_server, controller.clone(), ours, stop.clone());
             self.serve("the Docker plugin", served);
             let stop = stop.child_token();
@@ -247,7 +247,7 @@ impl Daemon {
     }
 
     fn search_members(&self, config: &Config, dialer: Dialer) {
-        let search = known_members::Search {
+        let search = known_members::MemberSearch {
             controller: self.controller.clone(),
             handle: self.handle.clone(),
             dialer,
@@ -258,7 +258,7 @@ impl Daemon {
     }
 
     fn follow_address(&self, config: &Config, moves: oneshot::Sender<IpAddr>) {
-        let follower = Follower {
+        let follower = AddressMonitor {
             advertised: self.advertised,
             controller: self.controller.clone(),
             handle: self.handle.clone(),
@@ -363,20 +363,20 @@ impl Daemon {
     }
 
     /// Waits until the node has left or was removed, or a service has failed.
-    pub(crate) async fn until_ended(&mut self) -> Result<Ended, DaemonError> {
+    pub(crate) async fn until_ended(&mut self) -> Result<ExitReason, DaemonError> {
         tokio::select! {
             () = self.controller.left() => {
                 tracing::info!("this node has left the cluster");
-                Ok(Ended::Left)
+                Ok(ExitReason::Left)
             }
             () = self.controller.trust.removal.expelled() => {
                 tracing::info!("no longer a member: removing the networks of the cluster from this host");
-                Ok(Ended::Removed)
+                Ok(ExitReason::Removed)
             }
             Ok(next) = &mut self.moved => {
                 let former = self.advertised.address.ip();
                 tracing::warn!(%former, address = %next, "other nodes reach this host at another address, restarting the daemon with it");
-                Ok(Ended::Moved(next))
+                Ok(ExitReason::Moved(next))
             }
             Some(ended) = self.services.join_next() => {
                 let what = ended.unwrap_or("a service");
@@ -386,35 +386,35 @@ impl Daemon {
     }
 
     /// Stops all parts: the servers first, the event loop last. A leader transfers its leadership.
-    pub(crate) async fn stop(self, ended: Ended) -> Result<(), DaemonError> {
+    pub(crate) async fn stop(self, ended: ExitReason) -> Result<(), DaemonError> {
         let (store, node) = (self.store.clone(), self.member.identity.node);
         if timeout(STOP_MAX, self.stop_in_order(ended)).await.is_err() {
             tracing::warn!("the shutdown timed out; stored data is consistent");
         }
-        if ended == Ended::Left {
+        if ended == ExitReason::Left {
             // A service that ended last may have written to the store.
             store.clear()?;
         }
         match ended {
-            Ended::Signal | Ended::Left => Ok(()),
-            Ended::Moved(next) => known_members::store_address(&store, node, next),
-            Ended::Removed => Err(known_members::removed()),
+            ExitReason::Signal | ExitReason::Left => Ok(()),
+            ExitReason::Moved(next) => known_members::store_address(&store, node, next),
+            ExitReason::Removed => Err(known_members::removed()),
         }
     }
 
-    async fn stop_in_order(mut self, ended: Ended) {
+    async fn stop_in_order(mut self, ended: ExitReason) {
         if ended.is_for_good() {
             self.leave_engine().await;
         }
         self.stop_services.cancel();
         match ended {
-            Ended::Signal | Ended::Moved(_) => {}
-            Ended::Left => {
+            ExitReason::Signal | ExitReason::Moved(_) => {}
+            ExitReason::Left => {
                 // The drivers were notified before the data was removed.
                 sleep(LEAVE_GRACE).await;
                 self.overlay.clear().await;
             }
-            Ended::Removed => {
+            ExitReason::Removed => {
                 self.controller.attachments.withdraw_from_drivers().await;
                 self.overlay.clear().await;
             }
@@ -480,7 +480,7 @@ async fn reject_expired_certificate(
 }
 
 async fn node_config(
-    (member, addr): (&Member, SocketAddr),
+    (member, addr): (&LocalMember, SocketAddr),
     tls: &Tls,
     store: &Store,
     config: &Config,
@@ -489,8 +489,8 @@ async fn node_config(
     let started = disk_space::wait_for(move || counted.start(clock::wall().0 / 1_000));
     let (generation, boot) = started.await?;
     let netdb = match config.profile {
-        Profile::Lan | Profile::Local => netdb::Config::lan(),
-        Profile::Wan => netdb::Config::wan(),
+        Profile::Lan | Profile::Local => netdb::NetDbConfig::lan(),
+        Profile::Wan => netdb::NetDbConfig::wan(),
     };
     Ok(node::NodeConfig {
         cluster: member.identity.cluster,
@@ -523,9 +523,9 @@ fn timings(profile: Profile) -> RaftTimings {
 }
 
 async fn start_raft(
-    member: &Member,
+    member: &LocalMember,
     store: &Store,
-    streams: Streams,
+    streams: RaftStreams,
     timings: RaftTimings,
 ) -> Result<(Raft, mpsc::Receiver<ClusterLogUpdate>), DaemonError> {
     let config = RaftConfig {

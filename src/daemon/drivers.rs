@@ -12,10 +12,10 @@ use nix::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::listeners::Plugin;
+use super::listeners::PluginListener;
 use crate::{
     api::http::types::Code,
-    config::{Config, DataplaneMode, Docker, Host},
+    config::{Config, DataplaneMode, DockerSockets, HostDefaults},
     controller::reads_actions,
     core::{
         model::{Name, NetworkId, NodeId, Vtep},
@@ -95,14 +95,14 @@ async fn kernel(config: &Config) -> Result<Result<Kernel, Vec<String>>, DaemonEr
 pub(super) async fn clear_if_removed(
     config: &Config,
     refused: &DaemonError,
-    docker: Option<Plugin>,
+    docker: Option<PluginListener>,
 ) {
     let is_removed =
         matches!(refused, DaemonError::Refused(failure) if failure.code == Code::Removed);
     if !is_removed {
         return;
     }
-    if let Some(Plugin {
+    if let Some(PluginListener {
         unix_server,
         engine,
     }) = docker
@@ -159,32 +159,32 @@ fn warn_of_stale_state(config: &Config) {
 }
 
 /// Creates the driver registry of a node.
-pub(super) fn registry(overlay: Arc<Overlay>, plugins: plugin::Config) -> Registry {
+pub(super) fn registry(overlay: Arc<Overlay>, plugins: plugin::GetterConfig) -> Registry {
     let source = Plugins::new(Getter::new(plugins), overlay.carrier());
     Registry::built_in(overlay).with_source(Arc::new(source))
 }
 
 /// Returns the search path of plugins: the configured directory, else those of Docker.
 pub(super) fn plugins(
-    host: &Host,
+    host: &HostDefaults,
     own: Option<&Path>,
-    unix_server: Option<&Docker>,
-) -> plugin::Config {
+    unix_server: Option<&DockerSockets>,
+) -> plugin::GetterConfig {
     // Weft's own plugin sockets are ignored, also that of another daemon with the default name.
     let usual = "weft".to_owned();
     let ignored = unix_server
-        .map(Docker::driver)
+        .map(DockerSockets::driver)
         .into_iter()
         .chain([usual])
         .collect();
     if let Some(own) = own {
-        return plugin::Config {
+        return plugin::GetterConfig {
             directories: Directories {
                 sockets: own.to_owned(),
                 specs: vec![own.to_owned()],
             },
             ignored,
-            ..plugin::Config::default()
+            ..plugin::GetterConfig::default()
         };
     }
     let directories = if host.is_root {
@@ -192,15 +192,15 @@ pub(super) fn plugins(
     } else {
         Directories::rootless(|name| std::env::var_os(name).map(PathBuf::from))
     };
-    plugin::Config {
+    plugin::GetterConfig {
         engine: usable(engine(host)),
         directories,
         ignored,
-        ..plugin::Config::default()
+        ..plugin::GetterConfig::default()
     }
 }
 
-fn engine(host: &Host) -> PathBuf {
+fn engine(host: &HostDefaults) -> PathBuf {
     let own = host.runtime_dir.as_ref().filter(|_| !host.is_root);
     let own = own.map(|directory| directory.join("docker.sock"));
     own.filter(|socket| socket.exists())
@@ -230,18 +230,18 @@ mod tests {
     };
 
     use super::*;
-    use crate::{core::model::Instant, driver::RegistryError, plugin::Timings};
+    use crate::{core::model::Instant, driver::RegistryError, plugin::GetterTimings};
 
     #[test]
     fn own_plugin_socket_is_ignored_whatever_its_name() {
-        let unix_server = Docker {
+        let unix_server = DockerSockets {
             plugin: "/p/loom.sock".into(),
             engine: "/p/docker.sock".into(),
             is_chosen: true,
         };
 
-        let chosen = plugins(&Host::default(), None, Some(&unix_server)).ignored;
-        let none = plugins(&Host::default(), None, None).ignored;
+        let chosen = plugins(&HostDefaults::default(), None, Some(&unix_server)).ignored;
+        let none = plugins(&HostDefaults::default(), None, None).ignored;
 
         assert_eq!(chosen, ["loom", "weft"].map(str::to_owned).into());
         assert_eq!(none, ["weft".to_owned()].into());
@@ -270,7 +270,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry_over(directory.path());
         let nope = name("nope");
-        let at_once = Timings::default().first_retry;
+        let at_once = GetterTimings::default().first_retry;
 
         let refused = tokio::time::timeout(at_once, registry.get(&nope, now())).await;
 
@@ -289,13 +289,13 @@ mod tests {
 
     /// Creates a registry with the plugins of one directory and without an engine.
     fn registry_over(directory: &Path) -> Registry {
-        let plugins = plugin::Config {
+        let plugins = plugin::GetterConfig {
             engine: Some(directory.join("docker.sock")),
             directories: Directories {
                 sockets: directory.to_owned(),
                 specs: Vec::new(),
             },
-            ..plugin::Config::default()
+            ..plugin::GetterConfig::default()
         };
         let underlay = Underlay::assumed(Vtep("192.0.2.1".parse().unwrap()));
         let overlay = Overlay::new(underlay, Arc::new(Memory::default()));

@@ -11,14 +11,14 @@ use crate::{
     core::{
         allocator::{Action, Secret, TokenSecret},
         model::{ClusterId, Name, NodeId},
-        wire::keyring::{AgreedRing, ClusterKey, KeyId, Keyring},
+        wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
     },
     raft::{
         ProposeError, Raft, RaftConfig, RaftService, RaftTimings, RaftTransport, TransportError,
     },
     runtime::{
         clock,
-        trust::{Ca, CertifiedName, NodeKey, Token, VALID_FOR},
+        trust::{Ca, CertifiedName, JoinToken, NodeKey, VALID_FOR},
     },
     store::{NodeIdentity, Store},
 };
@@ -44,7 +44,7 @@ pub(crate) async fn found(
     store: &Store,
     name: Name,
     (life, settings): (Duration, Vec<Action>),
-) -> Result<(NodeIdentity, Token), DaemonError> {
+) -> Result<(NodeIdentity, JoinToken), DaemonError> {
     store.clear()?;
     let mut rng = clock::entropy();
     let (node, cluster) = (NodeId::random(&mut rng), ClusterId::random(&mut rng));
@@ -55,7 +55,7 @@ pub(crate) async fn found(
     let cert = ca
         .sign(&csr, CertifiedName { node, cluster }, (clock::wall(), life))
         .map_err(failed)?;
-    let token = Token::random(ca.digest(), &mut rng);
+    let token = JoinToken::random(ca.digest(), &mut rng);
     let keyring = Keyring::new(KeyId(0), ClusterKey::random(&mut rng));
     let genesis = Action::Genesis {
         cluster,
@@ -73,7 +73,7 @@ pub(crate) async fn found(
         name,
         cluster,
         credentials: credentials.to_bytes(),
-        ring: AgreedRing {
+        ring: CommittedKeyring {
             version: 0,
             keys: keyring,
         },
@@ -92,7 +92,7 @@ async fn agree(
     let config = RaftConfig {
         node,
         store: store.clone(),
-        transport: Arc::new(NoWay),
+        transport: Arc::new(NoPeersTransport),
         clock: Arc::new(clock::wall),
         seed: clock::seed(),
         timings: RaftTimings::default(),
@@ -113,9 +113,9 @@ async fn agree(
 }
 
 /// Transport of a cluster without other nodes.
-struct NoWay;
+struct NoPeersTransport;
 
-impl RaftTransport for NoWay {
+impl RaftTransport for NoPeersTransport {
     fn call(
         &self,
         to: NodeId,
@@ -131,7 +131,7 @@ impl RaftTransport for NoWay {
 pub(crate) fn offer_or_clear(
     store: &Store,
     path: Option<&Path>,
-    token: &Token,
+    token: &JoinToken,
 ) -> Result<(), DaemonError> {
     let Some(path) = path else { return Ok(()) };
     let written = write_token(path, token);
@@ -142,7 +142,7 @@ pub(crate) fn offer_or_clear(
 }
 
 /// Writes the token atomically to a file that only its owner can read.
-pub(crate) fn write_token(path: &Path, token: &Token) -> Result<(), DaemonError> {
+pub(crate) fn write_token(path: &Path, token: &JoinToken) -> Result<(), DaemonError> {
     let write = || -> io::Result<()> {
         use io::Write;
         use std::os::unix::fs::OpenOptionsExt;
@@ -223,7 +223,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
-        let token = Token::random([1; 32], &mut clock::entropy());
+        let token = JoinToken::random([1; 32], &mut clock::entropy());
 
         write_token(&path, &token).unwrap();
 

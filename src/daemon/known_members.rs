@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     address::Advertised,
-    member::{self, Member},
+    member::{self, LocalMember},
 };
 use crate::{
     api::http::types::{Code, Failure},
@@ -81,7 +81,7 @@ pub(super) fn removed() -> DaemonError {
 /// Such a daemon is searched at the last address of this data directory, and at the address that other members report.
 pub(super) async fn reject_duplicate_id(
     dialer: &Dialer,
-    (member, advertised): (&Member, &Advertised),
+    (member, advertised): (&LocalMember, &Advertised),
     remembered: &[MemberUpdate],
 ) -> Result<(), DaemonError> {
     let node = member.identity.node;
@@ -138,7 +138,7 @@ async fn ask(dialer: &Dialer, node: NodeId, addr: SocketAddr) -> Result<Bytes, S
 /// It contacts the seeds and every remembered address, and accepts any member that responds there. While others are alive, it
 /// contacts only seeds that are not among them, at a longer interval: after a long partition, both sides may have outdated
 /// addresses of each other.
-pub(super) struct Search {
+pub(super) struct MemberSearch {
     pub(super) controller: Controller,
     pub(super) handle: Handle,
     pub(super) dialer: Dialer,
@@ -146,7 +146,7 @@ pub(super) struct Search {
     pub(super) advertised: Advertised,
 }
 
-impl Search {
+impl MemberSearch {
     /// Runs until `stop` is cancelled.
     pub(super) async fn run(self, stop: CancellationToken) {
         let searched: Option<Result<(), Stopped>> = stop.run_until_cancelled(self.search()).await;

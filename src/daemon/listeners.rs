@@ -2,19 +2,19 @@
 
 use crate::{
     api::http::{
-        Purpose, TcpServer, UnixServer,
+        SocketPolicy, TcpServer, UnixServer,
         types::{Code, Failure},
     },
-    config::{Config, Docker, TlsApi},
+    config::{Config, DockerSockets, TlsApi},
     daemon::{DaemonError, api_tls},
     docker::engine,
     runtime::{BindError, Sockets},
 };
 
 /// The listening plugin socket, and the engine that uses it.
-pub(super) struct Plugin {
+pub(super) struct PluginListener {
     pub(super) unix_server: UnixServer,
-    pub(super) engine: engine::Config,
+    pub(super) engine: engine::EngineConfig,
 }
 
 /// Listening sockets that are not served yet.
@@ -26,7 +26,7 @@ pub(super) struct Listeners {
     /// The metrics server.
     pub(super) metrics: Option<TcpServer>,
     /// The Docker engine's plugin socket.
-    pub(super) docker: Option<Plugin>,
+    pub(super) docker: Option<PluginListener>,
     /// The DNS server, UDP and TCP.
     pub(super) dns: Option<Sockets>,
 }
@@ -57,13 +57,13 @@ impl Listeners {
 }
 
 /// Opens the plugin socket. If it is in use and the integration was not requested explicitly, the integration is disabled.
-async fn plugin(docker: &Docker) -> Result<Option<Plugin>, DaemonError> {
-    let engine = engine::Config {
+async fn plugin(docker: &DockerSockets) -> Result<Option<PluginListener>, DaemonError> {
+    let engine = engine::EngineConfig {
         socket: docker.engine.clone(),
         driver: docker.driver(),
     };
-    match UnixServer::open_for(Purpose::DOCKER, &docker.plugin).await {
-        Ok(unix_server) => Ok(Some(Plugin {
+    match UnixServer::open_for(SocketPolicy::DOCKER, &docker.plugin).await {
+        Ok(unix_server) => Ok(Some(PluginListener {
             unix_server,
             engine,
         })),

@@ -19,13 +19,13 @@ use crate::{
     config::{Config, Seed, read_text},
     core::{
         model::NodeId,
-        wire::{codec, keyring::AgreedRing, renewal::CertificateStatus},
+        wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
     },
     daemon::{DaemonError, founding},
     runtime::{
         RetryLog, clock,
-        join::{self, Admission, JoinError, JoinRefusal, Newcomer},
-        trust::{self, Credentials, NodeKey, PrivateKey, Token},
+        join::{self, Admission, JoinError, JoinRefusal, JoiningNode},
+        trust::{self, Credentials, JoinToken, NodeKey, PrivateKey},
     },
     store::{NodeIdentity, Store},
 };
@@ -41,14 +41,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This node as a member of its cluster.
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct LocalMember {
     /// The identity on disk.
     pub(super) identity: NodeIdentity,
     /// Certificate and private key.
     pub(super) credentials: Credentials,
 }
 
-impl Member {
+impl LocalMember {
     /// Loads the identity of this node. If there is none, initialises or joins a cluster.
     pub(super) async fn find(
         config: &Config,
@@ -59,7 +59,7 @@ impl Member {
         let identity = match store.identity()? {
             Some(identity) => {
                 note_name(config, &identity);
-                let node = Certified {
+                let node = StoredIdentity {
                     credentials: credentials(&identity)?,
                     identity,
                 };
@@ -125,19 +125,19 @@ fn note_name(config: &Config, identity: &NodeIdentity) {
 }
 
 /// The stored identity of a member.
-struct Certified {
+struct StoredIdentity {
     identity: NodeIdentity,
     credentials: Credentials,
 }
 
-impl Certified {
+impl StoredIdentity {
     fn has_expired(&self) -> bool {
         let valid = trust::validity(&self.credentials.cert_der);
         valid.is_ok_and(|valid| valid.status(clock::wall()) == CertificateStatus::Expired)
     }
 
     /// Returns whether the token contains the fingerprint of a CA that this node trusts, or that issued its certificate.
-    fn knows(&self, token: &Token) -> bool {
+    fn knows(&self, token: &JoinToken) -> bool {
         let mut trusted = self.credentials.trusted().into_iter();
         let own = trust::digest(&self.credentials.ca_cert_der);
         token.ca_digest == own || trusted.any(|cert| trust::digest(cert) == token.ca_digest)
@@ -155,9 +155,9 @@ impl Certified {
         self,
         config: &Config,
         store: &Store,
-        (listening, token): (SocketAddr, Token),
+        (listening, token): (SocketAddr, JoinToken),
     ) -> Result<NodeIdentity, DaemonError> {
-        let newcomer = Newcomer {
+        let newcomer = JoiningNode {
             node: self.identity.node,
             name: self.identity.name.clone(),
             listen: advertised(config, listening),
@@ -189,7 +189,10 @@ impl Certified {
 
 /// Returns the token to join again with. That is needed if the certificate has expired, or if the token belongs to an unknown CA: the
 /// node may have missed a CA rotation. The token of another cluster is always rejected, and one of a previous CA is ignored.
-fn token_to_join_again(config: &Config, node: &Certified) -> Result<Option<Token>, DaemonError> {
+fn token_to_join_again(
+    config: &Config,
+    node: &StoredIdentity,
+) -> Result<Option<JoinToken>, DaemonError> {
     let token = match &config.token {
         Some(token) => Some(parse_token(&token.0)?),
         None => (config.token_file.as_ref())
@@ -222,13 +225,13 @@ fn foreign_token(config: &Config, identity: &NodeIdentity) -> DaemonError {
     Failure::new(Code::Founded, message).into()
 }
 
-fn parse_token(text: &str) -> Result<Token, DaemonError> {
+fn parse_token(text: &str) -> Result<JoinToken, DaemonError> {
     text.parse()
         .map_err(|refused: trust::TokenError| DaemonError::Usage(refused.to_string()))
 }
 
 /// Returns the configured token, or waits for the token file and reads it.
-async fn token(config: &Config) -> Result<Token, DaemonError> {
+async fn token(config: &Config) -> Result<JoinToken, DaemonError> {
     if let Some(token) = &config.token {
         return parse_token(&token.0);
     }
@@ -262,7 +265,7 @@ async fn join_through(
 ) -> Result<NodeIdentity, DaemonError> {
     let token = token(config).await?;
     let (node, key) = newcomer_id(&config.data_dir)?;
-    let newcomer = Newcomer {
+    let newcomer = JoiningNode {
         node,
         name: config.name.clone(),
         listen: advertised(config, listening),
@@ -298,7 +301,7 @@ async fn join_through(
 /// Stores the result of a join. The identity is written last, because it makes this node a member.
 fn joined_as(
     store: &Store,
-    newcomer: Newcomer,
+    newcomer: JoiningNode,
     admission: Admission,
 ) -> Result<NodeIdentity, DaemonError> {
     let identity = NodeIdentity {
@@ -307,7 +310,7 @@ fn joined_as(
         cluster: admission.credentials.cluster,
         credentials: admission.credentials.to_bytes(),
         // Version 0, because the seed is not trusted for the version: a keyring from a voter replaces this one.
-        ring: AgreedRing {
+        ring: CommittedKeyring {
             version: 0,
             ..admission.ring
         },

@@ -20,10 +20,10 @@ use serde::Serialize;
 
 pub use self::error::DaemonError;
 pub(crate) use self::{
-    daemon::{Daemon, Ended},
+    daemon::{Daemon, ExitReason},
     drivers::namespaces,
 };
-use self::{listeners::Listeners, member::Member};
+use self::{listeners::Listeners, member::LocalMember};
 use crate::{
     config::Config,
     core::model::{ClusterId, Name, NodeId},
@@ -63,7 +63,7 @@ pub(crate) async fn start(
     // An occupied port or socket must be detected before any data is written.
     let listeners = Listeners::open(config).await?;
     let sockets = Sockets::bind(config.listen)?;
-    let member = Member::find(config, &store, sockets.addr, may_found).await?;
+    let member = LocalMember::find(config, &store, sockets.addr, may_found).await?;
     let daemon = Daemon::start(member, store, sockets, listeners, config).await?;
     daemon.until_ready().await?;
     Ok((daemon, is_new))

@@ -22,7 +22,7 @@ const REQUESTED_MAX: usize = 256;
 
 /// The sender of a query.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Client {
+pub enum DnsClient {
     /// A container: it resolves names of these networks only.
     Container(BTreeSet<NetworkId>),
     /// The host, or a machine that is no container of this host.
@@ -42,7 +42,7 @@ pub struct Bridge {
 
 /// The containers of this host by address. All clones share one table.
 #[derive(Clone, Debug, Default)]
-pub struct Clients {
+pub struct DnsClients {
     table: Arc<watch::Sender<ClientTable>>,
 }
 
@@ -57,12 +57,12 @@ struct ClientTable {
 }
 
 impl ClientTable {
-    fn get(&self, address: IpAddr) -> Client {
+    fn get(&self, address: IpAddr) -> DnsClient {
         match self.containers.get(&address) {
-            Some(networks) => Client::Container(networks.clone()),
-            None if self.is_on_bridge(address) => Client::Pending,
-            None if self.is_incomplete && !address.is_loopback() => Client::Pending,
-            None => Client::Other,
+            Some(networks) => DnsClient::Container(networks.clone()),
+            None if self.is_on_bridge(address) => DnsClient::Pending,
+            None if self.is_incomplete && !address.is_loopback() => DnsClient::Pending,
+            None => DnsClient::Other,
         }
     }
 
@@ -72,28 +72,28 @@ impl ClientTable {
     }
 }
 
-impl Clients {
+impl DnsClients {
     /// Returns the sender of a query from this address.
-    pub fn get(&self, address: IpAddr) -> Client {
+    pub fn get(&self, address: IpAddr) -> DnsClient {
         self.table.borrow().get(address.to_canonical())
     }
 
-    /// Requests a lookup of an address and waits for its result; [`Client::Pending`] if the engine does not answer in time.
-    pub async fn look_up(&self, address: IpAddr) -> Client {
+    /// Requests a lookup of an address and waits for its result; [`DnsClient::Pending`] if the engine does not answer in time.
+    pub async fn look_up(&self, address: IpAddr) -> DnsClient {
         let address = address.to_canonical();
         self.table.send_if_modified(|table| {
             let has_room = table.requested.len() < REQUESTED_MAX;
             has_room && table.requested.insert(address)
         });
         let mut table = self.table.subscribe();
-        let known = table.wait_for(|table| table.get(address) != Client::Pending);
+        let known = table.wait_for(|table| table.get(address) != DnsClient::Pending);
         // The channel cannot close: `self` has the sender.
         if let Ok(Ok(table)) = timeout(LOOKUP_MAX, known).await {
             return table.get(address);
         }
         match self.table.borrow().is_on_bridge(address) {
-            true => Client::Pending,
-            false => Client::Other,
+            true => DnsClient::Pending,
+            false => DnsClient::Other,
         }
     }
 
@@ -151,7 +151,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unknown_container_is_looked_up_once_for_all_its_queries() {
-        let clients = Clients::default();
+        let clients = DnsClients::default();
         clients.replace(BTreeMap::new(), vec![bridge()], false, &BTreeSet::new());
         let container = ip("172.18.0.3");
         let mut queries = JoinSet::new();
@@ -166,42 +166,45 @@ mod tests {
 
         assert_eq!(requested, [container].into());
         let found = queries.join_all().await;
-        assert_eq!(found, vec![Client::Container([APP].into()); 3]);
+        assert_eq!(found, vec![DnsClient::Container([APP].into()); 3]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn lookup_ends_when_the_engine_does_not_answer() {
-        let clients = Clients::default();
+        let clients = DnsClients::default();
         clients.replace(BTreeMap::new(), vec![bridge()], true, &BTreeSet::new());
         let started = Instant::now();
 
         let on_bridge = clients.look_up(ip("172.18.0.3")).await;
         let elsewhere = clients.look_up(ip("192.0.2.1")).await;
 
-        assert_eq!((on_bridge, elsewhere), (Client::Pending, Client::Other));
+        assert_eq!(
+            (on_bridge, elsewhere),
+            (DnsClient::Pending, DnsClient::Other)
+        );
         assert_eq!(started.elapsed(), 2 * LOOKUP_MAX);
     }
 
     #[test]
     fn host_is_not_taken_for_a_container() {
-        let clients = Clients::default();
+        let clients = DnsClients::default();
         clients.replace(BTreeMap::new(), vec![bridge()], false, &BTreeSet::new());
 
-        assert_eq!(clients.get(ip("172.18.0.1")), Client::Other);
-        assert_eq!(clients.get(ip("127.0.0.1")), Client::Other);
-        assert_eq!(clients.get(ip("192.0.2.1")), Client::Other);
-        assert_eq!(clients.get(ip("172.18.0.2")), Client::Pending);
-        assert_eq!(clients.get(ip("::ffff:172.18.0.2")), Client::Pending);
+        assert_eq!(clients.get(ip("172.18.0.1")), DnsClient::Other);
+        assert_eq!(clients.get(ip("127.0.0.1")), DnsClient::Other);
+        assert_eq!(clients.get(ip("192.0.2.1")), DnsClient::Other);
+        assert_eq!(clients.get(ip("172.18.0.2")), DnsClient::Pending);
+        assert_eq!(clients.get(ip("::ffff:172.18.0.2")), DnsClient::Pending);
     }
 
     #[test]
     fn address_without_a_container_is_not_looked_up_again() {
-        let clients = Clients::default();
+        let clients = DnsClients::default();
         let unused = ip("172.18.0.9");
 
         clients.replace(BTreeMap::new(), vec![bridge()], false, &[unused].into());
 
-        assert_eq!(clients.get(unused), Client::Container(BTreeSet::new()));
+        assert_eq!(clients.get(unused), DnsClient::Container(BTreeSet::new()));
     }
 
     fn bridge() -> Bridge {

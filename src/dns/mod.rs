@@ -1,6 +1,6 @@
 //! DNS server for endpoints: A and AAAA records of `<endpoint>.<network>` and `<endpoint>`, PTR records of their addresses.
 //!
-//! A container resolves names of its own networks only ([`Clients`]). The host resolves `<endpoint>.<network>` of every network.
+//! A container resolves names of its own networks only ([`DnsClients`]). The host resolves `<endpoint>.<network>` of every network.
 //! If several endpoints have the same name, the order of their addresses rotates. There are no SRV records, because an endpoint does
 //! not announce ports.
 //!
@@ -18,11 +18,11 @@ mod upstream;
 
 use std::collections::BTreeMap;
 
-pub use answer::{Outcome, QueryContext, TTL, Transport, answer};
-pub use client::{Bridge, Client, Clients};
+pub use answer::{QueryContext, QueryOutcome, TTL, Transport, answer};
+pub use client::{Bridge, DnsClient, DnsClients};
 pub use follower::run;
 pub use rotation::Rotation;
-pub use server::{Service, serve};
+pub use server::{DnsService, serve};
 pub use table::NameTable;
 pub use upstream::{Resolvers, Upstream};
 

@@ -17,8 +17,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Client, Clients, NameTable, Outcome, QueryContext, Rotation, Transport, Upstream, answer,
-    answer::failed,
+    DnsClient, DnsClients, NameTable, QueryContext, QueryOutcome, Rotation, Transport, Upstream,
+    answer, answer::failed,
 };
 
 /// Maximum length of a query, in bytes. A longer datagram is cut, so it is malformed.
@@ -37,11 +37,11 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the server needs to answer queries.
-pub struct Service {
+pub struct DnsService {
     /// The names of endpoints.
     pub names: watch::Receiver<NameTable>,
     /// The containers that send queries.
-    pub clients: Clients,
+    pub clients: DnsClients,
     /// The resolvers for all other names.
     pub upstream: Upstream,
     /// Time for which a resolver may cache an answer.
@@ -49,7 +49,7 @@ pub struct Service {
 }
 
 struct Server {
-    service: Service,
+    service: DnsService,
     rotation: Rotation,
     waiting: Semaphore,
 }
@@ -58,7 +58,7 @@ struct Server {
 pub async fn serve(
     udp: UdpSocket,
     tcp: TcpListener,
-    service: Service,
+    service: DnsService,
     shutdown: CancellationToken,
 ) {
     let server = Arc::new(Server {
@@ -73,20 +73,20 @@ pub async fn serve(
 
 impl Server {
     /// Answers a query, as far as that is possible without waiting.
-    fn answer(&self, query: &[u8], from: IpAddr, transport: Transport) -> Outcome {
+    fn answer(&self, query: &[u8], from: IpAddr, transport: Transport) -> QueryOutcome {
         self.answer_client(query, self.service.clients.get(from), (from, transport))
     }
 
     fn answer_client(
         &self,
         query: &[u8],
-        client: Client,
+        client: DnsClient,
         (from, transport): (IpAddr, Transport),
-    ) -> Outcome {
+    ) -> QueryOutcome {
         let names = self.service.names.borrow();
         // A sandbox that is no container of the engine, such as a pod, has an address in a network only.
         let client = match names.network_of(from.to_canonical()) {
-            Some(network) if client == Client::Other => Client::Container([network].into()),
+            Some(network) if client == DnsClient::Other => DnsClient::Container([network].into()),
             Some(_) | None => client,
         };
         let context = QueryContext {
@@ -103,24 +103,24 @@ impl Server {
     async fn complete(
         &self,
         query: &[u8],
-        mut outcome: Outcome,
+        mut outcome: QueryOutcome,
         (from, transport): (IpAddr, Transport),
     ) -> Option<Vec<u8>> {
         let Ok(_permit) = self.waiting.try_acquire() else {
             return failed(query);
         };
-        if outcome == Outcome::LookUpClient {
+        if outcome == QueryOutcome::LookUpClient {
             let client = self.service.clients.look_up(from).await;
             outcome = self.answer_client(query, client, (from, transport));
         }
         let (to, fallback) = match outcome {
-            Outcome::Ignore => return None,
-            Outcome::Reply(bytes) => return Some(bytes),
-            Outcome::LookUpClient => {
+            QueryOutcome::Ignore => return None,
+            QueryOutcome::Reply(bytes) => return Some(bytes),
+            QueryOutcome::LookUpClient => {
                 tracing::debug!(%from, "the Docker engine did not say which container sent a DNS query");
                 return failed(query);
             }
-            Outcome::Forward { to, fallback } => (to, fallback),
+            QueryOutcome::Forward { to, fallback } => (to, fallback),
         };
         match self.service.upstream.forward(query, transport, to).await {
             None => Some(fallback),
@@ -152,9 +152,9 @@ async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
         };
         let query = &buffer[..len];
         match server.answer(query, from.ip(), Transport::Udp) {
-            Outcome::Ignore => {}
-            Outcome::Reply(bytes) => send(socket, &bytes, from).await,
-            outcome @ (Outcome::Forward { .. } | Outcome::LookUpClient) => {
+            QueryOutcome::Ignore => {}
+            QueryOutcome::Reply(bytes) => send(socket, &bytes, from).await,
+            outcome @ (QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient) => {
                 let (socket, server, query) = (socket.clone(), server.clone(), query.to_vec());
                 waiting.spawn(async move {
                     let sender = (from.ip(), Transport::Udp);
@@ -207,9 +207,9 @@ async fn serve_one(stream: &mut TcpStream, from: IpAddr, server: &Server) -> io:
     let mut query = vec![0; len];
     stream.read_exact(&mut query).await?;
     let bytes = match server.answer(&query, from, Transport::Tcp) {
-        Outcome::Ignore => None,
-        Outcome::Reply(bytes) => Some(bytes),
-        outcome @ (Outcome::Forward { .. } | Outcome::LookUpClient) => {
+        QueryOutcome::Ignore => None,
+        QueryOutcome::Reply(bytes) => Some(bytes),
+        outcome @ (QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient) => {
             let sender = (from, Transport::Tcp);
             server.complete(&query, outcome, sender).await
         }
@@ -289,7 +289,7 @@ mod tests {
             let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let ours = udp.local_addr().unwrap();
-            let service = Service {
+            let service = DnsService {
                 upstream: Upstream::fixed(servers, ours),
                 ..service(watch::channel(NameTable::default()).1)
             };
@@ -303,10 +303,10 @@ mod tests {
     }
 
     /// A service without resolvers and containers.
-    fn service(names: watch::Receiver<NameTable>) -> Service {
-        Service {
+    fn service(names: watch::Receiver<NameTable>) -> DnsService {
+        DnsService {
             names,
-            clients: Clients::default(),
+            clients: DnsClients::default(),
             upstream: Upstream::fixed(Vec::new(), "127.0.0.1:53".parse().unwrap()),
             ttl: TTL_OF_TESTS,
         }

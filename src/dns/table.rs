@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use super::Client;
+use super::DnsClient;
 use crate::core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord};
 
 /// A name in lower case and its network.
@@ -153,21 +153,21 @@ impl NameTable {
     /// Returns the addresses of the endpoints with this name, which is in lower case; `None` if the client sees no such endpoint.
     ///
     /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots.
-    pub fn resolve(&self, name: &str, client: &Client) -> Option<Vec<IpAddr>> {
+    pub fn resolve(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
         let mut dots = name.match_indices('.');
         let in_network = dots.find_map(|(dot, _)| {
             let network = *self.by_network_name.get(&name[dot + 1..])?;
             self.find(&name[..dot], client, network..=network)
         });
         // For a machine that is in no network, an alias such as `auth.example.com` must not replace the public name.
-        if in_network.is_some() || (*client == Client::Other && name.contains('.')) {
+        if in_network.is_some() || (*client == DnsClient::Other && name.contains('.')) {
             return in_network;
         }
         self.find(name, client, NetworkId(0)..=NetworkId(u32::MAX))
     }
 
     /// Returns the names `<endpoint>.<network>` with this address; `None` if the client sees no network that it belongs to.
-    pub fn names(&self, address: IpAddr, client: &Client) -> Option<Vec<String>> {
+    pub fn names(&self, address: IpAddr, client: &DnsClient) -> Option<Vec<String>> {
         let endpoints = self.by_address.get(&address).into_iter().flatten();
         let records = endpoints.filter_map(|id| self.endpoints.get(id));
         let names = records.filter_map(|record| {
@@ -187,7 +187,7 @@ impl NameTable {
     fn find(
         &self,
         name: &str,
-        client: &Client,
+        client: &DnsClient,
         networks: std::ops::RangeInclusive<NetworkId>,
     ) -> Option<Vec<IpAddr>> {
         let (first, last) = networks.into_inner();
@@ -201,11 +201,11 @@ impl NameTable {
     }
 
     /// Returns a network if it exists and the client may resolve names in it.
-    fn visible(&self, network: NetworkId, client: &Client) -> Option<&NetworkRecord> {
+    fn visible(&self, network: NetworkId, client: &DnsClient) -> Option<&NetworkRecord> {
         let record = self.networks.get(&network)?;
         match client {
-            Client::Container(networks) => networks.contains(&network).then_some(record),
-            Client::Other | Client::Pending => Some(record),
+            DnsClient::Container(networks) => networks.contains(&network).then_some(record),
+            DnsClient::Other | DnsClient::Pending => Some(record),
         }
     }
 
@@ -267,7 +267,7 @@ mod tests {
         table.remove_endpoint(EndpointId(1));
         assert_eq!(resolved(&table, "web.app"), ["10.0.1.3"]);
         table.remove_endpoint(EndpointId(2));
-        assert_eq!(table.resolve("web.app", &Client::Other), None);
+        assert_eq!(table.resolve("web.app", &DnsClient::Other), None);
     }
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
 
         table.put_endpoint(endpoint(1, 1, "web", "10.0.1.9/24"));
 
-        let names = |address: &str| table.names(address.parse().unwrap(), &Client::Other);
+        let names = |address: &str| table.names(address.parse().unwrap(), &DnsClient::Other);
         assert_eq!(names("10.0.1.9"), Some(vec!["web.app".into()]));
         assert_eq!(names("10.0.1.2"), Some(vec![]));
         assert_eq!(names("192.0.2.1"), None);
@@ -295,12 +295,12 @@ mod tests {
 
         assert_eq!(resolved(&table, "web.app"), ["10.0.1.2", "fd00::2"]);
         for address in both {
-            let names = table.names(address, &Client::Other);
+            let names = table.names(address, &DnsClient::Other);
             assert_eq!(names, Some(vec!["web.app".into()]));
         }
         table.remove_endpoint(EndpointId(1));
-        assert_eq!(table.names(both[0], &Client::Other), Some(vec![]));
-        assert_eq!(table.names(both[1], &Client::Other), None);
+        assert_eq!(table.names(both[0], &DnsClient::Other), Some(vec![]));
+        assert_eq!(table.names(both[1], &DnsClient::Other), None);
     }
 
     #[test]
@@ -308,7 +308,7 @@ mod tests {
         let mut table = table(&[(1, "app")]);
         table.put_aliases(AliasKind::Short, aliases(1, 1, "Db"));
 
-        assert_eq!(table.resolve("db.app", &Client::Other), None);
+        assert_eq!(table.resolve("db.app", &DnsClient::Other), None);
         table.put_endpoint(endpoint(1, 1, "pg-1", "10.0.1.2/24"));
         table.put_endpoint(endpoint(2, 1, "pg-2", "10.0.1.3/24"));
         table.put_aliases(AliasKind::Short, aliases(2, 1, "db"));
@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(resolved(&table, "db.app"), ["10.0.1.3"]);
         table.remove_endpoint(EndpointId(2));
 
-        assert_eq!(table.resolve("db.app", &Client::Other), None);
+        assert_eq!(table.resolve("db.app", &DnsClient::Other), None);
         assert_eq!(resolved(&table, "pg-1.app").len(), 1);
     }
 
@@ -333,7 +333,7 @@ mod tests {
 
         assert_eq!(resolved(&table, &format!("{long}.app")), ["10.0.1.2"]);
         assert_eq!(resolved(&table, "api"), ["10.0.1.2"]);
-        assert_eq!(table.resolve("www", &Client::Other), None);
+        assert_eq!(table.resolve("www", &DnsClient::Other), None);
     }
 
     #[test]
@@ -343,8 +343,8 @@ mod tests {
         table.put_endpoint(endpoint(2, 2, "db", "10.0.2.2/24"));
         // A network whose record has not arrived.
         table.put_endpoint(endpoint(3, 3, "db", "10.0.3.2/24"));
-        let in_shop = Client::Container([TWO].into());
-        let outside = Client::Container(BTreeSet::new());
+        let in_shop = DnsClient::Container([TWO].into());
+        let outside = DnsClient::Container(BTreeSet::new());
 
         let shop: IpAddr = "10.0.2.2".parse().unwrap();
         assert_eq!(table.resolve("db", &in_shop), Some(vec![shop]));
@@ -361,11 +361,11 @@ mod tests {
         let mut table = table(&[(1, "app")]);
         table.put_endpoint(endpoint(1, 1, "proxy", "10.0.1.2/24"));
         table.put_aliases(AliasKind::Short, aliases(1, 1, "auth.example.com"));
-        let resolve = |client: &Client| table.resolve("auth.example.com", client);
+        let resolve = |client: &DnsClient| table.resolve("auth.example.com", client);
 
-        assert_eq!(resolve(&Client::Other), None);
-        assert_eq!(resolve(&Client::Container([TWO].into())), None);
-        assert!(resolve(&Client::Container([ONE].into())).is_some());
+        assert_eq!(resolve(&DnsClient::Other), None);
+        assert_eq!(resolve(&DnsClient::Container([TWO].into())), None);
+        assert!(resolve(&DnsClient::Container([ONE].into())).is_some());
         assert_eq!(resolved(&table, "auth.example.com.app"), ["10.0.1.2"]);
     }
 
@@ -374,11 +374,11 @@ mod tests {
         let mut table = table(&[(1, "app"), (2, "db")]);
         table.put_endpoint(endpoint(1, 1, "web", "10.0.1.2/24"));
 
-        assert_eq!(table.resolve("web.db", &Client::Other), None);
+        assert_eq!(table.resolve("web.db", &DnsClient::Other), None);
         table.remove_network(ONE);
         assert!(!table.has_network("app"));
-        assert_eq!(table.resolve("web.app", &Client::Other), None);
-        assert_eq!(table.resolve("web", &Client::Other), None);
+        assert_eq!(table.resolve("web.app", &DnsClient::Other), None);
+        assert_eq!(table.resolve("web", &DnsClient::Other), None);
     }
 
     fn table(networks: &[(u32, &str)]) -> NameTable {
@@ -420,7 +420,7 @@ mod tests {
 
     /// Resolves a name as the host does.
     fn resolved(table: &NameTable, name: &str) -> Vec<String> {
-        let found = table.resolve(name, &Client::Other).unwrap();
+        let found = table.resolve(name, &DnsClient::Other).unwrap();
         found.iter().map(IpAddr::to_string).collect()
     }
 }

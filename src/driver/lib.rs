@@ -33,10 +33,24 @@ pub use ipam::{
 pub use null::Null;
 pub use overlay::{Encryption, Overlay};
 pub use registry::{
-    DEFAULT_IPAM, DriverSource, Found, Kind, NOT_FOUND_FOR, NULL_IPAM, Notify, Origin, Registry,
-    RegistryError, SOURCE_DEADLINE, SourceError, Veto,
+    DEFAULT_IPAM, DriverSource, NOT_FOUND_FOR, NULL_IPAM, Notify, Origin, Registry, RegistryError,
+    RegistryKind, SOURCE_DEADLINE, SourceError, SourceLookup, Veto,
 };
 pub use remote::{Plugins, Remote, RemoteIpam};
-pub use view::{DataplaneHealth, DataplaneView, DataplaneWarning, EncryptionView, Reconciled, Why};
+pub use view::{
+    DataplaneHealth, DataplaneView, DataplaneWarning, EncryptionView, ReconcileCause, Reconciled,
+};
 
-pub use crate::plugin::{Health as PluginHealth, Listed as PluginListed, Origin as PluginOrigin};
+pub use crate::plugin::{PluginHealth, PluginListed, PluginOrigin};
+
+/// Former name of [`SourceLookup`].
+#[deprecated(note = "renamed to `SourceLookup`")]
+pub type Found = SourceLookup;
+
+/// Former name of [`RegistryKind`].
+#[deprecated(note = "renamed to `RegistryKind`")]
+pub type Kind = RegistryKind;
+
+/// Former name of [`ReconcileCause`].
+#[deprecated(note = "renamed to `ReconcileCause`")]
+pub type Why = ReconcileCause;

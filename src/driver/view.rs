@@ -83,14 +83,14 @@ pub struct Reconciled {
     /// Its duration.
     pub took: Duration,
     /// Its cause.
-    pub why: Why,
+    pub why: ReconcileCause,
     /// The number of executed steps, or the error.
     pub outcome: Result<usize, String>,
 }
 
 /// The cause of a reconciliation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why {
+pub enum ReconcileCause {
     /// An endpoint of this node joined.
     Join,
     /// An endpoint of this node left.
@@ -109,7 +109,7 @@ pub enum Why {
     Removal,
 }
 
-impl Why {
+impl ReconcileCause {
     /// Returns the name of the cause.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-use super::{Capability, Getter, Plugin};
+use super::{Getter, Plugin, PluginCapability};
 
 /// Activated plugins with a capability, in the order of their activation. If a plugin is activated several times before
 /// it is read, it is returned once.
@@ -10,12 +10,12 @@ use super::{Capability, Getter, Plugin};
 pub struct Activations {
     getter: Getter,
     changed: watch::Receiver<u64>,
-    capability: Capability,
+    capability: PluginCapability,
     delivered: u64,
 }
 
 impl Activations {
-    pub(super) fn new(getter: Getter, capability: Capability) -> Self {
+    pub(super) fn new(getter: Getter, capability: PluginCapability) -> Self {
         Self {
             changed: getter.activated.subscribe(),
             getter,

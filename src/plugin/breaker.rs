@@ -17,11 +17,11 @@ pub(super) const LEFT_ALONE: Duration = Duration::from_secs(5);
 /// The recent results of calls to one plugin. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Breaker {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<BreakerState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BreakerState {
     /// Number of consecutive timeouts.
     late: u32,
     /// When the next call may be sent, if there were too many timeouts.
@@ -51,11 +51,11 @@ impl Breaker {
             state.late = state.late.saturating_add(1);
             state.next = Some(now + LEFT_ALONE);
         } else {
-            *state = State::default();
+            *state = BreakerState::default();
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, BreakerState> {
         // No code panics while it changes the state, so the state of a poisoned lock is valid.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -32,7 +32,7 @@ const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// The address of a plugin.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Address {
+pub enum PluginAddress {
     /// A Unix socket.
     Unix(PathBuf),
     /// A host and port, without encryption.
@@ -41,7 +41,7 @@ pub enum Address {
     Tls(String, Box<TlsFiles>),
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for PluginAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
@@ -58,7 +58,7 @@ pub enum CallError {
     #[error("cannot connect to {address}: {source}")]
     Unreachable {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The error of the operating system.
         source: io::Error,
     },
@@ -66,7 +66,7 @@ pub enum CallError {
     #[error("{address} did not respond to {method} within {deadline:?}")]
     Deadline {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The called method.
         method: String,
         /// The time limit.
@@ -76,7 +76,7 @@ pub enum CallError {
     #[error("{address} does not implement {method}")]
     NotImplemented {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The called method.
         method: String,
     },
@@ -92,7 +92,7 @@ pub enum CallError {
     #[error("the response of {address} to {method} is longer than {ANSWER_MAX} bytes")]
     TooLarge {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The called method.
         method: String,
     },
@@ -100,7 +100,7 @@ pub enum CallError {
     #[error("invalid response of {address} to {method}: {source}")]
     Malformed {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The called method.
         method: String,
         /// The parser's error.
@@ -110,7 +110,7 @@ pub enum CallError {
     #[error("the connection to {address} broke during {method}: {reason}")]
     Broken {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The called method.
         method: String,
         /// The reason.
@@ -121,7 +121,7 @@ pub enum CallError {
     #[error("TLS error with {address}: {reason}")]
     Untrusted {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The reason.
         reason: String,
     },
@@ -131,7 +131,7 @@ pub enum CallError {
     )]
     LeftAlone {
         /// The address.
-        address: Address,
+        address: PluginAddress,
         /// The method.
         method: String,
         /// The time until the next call is permitted.
@@ -169,7 +169,7 @@ impl CallError {
 
 /// Identifies a Unix socket, to detect that a restarted plugin has replaced it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Mark {
+pub struct SocketIdentity {
     device: u64,
     inode: u64,
     /// The creation time, because inode numbers are reused.
@@ -179,14 +179,14 @@ pub struct Mark {
 /// A client for one plugin.
 #[derive(Clone, Debug)]
 pub struct Client {
-    address: Address,
+    address: PluginAddress,
     deadline: Duration,
     breaker: Breaker,
 }
 
 impl Client {
     /// Creates a client with a time limit for each call. Does not connect yet.
-    pub fn new(address: Address, deadline: Duration) -> Self {
+    pub fn new(address: PluginAddress, deadline: Duration) -> Self {
         Self {
             address,
             deadline,
@@ -195,12 +195,12 @@ impl Client {
     }
 
     /// Returns the identity of the socket, or `None` for TCP and missing sockets.
-    pub async fn mark(&self) -> Option<Mark> {
-        let Address::Unix(path) = &self.address else {
+    pub async fn mark(&self) -> Option<SocketIdentity> {
+        let PluginAddress::Unix(path) = &self.address else {
             return None;
         };
         let found = tokio::fs::metadata(path).await.ok()?;
-        Some(Mark {
+        Some(SocketIdentity {
             device: found.dev(),
             inode: found.ino(),
             made: found.modified().ok(),
@@ -217,7 +217,7 @@ impl Client {
     }
 
     /// Returns the address of the plugin.
-    pub fn address(&self) -> &Address {
+    pub fn address(&self) -> &PluginAddress {
         &self.address
     }
 
@@ -330,15 +330,15 @@ impl Client {
         let broken = |error: hyper::Error| self.broken(method, &error);
         let answer = async {
             let response = match &self.address {
-                Address::Unix(path) => {
+                PluginAddress::Unix(path) => {
                     let stream = UnixStream::connect(path).await.map_err(unreachable)?;
                     ResponseStream::request(stream, request).await
                 }
-                Address::Tcp(authority) => {
+                PluginAddress::Tcp(authority) => {
                     let stream = TcpStream::connect(authority).await.map_err(unreachable)?;
                     ResponseStream::request(stream, request).await
                 }
-                Address::Tls(authority, files) => {
+                PluginAddress::Tls(authority, files) => {
                     let stream = TcpStream::connect(authority).await.map_err(unreachable)?;
                     let stream = tls::connect(stream, authority, files).await;
                     let stream = stream.map_err(|error| CallError::Untrusted {

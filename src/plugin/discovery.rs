@@ -10,7 +10,7 @@ use std::{
 use serde::Deserialize;
 use tokio::fs;
 
-use super::{client::Address, tls::TlsFiles};
+use super::{client::PluginAddress, tls::TlsFiles};
 
 /// Maximum size of a spec file in bytes.
 const SPEC_MAX: u64 = 64 * 1024;
@@ -104,7 +104,7 @@ struct JsonSpec {
 pub(super) async fn find(
     directories: &Directories,
     name: &str,
-) -> Result<Option<Address>, DiscoveryError> {
+) -> Result<Option<PluginAddress>, DiscoveryError> {
     if !is_file_name(name) {
         return Ok(None);
     }
@@ -113,7 +113,7 @@ pub(super) async fn find(
             .await
             .is_ok_and(|found| found.file_type().is_socket())
         {
-            return Ok(Some(Address::Unix(path)));
+            return Ok(Some(PluginAddress::Unix(path)));
         }
     }
     for directory in &directories.specs {
@@ -211,15 +211,15 @@ async fn read_spec(path: &Path) -> Result<Option<String>, DiscoveryError> {
     Ok(Some(text.into_owned()))
 }
 
-fn parse_address(path: &Path, text: &str) -> Result<Address, DiscoveryError> {
+fn parse_address(path: &Path, text: &str) -> Result<PluginAddress, DiscoveryError> {
     let address = text.trim();
     let (scheme, rest) = address.split_once("://").unwrap_or_default();
     // The engine ignores the path of a URL, too.
     let host = rest.split('/').next().unwrap_or_default();
     match scheme.to_ascii_lowercase().as_str() {
-        "unix" if rest.starts_with('/') => Ok(Address::Unix(rest.into())),
-        "tcp" | "http" if !host.is_empty() => Ok(Address::Tcp(with_port(host, 80))),
-        "https" if !host.is_empty() => Ok(Address::Tls(with_port(host, 443), Box::default())),
+        "unix" if rest.starts_with('/') => Ok(PluginAddress::Unix(rest.into())),
+        "tcp" | "http" if !host.is_empty() => Ok(PluginAddress::Tcp(with_port(host, 80))),
+        "https" if !host.is_empty() => Ok(PluginAddress::Tls(with_port(host, 443), Box::default())),
         _ => Err(DiscoveryError::UnknownProtocol {
             path: path.to_owned(),
             address: address.to_owned(),
@@ -237,7 +237,7 @@ fn with_port(host: &str, default: u16) -> String {
     }
 }
 
-fn parse_json(path: &Path, text: &str) -> Result<Address, DiscoveryError> {
+fn parse_json(path: &Path, text: &str) -> Result<PluginAddress, DiscoveryError> {
     let spec: JsonSpec =
         serde_json::from_str(text).map_err(|source| DiscoveryError::Malformed {
             path: path.to_owned(),
@@ -252,13 +252,13 @@ fn parse_json(path: &Path, text: &str) -> Result<Address, DiscoveryError> {
         expected,
     };
     match address {
-        Address::Tcp(_) if tls.ca.is_none() && !tls.skip_verify => Err(refused(
+        PluginAddress::Tcp(_) if tls.ca.is_none() && !tls.skip_verify => Err(refused(
             "must contain CAFile to verify the plugin, or InsecureSkipVerify",
         )),
-        Address::Tcp(authority) | Address::Tls(authority, _) => {
-            Ok(Address::Tls(authority, Box::new(tls)))
+        PluginAddress::Tcp(authority) | PluginAddress::Tls(authority, _) => {
+            Ok(PluginAddress::Tls(authority, Box::new(tls)))
         }
-        Address::Unix(_) => Err(refused(
+        PluginAddress::Unix(_) => Err(refused(
             "requires an Addr of the form tcp://HOST:PORT or https://HOST:PORT",
         )),
     }

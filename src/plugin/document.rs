@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time::timeout};
 
 use super::{
-    client::{ANSWER_MAX, Address, CallError, Client, error_text},
+    client::{ANSWER_MAX, CallError, Client, PluginAddress, error_text},
     response::ResponseStream,
 };
 
@@ -40,8 +40,10 @@ impl Client {
         let request = self.request(Method::GET, path, Bytes::new())?;
         let opened = async {
             let stream = match self.address() {
-                Address::Unix(socket) => UnixStream::connect(socket).await,
-                Address::Tcp(_) | Address::Tls(..) => Err(io::ErrorKind::Unsupported.into()),
+                PluginAddress::Unix(socket) => UnixStream::connect(socket).await,
+                PluginAddress::Tcp(_) | PluginAddress::Tls(..) => {
+                    Err(io::ErrorKind::Unsupported.into())
+                }
             };
             let stream = stream.map_err(|source| CallError::Unreachable {
                 address: self.address().clone(),
@@ -166,7 +168,7 @@ mod tests {
                 stream.write_all(part.as_bytes()).await.unwrap();
             }
         });
-        let client = Client::new(Address::Unix(path), Duration::from_secs(10));
+        let client = Client::new(PluginAddress::Unix(path), Duration::from_secs(10));
 
         let mut lines = client.lines("/events").await.unwrap();
 

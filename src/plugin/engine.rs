@@ -5,8 +5,8 @@ use std::{io, path::PathBuf};
 use serde::Deserialize;
 
 use super::{
-    Config, GetError, Origin, Plugin,
-    client::{Address, CallError, Client},
+    GetError, GetterConfig, Plugin, PluginOrigin,
+    client::{CallError, Client, PluginAddress},
 };
 
 /// Cannot get the list of managed plugins. The engine must be started or repaired.
@@ -16,7 +16,7 @@ pub struct EngineError(#[from] CallError);
 
 /// A managed plugin in the engine's API.
 #[derive(Deserialize, Debug)]
-pub(super) struct Managed {
+pub(super) struct ManagedPlugin {
     #[serde(rename = "Id")]
     pub(super) id: String,
     /// The name with its tag, for example `vieux/sshfs:latest`.
@@ -31,21 +31,21 @@ pub(super) struct Managed {
 #[derive(Deserialize, Debug)]
 struct ManagedConfig {
     #[serde(rename = "Interface")]
-    interface: Interface,
+    interface: ManagedInterface,
 }
 
 #[derive(Deserialize, Debug)]
-struct Interface {
+struct ManagedInterface {
     #[serde(rename = "Types", default)]
     types: Option<Vec<String>>,
     #[serde(rename = "Socket", default)]
     socket: String,
 }
 
-impl Managed {
+impl ManagedPlugin {
     /// Returns the plugin with its client. The engine creates its socket in a directory that is named by the plugin's
     /// id.
-    pub(super) fn plugin(&self, config: &Config) -> Plugin {
+    pub(super) fn plugin(&self, config: &GetterConfig) -> Plugin {
         let interface = &self.config.interface;
         let socket: PathBuf = config
             .directories
@@ -54,8 +54,8 @@ impl Managed {
             .join(&interface.socket);
         Plugin {
             name: self.name.clone(),
-            origin: Origin::Managed(self.id.clone()),
-            client: Client::new(Address::Unix(socket), config.timings.call),
+            origin: PluginOrigin::Managed(self.id.clone()),
+            client: Client::new(PluginAddress::Unix(socket), config.timings.call),
             capabilities: interface.types.iter().flatten().cloned().collect(),
             mark: None,
         }
@@ -63,11 +63,14 @@ impl Managed {
 }
 
 /// Returns the engine's plugins. The list is empty if there is no engine.
-pub(super) async fn list(config: &Config) -> Result<Vec<Managed>, EngineError> {
+pub(super) async fn list(config: &GetterConfig) -> Result<Vec<ManagedPlugin>, EngineError> {
     let Some(socket) = &config.engine else {
         return Ok(Vec::new());
     };
-    let client = Client::new(Address::Unix(socket.clone()), config.timings.handshake);
+    let client = Client::new(
+        PluginAddress::Unix(socket.clone()),
+        config.timings.handshake,
+    );
     match client.get("/plugins").await {
         Ok(listed) => Ok(listed),
         Err(CallError::Unreachable { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -79,9 +82,9 @@ pub(super) async fn list(config: &Config) -> Result<Vec<Managed>, EngineError> {
 
 /// Finds a plugin by its complete id, else by name, else by a unique prefix of its id, as in libnetwork.
 pub(super) fn resolve<'a>(
-    listed: &'a [Managed],
+    listed: &'a [ManagedPlugin],
     name: &str,
-) -> Result<Option<&'a Managed>, GetError> {
+) -> Result<Option<&'a ManagedPlugin>, GetError> {
     let full = normalised(name);
     let exact = listed
         .iter()

@@ -30,7 +30,7 @@ use tokio::{
 };
 
 pub use activations::Activations;
-pub use client::{Address, CallError, Client, Mark};
+pub use client::{CallError, Client, PluginAddress, SocketIdentity};
 pub use discovery::{Directories, DiscoveryError};
 pub use document::Lines;
 pub use engine::EngineError;
@@ -39,9 +39,9 @@ pub use tls::TlsFiles;
 
 /// A plugin type or protocol that a caller needs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Capability(&'static str);
+pub struct PluginCapability(&'static str);
 
-impl Capability {
+impl PluginCapability {
     /// Network driver: libnetwork's remote driver protocol.
     pub const NETWORK_DRIVER: Self = Self("NetworkDriver");
     /// Network driver that also exchanges table entries with other nodes, see `docs/drivers.md`.
@@ -69,7 +69,7 @@ impl Capability {
 /// There is no mode to decrease the number: [`Getter::release`] needs no lookup, so that it also works while the engine
 /// is down or after the plugin was disabled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mode {
+pub enum LookupMode {
     /// The number does not change.
     Lookup,
     /// Adds a user.
@@ -78,7 +78,7 @@ pub enum Mode {
 
 /// The type of a plugin.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Origin {
+pub enum PluginOrigin {
     /// A managed plugin with this id (v2).
     Managed(String),
     /// A plugin with a socket or spec file (v1).
@@ -91,23 +91,23 @@ pub struct Plugin {
     /// The name under which it was found. The name of a managed plugin includes its tag.
     pub name: String,
     /// Its type.
-    pub origin: Origin,
+    pub origin: PluginOrigin,
     /// The client for calls.
     pub client: Client,
     capabilities: BTreeSet<String>,
-    mark: Option<Mark>,
+    mark: Option<SocketIdentity>,
 }
 
 impl Plugin {
     /// Returns whether the plugin has a capability.
-    pub fn can(&self, capability: Capability) -> bool {
+    pub fn can(&self, capability: PluginCapability) -> bool {
         match self.origin {
-            Origin::Managed(_) => {
+            PluginOrigin::Managed(_) => {
                 let name = capability.managed();
                 let mut all = self.capabilities.iter();
                 all.any(|found| found.eq_ignore_ascii_case(&name))
             }
-            Origin::Legacy => self.capabilities.contains(capability.as_str()),
+            PluginOrigin::Legacy => self.capabilities.contains(capability.as_str()),
         }
     }
 
@@ -124,15 +124,15 @@ impl Plugin {
 
 /// A plugin in a list, with its state.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Listed {
+pub struct PluginListed {
     /// The name for lookups.
     pub name: String,
     /// Its type.
-    pub origin: Origin,
+    pub origin: PluginOrigin,
     /// Its address, or `None` if its file cannot be read.
     pub address: Option<String>,
     /// Its state.
-    pub state: Health,
+    pub state: PluginHealth,
     /// The names of its capabilities, as reported by the plugin.
     pub capabilities: BTreeSet<String>,
     /// The number of users on this node. `None` for a v1 plugin.
@@ -141,7 +141,7 @@ pub struct Listed {
 
 /// The state of a plugin.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Health {
+pub enum PluginHealth {
     /// Available.
     Enabled,
     /// Disabled in the engine.
@@ -150,8 +150,8 @@ pub enum Health {
     Broken(String),
 }
 
-impl Listed {
-    fn of(plugin: Plugin, state: Health) -> Self {
+impl PluginListed {
+    fn of(plugin: Plugin, state: PluginHealth) -> Self {
         Self {
             name: plugin.name,
             origin: plugin.origin,
@@ -178,7 +178,7 @@ pub enum GetError {
         /// The name of the plugin.
         name: String,
         /// The capability.
-        capability: Capability,
+        capability: PluginCapability,
     },
     /// The plugin is disabled in the engine.
     #[error("plugin {0:?} is disabled: run `docker plugin enable {0}`")]
@@ -202,7 +202,7 @@ pub enum GetError {
 
 /// Time limits of the getter.
 #[derive(Clone, Copy, Debug)]
-pub struct Timings {
+pub struct GetterTimings {
     /// For one call, from connecting to the last byte of the response.
     pub call: Duration,
     /// For one attempt to activate a plugin, and for one request to the engine.
@@ -215,7 +215,7 @@ pub struct Timings {
     pub remember_failure: Duration,
 }
 
-impl Default for Timings {
+impl Default for GetterTimings {
     /// The delays of Docker (1, 2, 4 and 8 s), and deadlines that Docker does not have.
     fn default() -> Self {
         Self {
@@ -230,7 +230,7 @@ impl Default for Timings {
 
 /// Configuration of the getter.
 #[derive(Clone, Debug, Default)]
-pub struct Config {
+pub struct GetterConfig {
     /// The engine's socket, or `None` to ignore managed plugins. If the socket does not exist, there is no engine.
     pub engine: Option<PathBuf>,
     /// The directories of v1 plugins.
@@ -238,33 +238,33 @@ pub struct Config {
     /// Names to ignore, for example the plugin of this program.
     pub ignored: BTreeSet<String>,
     /// The time limits.
-    pub timings: Timings,
+    pub timings: GetterTimings,
 }
 
 /// Finds plugins and caches activated ones. Clones share the cache.
 #[derive(Clone, Debug)]
 pub struct Getter {
-    config: Arc<Config>,
-    state: Arc<Mutex<State>>,
+    config: Arc<GetterConfig>,
+    state: Arc<Mutex<GetterCache>>,
     activated: Arc<watch::Sender<u64>>,
 }
 
 /// The cache. Each map has at most one entry for each plugin on the host, or [`FAILURES_MAX`] entries.
 #[derive(Default, Debug)]
-struct State {
+struct GetterCache {
     /// Activated plugins by name, with the sequence number of the activation.
     active: BTreeMap<String, (u64, Plugin)>,
     activations: u64,
-    failures: BTreeMap<String, Failure>,
+    failures: BTreeMap<String, ActivationFailure>,
     /// Number of users of managed plugins by id.
     users: BTreeMap<String, u32>,
 }
 
 /// A failed activation. It is cached until a time, and only while the socket is the same.
 #[derive(Clone, Debug)]
-struct Failure {
+struct ActivationFailure {
     until: Instant,
-    mark: Option<Mark>,
+    mark: Option<SocketIdentity>,
     error: GetError,
 }
 
@@ -279,7 +279,7 @@ struct Activation {
 
 impl Getter {
     /// Creates a getter. Does not search yet.
-    pub fn new(config: Config) -> Self {
+    pub fn new(config: GetterConfig) -> Self {
         Self {
             config: Arc::new(config),
             state: Arc::default(),
@@ -291,8 +291,8 @@ impl Getter {
     pub async fn get(
         &self,
         name: &str,
-        capability: Capability,
-        mode: Mode,
+        capability: PluginCapability,
+        mode: LookupMode,
     ) -> Result<Plugin, GetError> {
         if name.is_empty() || self.config.ignored.contains(name) {
             return Err(GetError::NotFound(name.to_owned()));
@@ -308,7 +308,7 @@ impl Getter {
 
     /// Returns all plugins with the capability: enabled managed ones, then v1 plugins. Plugins that do not respond are
     /// skipped without retries.
-    pub async fn all(&self, capability: Capability) -> Result<Vec<Plugin>, GetError> {
+    pub async fn all(&self, capability: PluginCapability) -> Result<Vec<Plugin>, GetError> {
         let listed = engine::list(&self.config).await.map_err(Arc::new)?;
         let mut found: Vec<Plugin> = listed
             .iter()
@@ -339,19 +339,19 @@ impl Getter {
 
     /// Returns all plugins with their states, regardless of their capabilities. There are no retries for plugins that
     /// do not respond.
-    pub async fn list(&self) -> Result<Vec<Listed>, GetError> {
+    pub async fn list(&self) -> Result<Vec<PluginListed>, GetError> {
         let managed = engine::list(&self.config).await.map_err(Arc::new)?;
-        let mut found: Vec<Listed> = managed
+        let mut found: Vec<PluginListed> = managed
             .iter()
             .map(|managed| {
                 let state = if managed.is_enabled {
-                    Health::Enabled
+                    PluginHealth::Enabled
                 } else {
-                    Health::Disabled
+                    PluginHealth::Disabled
                 };
                 let users = Some(self.users(&managed.id));
-                let listed = Listed::of(managed.plugin(&self.config), state);
-                Listed { users, ..listed }
+                let listed = PluginListed::of(managed.plugin(&self.config), state);
+                PluginListed { users, ..listed }
             })
             .collect();
         for name in discovery::scan(&self.config.directories).await {
@@ -368,12 +368,12 @@ impl Getter {
     }
 
     /// Returns the state of a v1 plugin, or `None` if it no longer exists.
-    async fn describe(&self, name: String) -> Option<Listed> {
-        let broken = |name, address: Option<&Address>, reason: String| Listed {
+    async fn describe(&self, name: String) -> Option<PluginListed> {
+        let broken = |name, address: Option<&PluginAddress>, reason: String| PluginListed {
             name,
-            origin: Origin::Legacy,
+            origin: PluginOrigin::Legacy,
             address: address.map(ToString::to_string),
-            state: Health::Broken(reason),
+            state: PluginHealth::Broken(reason),
             capabilities: BTreeSet::new(),
             users: None,
         };
@@ -382,10 +382,10 @@ impl Getter {
             Err(error) => return Some(broken(name, None, error.to_string())),
         };
         if let Some(plugin) = self.cached(&name, &address).await {
-            return Some(Listed::of(plugin, Health::Enabled));
+            return Some(PluginListed::of(plugin, PluginHealth::Enabled));
         }
         match self.activate(&name, address.clone()).await {
-            Ok(plugin) => Some(Listed::of(plugin, Health::Enabled)),
+            Ok(plugin) => Some(PluginListed::of(plugin, PluginHealth::Enabled)),
             Err(error) => Some(broken(name, Some(&address), error.to_string())),
         }
     }
@@ -406,7 +406,7 @@ impl Getter {
     }
 
     /// Returns a subscription to activated plugins with a capability, starting with those that are already active.
-    pub fn activations(&self, capability: Capability) -> Activations {
+    pub fn activations(&self, capability: PluginCapability) -> Activations {
         Activations::new(self.clone(), capability)
     }
 
@@ -420,8 +420,8 @@ impl Getter {
         &self,
         plugin: Plugin,
         is_enabled: bool,
-        capability: Capability,
-        mode: Mode,
+        capability: PluginCapability,
+        mode: LookupMode,
     ) -> Result<Plugin, GetError> {
         if !plugin.can(capability) {
             let name = plugin.name;
@@ -430,14 +430,14 @@ impl Getter {
         if !is_enabled {
             return Err(GetError::Disabled(plugin.name));
         }
-        if let (Origin::Managed(id), Mode::Acquire) = (&plugin.origin, mode) {
+        if let (PluginOrigin::Managed(id), LookupMode::Acquire) = (&plugin.origin, mode) {
             self.with_state(|state| *state.users.entry(id.clone()).or_default() += 1);
         }
         self.note_active(&plugin);
         Ok(plugin)
     }
 
-    async fn legacy(&self, name: &str, capability: Capability) -> Result<Plugin, GetError> {
+    async fn legacy(&self, name: &str, capability: PluginCapability) -> Result<Plugin, GetError> {
         let found = discovery::find(&self.config.directories, name)
             .await
             .map_err(Arc::new)?;
@@ -454,7 +454,7 @@ impl Getter {
     }
 
     /// Returns the cached plugin, unless its address has changed or it was restarted.
-    async fn cached(&self, name: &str, address: &Address) -> Option<Plugin> {
+    async fn cached(&self, name: &str, address: &PluginAddress) -> Option<Plugin> {
         let known =
             self.with_state(|state| state.active.get(name).map(|(_, plugin)| plugin.clone()))?;
         let is_there = known.client.address() == address && known.client.mark().await == known.mark;
@@ -465,7 +465,7 @@ impl Getter {
     async fn activate_with_retries(
         &self,
         name: &str,
-        address: Address,
+        address: PluginAddress,
     ) -> Result<Plugin, GetError> {
         let started = Instant::now();
         let timings = self.config.timings;
@@ -498,7 +498,7 @@ impl Getter {
             if state.failures.len() == FAILURES_MAX {
                 state.failures.clear();
             }
-            let failure = Failure {
+            let failure = ActivationFailure {
                 until: Instant::now() + timings.remember_failure,
                 mark,
                 error: error.clone(),
@@ -508,7 +508,7 @@ impl Getter {
         Err(error)
     }
 
-    async fn activate(&self, name: &str, address: Address) -> Result<Plugin, GetError> {
+    async fn activate(&self, name: &str, address: PluginAddress) -> Result<Plugin, GetError> {
         let timings = self.config.timings;
         let client = Client::new(address, timings.call);
         let mark = client.mark().await;
@@ -525,7 +525,7 @@ impl Getter {
             })?;
         let plugin = Plugin {
             name: name.to_owned(),
-            origin: Origin::Legacy,
+            origin: PluginOrigin::Legacy,
             client,
             capabilities: activation.implements.unwrap_or_default(),
             mark,
@@ -555,7 +555,7 @@ impl Getter {
     }
 
     /// Calls `act` with the locked state. `act` must not block.
-    fn with_state<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    fn with_state<T>(&self, act: impl FnOnce(&mut GetterCache) -> T) -> T {
         act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

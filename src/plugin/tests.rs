@@ -21,8 +21,8 @@ use tokio::{
 
 use super::*;
 
-const NETWORK: Capability = Capability::NETWORK_DRIVER;
-const IPAM: Capability = Capability::IPAM_DRIVER;
+const NETWORK: PluginCapability = PluginCapability::NETWORK_DRIVER;
+const IPAM: PluginCapability = PluginCapability::IPAM_DRIVER;
 
 #[tokio::test]
 async fn managed_plugin_is_found_and_its_users_are_counted() {
@@ -38,17 +38,23 @@ async fn managed_plugin_is_found_and_its_users_are_counted() {
     });
     let getter = host.getter();
 
-    let plugin = getter.get("mnet", NETWORK, Mode::Acquire).await.unwrap();
+    let plugin = getter
+        .get("mnet", NETWORK, LookupMode::Acquire)
+        .await
+        .unwrap();
     let answer: Value = plugin
         .client
         .call("NetworkDriver.GetCapabilities", &Value::Null)
         .await
         .unwrap();
 
-    assert_eq!(plugin.origin, Origin::Managed("ab12".into()));
+    assert_eq!(plugin.origin, PluginOrigin::Managed("ab12".into()));
     assert_eq!(answer["Scope"], "local");
     assert_eq!(getter.users("ab12"), 1);
-    getter.get("ab12", NETWORK, Mode::Lookup).await.unwrap();
+    getter
+        .get("ab12", NETWORK, LookupMode::Lookup)
+        .await
+        .unwrap();
     assert_eq!(getter.users("ab12"), 1);
     for _ in 0..2 {
         getter.release("ab12");
@@ -68,10 +74,13 @@ async fn unusable_managed_plugin_is_not_replaced_by_a_v1_plugin_with_the_same_na
     let getter = host.getter();
 
     let wrong_kind = getter
-        .get("other", NETWORK, Mode::Acquire)
+        .get("other", NETWORK, LookupMode::Acquire)
         .await
         .unwrap_err();
-    let disabled = getter.get("off", NETWORK, Mode::Acquire).await.unwrap_err();
+    let disabled = getter
+        .get("off", NETWORK, LookupMode::Acquire)
+        .await
+        .unwrap_err();
 
     assert!(
         matches!(wrong_kind, GetError::NotImplemented { .. }),
@@ -88,7 +97,7 @@ async fn failing_engine_is_an_error_but_a_missing_one_is_not() {
 
     let without_engine = host
         .getter()
-        .get("net", NETWORK, Mode::Lookup)
+        .get("net", NETWORK, LookupMode::Lookup)
         .await
         .unwrap();
     let _engine = host.serve("engine.sock", |_| {
@@ -96,11 +105,11 @@ async fn failing_engine_is_an_error_but_a_missing_one_is_not() {
     });
     let with_failing_engine = host
         .getter()
-        .get("net", NETWORK, Mode::Lookup)
+        .get("net", NETWORK, LookupMode::Lookup)
         .await
         .unwrap_err();
 
-    assert_eq!(without_engine.origin, Origin::Legacy);
+    assert_eq!(without_engine.origin, PluginOrigin::Legacy);
     assert_eq!(
         with_failing_engine.to_string(),
         "cannot get the plugins of the Docker engine: /plugins: broken"
@@ -117,14 +126,14 @@ async fn common_prefix_of_two_ids_is_ambiguous() {
 
     let error = host
         .getter()
-        .get("ab", NETWORK, Mode::Lookup)
+        .get("ab", NETWORK, LookupMode::Lookup)
         .await
         .unwrap_err();
 
     assert!(matches!(error, GetError::Ambiguous(_)), "{error}");
     assert_eq!(
         host.getter()
-            .get("ab3", NETWORK, Mode::Lookup)
+            .get("ab3", NETWORK, LookupMode::Lookup)
             .await
             .unwrap()
             .name,
@@ -171,7 +180,7 @@ async fn plugin_files_are_searched_in_the_documented_order() {
             .await
             .unwrap();
 
-        assert_eq!(found, Some(Address::Unix(host.path().join(place))));
+        assert_eq!(found, Some(PluginAddress::Unix(host.path().join(place))));
     }
 }
 
@@ -187,7 +196,7 @@ async fn spec_file_may_have_a_byte_order_mark_and_windows_line_ends() {
     for name in ["text", "json"] {
         let found = discovery::find(&host.config().directories, name).await;
 
-        assert_eq!(found.unwrap(), Some(Address::Unix("/socket".into())));
+        assert_eq!(found.unwrap(), Some(PluginAddress::Unix("/socket".into())));
     }
 }
 
@@ -233,7 +242,7 @@ async fn error_describes_an_invalid_spec_file() {
         ("nosuch", "not found"),
     ] {
         let error = getter
-            .get(name, NETWORK, Mode::Lookup)
+            .get(name, NETWORK, LookupMode::Lookup)
             .await
             .unwrap_err()
             .to_string();
@@ -248,8 +257,14 @@ async fn missing_capability_is_an_error() {
     let _plugin = host.plugin("run/net.sock", &["NetworkDriver", "weft.TableDriver/1.0"]);
     let getter = host.getter();
 
-    let error = getter.get("net", IPAM, Mode::Lookup).await.unwrap_err();
-    let plugin = getter.get("net", NETWORK, Mode::Lookup).await.unwrap();
+    let error = getter
+        .get("net", IPAM, LookupMode::Lookup)
+        .await
+        .unwrap_err();
+    let plugin = getter
+        .get("net", NETWORK, LookupMode::Lookup)
+        .await
+        .unwrap();
 
     assert_eq!(
         error.to_string(),
@@ -285,15 +300,21 @@ async fn tcp_plugin_is_activated_once() {
     });
     let getter = host.getter();
 
-    getter.get("net", NETWORK, Mode::Lookup).await.unwrap();
-    getter.get("net", NETWORK, Mode::Lookup).await.unwrap();
+    getter
+        .get("net", NETWORK, LookupMode::Lookup)
+        .await
+        .unwrap();
+    getter
+        .get("net", NETWORK, LookupMode::Lookup)
+        .await
+        .unwrap();
 
     assert_eq!(calls.load(Ordering::SeqCst), 1);
 }
 
 #[test]
 fn connection_is_retried_after_1_2_4_and_8_seconds() {
-    let timings = Timings::default();
+    let timings = GetterTimings::default();
 
     let waits: Vec<u64> = retries(timings.first_retry, timings.give_up)
         .map(|wait| wait.as_secs())
@@ -308,8 +329,14 @@ async fn failed_activation_is_cached_until_the_socket_is_replaced() {
     drop(UnixListener::bind(host.make_parent("run/net.sock")).unwrap());
     let getter = host.getter();
 
-    let first = getter.get("net", NETWORK, Mode::Lookup).await.unwrap_err();
-    let remembered = getter.get("net", NETWORK, Mode::Lookup).await.unwrap_err();
+    let first = getter
+        .get("net", NETWORK, LookupMode::Lookup)
+        .await
+        .unwrap_err();
+    let remembered = getter
+        .get("net", NETWORK, LookupMode::Lookup)
+        .await
+        .unwrap_err();
 
     assert!(
         matches!(&first, GetError::Activation { source, .. } if source.is_unreachable()),
@@ -318,7 +345,7 @@ async fn failed_activation_is_cached_until_the_socket_is_replaced() {
     assert_eq!(remembered.to_string(), first.to_string());
     fs::remove_file(host.path().join("run/net.sock")).unwrap();
     let _plugin = host.plugin("run/net.sock", &["NetworkDriver"]);
-    assert!(getter.get("net", NETWORK, Mode::Lookup).await.is_ok());
+    assert!(getter.get("net", NETWORK, LookupMode::Lookup).await.is_ok());
 }
 
 #[tokio::test]
@@ -330,14 +357,14 @@ async fn plugin_that_starts_late_is_found_by_a_retry() {
     config.timings.give_up = Duration::from_secs(60);
     let getter = Getter::new(config);
 
-    let (got, _server) = tokio::join!(getter.get("net", NETWORK, Mode::Lookup), async {
+    let (got, _server) = tokio::join!(getter.get("net", NETWORK, LookupMode::Lookup), async {
         fs::remove_file(&path).unwrap();
         host.plugin("run/net.sock", &["NetworkDriver"])
     });
 
     // If the lookup happened while the socket did not exist, the result is "not found", and the next call succeeds.
     let found = match got {
-        Err(GetError::NotFound(_)) => getter.get("net", NETWORK, Mode::Lookup).await,
+        Err(GetError::NotFound(_)) => getter.get("net", NETWORK, LookupMode::Lookup).await,
         other => other,
     };
     assert!(found.is_ok(), "{found:?}");
@@ -351,7 +378,7 @@ async fn activation_without_response_times_out() {
     config.timings.handshake = Duration::from_millis(20);
 
     let error = Getter::new(config)
-        .get("net", NETWORK, Mode::Lookup)
+        .get("net", NETWORK, LookupMode::Lookup)
         .await
         .unwrap_err();
 
@@ -371,7 +398,10 @@ async fn subscribers_receive_earlier_and_later_activations() {
     let mut early = getter.activations(NETWORK);
 
     for (name, capability) in [("first", NETWORK), ("other", IPAM), ("second", NETWORK)] {
-        getter.get(name, capability, Mode::Lookup).await.unwrap();
+        getter
+            .get(name, capability, LookupMode::Lookup)
+            .await
+            .unwrap();
     }
     let mut late = getter.activations(NETWORK);
 
@@ -419,7 +449,7 @@ async fn response_errors_are_detected_by_status_error_field_and_length() {
         _ => (404, "404 page not found".into()),
     });
     let client = Client::new(
-        Address::Unix(host.path().join("run/net.sock")),
+        PluginAddress::Unix(host.path().join("run/net.sock")),
         Duration::from_secs(10),
     );
     let error = async |method: &str| client.call::<Value>(method, &json!({})).await.unwrap_err();
@@ -461,18 +491,18 @@ impl Host {
         self.0.path()
     }
 
-    fn config(&self) -> Config {
-        Config {
+    fn config(&self) -> GetterConfig {
+        GetterConfig {
             engine: Some(self.path().join("engine.sock")),
             directories: Directories {
                 sockets: self.path().join("run"),
                 specs: vec![self.path().join("etc"), self.path().join("lib")],
             },
             ignored: BTreeSet::from(["weft".to_owned()]),
-            timings: Timings {
+            timings: GetterTimings {
                 first_retry: Duration::from_millis(1),
                 give_up: Duration::from_millis(7),
-                ..Timings::default()
+                ..GetterTimings::default()
             },
         }
     }

@@ -65,15 +65,15 @@ use self::{
     disk::RaftDisk,
     election::{Elections, FailedLeader},
     leadership_transfer::LeadershipTransfer,
-    log_store::LogStore,
+    log_store::RaftLogStore,
     peer_logs::{LogComparison, PeerLogs},
     propose::Proposals,
     state_machine::{AllocatorMachine, SharedState},
-    voters::Voters,
+    voters::VoterService,
     wire::{ProposeReply, RaftMessage, RaftReply},
 };
 use crate::core::{
-    allocator::{Action, Allocator, Command, Outcome},
+    allocator::{Action, ActionResult, Allocator, Proposal},
     model::NodeId,
 };
 
@@ -91,7 +91,7 @@ struct Inner {
     proposals: Proposals,
     elections: Arc<Elections>,
     transfer: Arc<LeadershipTransfer>,
-    voters: Voters,
+    voters: VoterService,
     log: Arc<LogComparison>,
     peer_logs: PeerLogs,
     tasks: TaskTracker,
@@ -124,7 +124,7 @@ impl Raft {
         let (machine, shared) = AllocatorMachine::load(&store, disk.clone())?;
         let peer_logs = PeerLogs::load(&store)?;
         let network = RaftClientFactory::new(transport.clone(), &peer_logs);
-        let log = LogStore::new(node.0, disk.clone(), machine.snapshot_end(), &peer_logs);
+        let log = RaftLogStore::new(node.0, disk.clone(), machine.snapshot_end(), &peer_logs);
         let raft = openraft::Raft::new(node.0, open_config, network, log, machine)
             .await
             .map_err(|fatal| RaftError::Log(fatal.to_string()))?;
@@ -170,7 +170,7 @@ impl Raft {
             rng,
         );
         let transfer_requested = Arc::clone(&transfer.requested);
-        let voters = Voters::start(&context, config.voters, transfer_requested, &tasks);
+        let voters = VoterService::start(&context, config.voters, transfer_requested, &tasks);
         let inner = Arc::new(Inner {
             context,
             proposals,
@@ -238,7 +238,7 @@ impl Raft {
 
     /// Proposes an action and waits until the leader has applied it. Works on every node; the timeout is
     /// [`propose`](RaftTimings::propose).
-    pub async fn propose(&self, action: Action) -> Result<Outcome, ProposeError> {
+    pub async fn propose(&self, action: Action) -> Result<ActionResult, ProposeError> {
         self.inner.proposals.propose(action).await
     }
 
@@ -289,7 +289,7 @@ impl Raft {
 
     /// Handles a proposal that another node forwarded.
     pub async fn handle_propose(&self, from: NodeId, request: Bytes) -> Bytes {
-        let reply = match wire::decode::<Command>(&request) {
+        let reply = match wire::decode::<Proposal>(&request) {
             Ok(command) => self.inner.proposals.handle_forwarded(from, command).await,
             Err(error) => ProposeReply::Malformed(error.to_string()),
         };

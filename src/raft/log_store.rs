@@ -38,7 +38,7 @@ const BATCH_BYTES: usize = 1024 * 1024;
 
 /// The log and the vote. Writes of both are on disk before they are acknowledged.
 #[derive(Clone, Debug)]
-pub(super) struct LogStore {
+pub(super) struct RaftLogStore {
     node: u64,
     disk: RaftDisk,
     /// The last entry in the snapshot on disk.
@@ -116,7 +116,7 @@ pub(super) fn repair_gap(store: &Store) -> Result<(), StoreError> {
     })
 }
 
-impl LogStore {
+impl RaftLogStore {
     /// `snapshot_end` is the last entry in the snapshot on disk, see [`Self::purge`].
     pub(super) fn new(
         node: u64,
@@ -175,7 +175,7 @@ fn decode(bytes: &[u8]) -> Result<Entry, StorageFault> {
     Ok(codec::decode::<WireEntry>(bytes)?.into())
 }
 
-impl RaftLogReader<RaftTypes> for LogStore {
+impl RaftLogReader<RaftTypes> for RaftLogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -196,7 +196,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
     }
 }
 
-impl RaftLogStorage<RaftTypes> for LogStore {
+impl RaftLogStorage<RaftTypes> for RaftLogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {

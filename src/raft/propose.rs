@@ -19,7 +19,7 @@ use super::{
     wire::{self, ProposeReply},
 };
 use crate::core::{
-    allocator::{Action, AllocatorError, Command, Outcome},
+    allocator::{Action, ActionResult, AllocatorError, Proposal},
     model::{Hlc, NodeId, UnixMillis},
 };
 
@@ -100,11 +100,11 @@ impl Proposals {
         *self.versions.lock().unwrap_or_else(PoisonError::into_inner) = versions;
     }
 
-    fn command(&self, action: Action) -> Command {
+    fn command(&self, action: Action) -> Proposal {
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
         // The node id is one half, so that equal seeds on two nodes cause no equal request ids.
         let request = (u128::from(self.context.node.0) << 64) | u128::from(rng.random::<u64>());
-        Command {
+        Proposal {
             at: Hlc::default().tick((self.clock)()),
             request,
             action,
@@ -112,7 +112,7 @@ impl Proposals {
     }
 
     /// Proposes an action and waits until the leader has applied it.
-    pub(super) async fn propose(&self, action: Action) -> Result<Outcome, ProposeError> {
+    pub(super) async fn propose(&self, action: Action) -> Result<ActionResult, ProposeError> {
         let command = self.command(action);
         let deadline = Instant::now() + self.context.timings.propose;
         let mut hint = None;
@@ -197,13 +197,13 @@ impl Proposals {
     }
 
     /// Handles a proposal that another node forwarded.
-    pub(super) async fn handle_forwarded(&self, from: NodeId, command: Command) -> ProposeReply {
+    pub(super) async fn handle_forwarded(&self, from: NodeId, command: Proposal) -> ProposeReply {
         if let Action::Genesis { .. } = command.action {
             tracing::warn!(node = %from, "rejected a genesis action from another node: the cluster exists");
             return ProposeReply::Refused(AllocatorError::AlreadyInitialised);
         }
         // The timestamps of the cluster log come from the leader's clock, not from the clock of the requesting node.
-        let command = Command {
+        let command = Proposal {
             at: Hlc::default().tick((self.clock)()),
             ..command
         };
@@ -220,7 +220,7 @@ impl Proposals {
         }
     }
 
-    async fn attempt(&self, target: NodeId, command: &Command, left: Duration) -> ProposeAttempt {
+    async fn attempt(&self, target: NodeId, command: &Proposal, left: Duration) -> ProposeAttempt {
         if target == self.context.node {
             return self.attempt_locally(command, left).await;
         }
@@ -265,7 +265,7 @@ impl Proposals {
         }
     }
 
-    async fn attempt_locally(&self, command: &Command, left: Duration) -> ProposeAttempt {
+    async fn attempt_locally(&self, command: &Proposal, left: Duration) -> ProposeAttempt {
         // During a leadership transfer the leader accepts no proposals: its successor must have the complete log.
         if self.context.leads_without_quorum()
             || self.context.disk.is_full()

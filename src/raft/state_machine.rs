@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     core::{
-        allocator::{Allocator, Outcome, SnapshotError},
+        allocator::{ActionResult, Allocator, SnapshotError},
         model::OwnedLogEntry,
         wire::codec,
     },
@@ -120,7 +120,7 @@ impl AppliedState {
     pub(super) fn apply(&mut self, entry: Entry) -> ApplyResult {
         self.last = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => Ok(Outcome::Done),
+            EntryPayload::Blank => Ok(ActionResult::Done),
             EntryPayload::Normal(command) => {
                 let applied = self.allocator.apply(&command);
                 let log_entries = self.allocator.take_new_entries();
@@ -129,7 +129,7 @@ impl AppliedState {
             }
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                Ok(Outcome::Done)
+                Ok(ActionResult::Done)
             }
         }
     }

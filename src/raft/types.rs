@@ -4,15 +4,15 @@ use std::io::Cursor;
 
 use openraft::EmptyNode;
 
-use crate::core::allocator::{AllocatorError, Command, Outcome};
+use crate::core::allocator::{ActionResult, AllocatorError, Proposal};
 
 /// Result of applying an entry. Blank entries and membership changes give `Done`.
-pub(super) type ApplyResult = Result<Outcome, AllocatorError>;
+pub(super) type ApplyResult = Result<ActionResult, AllocatorError>;
 
 openraft::declare_raft_types!(
     /// The log contains the allocator's commands. Nodes are identified by id; the transport finds their addresses.
     pub(super) RaftTypes:
-        D = Command,
+        D = Proposal,
         R = ApplyResult,
         NodeId = u64,
         Node = EmptyNode,

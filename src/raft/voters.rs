@@ -27,7 +27,7 @@ const LEASES: u32 = 7;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reports about the voters, and replaces those that leave the cluster.
-pub(super) struct Voters {
+pub(super) struct VoterService {
     context: Arc<RaftContext>,
     /// Target number of voters.
     target: usize,
@@ -36,7 +36,7 @@ pub(super) struct Voters {
     released: watch::Sender<ReleasedVotes>,
 }
 
-impl Voters {
+impl VoterService {
     /// Starts the autopilot. It notifies `transfer_requested` before it removes the vote of this node while this node leads.
     pub(super) fn start(
         context: &Arc<RaftContext>,

@@ -18,7 +18,7 @@ use super::autopilot::VotersReport;
 use super::transport::RaftService;
 use super::types::{Entry, LogId, RaftTypes, SnapshotMeta, StoredMembership, Vote};
 use crate::core::{
-    allocator::{AllocatorError, Command, Outcome},
+    allocator::{ActionResult, AllocatorError, Proposal},
     model::NodeId,
     wire::codec::{self, CodecError},
 };
@@ -78,7 +78,7 @@ pub(super) struct WireEntry {
 #[derive(Encode, Decode)]
 enum WirePayload {
     Blank,
-    Command(Command),
+    Command(Proposal),
     Membership(WireMembership),
 }
 
@@ -164,7 +164,7 @@ pub(super) enum RaftReply {
 /// The answer to a forwarded proposal.
 #[derive(Debug, Encode, Decode)]
 pub(super) enum ProposeReply {
-    Done(Outcome),
+    Done(ActionResult),
     Refused(AllocatorError),
     NotLeader(Option<NodeId>),
     TimedOut,
@@ -370,7 +370,7 @@ pub fn decode_any(service: RaftService, is_request: bool, bytes: &[u8]) -> Optio
             Some(encode(&decode::<RaftMessage>(bytes).ok()?.via_openraft()))
         }
         (RaftService::Raft, false) => round_trip::<RaftReply>(bytes),
-        (RaftService::Propose, true) => round_trip::<Command>(bytes),
+        (RaftService::Propose, true) => round_trip::<Proposal>(bytes),
         (RaftService::Propose, false) => round_trip::<ProposeReply>(bytes),
     }
 }

@@ -21,9 +21,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     clock::Clock,
-    handle::{self, Command, Handle, SyncStates},
+    handle::{self, Handle, LoopCommand, SyncStates},
     streams::{Dialer, Service, StreamError},
-    waiting_reads::{Source, WaitingReads},
+    waiting_reads::{ReadSource, WaitingReads},
 };
 use crate::core::{
     model::Instant,
@@ -53,7 +53,7 @@ pub(super) struct EventLoop {
     clock: Clock,
     socket: Arc<UdpSocket>,
     dialer: Dialer,
-    commands: mpsc::Receiver<Command>,
+    commands: mpsc::Receiver<LoopCommand>,
     calls: JoinSet<Called>,
     /// Number of datagrams that members have sent to this node's current address.
     received: Arc<AtomicU64>,
@@ -149,7 +149,7 @@ impl EventLoop {
         }
     }
 
-    fn handle_commands(&mut self, command: Command) {
+    fn handle_commands(&mut self, command: LoopCommand) {
         self.handle_command(command);
         for _ in 1..BATCH {
             let Ok(command) = self.commands.try_recv() else {
@@ -159,24 +159,24 @@ impl EventLoop {
         }
     }
 
-    fn handle_command(&mut self, command: Command) {
+    fn handle_command(&mut self, command: LoopCommand) {
         let now = self.clock.now();
         match command {
-            Command::Do(f) => f(&mut self.node, now),
-            Command::Write(f) => {
+            LoopCommand::Do(f) => f(&mut self.node, now),
+            LoopCommand::Write(f) => {
                 f(&mut self.node, now);
                 self.deferred_until = None;
             }
-            Command::WriteDeferred(f) => {
+            LoopCommand::WriteDeferred(f) => {
                 f(&mut self.node, now);
                 self.deferred_until.get_or_insert(now.instant + DEFER_MAX);
             }
-            Command::UpdateAttachments(f) => {
+            LoopCommand::UpdateAttachments(f) => {
                 f(&mut self.node, now);
                 self.show_synced();
             }
-            Command::Read(read) => self.with_reads(|reads, source| reads.add(source, read)),
-            Command::Await {
+            LoopCommand::Read(read) => self.with_reads(|reads, source| reads.add(source, read)),
+            LoopCommand::Await {
                 version,
                 limit,
                 reply,
@@ -187,8 +187,8 @@ impl EventLoop {
         }
     }
 
-    fn with_reads(&mut self, f: impl FnOnce(&mut WaitingReads, &Source<'_>)) {
-        let source = Source {
+    fn with_reads(&mut self, f: impl FnOnce(&mut WaitingReads, &ReadSource<'_>)) {
+        let source = ReadSource {
             history: self.node.history(),
             states: &self.synced.borrow(),
         };

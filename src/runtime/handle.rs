@@ -12,12 +12,12 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{waiting_reads::Read, watcher::Watcher};
+use super::{waiting_reads::WaitingRead, watcher::Watcher};
 use crate::core::{
-    membership::{MemberUpdate, MembershipEvent as MemberEvent},
+    membership::{MemberUpdate, MembershipEvent},
     model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
-    node::{Node, NodeStats, StreamError},
+    node::{Node, NodeStats, NodeStreamError},
     watch::WatchFilter,
     wire::keyring::Keyring,
 };
@@ -26,7 +26,7 @@ use crate::core::{
 pub(super) type Task = Box<dyn FnOnce(&mut Node, Now) + Send>;
 
 /// A command for the loop.
-pub(super) enum Command {
+pub(super) enum LoopCommand {
     /// A query or a change.
     Do(Task),
     /// A write that is sent now, together with deferred ones.
@@ -36,7 +36,7 @@ pub(super) enum Command {
     /// A change of the attached networks. Subscribers to the synchronisation states are notified.
     UpdateAttachments(Task),
     /// Waits for changes.
-    Read(Read),
+    Read(WaitingRead),
     /// Waits until every live member of the network has applied a write.
     Await {
         version: WriteId,
@@ -82,7 +82,7 @@ pub struct NodeStatus {
 /// A handle to the node's event loop: the sender of a bounded command queue. When the queue is full, callers wait.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) commands: mpsc::Sender<LoopCommand>,
     pub(super) received: Arc<AtomicU64>,
     pub(super) revision: watch::Receiver<u64>,
     pub(super) members: watch::Receiver<u64>,
@@ -96,12 +96,12 @@ impl Handle {
         &self,
         f: impl FnOnce(&mut Node, Now) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        self.order(Command::Do, f).await
+        self.order(LoopCommand::Do, f).await
     }
 
     async fn order<T: Send + 'static>(
         &self,
-        command: fn(Task) -> Command,
+        command: fn(Task) -> LoopCommand,
         f: impl FnOnce(&mut Node, Now) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
         let (reply, replied) = oneshot::channel();
@@ -138,9 +138,9 @@ impl Handle {
         more_follow: bool,
     ) -> Result<(), PutError> {
         let command = if more_follow {
-            Command::WriteDeferred
+            LoopCommand::WriteDeferred
         } else {
-            Command::Write
+            LoopCommand::Write
         };
         let written = self.order(command, move |node, now| {
             entries
@@ -211,7 +211,7 @@ impl Handle {
     /// Attaches this node to a network.
     pub async fn attach(&self, network: NetworkId) -> Result<(), PutError> {
         Ok(self
-            .order(Command::UpdateAttachments, move |node, now| {
+            .order(LoopCommand::UpdateAttachments, move |node, now| {
                 node.attach(now, network)
             })
             .await??)
@@ -220,7 +220,7 @@ impl Handle {
     /// Detaches this node from a network.
     pub async fn detach(&self, network: NetworkId) -> Result<(), PutError> {
         Ok(self
-            .order(Command::UpdateAttachments, move |node, now| {
+            .order(LoopCommand::UpdateAttachments, move |node, now| {
                 node.detach(now, network)
             })
             .await??)
@@ -236,7 +236,7 @@ impl Handle {
             .ask(move |node, _| node.netdb().written(network))
             .await??;
         let (reply, ended) = oneshot::channel();
-        let command = Command::Await {
+        let command = LoopCommand::Await {
             version,
             limit,
             reply,
@@ -368,7 +368,7 @@ impl Handle {
         &self,
         from: NodeId,
         request: bytes::Bytes,
-    ) -> Result<Result<Vec<u8>, StreamError>, Stopped> {
+    ) -> Result<Result<Vec<u8>, NodeStreamError>, Stopped> {
         self.ask(move |node, now| node.handle_stream(now, from, &request))
             .await
     }
@@ -387,21 +387,21 @@ pub(super) fn log_state(network: NetworkId, state: SyncState) {
 }
 
 /// Logs a membership event.
-pub(super) fn log(event: &MemberEvent) {
+pub(super) fn log(event: &MembershipEvent) {
     match event {
-        MemberEvent::Up(node) => tracing::info!(%node, "member is up"),
-        MemberEvent::Down(node) => tracing::info!(%node, "member is down"),
-        MemberEvent::Left(node) => tracing::info!(%node, "member has left"),
-        MemberEvent::Moved(node, addr) => {
+        MembershipEvent::Up(node) => tracing::info!(%node, "member is up"),
+        MembershipEvent::Down(node) => tracing::info!(%node, "member is down"),
+        MembershipEvent::Left(node) => tracing::info!(%node, "member has left"),
+        MembershipEvent::Moved(node, addr) => {
             tracing::info!(%node, %addr, "member has moved or restarted");
         }
-        MemberEvent::Rejoined(identity) => {
+        MembershipEvent::Rejoined(identity) => {
             tracing::info!(
                 rejoin = identity.rejoin,
                 "other members had marked this node as down: it has rejoined"
             );
         }
-        MemberEvent::DuplicateId {
+        MembershipEvent::DuplicateId {
             node,
             holder,
             other,

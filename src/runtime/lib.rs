@@ -25,7 +25,7 @@ pub use members::{MemberView, MembershipView, TransitionView};
 pub use retry_log::RetryLog;
 pub use sockets::{BindError, Sockets, listen_tcp};
 pub use waiting_reads::ReadChanges;
-pub use watcher::{ChangeReader, WatchEvent, Watcher};
+pub use watcher::{ChangeReader, Watcher, WatcherEvent};
 
 use tokio::{net::UdpSocket, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

@@ -7,8 +7,8 @@ use tokio::sync::watch;
 use super::handle::{Handle, Stopped};
 use crate::core::{
     membership::{
-        ClusterSizeTuning, MemberHealth, MemberStatus, Membership, MembershipConfig, Transition,
-        TransitionsDropped,
+        ClusterSizeTuning, MemberHealth, MemberStatus, MemberTransition, Membership,
+        MembershipConfig, TransitionsDropped,
     },
     model::{Boot, Instant, NodeId, Now, UnixMillis},
     node::Node,
@@ -47,7 +47,7 @@ pub struct TransitionView {
     /// Its revision in the history of all members. Only set for watchers.
     pub revision: Option<u64>,
     /// The transition.
-    pub transition: Transition,
+    pub transition: MemberTransition,
     /// When it happened.
     pub at: UnixMillis,
 }
@@ -151,7 +151,7 @@ fn view(membership: &Membership, node: NodeId, now: Now) -> Option<MemberView> {
     })
 }
 
-fn dated(transition: Transition, now: Now) -> TransitionView {
+fn dated(transition: MemberTransition, now: Now) -> TransitionView {
     TransitionView {
         revision: None,
         transition,

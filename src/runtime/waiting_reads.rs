@@ -19,7 +19,7 @@ const EXAMINED_MAX: usize = 512;
 pub(super) type AttachState = Option<SyncState>;
 
 /// A request for the changes after a revision.
-pub(super) struct Read {
+pub(super) struct WaitingRead {
     pub(super) after: u64,
     pub(super) filter: WatchFilter,
     /// The state of the filter's network that the reader has received, if any. Another state also ends the wait.
@@ -38,7 +38,7 @@ pub struct ReadChanges {
 }
 
 /// The data that reads are answered from.
-pub(super) struct Source<'a> {
+pub(super) struct ReadSource<'a> {
     pub(super) history: &'a ChangeHistory,
     pub(super) states: &'a BTreeMap<NetworkId, SyncState>,
 }
@@ -47,14 +47,14 @@ pub(super) struct Source<'a> {
 #[derive(Default)]
 pub(super) struct WaitingReads {
     /// By the network of the filter.
-    reads: BTreeMap<Option<NetworkId>, Vec<Read>>,
+    reads: BTreeMap<Option<NetworkId>, Vec<WaitingRead>>,
     /// Up to this revision, no change matches a waiting read.
     checked: u64,
 }
 
 impl WaitingReads {
     /// Answers a read, or keeps it until there is an answer.
-    pub(super) fn add(&mut self, source: &Source<'_>, read: Read) {
+    pub(super) fn add(&mut self, source: &ReadSource<'_>, read: WaitingRead) {
         if let Some(read) = answer(source, read) {
             let reads = self.reads.entry(read.filter.network).or_default();
             if reads.len() == reads.capacity() {
@@ -65,7 +65,7 @@ impl WaitingReads {
     }
 
     /// Answers the reads that match the changes since the last call.
-    pub(super) fn handle_changes(&mut self, source: &Source<'_>) {
+    pub(super) fn handle_changes(&mut self, source: &ReadSource<'_>) {
         let Ok(networks) = source.history.networks_since(self.checked) else {
             return self.check_all(source);
         };
@@ -74,11 +74,11 @@ impl WaitingReads {
     }
 
     /// Checks all reads, for example after a change of the synchronisation states.
-    pub(super) fn check_all(&mut self, source: &Source<'_>) {
+    pub(super) fn check_all(&mut self, source: &ReadSource<'_>) {
         self.check(source, self.reads.keys().copied().collect());
     }
 
-    fn check(&mut self, source: &Source<'_>, networks: BTreeSet<Option<NetworkId>>) {
+    fn check(&mut self, source: &ReadSource<'_>, networks: BTreeSet<Option<NetworkId>>) {
         for network in networks {
             for mut read in self.reads.remove(&network).unwrap_or_default() {
                 read.after = read.after.max(self.checked);
@@ -90,7 +90,7 @@ impl WaitingReads {
 }
 
 /// Returns the read if it has to wait.
-fn answer(source: &Source<'_>, read: Read) -> Option<Read> {
+fn answer(source: &ReadSource<'_>, read: WaitingRead) -> Option<WaitingRead> {
     let batch = source.history.since(read.after, &read.filter, EXAMINED_MAX);
     let is_complete = matches!(&batch, Ok(batch) if batch.next == source.history.revision());
     let network = read.filter.network.filter(|_| is_complete);
@@ -192,13 +192,13 @@ mod tests {
                 table: Some(TableName::new("watched").unwrap()),
                 prefix: Vec::new(),
             };
-            let read = Read {
+            let read = WaitingRead {
                 after: history.revision(),
                 filter,
                 known: Some(None),
                 reply,
             };
-            self.waiting.add(&Source { history, states }, read);
+            self.waiting.add(&ReadSource { history, states }, read);
             replied
         }
 
@@ -217,7 +217,7 @@ mod tests {
                 });
             }
             let (history, states) = (&self.history, &self.states);
-            self.waiting.handle_changes(&Source { history, states });
+            self.waiting.handle_changes(&ReadSource { history, states });
         }
     }
 }

@@ -3,8 +3,8 @@
 use tokio::sync::oneshot;
 
 use super::{
-    handle::{Command, Handle, Stopped},
-    waiting_reads::{AttachState, Read, ReadChanges},
+    handle::{Handle, LoopCommand, Stopped},
+    waiting_reads::{AttachState, ReadChanges, WaitingRead},
 };
 use crate::core::{
     model::NetworkId,
@@ -14,7 +14,7 @@ use crate::core::{
 
 /// An event for the subscriber.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum WatchEvent {
+pub enum WatcherEvent {
     /// All visible entries at `revision`. Later changes follow as events.
     Snapshot {
         /// The entries.
@@ -60,25 +60,25 @@ impl Watcher {
     }
 
     /// Waits for the next event. Cancel-safe.
-    pub async fn next(&mut self) -> Result<WatchEvent, Stopped> {
+    pub async fn next(&mut self) -> Result<WatcherEvent, Stopped> {
         let reader = &mut self.reader;
         loop {
             if let Some(change) = self.changes.next() {
-                return Ok(WatchEvent::Change(change));
+                return Ok(WatcherEvent::Change(change));
             }
             if let Some((network, state)) = reader.filter.network.zip(self.new_state.take()) {
-                return Ok(WatchEvent::State { network, state });
+                return Ok(WatcherEvent::State { network, state });
             }
             if self.needs_snapshot {
                 let (entries, revision) =
                     reader.handle.list_filtered(reader.filter.clone()).await?;
                 (reader.after, reader.known) = (revision, None);
                 self.needs_snapshot = false;
-                return Ok(WatchEvent::Snapshot { entries, revision });
+                return Ok(WatcherEvent::Snapshot { entries, revision });
             }
             let Ok(read) = reader.next().await? else {
                 self.needs_snapshot = true;
-                return Ok(WatchEvent::Lagged);
+                return Ok(WatcherEvent::Lagged);
             };
             self.changes = read.batch.changes.into_iter();
             self.new_state = read.new_state;
@@ -115,13 +115,13 @@ impl ChangeReader {
             Some(request) => request,
             none => {
                 let (reply, request) = oneshot::channel();
-                let read = Read {
+                let read = WaitingRead {
                     after: self.after,
                     filter: self.filter.clone(),
                     known: self.known,
                     reply,
                 };
-                let sent = self.handle.commands.send(Command::Read(read)).await;
+                let sent = self.handle.commands.send(LoopCommand::Read(read)).await;
                 sent.map_err(|_stopped| Stopped)?;
                 none.insert(request)
             }

@@ -80,7 +80,7 @@ impl LoadSimulation {
         let idle = TrafficCounters::of(&world).since(&before);
 
         let (before, began) = (TrafficCounters::of(&world), world.now());
-        let mut entries = Entries::of(&world);
+        let mut entries = LoadEntries::of(&world);
         for event in 0..self.events {
             let wait = -f64::ln(1.0 - world.rng.random::<f64>()) / self.rate;
             world.run_for(Duration::from_secs_f64(wait));
@@ -118,9 +118,9 @@ impl LoadSimulation {
 }
 
 /// The existing entries and their owners.
-struct Entries(Vec<(usize, EntryAddress)>);
+struct LoadEntries(Vec<(usize, EntryAddress)>);
 
-impl Entries {
+impl LoadEntries {
     fn of(world: &Simulation<ArrivalObserver>) -> Self {
         let machines = world.machines.iter().enumerate();
         let owned = machines.flat_map(|(at, machine)| {

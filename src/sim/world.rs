@@ -30,7 +30,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A scheduled event.
 #[derive(Debug)]
-enum Event {
+enum SimEvent {
     Datagram {
         to: usize,
         boot: Boot,
@@ -62,7 +62,7 @@ enum Event {
 /// A simulated cluster.
 pub struct Simulation<O = NoObserver> {
     now: Instant,
-    queue: BTreeMap<(Instant, u64), Event>,
+    queue: BTreeMap<(Instant, u64), SimEvent>,
     scheduled: u64,
     /// Random generator of the simulation. Test code can use it too.
     pub rng: StdRng,
@@ -89,7 +89,7 @@ pub struct SimulationSettings {
     /// Settings of failure detection.
     pub membership: MembershipConfig,
     /// Settings of dissemination and anti-entropy.
-    pub netdb: netdb::Config,
+    pub netdb: netdb::NetDbConfig,
     /// Whether nodes alternate between the oldest and the newest version of the wire protocol with each program
     /// start.
     pub mixed_versions: bool,
@@ -103,7 +103,7 @@ impl SimulationSettings {
     pub fn lan() -> Self {
         Self {
             membership: MembershipConfig::lan(),
-            netdb: netdb::Config::lan(),
+            netdb: netdb::NetDbConfig::lan(),
             mixed_versions: false,
             two_clusters: false,
         }
@@ -113,7 +113,7 @@ impl SimulationSettings {
     pub fn wan() -> Self {
         Self {
             membership: MembershipConfig::wan(),
-            netdb: netdb::Config::wan(),
+            netdb: netdb::NetDbConfig::wan(),
             ..Self::lan()
         }
     }
@@ -316,7 +316,7 @@ impl<O: Observer> Simulation<O> {
         Some(done)
     }
 
-    fn schedule(&mut self, at: Instant, event: Event) {
+    fn schedule(&mut self, at: Instant, event: SimEvent) {
         self.scheduled += 1;
         self.queue.insert((at, self.scheduled), event);
     }
@@ -340,7 +340,7 @@ impl<O: Observer> Simulation<O> {
                 let arrives = self.now + delay;
                 self.schedule(
                     arrives,
-                    Event::Request {
+                    SimEvent::Request {
                         from: (at, boot),
                         call: call.id,
                         bytes: call.request,
@@ -349,7 +349,7 @@ impl<O: Observer> Simulation<O> {
             } else {
                 self.schedule(
                     self.now + STREAM_TIMEOUT,
-                    Event::Reply {
+                    SimEvent::Reply {
                         to: (at, boot),
                         call: call.id,
                         bytes: None,
@@ -374,7 +374,7 @@ impl<O: Observer> Simulation<O> {
             timeout.filter(|due| self.machines[at].timer.is_none_or(|timer| *due < timer))
         {
             self.machines[at].timer = Some(due);
-            let timer = Event::Timer {
+            let timer = SimEvent::Timer {
                 node: at,
                 boot,
                 due,
@@ -421,7 +421,7 @@ impl<O: Observer> Simulation<O> {
         for delay in arrivals {
             self.schedule(
                 departs + delay,
-                Event::Datagram {
+                SimEvent::Datagram {
                     to,
                     boot,
                     bytes: datagram.clone(),
@@ -447,19 +447,19 @@ impl<O: Observer> Simulation<O> {
         true
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: SimEvent) {
         let to = match &event {
-            Event::Datagram { to, .. } | Event::Received { to, .. } => *to,
-            Event::Request { call, .. } => machine_of(call.to),
-            Event::Reply { to, .. } => to.0,
-            Event::Timer { node, .. } => *node,
+            SimEvent::Datagram { to, .. } | SimEvent::Received { to, .. } => *to,
+            SimEvent::Request { call, .. } => machine_of(call.to),
+            SimEvent::Reply { to, .. } => to.0,
+            SimEvent::Timer { node, .. } => *node,
         };
         if self.machines[to].paused_until > self.now {
             return self.schedule(self.machines[to].paused_until, event);
         }
         let current = self.machines[to].disk.boot;
         match event {
-            Event::Datagram { boot, bytes, to } if boot == current => {
+            SimEvent::Datagram { boot, bytes, to } if boot == current => {
                 let line = self.machines[to].receives_from;
                 let Some(received) = self.links.arrive(self.now, line, bytes.len()) else {
                     self.counts.overrun += 1;
@@ -467,13 +467,13 @@ impl<O: Observer> Simulation<O> {
                 };
                 self.machines[to].receives_from = received;
                 if line > self.now {
-                    return self.schedule(line, Event::Received { to, boot, bytes });
+                    return self.schedule(line, SimEvent::Received { to, boot, bytes });
                 }
                 self.receive(to, &bytes);
             }
-            Event::Received { boot, bytes, to } if boot == current => self.receive(to, &bytes),
-            Event::Request { from, call, bytes } => self.answer(from, call, &bytes),
-            Event::Reply {
+            SimEvent::Received { boot, bytes, to } if boot == current => self.receive(to, &bytes),
+            SimEvent::Request { from, call, bytes } => self.answer(from, call, &bytes),
+            SimEvent::Reply {
                 to: (_, boot),
                 call,
                 bytes,
@@ -484,7 +484,7 @@ impl<O: Observer> Simulation<O> {
                 });
             }
             // This timer is outdated if an earlier one was scheduled after it.
-            Event::Timer { boot, due, .. }
+            SimEvent::Timer { boot, due, .. }
                 if boot == current && self.machines[to].timer == Some(due) =>
             {
                 self.machines[to].timer = None;
@@ -497,10 +497,10 @@ impl<O: Observer> Simulation<O> {
                 });
             }
             // The event belongs to an earlier start of the program.
-            Event::Datagram { .. }
-            | Event::Received { .. }
-            | Event::Reply { .. }
-            | Event::Timer { .. } => {}
+            SimEvent::Datagram { .. }
+            | SimEvent::Received { .. }
+            | SimEvent::Reply { .. }
+            | SimEvent::Timer { .. } => {}
         }
     }
 
@@ -528,7 +528,7 @@ impl<O: Observer> Simulation<O> {
         };
         self.schedule(
             self.now + delay,
-            Event::Reply {
+            SimEvent::Reply {
                 to: from,
                 call,
                 bytes: answer,

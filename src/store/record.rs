@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 
 use crate::core::{
     model::{ClusterId, EndpointRecord, Name, NodeId, TableEntry},
-    wire::keyring::AgreedRing,
+    wire::keyring::CommittedKeyring,
 };
 
 /// The identity of a node that belongs to a cluster.
@@ -21,7 +21,7 @@ pub struct NodeIdentity {
     /// Its certificate and private key, in the encoding of the caller. Never printed.
     pub credentials: Vec<u8>,
     /// The keys that encrypt datagrams.
-    pub ring: AgreedRing,
+    pub ring: CommittedKeyring,
 }
 
 impl fmt::Debug for NodeIdentity {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::core::{
     model::{ClusterId, EndpointId, EndpointRecord, Mac, Name, NodeId, Prefix, UnixMillis},
-    wire::keyring::{AgreedRing, ClusterKey, KeyId, Keyring},
+    wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
 
 fn directory() -> TempDir {
@@ -29,7 +29,7 @@ fn identity() -> NodeIdentity {
         name: Name::new("n7").unwrap(),
         cluster: ClusterId(9),
         credentials: vec![1, 2, 3],
-        ring: AgreedRing {
+        ring: CommittedKeyring {
             version: 0,
             keys: Keyring::new(KeyId(1), ClusterKey::random(&mut rng)),
         },

@@ -31,7 +31,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initial configuration.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Start {
+pub struct StartConfig {
     /// The name of the interface.
     pub interface: String,
     /// The path of the control socket.

@@ -19,7 +19,7 @@ use std::{
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 use self::{
-    control::{Listener, Start},
+    control::{Listener, StartConfig},
     peers::PeerTable,
     udp::BatchSocket,
 };
@@ -40,7 +40,7 @@ struct Device {
     control: Listener,
 }
 
-/// Runs the process: reads [`Start`] from standard input, and writes one line to standard output. The line is empty if the interface
+/// Runs the process: reads [`StartConfig`] from standard input, and writes one line to standard output. The line is empty if the interface
 /// was created, and otherwise contains the error.
 pub fn run() -> io::Result<()> {
     let opened = Device::open(serde_json::from_reader(io::stdin())?);
@@ -72,7 +72,7 @@ fn create_tun(name: &str) -> io::Result<SyncDevice> {
 }
 
 impl Device {
-    fn open(start: Start) -> io::Result<Self> {
+    fn open(start: StartConfig) -> io::Result<Self> {
         // Signals of the daemon's terminal must not end this process.
         nix::unistd::setsid()?;
         nix::sys::prctl::set_name(c"weft-wireguard")?;

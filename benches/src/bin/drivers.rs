@@ -29,7 +29,7 @@ use weft::{
     core::{overlay::Underlay, wire::codec},
     dataplane::Memory,
     driver::{Driver, EventBatch, Overlay, Position, Remote, TableEvent},
-    plugin::{Address, Client as PluginClient},
+    plugin::{Client as PluginClient, PluginAddress},
 };
 
 /// Number of events in a batch, as in the event feed.
@@ -260,7 +260,7 @@ async fn to_a_plugin(events: &[TableEvent]) -> anyhow::Result<f64> {
     let place = tempfile::tempdir()?;
     let socket = place.path().join("quick.sock");
     serve(&socket, Arc::default())?;
-    let client = PluginClient::new(Address::Unix(socket), Duration::from_secs(30));
+    let client = PluginClient::new(PluginAddress::Unix(socket), Duration::from_secs(30));
     let driver = Remote::connect(&Name::new("quick")?, client, true).await?;
     let began = Instant::now();
     for batch in batches(events) {

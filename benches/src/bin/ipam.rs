@@ -10,8 +10,8 @@ use criterion::measurement::Measurement;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use weft::core::{
     allocator::{
-        Action, Allocator, Command, NetworkSpec, Outcome, Secret, SubnetRequest, SubnetSpec,
-        TokenSecret,
+        Action, ActionResult, Allocator, NetworkSpec, Proposal, RequestedSubnet, Secret,
+        SubnetSpec, TokenSecret,
     },
     ipam::{AddressBlock, Lease, LeaseOrigin, NodeAddressPool},
     model::{ClusterId, Family, Hlc, Instant, Name, NetworkId, NodeId, Prefix, Subnet},
@@ -178,7 +178,7 @@ fn snapshot() -> anyhow::Result<(Duration, Duration, usize)> {
     }
     for n in 0..NETWORKS {
         let requested = network(n as usize, Some(prefix("0.0.0.0/22")?))?;
-        let Outcome::Network(record) = state.apply(requested)? else {
+        let ActionResult::Network(record) = state.apply(requested)? else {
             continue;
         };
         for node in 1..=NODES {
@@ -221,9 +221,9 @@ impl State {
         Ok(state)
     }
 
-    fn apply(&mut self, action: Action) -> anyhow::Result<Outcome> {
+    fn apply(&mut self, action: Action) -> anyhow::Result<ActionResult> {
         self.requests += 1;
-        let outcome = self.allocator.apply(&Command {
+        let outcome = self.allocator.apply(&Proposal {
             at: Hlc(self.requests),
             request: u128::from(self.requests),
             action,
@@ -235,7 +235,7 @@ impl State {
 
 /// Returns the request for a network with one subnet, of the given size or the default pool's.
 fn network(n: usize, size: Option<Prefix>) -> anyhow::Result<Action> {
-    let subnet = SubnetRequest {
+    let subnet = RequestedSubnet {
         prefix: size,
         gateway: None,
     };

@@ -19,7 +19,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use weft::{
     api::{
-        client::Watch,
+        client::WatchStream,
         http::types::{Blob, CreateNetwork, NetworkCounts, WatchEvent, WatchQuery},
     },
     core::model::{Name, TableName},
@@ -171,7 +171,7 @@ async fn until_attached(member: &Member) -> anyhow::Result<()> {
     );
 }
 
-async fn synced_watch(member: &Member) -> anyhow::Result<Watch> {
+async fn synced_watch(member: &Member) -> anyhow::Result<WatchStream> {
     let query = WatchQuery {
         network: NETWORK.to_owned(),
         table: Some(TableName::new(TABLE)?),
@@ -193,7 +193,7 @@ async fn synced_watch(member: &Member) -> anyhow::Result<Watch> {
 async fn put(
     member: &Member,
     number: u32,
-    [here, there]: [&mut Watch; 2],
+    [here, there]: [&mut WatchStream; 2],
 ) -> anyhow::Result<[Duration; 3]> {
     let key = Blob::from(format!("key-{number}").as_str());
     let value = Blob::from("a value that is about as long as a peer record is");
@@ -209,7 +209,11 @@ async fn put(
     Ok([answer?, own?, event?])
 }
 
-async fn until_seen(watch: &mut Watch, key: &Blob, begun: Instant) -> anyhow::Result<Duration> {
+async fn until_seen(
+    watch: &mut WatchStream,
+    key: &Blob,
+    begun: Instant,
+) -> anyhow::Result<Duration> {
     loop {
         match watch.next().await.context("the watch has ended")?? {
             WatchEvent::Change(change) if change.key == *key => return Ok(begun.elapsed()),

@@ -38,9 +38,9 @@ use weft::{
     },
     runtime::{
         clock,
-        join::{self, Newcomer},
-        streams::{Caller, Dialer, Handler, Limits, Refusal, Service, Tls, serve},
-        trust::{Ca, CertifiedName, Credentials, NodeKey, Token, VALID_FOR},
+        join::{self, JoiningNode},
+        streams::{CallRejection, Caller, Dialer, Handler, Limits, Service, Tls, serve},
+        trust::{Ca, CertifiedName, Credentials, JoinToken, NodeKey, VALID_FOR},
     },
 };
 
@@ -261,7 +261,7 @@ impl Handler for Spent {
         _: Caller,
         _: Service,
         _: Bytes,
-    ) -> Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<Bytes, CallRejection>> + Send + '_>> {
         let spent = u64::try_from(on_processor().as_nanos()).unwrap_or(u64::MAX);
         Box::pin(async move { Ok(Bytes::copy_from_slice(&spent.to_be_bytes())) })
     }
@@ -346,11 +346,11 @@ async fn joins(program: &Path, count: u8, report: &mut Report) -> anyhow::Result
     let cluster = Cluster::start(program, 1, "lan").await?;
     let founder = &cluster.members[0].client;
     let seed = founder.status().await?.address;
-    let token: Token = founder.token().await?.token.parse()?;
+    let token: JoinToken = founder.token().await?.token.parse()?;
     let mut rng = StdRng::seed_from_u64(1);
     let mut took = Vec::new();
     for at in 0..count {
-        let newcomer = Newcomer {
+        let newcomer = JoiningNode {
             node: NodeId::random(&mut rng),
             name: Name::new(&format!("newcomer{at}"))?,
             listen: seed,

@@ -136,7 +136,7 @@ impl World {
             membership: MembershipConfig::lan(),
             signer: Arc::new(Unsigned),
             newest: weft::core::wire::versions::NEWEST,
-            netdb: netdb::Config::default(),
+            netdb: netdb::NetDbConfig::default(),
             seed: 1,
         };
         let node = Node::new(config, now);

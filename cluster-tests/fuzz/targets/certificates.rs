@@ -13,7 +13,7 @@ use weft::{
     core::{
         model::{NodeId, UnixMillis},
         wire::{
-            ca_rotation::{AgreedAuthorities, OtherAuthority},
+            ca_rotation::{CommittedAuthorities, OtherAuthority},
             renewal::CertificateStatus,
         },
     },
@@ -99,7 +99,7 @@ fn request(shown: &[u8]) {
 /// Uses it as the certificate of another authority, and as its cross-signed certificate.
 fn authorities(shown: &[u8], by_authority: bool) {
     let ours = ours();
-    let other = |other| AgreedAuthorities {
+    let other = |other| CommittedAuthorities {
         version: 1,
         signs: ours.ca_cert_der.clone(),
         other,
@@ -110,7 +110,7 @@ fn authorities(shown: &[u8], by_authority: bool) {
         cert_der,
         cross_der,
     }));
-    let promoted = AgreedAuthorities {
+    let promoted = CommittedAuthorities {
         signs: shown.to_vec(),
         ..other(Some(OtherAuthority::Former {
             cert_der: ours.ca_cert_der.clone(),
@@ -118,7 +118,7 @@ fn authorities(shown: &[u8], by_authority: bool) {
             since: signed_at(),
         }))
     };
-    let alone = AgreedAuthorities {
+    let alone = CommittedAuthorities {
         signs: shown.to_vec(),
         ..other(None)
     };

@@ -9,11 +9,11 @@ use weft::{
     api::cni,
     config::{Advertise, LogFormat, Profile, Seed},
     core::model::{ClusterId, EndpointId, Mac, Name, NodeId, TableName, Vni},
-    runtime::trust::{CertifiedName, Token},
+    runtime::trust::{CertifiedName, JoinToken},
 };
 
 fuzz_target!(|text: &str| {
-    survives::<Token>(text);
+    survives::<JoinToken>(text);
     survives::<CertifiedName>(text);
     survives::<NodeId>(text);
     survives::<ClusterId>(text);

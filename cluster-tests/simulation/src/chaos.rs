@@ -145,11 +145,11 @@ fn settings(rng: &mut StdRng) -> SimulationSettings {
     };
     SimulationSettings {
         membership: MembershipConfig::lan(),
-        netdb: netdb::Config {
+        netdb: netdb::NetDbConfig {
             page: 60,
             retention: pick(rng, [4, 12, 30]),
             floor_after: pick(rng, [1, 5, 600]),
-            ..netdb::Config::default()
+            ..netdb::NetDbConfig::default()
         },
         mixed_versions: true,
         two_clusters: false,

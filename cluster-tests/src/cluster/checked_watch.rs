@@ -3,7 +3,7 @@
 use anyhow::{Context, bail, ensure};
 use tokio::time::timeout;
 use weft::api::{
-    client::{Client, Watch},
+    client::{Client, WatchStream},
     http::types::{Change, Entry, WatchEvent, WatchQuery},
 };
 
@@ -12,7 +12,7 @@ use super::DEADLINE;
 /// A watch of one network on one node that has received the initial entries and waits for changes.
 #[derive(Debug)]
 pub struct CheckedWatch {
-    watch: Watch,
+    watch: WatchStream,
     /// The initial entries.
     pub there: Vec<Entry>,
 }

@@ -335,13 +335,13 @@ impl EngineHost {
     /// Returns a client of the plugin socket that the daemon serves for the engine.
     pub fn plugin(&self) -> plugin::Client {
         let socket = self.directory.join("plugins/weft.sock");
-        plugin::Client::new(plugin::Address::Unix(socket), DAEMON_MAX)
+        plugin::Client::new(plugin::PluginAddress::Unix(socket), DAEMON_MAX)
     }
 
     /// Returns a client of the engine's API, for many calls: the `docker` program would add a fifth to their time.
     pub fn engine_api(&self) -> plugin::Client {
         let socket = self.directory.join("run/docker.sock");
-        plugin::Client::new(plugin::Address::Unix(socket), ANSWERED_WITHIN)
+        plugin::Client::new(plugin::PluginAddress::Unix(socket), ANSWERED_WITHIN)
     }
 
     /// Serves the plugin socket instead of the daemon, which must be stopped, and rejects all requests of the engine

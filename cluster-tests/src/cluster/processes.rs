@@ -14,7 +14,7 @@ use weft::{
         client::ClientError,
         http::{
             Exit,
-            cluster::{Waits, WaitsFor},
+            cluster::{VoterWait, WaitCondition},
             types::{CreateEndpoint, CreateNetwork, Endpoint, Network, Status},
         },
     },
@@ -497,7 +497,8 @@ fn settled(statuses: &[Status], voters: usize, log: u64) -> Result<usize, String
     let raft = &statuses[place].raft;
     let live = |voter: &NodeId| statuses.iter().any(|status| status.node == *voter);
     // During a change of voters, a majority of the previous voters is needed too.
-    let is_over = |waits: &Waits| matches!(waits.what, WaitsFor::Nothing | WaitsFor::Nodes);
+    let is_over =
+        |waits: &VoterWait| matches!(waits.what, WaitCondition::Nothing | WaitCondition::Nodes);
     let is_whole = raft.waits.as_ref().is_some_and(is_over)
         && raft.voters.len() == voters
         && raft.voters.iter().all(live);

@@ -9,7 +9,7 @@ use cluster_tests::cluster::{
     Cluster, Namespace, Ran, Seen, Underlay, inside, run, until, until_within,
 };
 use serde_json::Value;
-use weft::api::http::dataplane::{Dataplane, ItemKind};
+use weft::api::http::dataplane::{KernelObjectKind, NetworkDataplane};
 
 use super::{SOON, WEFT, join, leave_all};
 
@@ -42,12 +42,12 @@ async fn deleted_forwarding_entry_is_reported_until_it_is_restored() -> anyhow::
     })
     .await?;
 
-    let all: Vec<Dataplane> = serde_json::from_str(&shown.stdout)?;
+    let all: Vec<NetworkDataplane> = serde_json::from_str(&shown.stdout)?;
     let differing = all[0].items.iter().filter(|item| item.differs);
     let [entry] = differing.collect::<Vec<_>>()[..] else {
         anyhow::bail!("expected exactly one different entry: {}", shown.stdout)
     };
-    assert_eq!(entry.kind, ItemKind::Fdb);
+    assert_eq!(entry.kind, KernelObjectKind::Fdb);
     assert!(entry.name.contains(&mac), "{entry:?}");
     assert_eq!((&entry.desired, &entry.actual), (&Some(vtep), &None));
     until_as_desired(&cluster, 0).await?;

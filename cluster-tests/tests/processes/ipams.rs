@@ -9,7 +9,7 @@ use cluster_tests::cluster::{
 use serde_json::{Value, json};
 use weft::{
     api::http::types::Setup,
-    plugin::{Address, Client},
+    plugin::{Client, PluginAddress},
 };
 
 use crate::WEFT;
@@ -337,7 +337,7 @@ async fn docker_engine_gets_addresses_from_the_networks_ipam_plugin() -> anyhow:
         .env("WEFT_DOCKER_ENGINE", &engine);
     cluster[0].start_as(up)?;
     cluster[0].until_ready().await?;
-    let engine = Client::new(Address::Unix(unix_server), DEADLINE);
+    let engine = Client::new(PluginAddress::Unix(unix_server), DEADLINE);
     let options = json!({"Options": {"weft.network": "app"}});
     let pool: Value = engine.call("IpamDriver.RequestPool", &options).await?;
     let (request, release) = ("IpamDriver.RequestAddress", "IpamDriver.ReleaseAddress");

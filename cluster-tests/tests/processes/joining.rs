@@ -8,8 +8,8 @@ use tokio::{task::JoinSet, time::Instant};
 use weft::{
     core::model::{Name, NodeId},
     runtime::{
-        join::{Admission, JoinError, Newcomer, join},
-        trust::{NodeKey, Token},
+        join::{Admission, JoinError, JoiningNode, join},
+        trust::{JoinToken, NodeKey},
     },
 };
 
@@ -29,8 +29,8 @@ const SHORT: Duration = Duration::from_secs(3);
 async fn joins_with_valid_token_are_not_rate_limited() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 4).await?;
     let leader = cluster.until_led().await?;
-    let token: Token = cluster[0].client().token().await?.token.parse()?;
-    let wrong = Token {
+    let token: JoinToken = cluster[0].client().token().await?.token.parse()?;
+    let wrong = JoinToken {
         secret: [0; 16],
         ca_digest: token.ca_digest,
     };
@@ -65,13 +65,13 @@ async fn joins_with_valid_token_are_not_rate_limited() -> anyhow::Result<()> {
 /// Starts the given joins at the same time.
 async fn join_all_at(
     seed: SocketAddr,
-    token: &Token,
+    token: &JoinToken,
     node_ids: std::ops::Range<u64>,
     time_limit: Duration,
 ) -> anyhow::Result<Vec<Result<Admission, JoinError>>> {
     let mut newcomers = Vec::new();
     for number in node_ids {
-        newcomers.push(Newcomer {
+        newcomers.push(JoiningNode {
             member_of: None,
             replaces: false,
             node: NodeId(1_000_000 + number),

@@ -15,8 +15,8 @@ use tokio::{
 };
 use weft::{
     api::http::{
-        members::{MemberDetail, Membership},
-        transitions::{MemberEvent, Transition, What, Why},
+        members::{MemberDetail, MembershipSettings},
+        transitions::{MemberEvent, MemberEventCause, MemberEventKind, Transition},
         types::{Member, MemberState},
     },
     core::model::Labels,
@@ -110,8 +110,8 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
     programs.until(|line| line.contains("synced")).await?;
 
     cluster[2].kill().await?;
-    let suspected = programs.transition(What::Suspected).await?;
-    let down = programs.transition(What::Down).await?;
+    let suspected = programs.transition(MemberEventKind::Suspected).await?;
+    let down = programs.transition(MemberEventKind::Down).await?;
     as_text
         .until(|line| line.contains(" down ") && line.contains(" n3: "))
         .await?;
@@ -135,7 +135,7 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
 
     cluster[2].start()?;
     cluster.until_members(3).await?;
-    let returned = programs.transition(What::Returned).await?;
+    let returned = programs.transition(MemberEventKind::Returned).await?;
     assert_eq!(returned.state, Some(MemberState::Alive));
     assert!(returned.boot > down.boot);
     as_text.interrupt().await?;
@@ -147,7 +147,10 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
     let args = ["members", "--watch", "--json", "--from", &from];
     let mut resumed = Following::of(&cluster[0], &args)?;
     assert_eq!(
-        resumed.transition(What::Returned).await?.revision,
+        resumed
+            .transition(MemberEventKind::Returned)
+            .await?
+            .revision,
         returned.revision
     );
     let mut late = Following::of(&cluster[0], &["members", "--watch", "--from", "1"])?;
@@ -159,11 +162,15 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
 
     let shown = cluster[0].run(&["debug", "member", "n3", "--json"]).await?;
     let detail: MemberDetail = shown.json()?;
-    let whats: Vec<What> = detail.history.iter().map(|one| one.what).collect();
-    let ends_so = [What::Suspected, What::Down, What::Returned];
+    let whats: Vec<MemberEventKind> = detail.history.iter().map(|one| one.what).collect();
+    let ends_so = [
+        MemberEventKind::Suspected,
+        MemberEventKind::Down,
+        MemberEventKind::Returned,
+    ];
     assert!(whats.ends_with(&ends_so), "{whats:?}");
     let last = detail.member.last.map(|last| last.what);
-    assert_eq!(last, Some(What::Returned));
+    assert_eq!(last, Some(MemberEventKind::Returned));
     assert_eq!(detail.member.state, MemberState::Alive);
     let by_id = cluster[0]
         .run(&["debug", "member", &victim.to_string()])
@@ -172,7 +179,10 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
         assert!(by_id.done()?.contains(reported), "{}", by_id.stdout);
     }
     let own = cluster[0].run(&["debug", "member", "n1", "--json"]).await?;
-    assert_eq!(own.json::<MemberDetail>()?.history[0].why, Why::Started);
+    assert_eq!(
+        own.json::<MemberDetail>()?.history[0].why,
+        MemberEventCause::Started
+    );
     let unknown = cluster[0].run(&["debug", "member", "nobody"]).await?;
     unknown.refused(4, &["the cluster has no member nobody"])?;
     cluster.end().await
@@ -255,7 +265,7 @@ async fn membership_settings_are_applied_shown_and_validated() -> anyhow::Result
     cluster[at].until_ready().await?;
 
     let shown = cluster[at].run(&["debug", "membership", "--json"]).await?;
-    let membership: Membership = shown.json()?;
+    let membership: MembershipSettings = shown.json()?;
     let figure = |name: &str| {
         let mut figures = membership.figures.iter();
         let found = figures.find(|figure| figure.name == name);
@@ -303,7 +313,7 @@ impl Following {
     }
 
     /// Waits for a transition of this type. Each line is one event.
-    async fn transition(&mut self, what: What) -> anyhow::Result<Transition> {
+    async fn transition(&mut self, what: MemberEventKind) -> anyhow::Result<Transition> {
         loop {
             let line = self.until(|_| true).await?;
             match serde_json::from_str(&line)? {

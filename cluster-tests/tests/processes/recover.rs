@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft::{
     api::http::{
-        cluster::{VoterRole, WaitsFor, Why},
+        cluster::{RoleReason, VoterRole, WaitCondition},
         types::Endpoint,
     },
     store::FILE_NAME,
@@ -162,7 +162,7 @@ async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()>
     cluster
         .until_on(&[silent], "all voters are ready", async |node| {
             let voters = node.client().voters().await?;
-            let good = (voters.wanted, voters.waits.what) == (3, WaitsFor::Nothing);
+            let good = (voters.wanted, voters.waits.what) == (3, WaitCondition::Nothing);
             Ok(Seen::when(good, || format!("{voters:?}")))
         })
         .await?;
@@ -178,7 +178,10 @@ async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()>
         [VoterRole::Leader, VoterRole::Voter, VoterRole::None].map(roles),
         [1, 2, 1]
     );
-    let spare = voters.nodes.iter().find(|voter| voter.why == Why::Spare);
+    let spare = voters
+        .nodes
+        .iter()
+        .find(|voter| voter.why == RoleReason::Spare);
     assert_eq!(
         spare.map(|voter| voter.node),
         Some(cluster[silent].id().await?)
@@ -202,7 +205,7 @@ async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()>
         .until_on(&[silent], "the failed voter is reported", async |node| {
             let voters = node.client().voters().await?;
             let waits = &voters.waits;
-            let says = waits.what == WaitsFor::Return
+            let says = waits.what == WaitCondition::Return
                 && waits
                     .name
                     .as_ref()
@@ -210,7 +213,7 @@ async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()>
                 && voters
                     .nodes
                     .iter()
-                    .any(|voter| voter.why == Why::Down && !voter.up);
+                    .any(|voter| voter.why == RoleReason::Down && !voter.up);
             Ok(Seen::when(says, || format!("{voters:?}")))
         })
         .await?;

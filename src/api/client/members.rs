@@ -3,12 +3,12 @@
 use hyper::Method;
 
 use super::{
-    Client, ClientError, Watch,
+    Client, ClientError, WatchStream,
     uri::{at_member, at_member_watch},
 };
 use crate::{
     api::http::{
-        members::{ChangeLabels, MemberDetail, Membership},
+        members::{ChangeLabels, MemberDetail, MembershipSettings},
         transitions::MemberEvent,
         types::Member,
     },
@@ -30,12 +30,12 @@ impl Client {
     pub async fn watch_members(
         &self,
         from: Option<u64>,
-    ) -> Result<Watch<MemberEvent>, ClientError> {
+    ) -> Result<WatchStream<MemberEvent>, ClientError> {
         self.follow(&at_member_watch(from)).await
     }
 
     /// Requests the settings of failure detection.
-    pub async fn membership(&self) -> Result<Membership, ClientError> {
+    pub async fn membership(&self) -> Result<MembershipSettings, ClientError> {
         self.get("/v1/membership").await
     }
 

@@ -18,7 +18,7 @@ use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time::timeout};
 
-pub use watch::Watch;
+pub use watch::WatchStream;
 
 use self::uri::{
     at_driver, at_endpoint, at_join, at_key, at_network, at_plugin, at_table, at_watch, waiting,
@@ -26,9 +26,9 @@ use self::uri::{
 use super::http::types::{
     Applied, Blob, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
     ErrorBody, Failure, JoinQuery, Leave, Left, LeftEndpoint, ListedNetwork, Network,
-    NetworkDetail, Plugin, PutEntry, PutMode, RotateToken, Status, Table, Token, WatchQuery,
+    NetworkDetail, PluginInfo, PutEntry, PutMode, RotateToken, Status, Table, Token, WatchQuery,
 };
-use super::http::{dataplane::Dataplane, ipam::Pool};
+use super::http::{dataplane::NetworkDataplane, ipam::Pool};
 use crate::plugin::ResponseStream;
 
 /// Maximum length of a response, in bytes.
@@ -63,7 +63,7 @@ pub enum ClientError {
     #[error(transparent)]
     Refused(#[from] Failure),
     /// The daemon did not respond in time.
-    #[error("the daemon at {socket} did not respond within {}", Seconds(*.after))]
+    #[error("the daemon at {socket} did not respond within {}", DisplaySeconds(*.after))]
     TimedOut {
         /// The socket.
         socket: PathBuf,
@@ -88,9 +88,9 @@ pub enum ClientError {
     },
 }
 
-struct Seconds(Duration);
+struct DisplaySeconds(Duration);
 
-impl std::fmt::Display for Seconds {
+impl std::fmt::Display for DisplaySeconds {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} s", self.0.as_secs_f64())
     }
@@ -200,7 +200,10 @@ impl Client {
     }
 
     /// Requests the desired and the actual kernel state of one network, or of all.
-    pub async fn dataplane(&self, network: Option<&str>) -> Result<Vec<Dataplane>, ClientError> {
+    pub async fn dataplane(
+        &self,
+        network: Option<&str>,
+    ) -> Result<Vec<NetworkDataplane>, ClientError> {
         match network {
             Some(network) => self.get(&at_network(network, "/dataplane")).await,
             None => self.get("/v1/dataplane").await,
@@ -218,12 +221,12 @@ impl Client {
     }
 
     /// Requests the plugins of the node's host.
-    pub async fn plugins(&self) -> Result<Vec<Plugin>, ClientError> {
+    pub async fn plugins(&self) -> Result<Vec<PluginInfo>, ClientError> {
         self.get("/v1/plugins").await
     }
 
     /// Requests one plugin of the node's host.
-    pub async fn plugin(&self, plugin: &str) -> Result<Plugin, ClientError> {
+    pub async fn plugin(&self, plugin: &str) -> Result<PluginInfo, ClientError> {
         self.get(&at_plugin(plugin)).await
     }
 
@@ -350,11 +353,11 @@ impl Client {
     }
 
     /// Watches entries: first sends the existing ones, then each change.
-    pub async fn watch(&self, query: &WatchQuery) -> Result<Watch, ClientError> {
+    pub async fn watch(&self, query: &WatchQuery) -> Result<WatchStream, ClientError> {
         self.follow(&at_watch(query)).await
     }
 
-    async fn follow<E: DeserializeOwned>(&self, uri: &str) -> Result<Watch<E>, ClientError> {
+    async fn follow<E: DeserializeOwned>(&self, uri: &str) -> Result<WatchStream<E>, ClientError> {
         let opened = self.open(request(Method::GET, uri, NOTHING));
         let response = self.in_time(opened).await?;
         if !response.status().is_success() {
@@ -362,7 +365,7 @@ impl Client {
             let body = self.in_time(self.read(response)).await?;
             return Err(self.refusal(status, &body));
         }
-        Ok(Watch::new(&self.socket, response))
+        Ok(WatchStream::new(&self.socket, response))
     }
 
     /// Requests the join token.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::Method;
 
 use super::{Client, ClientError, NOTHING, uri::at_removal};
-use crate::api::http::trust::{Keys, RemovedMember, RotateKeys, Rotated};
+use crate::api::http::trust::{KeyRotationReport, Keys, RemovedMember, RotateKeys};
 
 /// Maximum duration of a rotation: each step waits for unresponsive members.
 const ROTATION: Duration = Duration::from_secs(45);
@@ -17,7 +17,7 @@ impl Client {
     }
 
     /// Rotates the datagram keys. `retire` rejects the previous keys afterwards.
-    pub async fn keys_rotate(&self, retire: bool) -> Result<Rotated, ClientError> {
+    pub async fn keys_rotate(&self, retire: bool) -> Result<KeyRotationReport, ClientError> {
         let requested = RotateKeys { retire };
         self.patient(ROTATION)
             .send(Method::POST, "/v1/keys/rotate", Some(&requested))

@@ -18,14 +18,14 @@ use crate::{
 
 /// A running watch, of entries by default. It ends when the daemon stops, or when the caller stops reading for too long.
 #[derive(Debug)]
-pub struct Watch<E = WatchEvent> {
+pub struct WatchStream<E = WatchEvent> {
     socket: PathBuf,
     response: ResponseStream,
     reader: SseReader,
     events: PhantomData<fn() -> E>,
 }
 
-impl<E: DeserializeOwned> Watch<E> {
+impl<E: DeserializeOwned> WatchStream<E> {
     pub(super) fn new(socket: &Path, response: ResponseStream) -> Self {
         Self {
             socket: socket.to_owned(),

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::{
-    Refusal,
-    configuration::Configuration,
-    result::{Place, add_resolver, append, result},
+    CniError,
+    configuration::CniConfig,
+    result::{SandboxInterface, add_resolver, append, result},
     uplink::{self, Uplink},
 };
 use crate::api::{
-    attachments::{Attachments, Interface},
+    attachments::{Attachments, ContainerInterface},
     client::{Client, ClientError},
     http::{
         Exit,
@@ -23,8 +23,8 @@ use crate::api::{
 const FORMER_ID_MAX: usize = 32;
 
 /// Parameters of an attachment, from environment variables.
-pub(super) struct Attachment {
-    pub(super) interface: Interface,
+pub(super) struct CniAttachment {
+    pub(super) interface: ContainerInterface,
     /// Path of the namespace; may be empty when the container is detached.
     pub(super) netns: String,
     /// The value of `CNI_ARGS`.
@@ -37,12 +37,12 @@ pub(super) struct Attachment {
 pub(super) struct NetworkClient {
     client: Client,
     network: String,
-    configuration: Configuration,
+    configuration: CniConfig,
 }
 
 impl NetworkClient {
     /// Creates the client. `socket` applies unless the configuration contains another one.
-    pub(super) fn new(configuration: Configuration, socket: PathBuf) -> Result<Self, Refusal> {
+    pub(super) fn new(configuration: CniConfig, socket: PathBuf) -> Result<Self, CniError> {
         let network = configuration.network()?.to_owned();
         let socket = configuration.socket.clone().unwrap_or(socket);
         Ok(Self {
@@ -58,7 +58,7 @@ impl NetworkClient {
     }
 
     /// Attaches a container. If that fails, what this call has created is removed.
-    pub(super) async fn add(&self, to: &Attachment) -> Result<Value, Refusal> {
+    pub(super) async fn add(&self, to: &CniAttachment) -> Result<Value, CniError> {
         self.configuration.check_ipam()?;
         let wanted = self
             .configuration
@@ -66,7 +66,7 @@ impl NetworkClient {
         let attachments = self.attachments().await?;
         let joined = attachments.attach(&to.interface, &to.netns, &wanted);
         let endpoint = joined.await?;
-        let place = Place {
+        let place = SandboxInterface {
             netns: &to.netns,
             interface: &to.interface.name,
         };
@@ -89,7 +89,7 @@ impl NetworkClient {
     }
 
     /// Returns the uplink of an attachment, if it has one.
-    fn uplink<'a>(&'a self, of: &'a Attachment) -> Option<Uplink<'a>> {
+    fn uplink<'a>(&'a self, of: &'a CniAttachment) -> Option<Uplink<'a>> {
         let configuration = &self.configuration;
         let has_uplink = of.interface.name == uplink::FIRST && !configuration.uplink.is_empty();
         has_uplink.then(|| Uplink {
@@ -103,7 +103,7 @@ impl NetworkClient {
     }
 
     /// Detaches a container. Succeeds if it is already detached.
-    pub(super) async fn del(&self, from: &Attachment) -> Result<(), Refusal> {
+    pub(super) async fn del(&self, from: &CniAttachment) -> Result<(), CniError> {
         let deleted = match self.uplink(from) {
             Some(uplink) => uplink.delete().await,
             None => Ok(()),
@@ -113,7 +113,7 @@ impl NetworkClient {
         Ok(deleted?)
     }
 
-    async fn remove(&self, interface: &Interface) -> Result<(), Refusal> {
+    async fn remove(&self, interface: &ContainerInterface) -> Result<(), CniError> {
         let attachments = self.attachments().await?;
         let id = attachments.id(interface).to_string();
         if attachments.remove(&id).await? {
@@ -126,7 +126,7 @@ impl NetworkClient {
     }
 
     /// Checks that a container is attached with the addresses that the runtime received.
-    pub(super) async fn check(&self, interface: &Interface) -> Result<(), Refusal> {
+    pub(super) async fn check(&self, interface: &ContainerInterface) -> Result<(), CniError> {
         let attachments = self.attachments().await?;
         let id = attachments.id(interface);
         let found = match attachments.find(|endpoint| endpoint.id == id).await? {
@@ -138,7 +138,7 @@ impl NetworkClient {
         };
         match found.as_ref().is_some_and(is_attached) {
             true => Ok(()),
-            false => Err(Refusal::NotAttached(self.network.clone())),
+            false => Err(CniError::NotAttached(self.network.clone())),
         }
     }
 
@@ -148,7 +148,7 @@ impl NetworkClient {
     async fn former(
         &self,
         attachments: &Attachments,
-        Interface { container, name }: &Interface,
+        ContainerInterface { container, name }: &ContainerInterface,
     ) -> Result<Option<Endpoint>, ClientError> {
         let id: String = container.chars().take(FORMER_ID_MAX).collect();
         let former = format!("cni-{id}-{name}");
@@ -173,20 +173,20 @@ impl NetworkClient {
     }
 
     /// Detaches all containers of this configuration that the runtime no longer uses.
-    pub(super) async fn gc(&self) -> Result<(), Refusal> {
+    pub(super) async fn gc(&self) -> Result<(), CniError> {
         let valid = self.configuration.valid()?;
         let attachments = self.attachments().await?;
         Ok(attachments.keep_only(&valid).await?)
     }
 
     /// Returns an error if containers cannot be attached now.
-    pub(super) async fn status(&self) -> Result<(), Refusal> {
+    pub(super) async fn status(&self) -> Result<(), CniError> {
         self.configuration.check_ipam()?;
         let status = self.client.status().await;
-        let status = status.map_err(|error| Refusal::Unavailable(error.to_string()))?;
+        let status = status.map_err(|error| CniError::Unavailable(error.to_string()))?;
         match status.ready {
             true => Ok(()),
-            false => Err(Refusal::Unavailable("weft is starting".to_owned())),
+            false => Err(CniError::Unavailable("weft is starting".to_owned())),
         }
     }
 }

@@ -6,8 +6,8 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
 use super::{
-    super::attachments::{Interface, Wanted},
-    Refusal,
+    super::attachments::{AttachmentSpec, ContainerInterface},
+    CniError,
 };
 use crate::{
     api::null_as_default,
@@ -25,7 +25,7 @@ const CONTAINERD_NAMESPACE: &str = "default-";
 
 /// The used fields of a network configuration. As in Go, `null` is the same as a missing field.
 #[derive(Deserialize)]
-pub(super) struct Configuration {
+pub(super) struct CniConfig {
     #[serde(rename = "cniVersion")]
     pub(super) version: Option<String>,
     /// Name of the network in the runtime.
@@ -38,7 +38,7 @@ pub(super) struct Configuration {
     #[serde(rename = "prevResult")]
     pub(super) previous: Option<Value>,
     /// Resolver configuration for the result.
-    pub(super) dns: Option<Dns>,
+    pub(super) dns: Option<CniDns>,
     #[serde(
         rename = "runtimeConfig",
         default,
@@ -58,7 +58,7 @@ pub(super) struct Configuration {
         default,
         deserialize_with = "present"
     )]
-    valid: Option<Vec<Valid>>,
+    valid: Option<Vec<ValidAttachment>>,
 }
 
 /// Container-specific additions of the runtime.
@@ -71,7 +71,7 @@ pub(super) struct RuntimeConfig {
     #[serde(deserialize_with = "null_as_default")]
     mac: String,
     #[serde(deserialize_with = "null_as_default")]
-    aliases: Aliases,
+    aliases: ContainerAliases,
     dns: Option<RuntimeDns>,
     /// Capabilities for the plugins of the uplink, such as `portMappings`.
     #[serde(flatten)]
@@ -81,12 +81,12 @@ pub(super) struct RuntimeConfig {
 /// Names of a container: a list, or in Podman a list for each network.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Aliases {
+enum ContainerAliases {
     All(Vec<String>),
     ByNetwork(BTreeMap<String, Option<Vec<String>>>),
 }
 
-impl Default for Aliases {
+impl Default for ContainerAliases {
     fn default() -> Self {
         Self::All(Vec::new())
     }
@@ -110,7 +110,7 @@ struct CniArgs {
 /// Resolver configuration in a network configuration and in a result.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
-pub(super) struct Dns {
+pub(super) struct CniDns {
     #[serde(
         deserialize_with = "null_as_default",
         skip_serializing_if = "Vec::is_empty"
@@ -144,41 +144,41 @@ struct RuntimeDns {
 
 /// An attachment that the runtime still uses.
 #[derive(Deserialize)]
-struct Valid {
+struct ValidAttachment {
     #[serde(rename = "containerID")]
     container: String,
     ifname: String,
 }
 
-impl Configuration {
+impl CniConfig {
     /// Returns the network in Weft.
-    pub(super) fn network(&self) -> Result<&str, Refusal> {
+    pub(super) fn network(&self) -> Result<&str, CniError> {
         let named = self.network.as_deref().filter(|name| !name.is_empty());
         let network = named.unwrap_or(&self.name);
         match network.is_empty() {
-            true => Err(Refusal::Configuration("`name` is missing")),
+            true => Err(CniError::Configuration("`name` is missing")),
             false => Ok(network),
         }
     }
 
     /// Returns an error if the configuration names an IPAM plugin.
-    pub(super) fn check_ipam(&self) -> Result<(), Refusal> {
+    pub(super) fn check_ipam(&self) -> Result<(), CniError> {
         let ipam = self.ipam.as_ref();
         match ipam.is_none_or(|ipam| ipam.as_object().is_some_and(Map::is_empty)) {
             true => Ok(()),
-            false => Err(Refusal::Configuration(
+            false => Err(CniError::Configuration(
                 "remove `ipam`: Weft assigns the addresses. `weft network create --subnet` sets the subnet",
             )),
         }
     }
 
     /// Returns the attachments that the runtime still uses.
-    pub(super) fn valid(&self) -> Result<Vec<Interface>, Refusal> {
+    pub(super) fn valid(&self) -> Result<Vec<ContainerInterface>, CniError> {
         // Without the list, GC would remove the attachments of running containers.
-        let valid = self.valid.as_ref().ok_or(Refusal::Configuration(
+        let valid = self.valid.as_ref().ok_or(CniError::Configuration(
             "`cni.dev/valid-attachments` is missing",
         ))?;
-        let valid = valid.iter().map(|valid| Interface {
+        let valid = valid.iter().map(|valid| ContainerInterface {
             container: valid.container.clone(),
             name: valid.ifname.clone(),
         });
@@ -186,7 +186,7 @@ impl Configuration {
     }
 
     /// Returns the resolver configuration for the container: from the runtime, else from the network configuration.
-    pub(super) fn resolver(&self) -> Option<Dns> {
+    pub(super) fn resolver(&self) -> Option<CniDns> {
         let Some(runtime) = &self.runtime.dns else {
             return self.dns.clone();
         };
@@ -204,7 +204,7 @@ impl Configuration {
     }
 
     /// Returns the requested properties of a container's endpoint. `args` is the value of `CNI_ARGS`.
-    pub(super) fn wanted(&self, container: &str, args: &str) -> Result<Wanted, Refusal> {
+    pub(super) fn wanted(&self, container: &str, args: &str) -> Result<AttachmentSpec, CniError> {
         // Unknown keys are ignored: runtimes add their own.
         let args: BTreeMap<&str, &str> =
             args.split(';').filter_map(|a| a.split_once('=')).collect();
@@ -214,16 +214,16 @@ impl Configuration {
             mac => Some(mac),
         };
         let mac = mac.map(str::parse::<Mac>).transpose();
-        Ok(Wanted {
+        Ok(AttachmentSpec {
             names: self.names(container, arg),
             addresses: self.addresses(arg("IP"))?,
-            mac: mac.map_err(|_no_mac| Refusal::Configuration("`mac` is not a MAC address"))?,
+            mac: mac.map_err(|_no_mac| CniError::Configuration("`mac` is not a MAC address"))?,
             no_default_route: !self.uplink.is_empty(),
         })
     }
 
     /// Returns the requested addresses: the capability `ips`, else `args.cni.ips`, else `IP` in `CNI_ARGS`.
-    fn addresses(&self, arg: Option<&str>) -> Result<Vec<IpAddr>, Refusal> {
+    fn addresses(&self, arg: Option<&str>) -> Result<Vec<IpAddr>, CniError> {
         let lists = [&self.runtime.ips, &self.args.cni.ips];
         let given = lists.into_iter().find(|list| !list.is_empty());
         let given: Vec<&str> = match given {
@@ -233,11 +233,11 @@ impl Configuration {
         let parse = |text: &&str| text.trim().split('/').next().unwrap_or_default().parse();
         let parsed: Result<Vec<IpAddr>, _> = given.iter().map(parse).collect();
         let parsed = parsed.map_err(|_no_address| {
-            Refusal::Configuration("a requested address is not an IP address")
+            CniError::Configuration("a requested address is not an IP address")
         })?;
         match parsed.len() {
             0..=2 => Ok(parsed),
-            _ => Err(Refusal::Configuration(
+            _ => Err(CniError::Configuration(
                 "at most one IPv4 and one IPv6 address can be requested",
             )),
         }
@@ -249,8 +249,8 @@ impl Configuration {
         let first = pod.map_or_else(|| name_of(container), str::to_owned);
         let in_namespace = arg("K8S_POD_NAMESPACE").map(|space| format!("{first}.{space}"));
         let aliases: Vec<&String> = match &self.runtime.aliases {
-            Aliases::All(names) => names.iter().collect(),
-            Aliases::ByNetwork(all) => {
+            ContainerAliases::All(names) => names.iter().collect(),
+            ContainerAliases::ByNetwork(all) => {
                 let ours = all.get(&self.name).into_iter();
                 ours.flatten().flatten().collect()
             }
@@ -288,11 +288,11 @@ mod tests {
 
     use super::*;
 
-    fn read(configuration: Value) -> Configuration {
+    fn read(configuration: Value) -> CniConfig {
         serde_json::from_value(configuration).unwrap()
     }
 
-    fn texts(wanted: &Wanted) -> Vec<String> {
+    fn texts(wanted: &AttachmentSpec) -> Vec<String> {
         wanted.names.iter().map(ToString::to_string).collect()
     }
 

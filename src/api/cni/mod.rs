@@ -17,11 +17,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 use self::{
-    attachment::{Attachment, NetworkClient},
-    configuration::Configuration,
+    attachment::{CniAttachment, NetworkClient},
+    configuration::CniConfig,
     uplink::UplinkError,
 };
-use super::{attachments::Interface, client::ClientError};
+use super::{attachments::ContainerInterface, client::ClientError};
 
 /// Maximum length of a configuration, in bytes.
 const INPUT_MAX: usize = 1024 * 1024;
@@ -31,7 +31,7 @@ const VERSIONS: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// Result of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Reply {
+pub struct CniReply {
     /// A JSON object for standard output; empty if the command returns no result.
     pub json: String,
     /// Whether it is an error object. Then the exit code is not zero.
@@ -40,7 +40,7 @@ pub struct Reply {
 
 /// Error of a command. Codes below 100 are those of the CNI specification.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum CniError {
     #[error("cniVersion {0:?} is not supported: use one of {VERSIONS:?}")]
     Version(String),
     #[error("environment variable {name} {problem}")]
@@ -66,7 +66,7 @@ enum Refusal {
     Daemon(#[from] ClientError),
 }
 
-impl Refusal {
+impl CniError {
     fn code(&self) -> u32 {
         match self {
             Self::Version(_) => 1,
@@ -85,25 +85,25 @@ impl Refusal {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Versions<'a> {
+struct SupportedVersions<'a> {
     cni_version: &'a str,
     supported_versions: &'static [&'static str],
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Failure<'a> {
+struct CniErrorBody<'a> {
     cni_version: &'a str,
     code: u32,
     msg: String,
 }
 
 /// A command with its parameters from the environment.
-enum Command {
+enum CniOperation {
     Version,
-    Add(Attachment),
-    Check(Interface),
-    Del(Attachment),
+    Add(CniAttachment),
+    Check(ContainerInterface),
+    Del(CniAttachment),
     Gc,
     Status,
 }
@@ -119,7 +119,7 @@ pub async fn answer(
     variable: impl Fn(&str) -> Option<String>,
     input: impl Read,
     socket: PathBuf,
-) -> Reply {
+) -> CniReply {
     let newest = VERSIONS.last().copied().unwrap_or_default();
     let configuration = match read(input) {
         Ok(configuration) => configuration,
@@ -129,7 +129,7 @@ pub async fn answer(
     let requested = configuration.version.clone();
     let requested = requested.unwrap_or_else(|| "0.1.0".to_owned());
     match decide(&variable, &requested, configuration, socket).await {
-        Ok(answer) => Reply {
+        Ok(answer) => CniReply {
             json: answer.map(|answer| answer.to_string()).unwrap_or_default(),
             is_error: false,
         },
@@ -143,12 +143,12 @@ pub async fn answer(
     }
 }
 
-fn read(input: impl Read) -> Result<Configuration, Refusal> {
+fn read(input: impl Read) -> Result<CniConfig, CniError> {
     let mut text = Vec::new();
     let one_too_many = INPUT_MAX as u64 + 1;
     input.take(one_too_many).read_to_end(&mut text)?;
     if text.len() > INPUT_MAX {
-        return Err(Refusal::TooLong);
+        return Err(CniError::TooLong);
     }
     Ok(serde_json::from_slice(&text)?)
 }
@@ -156,47 +156,47 @@ fn read(input: impl Read) -> Result<Configuration, Refusal> {
 async fn decide(
     variable: &impl Fn(&str) -> Option<String>,
     requested: &str,
-    configuration: Configuration,
+    configuration: CniConfig,
     socket: PathBuf,
-) -> Result<Option<Value>, Refusal> {
+) -> Result<Option<Value>, CniError> {
     let command = command(variable)?;
-    if matches!(command, Command::Version) {
+    if matches!(command, CniOperation::Version) {
         // VERSION accepts any version, because a runtime uses it to find the supported ones.
-        let versions = Versions {
+        let versions = SupportedVersions {
             cni_version: requested,
             supported_versions: VERSIONS,
         };
         return Ok(Some(serde_json::to_value(&versions)?));
     }
     if !VERSIONS.contains(&requested) {
-        return Err(Refusal::Version(requested.to_owned()));
+        return Err(CniError::Version(requested.to_owned()));
     }
     let network_client = NetworkClient::new(configuration, socket)?;
     match command {
-        Command::Add(to) => return network_client.add(&to).await.map(Some),
-        Command::Check(interface) => network_client.check(&interface).await?,
-        Command::Del(from) => network_client.del(&from).await?,
-        Command::Gc => network_client.gc().await?,
-        Command::Status => network_client.status().await?,
-        Command::Version => {}
+        CniOperation::Add(to) => return network_client.add(&to).await.map(Some),
+        CniOperation::Check(interface) => network_client.check(&interface).await?,
+        CniOperation::Del(from) => network_client.del(&from).await?,
+        CniOperation::Gc => network_client.gc().await?,
+        CniOperation::Status => network_client.status().await?,
+        CniOperation::Version => {}
     }
     Ok(None)
 }
 
-fn command(variable: &impl Fn(&str) -> Option<String>) -> Result<Command, Refusal> {
+fn command(variable: &impl Fn(&str) -> Option<String>) -> Result<CniOperation, CniError> {
     let needed = |name: &'static str| {
         let value = variable(name).filter(|value| !value.is_empty());
         let problem = "is missing";
-        value.ok_or(Refusal::Environment { name, problem })
+        value.ok_or(CniError::Environment { name, problem })
     };
     let interface = || {
-        Ok(Interface {
+        Ok(ContainerInterface {
             container: needed("CNI_CONTAINERID")?,
             name: needed("CNI_IFNAME")?,
         })
     };
     let attachment = |netns| {
-        Ok(Attachment {
+        Ok(CniAttachment {
             interface: interface()?,
             netns,
             args: variable("CNI_ARGS").unwrap_or_default(),
@@ -204,28 +204,28 @@ fn command(variable: &impl Fn(&str) -> Option<String>) -> Result<Command, Refusa
         })
     };
     match variable("CNI_COMMAND").unwrap_or_default().as_str() {
-        "VERSION" => Ok(Command::Version),
-        "ADD" => attachment(needed("CNI_NETNS")?).map(Command::Add),
-        "CHECK" => needed("CNI_NETNS").and_then(|_netns| interface().map(Command::Check)),
+        "VERSION" => Ok(CniOperation::Version),
+        "ADD" => attachment(needed("CNI_NETNS")?).map(CniOperation::Add),
+        "CHECK" => needed("CNI_NETNS").and_then(|_netns| interface().map(CniOperation::Check)),
         // The namespace may no longer exist.
-        "DEL" => attachment(variable("CNI_NETNS").unwrap_or_default()).map(Command::Del),
-        "GC" => needed("CNI_PATH").map(|_path| Command::Gc),
-        "STATUS" => Ok(Command::Status),
+        "DEL" => attachment(variable("CNI_NETNS").unwrap_or_default()).map(CniOperation::Del),
+        "GC" => needed("CNI_PATH").map(|_path| CniOperation::Gc),
+        "STATUS" => Ok(CniOperation::Status),
         _ => {
             let problem = "must be ADD, CHECK, DEL, GC, STATUS or VERSION";
             let name = "CNI_COMMAND";
-            Err(Refusal::Environment { name, problem })
+            Err(CniError::Environment { name, problem })
         }
     }
 }
 
-fn refused(version: &str, refusal: &Refusal) -> Reply {
-    let failure = Failure {
+fn refused(version: &str, refusal: &CniError) -> CniReply {
+    let failure = CniErrorBody {
         cni_version: version,
         code: refusal.code(),
         msg: refusal.to_string(),
     };
-    Reply {
+    CniReply {
         json: serde_json::to_string(&failure).expect("strings and numbers can be serialized"),
         is_error: true,
     }
@@ -237,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    fn run(answer: impl Future<Output = Reply>) -> Reply {
+    fn run(answer: impl Future<Output = CniReply>) -> CniReply {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();

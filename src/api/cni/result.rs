@@ -4,22 +4,22 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::configuration::Configuration;
+use super::configuration::CniConfig;
 use crate::{api::http::types::Endpoint, core::model::Family};
 
 /// Versions whose results name the address family of each address.
 const WITH_FAMILY: &[&str] = &["0.3.0", "0.3.1", "0.4.0"];
 
 /// The sandbox of an attachment.
-pub(super) struct Place<'a> {
+pub(super) struct SandboxInterface<'a> {
     pub(super) netns: &'a str,
     pub(super) interface: &'a str,
 }
 
 /// Returns the result in JSON, appended to that of earlier plugins in the chain.
 pub(super) fn result(
-    configuration: &Configuration,
-    place: &Place<'_>,
+    configuration: &CniConfig,
+    place: &SandboxInterface<'_>,
     endpoint: &Endpoint,
 ) -> Value {
     let version = configuration.version.as_deref().unwrap_or_default();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     fn result_of(configuration: Value) -> Value {
-        let place = Place {
+        let place = SandboxInterface {
             netns: "/run/netns/c1",
             interface: "eth0",
         };

@@ -9,16 +9,16 @@ use super::types::Encoding;
 
 /// A key or a value. In JSON `"text"`, or `{"base64": "AAEC"}` for binary data.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, JsonSchema)]
-pub struct Blob(#[schemars(with = "Written")] pub Bytes);
+pub struct Blob(#[schemars(with = "BlobJson")] pub Bytes);
 
 /// Error of a text that is not valid base64.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not base64 (RFC 4648 §4, with padding): {0}")]
-pub struct NotBase64(#[from] base64::DecodeError);
+pub struct Base64Error(#[from] base64::DecodeError);
 
 impl Blob {
     /// Decodes a key or value from text.
-    pub fn parse(text: &str, encoding: Encoding) -> Result<Self, NotBase64> {
+    pub fn parse(text: &str, encoding: Encoding) -> Result<Self, Base64Error> {
         match encoding {
             Encoding::Utf8 => Ok(Self::from(text)),
             Encoding::Base64 => Ok(Self(STANDARD.decode(text)?.into())),
@@ -55,14 +55,14 @@ impl From<Bytes> for Blob {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 #[schemars(inline)]
-enum Written {
+enum BlobJson {
     Text(String),
-    Base64(InBase64),
+    Base64(Base64Json),
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct InBase64 {
+struct Base64Json {
     base64: String,
 }
 
@@ -70,7 +70,7 @@ impl Serialize for Blob {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.as_text() {
             Some(text) => serializer.serialize_str(text),
-            None => InBase64 {
+            None => Base64Json {
                 base64: self.to_base64(),
             }
             .serialize(serializer),
@@ -80,9 +80,9 @@ impl Serialize for Blob {
 
 impl<'de> Deserialize<'de> for Blob {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match Written::deserialize(deserializer) {
-            Ok(Written::Text(text)) => Ok(Self(text.into())),
-            Ok(Written::Base64(written)) => {
+        match BlobJson::deserialize(deserializer) {
+            Ok(BlobJson::Text(text)) => Ok(Self(text.into())),
+            Ok(BlobJson::Base64(written)) => {
                 Self::parse(&written.base64, Encoding::Base64).map_err(de::Error::custom)
             }
             Err(_neither) => Err(de::Error::custom(

@@ -29,17 +29,17 @@ pub struct Voters {
     /// Target number of voters.
     pub wanted: u64,
     /// The condition that the next change of the voters waits for.
-    pub waits: Waits,
+    pub waits: VoterWait,
     /// All members, and removed nodes that still vote.
     pub nodes: Vec<Voter>,
 }
 
 /// A condition, and the node that it concerns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Waits {
+pub struct VoterWait {
     /// The condition.
     #[serde(rename = "for")]
-    pub what: WaitsFor,
+    pub what: WaitCondition,
     /// The node that it concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
@@ -51,7 +51,7 @@ pub struct Waits {
 /// Conditions that a change of the voters can wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum WaitsFor {
+pub enum WaitCondition {
     /// None: the number of voters is the target number.
     Nothing,
     /// The current change is not finished.
@@ -94,7 +94,7 @@ pub enum VoterRole {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "VoterReason")]
-pub enum Why {
+pub enum RoleReason {
     /// Leader.
     Leads,
     /// Voter.
@@ -145,7 +145,7 @@ pub struct Voter {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// Reason for the role.
-    pub why: Why,
+    pub why: RoleReason,
 }
 
 pub(super) fn routes() -> Routes {
@@ -178,20 +178,20 @@ fn show(report: VotersReport, names: &BTreeMap<NodeId, Name>) -> Voters {
     }
 }
 
-pub(super) fn waits(wait: VotersWait, names: &BTreeMap<NodeId, Name>) -> Waits {
+pub(super) fn waits(wait: VotersWait, names: &BTreeMap<NodeId, Name>) -> VoterWait {
     let (what, node) = match wait {
-        VotersWait::Nothing => (WaitsFor::Nothing, None),
-        VotersWait::Change => (WaitsFor::Change, None),
-        VotersWait::Log(node) => (WaitsFor::Log, Some(node)),
-        VotersWait::Settled(node) => (WaitsFor::Settled, Some(node)),
-        VotersWait::Majority => (WaitsFor::Majority, None),
-        VotersWait::Return(node) => (WaitsFor::Return, Some(node)),
-        VotersWait::Replacement(node) => (WaitsFor::Replacement, Some(node)),
-        VotersWait::Nodes => (WaitsFor::Nodes, None),
-        VotersWait::Leader => (WaitsFor::Leader, None),
+        VotersWait::Nothing => (WaitCondition::Nothing, None),
+        VotersWait::Change => (WaitCondition::Change, None),
+        VotersWait::Log(node) => (WaitCondition::Log, Some(node)),
+        VotersWait::Settled(node) => (WaitCondition::Settled, Some(node)),
+        VotersWait::Majority => (WaitCondition::Majority, None),
+        VotersWait::Return(node) => (WaitCondition::Return, Some(node)),
+        VotersWait::Replacement(node) => (WaitCondition::Replacement, Some(node)),
+        VotersWait::Nodes => (WaitCondition::Nodes, None),
+        VotersWait::Leader => (WaitCondition::Leader, None),
     };
     let name = node.and_then(|node| names.get(&node).cloned());
-    Waits { what, node, name }
+    VoterWait { what, node, name }
 }
 
 fn voter(report: VoterReport, names: &BTreeMap<NodeId, Name>) -> Voter {
@@ -213,21 +213,21 @@ fn voter(report: VoterReport, names: &BTreeMap<NodeId, Name>) -> Voter {
     }
 }
 
-fn why(reason: VoterReason) -> Why {
+fn why(reason: VoterReason) -> RoleReason {
     match reason {
-        VoterReason::Leads => Why::Leads,
-        VoterReason::Votes => Why::Votes,
-        VoterReason::Down => Why::Down,
-        VoterReason::Gone => Why::Gone,
-        VoterReason::Removed => Why::Removed,
-        VoterReason::Leaving => Why::Leaving,
-        VoterReason::CatchingUp => Why::CatchingUp,
-        VoterReason::Settling => Why::Settling,
-        VoterReason::Chosen => Why::Chosen,
-        VoterReason::Standby => Why::Standby,
-        VoterReason::Spare => Why::Spare,
-        VoterReason::Absent => Why::Absent,
-        VoterReason::Unknown => Why::Unknown,
+        VoterReason::Leads => RoleReason::Leads,
+        VoterReason::Votes => RoleReason::Votes,
+        VoterReason::Down => RoleReason::Down,
+        VoterReason::Gone => RoleReason::Gone,
+        VoterReason::Removed => RoleReason::Removed,
+        VoterReason::Leaving => RoleReason::Leaving,
+        VoterReason::CatchingUp => RoleReason::CatchingUp,
+        VoterReason::Settling => RoleReason::Settling,
+        VoterReason::Chosen => RoleReason::Chosen,
+        VoterReason::Standby => RoleReason::Standby,
+        VoterReason::Spare => RoleReason::Spare,
+        VoterReason::Absent => RoleReason::Absent,
+        VoterReason::Unknown => RoleReason::Unknown,
     }
 }
 
@@ -237,6 +237,6 @@ mod tests {
 
     #[test]
     fn reason_of_the_leader_has_its_released_json_value() {
-        assert_eq!(serde_json::to_value(Why::Leads).unwrap(), "leads");
+        assert_eq!(serde_json::to_value(RoleReason::Leads).unwrap(), "leads");
     }
 }

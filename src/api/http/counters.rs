@@ -6,7 +6,7 @@ use crate::{
     core::{model::NodeId, netdb::RejectReason},
     runtime::{
         NodeStatus,
-        streams::{Reason, StreamStats},
+        streams::{CloseReason, StreamStats},
     },
 };
 
@@ -21,7 +21,7 @@ const NEGOTIATED: &str = "wire_peers";
 
 /// A counter or gauge.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Count {
+pub(super) struct CounterSample {
     /// Its name. Counters end in `_total`.
     pub(super) name: &'static str,
     /// Value of its label, if it has one.
@@ -30,7 +30,7 @@ pub(super) struct Count {
     pub(super) value: u64,
 }
 
-impl Count {
+impl CounterSample {
     fn new(name: &'static str, value: u64) -> Self {
         Self {
             name,
@@ -74,61 +74,69 @@ impl Count {
 }
 
 /// Returns all counters and gauges.
-pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<Count> {
+pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<CounterSample> {
     let stats = &node.stats;
     let (netdb, membership) = (&stats.netdb, &stats.membership);
     let mut counts = vec![
-        Count::new("datagrams_sent_total", stats.datagrams_sent),
-        Count::new("datagram_bytes_sent_total", stats.datagram_bytes_sent),
-        Count::new("datagrams_opened_total", stats.datagrams_opened),
-        Count::new("datagrams_of_removed_total", stats.from_removed),
-        Count::new("unknown_records_total", stats.unknown_records),
-        Count::new("former_start_records_total", stats.for_former_start),
-        Count::new("stream_bytes_sent_total", streams.bytes_sent),
-        Count::new("stream_bytes_received_total", streams.bytes_received),
-        Count::new("stream_connections_accepted_total", streams.accepted),
-        Count::new("stream_connections_dialed_total", streams.dialed),
-        Count::new("stream_connections", streams.open),
-        Count::new("stream_calls_answered_total", streams.answered),
-        Count::new("entries", node.stored as u64),
-        Count::new("dots_applied_total", netdb.applied),
-        Count::new("dots_duplicate_total", netdb.duplicates),
-        Count::new("syncs_total", netdb.syncs),
-        Count::new("netdb_overflows_total", netdb.overflows),
-        Count::new("swim_packets_total", membership.packets),
-        Count::new("swim_stream_pings_total", membership.stream_pings),
-        Count::new("swim_stream_pongs_total", membership.stream_pongs),
-        Count::new("swim_suspected_total", membership.suspected),
-        Count::new("swim_refuted_total", membership.refuted),
-        Count::new("swim_hearings_total", membership.unconfirmed_claims),
-        Count::new("swim_stalls_total", membership.stalls),
-        Count::new("swim_overflows_total", membership.overflows),
+        CounterSample::new("datagrams_sent_total", stats.datagrams_sent),
+        CounterSample::new("datagram_bytes_sent_total", stats.datagram_bytes_sent),
+        CounterSample::new("datagrams_opened_total", stats.datagrams_opened),
+        CounterSample::new("datagrams_of_removed_total", stats.from_removed),
+        CounterSample::new("unknown_records_total", stats.unknown_records),
+        CounterSample::new("former_start_records_total", stats.for_former_start),
+        CounterSample::new("stream_bytes_sent_total", streams.bytes_sent),
+        CounterSample::new("stream_bytes_received_total", streams.bytes_received),
+        CounterSample::new("stream_connections_accepted_total", streams.accepted),
+        CounterSample::new("stream_connections_dialed_total", streams.dialed),
+        CounterSample::new("stream_connections", streams.open),
+        CounterSample::new("stream_calls_answered_total", streams.answered),
+        CounterSample::new("entries", node.stored as u64),
+        CounterSample::new("dots_applied_total", netdb.applied),
+        CounterSample::new("dots_duplicate_total", netdb.duplicates),
+        CounterSample::new("syncs_total", netdb.syncs),
+        CounterSample::new("netdb_overflows_total", netdb.overflows),
+        CounterSample::new("swim_packets_total", membership.packets),
+        CounterSample::new("swim_stream_pings_total", membership.stream_pings),
+        CounterSample::new("swim_stream_pongs_total", membership.stream_pongs),
+        CounterSample::new("swim_suspected_total", membership.suspected),
+        CounterSample::new("swim_refuted_total", membership.refuted),
+        CounterSample::new("swim_hearings_total", membership.unconfirmed_claims),
+        CounterSample::new("swim_stalls_total", membership.stalls),
+        CounterSample::new("swim_overflows_total", membership.overflows),
     ];
     let negotiated = stats.negotiated.iter();
     counts.extend(
-        negotiated
-            .map(|(version, nodes)| Count::of(NEGOTIATED, version.to_string(), *nodes as u64)),
+        negotiated.map(|(version, nodes)| {
+            CounterSample::of(NEGOTIATED, version.to_string(), *nodes as u64)
+        }),
     );
     counts.extend(rejected(stats));
     let refused = netdb.refused.iter();
-    counts.extend(refused.map(|(why, count)| Count::of(REFUSED_MESSAGES, why.as_str(), *count)));
+    counts.extend(
+        refused.map(|(why, count)| CounterSample::of(REFUSED_MESSAGES, why.as_str(), *count)),
+    );
     let faulty = netdb.faulty.iter();
-    counts.extend(faulty.map(|(node, count)| Count::of(FAULTY_MESSAGES, node.to_string(), *count)));
+    counts.extend(
+        faulty.map(|(node, count)| CounterSample::of(FAULTY_MESSAGES, node.to_string(), *count)),
+    );
     let refused = streams.refused.iter();
-    counts.extend(refused.map(|(why, count)| Count::of(REFUSED_STREAMS, why.as_str(), *count)));
+    counts.extend(
+        refused.map(|(why, count)| CounterSample::of(REFUSED_STREAMS, why.as_str(), *count)),
+    );
     counts
 }
 
 /// Returns the counters that [`of`] omits while they are zero. Prometheus needs the zero to detect the first increase.
-pub(super) fn initial(own: NodeId) -> impl Iterator<Item = Count> {
-    let messages = RejectReason::ALL.map(|why| Count::of(REFUSED_MESSAGES, why.as_str(), 0));
-    let streams = Reason::ALL.map(|why| Count::of(REFUSED_STREAMS, why.as_str(), 0));
+pub(super) fn initial(own: NodeId) -> impl Iterator<Item = CounterSample> {
+    let messages =
+        RejectReason::ALL.map(|why| CounterSample::of(REFUSED_MESSAGES, why.as_str(), 0));
+    let streams = CloseReason::ALL.map(|why| CounterSample::of(REFUSED_STREAMS, why.as_str(), 0));
     // A series for each member would be too many in a large cluster.
-    let faulty = Count::of(FAULTY_MESSAGES, own.to_string(), 0);
+    let faulty = CounterSample::of(FAULTY_MESSAGES, own.to_string(), 0);
     messages.into_iter().chain(streams).chain([faulty])
 }
 
-fn rejected(stats: &crate::core::node::NodeStats) -> [Count; 8] {
+fn rejected(stats: &crate::core::node::NodeStats) -> [CounterSample; 8] {
     let rejected = &stats.rejections;
     [
         ("too_short", rejected.too_short),
@@ -140,7 +148,7 @@ fn rejected(stats: &crate::core::node::NodeStats) -> [Count; 8] {
         ("old_boot", rejected.old_boot),
         ("from_ourselves", rejected.from_ourselves),
     ]
-    .map(|(why, count)| Count::of("datagrams_rejected_total", why, count))
+    .map(|(why, count)| CounterSample::of("datagrams_rejected_total", why, count))
 }
 
 #[cfg(test)]
@@ -165,7 +173,7 @@ mod tests {
             uptime: Duration::ZERO,
         };
         let streams = StreamStats {
-            refused: Reason::ALL.map(|reason| (reason, 1)).into(),
+            refused: CloseReason::ALL.map(|reason| (reason, 1)).into(),
             ..StreamStats::default()
         };
 
@@ -174,7 +182,7 @@ mod tests {
             assert!(page.contains(&metric), "docs/metrics.md lacks {metric}");
             let reason = count
                 .reason
-                .filter(|_| Count::label(count.name) == "reason");
+                .filter(|_| CounterSample::label(count.name) == "reason");
             if let Some(reason) = reason {
                 let row = format!("`{reason}`");
                 assert!(page.contains(&row), "docs/metrics.md lacks {metric} {row}");

@@ -4,7 +4,7 @@ use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{error::Failure, extract::At, route_table::Routes};
+use super::{error::Failure, extract::PathParams, route_table::Routes};
 use crate::{
     controller::Controller,
     core::{
@@ -18,7 +18,7 @@ pub use crate::controller::{DataplaneReadiness, DataplaneStatus};
 
 /// Kernel state of one network on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Dataplane {
+pub struct NetworkDataplane {
     /// The network.
     pub network: NetworkId,
     /// Its name.
@@ -30,7 +30,7 @@ pub struct Dataplane {
     /// Error of reading the kernel state; then the actual state is empty.
     pub problem: Option<String>,
     /// All desired and actual items, sorted by kind and name.
-    pub items: Vec<Item>,
+    pub items: Vec<KernelObject>,
     /// The last reconciliation.
     pub last: Option<LastReconciliation>,
     /// Number of reconciliations since the daemon started.
@@ -43,9 +43,9 @@ pub struct Dataplane {
 
 /// Desired and actual state of one kernel object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Item {
+pub struct KernelObject {
     /// Kind of the object.
-    pub kind: ItemKind,
+    pub kind: KernelObjectKind,
     /// Name of the object, unique within its kind.
     pub name: String,
     /// Desired state; `null` if the object should not exist.
@@ -59,7 +59,7 @@ pub struct Item {
 /// Kinds of kernel objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum ItemKind {
+pub enum KernelObjectKind {
     /// Link: a bridge, a VXLAN tunnel, or the veth pair of an endpoint.
     Link,
     /// Address of a gateway on the bridge.
@@ -72,7 +72,7 @@ pub enum ItemKind {
     Guard,
 }
 
-impl ItemKind {
+impl KernelObjectKind {
     /// Returns the value in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -106,21 +106,21 @@ pub(super) fn routes() -> Routes {
         .get("/networks/{network}/dataplane", one, "Inspect data plane")
 }
 
-async fn all(State(controller): State<Controller>) -> Result<Json<Vec<Dataplane>>, Failure> {
+async fn all(State(controller): State<Controller>) -> Result<Json<Vec<NetworkDataplane>>, Failure> {
     let views = controller.drivers.dataplane(None).await?;
     Ok(Json(views.into_iter().map(show).collect()))
 }
 
 async fn one(
     State(controller): State<Controller>,
-    At(network): At<String>,
-) -> Result<Json<Vec<Dataplane>>, Failure> {
+    PathParams(network): PathParams<String>,
+) -> Result<Json<Vec<NetworkDataplane>>, Failure> {
     let views = controller.drivers.dataplane(Some(&network)).await?;
     Ok(Json(views.into_iter().map(show).collect()))
 }
 
-pub(super) fn show((network, view): (NetworkRecord, DataplaneView)) -> Dataplane {
-    Dataplane {
+pub(super) fn show((network, view): (NetworkRecord, DataplaneView)) -> NetworkDataplane {
+    NetworkDataplane {
         network: network.id,
         name: network.name,
         carries_packets: view.carries_packets,
@@ -134,14 +134,14 @@ pub(super) fn show((network, view): (NetworkRecord, DataplaneView)) -> Dataplane
     }
 }
 
-fn item(compared: ComparedItem) -> Item {
-    Item {
+fn item(compared: ComparedItem) -> KernelObject {
+    KernelObject {
         kind: match compared.kind {
-            StateItemKind::Link => ItemKind::Link,
-            StateItemKind::Address => ItemKind::Address,
-            StateItemKind::Fdb => ItemKind::Fdb,
-            StateItemKind::Neighbour => ItemKind::Neighbour,
-            StateItemKind::VtepAllowlist => ItemKind::Guard,
+            StateItemKind::Link => KernelObjectKind::Link,
+            StateItemKind::Address => KernelObjectKind::Address,
+            StateItemKind::Fdb => KernelObjectKind::Fdb,
+            StateItemKind::Neighbour => KernelObjectKind::Neighbour,
+            StateItemKind::VtepAllowlist => KernelObjectKind::Guard,
         },
         differs: compared.differs(),
         name: compared.name,

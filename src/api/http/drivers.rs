@@ -6,14 +6,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    dataplane::{self, Dataplane},
+    dataplane::{self, NetworkDataplane},
     types::{Applied, Endpoint, Entry},
-    views::{self, Names},
+    views::{self, NameIndex},
 };
 use crate::{
     controller,
     core::model::{EndpointId, Name},
-    plugin::{Health, Listed, Origin},
+    plugin::{PluginHealth, PluginListed, PluginOrigin},
 };
 
 /// State of a plugin.
@@ -33,7 +33,7 @@ pub enum PluginState {
 
 /// A plugin of this host, one of `GET /v1/plugins`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Plugin {
+pub struct PluginInfo {
     /// Name of the plugin.
     pub name: String,
     /// Its id in the Docker engine, if the engine manages it.
@@ -64,7 +64,7 @@ pub struct EndpointDetail {
     pub applied: Option<Applied>,
     /// Desired and actual kernel state of the endpoint on this node; `null` if its driver does not report it.
     #[serde(default)]
-    pub dataplane: Option<Dataplane>,
+    pub dataplane: Option<NetworkDataplane>,
 }
 
 /// An entry with its interpretation by the driver.
@@ -79,25 +79,28 @@ pub struct ExplainedEntry {
     pub says: BTreeMap<String, String>,
 }
 
-pub(super) fn plugin(view: Listed) -> Plugin {
-    Plugin {
+pub(super) fn plugin(view: PluginListed) -> PluginInfo {
+    PluginInfo {
         name: view.name,
         managed: match view.origin {
-            Origin::Managed(id) => Some(id),
-            Origin::Legacy => None,
+            PluginOrigin::Managed(id) => Some(id),
+            PluginOrigin::Legacy => None,
         },
         address: view.address,
         state: match view.state {
-            Health::Enabled => PluginState::Enabled,
-            Health::Disabled => PluginState::Disabled,
-            Health::Broken(reason) => PluginState::Broken { reason },
+            PluginHealth::Enabled => PluginState::Enabled,
+            PluginHealth::Disabled => PluginState::Disabled,
+            PluginHealth::Broken(reason) => PluginState::Broken { reason },
         },
         implements: view.capabilities.into_iter().collect(),
         users: view.users,
     }
 }
 
-pub(super) fn endpoint_detail(view: controller::EndpointDetail, names: &Names) -> EndpointDetail {
+pub(super) fn endpoint_detail(
+    view: controller::EndpointDetailView,
+    names: &NameIndex,
+) -> EndpointDetail {
     let entry = |detail: controller::EntryDetail| {
         let explained = detail.explained.unwrap_or_default();
         ExplainedEntry {

@@ -5,10 +5,10 @@ use axum::{Json, extract::State, response::NoContent};
 use super::{
     drivers as show,
     error::{Code, Failure},
-    extract::{At, Body, QueryString},
+    extract::{Body, PathParams, QueryString},
     responses::Created,
     route_table::Routes,
-    routes::{Answer, Api, limit},
+    routes::{Api, JsonResult, limit},
     types::{CreateEndpoint, Endpoint, EndpointDetail, JoinQuery, LeftEndpoint, WaitQuery},
     views,
 };
@@ -35,18 +35,18 @@ pub(super) fn routes() -> Routes {
         .post(&format!("{one}/leave"), endpoint_leave, "Leave endpoint")
 }
 
-async fn endpoints(State(api): State<Api>) -> Answer<Vec<Endpoint>> {
+async fn endpoints(State(api): State<Api>) -> JsonResult<Vec<Endpoint>> {
     list_endpoints(&api, None).await
 }
 
 async fn network_endpoints(
     State(api): State<Api>,
-    At(network): At<String>,
-) -> Answer<Vec<Endpoint>> {
+    PathParams(network): PathParams<String>,
+) -> JsonResult<Vec<Endpoint>> {
     list_endpoints(&api, Some(&network)).await
 }
 
-async fn list_endpoints(api: &Api, network: Option<&str>) -> Answer<Vec<Endpoint>> {
+async fn list_endpoints(api: &Api, network: Option<&str>) -> JsonResult<Vec<Endpoint>> {
     let listed = api.controller.endpoints.list(network).await?;
     let names = api.names().await?;
     let shown = listed.into_iter().map(|view| views::endpoint(view, &names));
@@ -55,7 +55,7 @@ async fn list_endpoints(api: &Api, network: Option<&str>) -> Answer<Vec<Endpoint
 
 async fn endpoint_create(
     State(api): State<Api>,
-    At(network): At<String>,
+    PathParams(network): PathParams<String>,
     Body(requested): Body<CreateEndpoint>,
 ) -> Result<Created<Endpoint>, Failure> {
     if requested.aliases.len() > ALIASES_MAX {
@@ -80,9 +80,9 @@ async fn endpoint_create(
 
 async fn endpoint_join(
     State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
+    PathParams((network, endpoint)): PathParams<(String, String)>,
     QueryString(query): QueryString<JoinQuery>,
-) -> Answer<Endpoint> {
+) -> JsonResult<Endpoint> {
     let controller = &api.controller;
     let joined = match (query.tap.clone(), sandbox(query)?) {
         (Some(tap), _) => {
@@ -136,9 +136,9 @@ fn sandbox(query: JoinQuery) -> Result<Option<SandboxRequest>, Failure> {
 
 async fn endpoint_leave(
     State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
+    PathParams((network, endpoint)): PathParams<(String, String)>,
     QueryString(query): QueryString<WaitQuery>,
-) -> Answer<LeftEndpoint> {
+) -> JsonResult<LeftEndpoint> {
     let controller = &api.controller;
     let (left, applied) = match limit(query)? {
         Some(limit) => {
@@ -156,7 +156,7 @@ async fn endpoint_leave(
 
 async fn endpoint_remove(
     State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
+    PathParams((network, endpoint)): PathParams<(String, String)>,
 ) -> Result<NoContent, Failure> {
     api.controller.endpoints.remove(&network, &endpoint).await?;
     Ok(NoContent)
@@ -164,8 +164,8 @@ async fn endpoint_remove(
 
 async fn endpoint_inspect(
     State(api): State<Api>,
-    At((network, endpoint)): At<(String, String)>,
-) -> Answer<EndpointDetail> {
+    PathParams((network, endpoint)): PathParams<(String, String)>,
+) -> JsonResult<EndpointDetail> {
     let detail = api
         .controller
         .endpoints

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     error::Failure,
-    extract::{At, Body},
+    extract::{Body, PathParams},
     route_table::Routes,
     transitions::{self, Transition},
 };
 use crate::{
-    controller::{Controller, MemberView},
+    controller::{Controller, NamedMember},
     core::{
         membership::{self, MemberStatus as CoreState, MembershipConfig, Profile, TUNABLES},
         model::{LabelChange, Labels, Name, NodeId},
@@ -93,7 +93,7 @@ pub struct Member {
     pub rtt_us: Option<u64>,
     /// Results of the last probes that this node sent to the member.
     #[serde(default)]
-    pub health: Health,
+    pub health: ProbeHealth,
     /// Number that increases with each start of its process.
     #[serde(default)]
     pub boot: u32,
@@ -121,7 +121,7 @@ pub struct Member {
 
 /// Results of the last probes of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Health {
+pub struct ProbeHealth {
     /// Percentage of probes that were acknowledged directly; `null` before the first probe.
     pub percent: Option<u8>,
     /// Variation of the round-trip time, in microseconds.
@@ -152,7 +152,7 @@ pub struct MemberDetail {
 
 /// `GET /v1/membership`: settings of failure detection and gossip.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Membership {
+pub struct MembershipSettings {
     /// The profile, which provides the values of settings that are not explicit.
     pub profile: Profile,
     /// Number of live nodes, including this one.
@@ -160,12 +160,12 @@ pub struct Membership {
     /// Number of retransmissions of each change in a cluster of this size.
     pub rides: u8,
     /// The settings.
-    pub figures: Vec<Figure>,
+    pub figures: Vec<MembershipSetting>,
 }
 
 /// A setting of failure detection. Values have the format of `weft up --membership`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Figure {
+pub struct MembershipSetting {
     /// Its name.
     pub name: String,
     /// Current value.
@@ -204,7 +204,7 @@ async fn members(State(controller): State<Controller>) -> Result<Json<Vec<Member
 
 async fn inspect(
     State(controller): State<Controller>,
-    At(which): At<String>,
+    PathParams(which): PathParams<String>,
 ) -> Result<Json<MemberDetail>, Failure> {
     let found = controller.members.history(&which).await?;
     let history = found.transitions.into_iter();
@@ -215,10 +215,12 @@ async fn inspect(
     }))
 }
 
-async fn figures(State(controller): State<Controller>) -> Result<Json<Membership>, Failure> {
+async fn figures(
+    State(controller): State<Controller>,
+) -> Result<Json<MembershipSettings>, Failure> {
     let view = controller.members.settings().await?;
     let profile = MembershipConfig::of(view.config.profile);
-    let figure = |figure: &membership::Tunable| Figure {
+    let figure = |figure: &membership::Tunable| MembershipSetting {
         name: figure.name.to_owned(),
         value: figure.value(&view.config).to_string(),
         default: figure.value(&profile).to_string(),
@@ -226,7 +228,7 @@ async fn figures(State(controller): State<Controller>) -> Result<Json<Membership
         most: figure.most.to_string(),
         what: figure.description.to_owned(),
     };
-    Ok(Json(Membership {
+    Ok(Json(MembershipSettings {
         profile: profile.profile,
         nodes: view.tuned.nodes as u64,
         rides: view.tuned.retransmissions,
@@ -247,7 +249,7 @@ async fn change_labels(
     ))
 }
 
-pub(super) fn member(view: MemberView) -> Member {
+pub(super) fn member(view: NamedMember) -> Member {
     let health = view.member.health;
     Member {
         node: view.member.node,
@@ -257,7 +259,7 @@ pub(super) fn member(view: MemberView) -> Member {
         since_ms: view.member.since.0,
         last: view.last.map(transitions::transition),
         rtt_us: health.rtt.map(micros),
-        health: Health {
+        health: ProbeHealth {
             percent: health.percent(),
             rtt_variation_us: micros(health.rtt_variation),
             probes: health.probes,
@@ -282,7 +284,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn counts(members: &[MemberView]) -> MemberCounts {
+pub(super) fn counts(members: &[NamedMember]) -> MemberCounts {
     let mut counts = MemberCounts::default();
     for view in members {
         counts.doubted += u64::from(view.member.doubted);

@@ -7,7 +7,7 @@ use metrics::{Label, counter, gauge, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::{
-    counters::{self, Count},
+    counters::{self, CounterSample},
     encryption,
     ipam::{self, Pool},
     metric_help,
@@ -84,9 +84,9 @@ fn record(status: &Status) {
         counts.insert(name.to_owned(), value);
     }
     for (key, value) in &counts {
-        let (name, reason) = Count::split(key);
+        let (name, reason) = CounterSample::split(key);
         let labels: Vec<Label> = reason
-            .map(|reason| Label::new(Count::label(name), reason.to_owned()))
+            .map(|reason| Label::new(CounterSample::label(name), reason.to_owned()))
             .into_iter()
             .collect();
         let metric = format!("weft_{name}");
@@ -104,7 +104,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        api::http::types::{Disk, MemberCounts, NetworkCounts, RaftStatus, SyncCounts, SyncState},
+        api::http::types::{Disk, MemberCounts, NetworkCounts, RaftSummary, SyncCounts, SyncState},
         core::model::{ClusterId, Name, NetworkId, NodeId, Prefix},
     };
 
@@ -119,7 +119,7 @@ mod tests {
             ready: true,
             uptime_ms: 1_500,
             leader: None,
-            raft: RaftStatus::default(),
+            raft: RaftSummary::default(),
             members: MemberCounts {
                 alive: 3,
                 ..MemberCounts::default()

@@ -34,9 +34,9 @@ pub mod types;
 mod unix_server;
 mod views;
 
-pub use blob::NotBase64;
+pub use blob::Base64Error;
 pub use error::Exit;
 pub use routes::{metrics_routes, routes};
 pub(crate) use tcp_server::TcpServer;
 pub(crate) use unix_server::serve_without_fallbacks;
-pub use unix_server::{Purpose, UnixServer, UnixServerError, serve};
+pub use unix_server::{SocketPolicy, UnixServer, UnixServerError, serve};

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     error::{ErrorBody, Failure},
-    extract::{At, Body, QueryString},
+    extract::{Body, PathParams, QueryString},
     responses::{Created, Events, Exposition},
 };
 
@@ -15,11 +15,11 @@ pub(super) struct Operation {
     pub(super) method: &'static str,
     pub(super) path: String,
     pub(super) summary: &'static str,
-    pub(super) describe: fn(&mut Description<'_>),
+    pub(super) describe: fn(&mut OperationBuilder<'_>),
 }
 
 /// The description of an operation while it is built.
-pub(super) struct Description<'a> {
+pub(super) struct OperationBuilder<'a> {
     path: &'a str,
     /// Schemas of requests, in which a field with a default value is optional.
     requests: &'a mut SchemaGenerator,
@@ -38,7 +38,7 @@ pub(super) fn document<'a>(operations: impl Iterator<Item = &'a Operation>) -> V
     let mut paths = json!({});
     for operation in operations {
         let id = operation.summary.to_lowercase().replace(' ', "_");
-        let mut description = Description {
+        let mut description = OperationBuilder {
             path: &operation.path,
             requests: &mut requests,
             responses: &mut responses,
@@ -64,7 +64,7 @@ pub(super) fn document<'a>(operations: impl Iterator<Item = &'a Operation>) -> V
     })
 }
 
-impl Description<'_> {
+impl OperationBuilder<'_> {
     fn add_response(&mut self, status: &str, text: &str, media_type: &str, schema: Value) {
         self.object["responses"][status] =
             json!({ "description": text, "content": { media_type: { "schema": schema } } });
@@ -119,18 +119,18 @@ fn without_null(mut schema: Map<String, Value>) -> Value {
 }
 
 /// A handler whose arguments `A` and result can be described.
-pub(super) trait Signature<A> {
-    fn describe(description: &mut Description<'_>);
+pub(super) trait HandlerSignature<A> {
+    fn describe(description: &mut OperationBuilder<'_>);
 }
 
 macro_rules! signatures {
     ($(($($argument:ident),*))*) => {$(
-        impl<F, R, $($argument: Describe),*> Signature<($($argument,)*)> for F
+        impl<F, R, $($argument: Describe),*> HandlerSignature<($($argument,)*)> for F
         where
             F: Fn($($argument),*) -> R,
             R: Future<Output: Describe>,
         {
-            fn describe(description: &mut Description<'_>) {
+            fn describe(description: &mut OperationBuilder<'_>) {
                 $($argument::add_to(description);)*
                 R::Output::add_to(description);
             }
@@ -142,29 +142,29 @@ signatures! { () (A) (A, B) (A, B, C) (A, B, C, D) }
 
 /// An argument or the result of a handler.
 trait Describe {
-    fn add_to(_description: &mut Description<'_>) {}
+    fn add_to(_description: &mut OperationBuilder<'_>) {}
 }
 
 impl<S> Describe for State<S> {}
 
 impl Describe for HeaderMap {}
 
-impl<T: JsonSchema> Describe for At<T> {
-    fn add_to(description: &mut Description<'_>) {
+impl<T: JsonSchema> Describe for PathParams<T> {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         let schema = description.requests.subschema_for::<T>();
         description.add_path(&schema);
     }
 }
 
 impl<T: JsonSchema> Describe for QueryString<T> {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         let schema = T::json_schema(description.requests);
         description.add_query(&schema);
     }
 }
 
 impl<T: JsonSchema> Describe for Body<T> {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         let schema = description.requests.subschema_for::<T>();
         description.object["requestBody"] =
             json!({ "required": true, "content": { "application/json": { "schema": schema } } });
@@ -172,7 +172,7 @@ impl<T: JsonSchema> Describe for Body<T> {
 }
 
 impl<T: Describe> Describe for Result<T, Failure> {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         T::add_to(description);
         description.add_json::<ErrorBody>("4XX", "The request was rejected.");
         description.add_json::<ErrorBody>("5XX", "The request failed.");
@@ -180,32 +180,32 @@ impl<T: Describe> Describe for Result<T, Failure> {
 }
 
 impl<T: JsonSchema> Describe for Json<T> {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         description.add_json::<T>("200", "Success.");
     }
 }
 
 impl<T: JsonSchema> Describe for Created<T> {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         description.add_json::<T>("201", "The new object.");
     }
 }
 
 impl Describe for NoContent {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         description.object["responses"]["204"] = json!({ "description": "Success." });
     }
 }
 
 impl Describe for Exposition {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         let text = "The text format of Prometheus.";
         description.add_response("200", text, "text/plain", json!({ "type": "string" }));
     }
 }
 
 impl<T: JsonSchema> Describe for Events<T> {
-    fn add_to(description: &mut Description<'_>) {
+    fn add_to(description: &mut OperationBuilder<'_>) {
         let schema = description.responses.subschema_for::<T>();
         let text = "Server-sent events without an end. The schema describes the data of one event.";
         description.add_response("200", text, "text/event-stream", schema.into());

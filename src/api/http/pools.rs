@@ -10,7 +10,7 @@ use super::{error::Failure, extract::Body, route_table::Routes};
 use crate::{
     controller::Controller,
     core::{
-        ipam::{AddressSpaceName, DefaultPools, Pool},
+        ipam::{AddressSpaceName, DefaultPools, SubnetPool},
         model::Prefix,
     },
 };
@@ -89,7 +89,7 @@ pub fn agreed(pools: &[DefaultPool]) -> DefaultPools {
     let mut agreed = DefaultPools::default();
     for pool in pools {
         let (base, length) = (pool.base, pool.size);
-        agreed.add(pool.space, Pool { base, length });
+        agreed.add(pool.space, SubnetPool { base, length });
     }
     agreed
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use crate::{
-    controller::MemberView,
+    controller::NamedMember,
     core::{
         model::{Name, NodeId},
         node::{ClockComparison, NodeStats},
@@ -19,9 +19,9 @@ pub(super) fn of(
     stats: &NodeStats,
     streams: &StreamStats,
     address: SocketAddr,
-    members: &[MemberView],
+    members: &[NamedMember],
 ) -> Vec<String> {
-    let names = Names(
+    let names = BorrowedNodeNames(
         members
             .iter()
             .filter_map(|view| Some((view.member.node, view.name.as_ref()?)))
@@ -49,7 +49,7 @@ pub(super) fn of(
     problems
 }
 
-fn clocks(clocks: &ClockComparison, names: &Names<'_>) -> Vec<String> {
+fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<String> {
     let mut problems = Vec::new();
     if let Some(error) = clocks.own_error() {
         problems.push(format!(
@@ -87,9 +87,9 @@ fn difference(ms: i64) -> String {
 }
 
 /// Names of nodes, if known.
-struct Names<'a>(BTreeMap<NodeId, &'a Name>);
+struct BorrowedNodeNames<'a>(BTreeMap<NodeId, &'a Name>);
 
-impl Names<'_> {
+impl BorrowedNodeNames<'_> {
     fn one(&self, node: NodeId) -> String {
         self.0
             .get(&node)

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::types::Endpoint;
 
 pub use crate::{
-    controller::{Applied, Lacking, ListedNetwork, Version},
+    controller::{Applied, LaggingMember, ListedNetwork, LogPosition},
     core::netdb::SyncState,
 };
 

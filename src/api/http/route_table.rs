@@ -7,7 +7,7 @@ use axum::{
 };
 
 use super::{
-    openapi::{self, Operation, Signature},
+    openapi::{self, HandlerSignature, Operation},
     routes::Api,
 };
 
@@ -20,7 +20,7 @@ macro_rules! methods {
         /// Adds a route. The summary in snake case is its id, and a function name in generated clients, so it must not change.
         pub(super) fn $method<H, T, A>(mut self, path: &str, handler: H, summary: &'static str) -> Self
         where
-            H: Handler<T, Api> + Signature<A>,
+            H: Handler<T, Api> + HandlerSignature<A>,
             T: 'static,
         {
             let operation = Operation {

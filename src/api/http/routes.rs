@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     cluster, drivers as show,
     error::{Code, Failure},
-    extract::{At, Body, QueryString},
+    extract::{Body, PathParams, QueryString},
     ipam::Pool,
     metrics,
     responses::{Created, Events, Exposition},
@@ -24,10 +24,10 @@ use super::{
     transitions::{self, MemberEvent, MemberWatchQuery},
     types::{
         Applied, Blob, CreateNetwork, Driver, Endpoint, Entry, KeyQuery, Leave, Left,
-        ListedNetwork, Network, NetworkDetail, Plugin, PutEntry, RotateToken, Status, Table, Token,
-        WaitQuery, WatchEvent, WatchQuery,
+        ListedNetwork, Network, NetworkDetail, PluginInfo, PutEntry, RotateToken, Status, Table,
+        Token, WaitQuery, WatchEvent, WatchQuery,
     },
-    views::{self, Names},
+    views::{self, NameIndex},
 };
 use crate::{
     controller::{Controller, EndpointView},
@@ -123,7 +123,7 @@ impl FromRef<Api> for Controller {
     }
 }
 
-pub(super) type Answer<T> = Result<Json<T>, Failure>;
+pub(super) type JsonResult<T> = Result<Json<T>, Failure>;
 
 impl Api {
     fn new(
@@ -141,20 +141,20 @@ impl Api {
         }
     }
 
-    pub(super) async fn names(&self) -> Result<Names, Failure> {
+    pub(super) async fn names(&self) -> Result<NameIndex, Failure> {
         let members = self.controller.members.list().await?;
-        Ok(Names::of(
+        Ok(NameIndex::of(
             &members,
             &self.controller.context.network_list().await?,
         ))
     }
 
     /// Converts an endpoint of this node.
-    pub(super) async fn show_endpoint(&self, view: EndpointView) -> Answer<Endpoint> {
+    pub(super) async fn show_endpoint(&self, view: EndpointView) -> JsonResult<Endpoint> {
         let context = &self.controller.context;
         // The network may have been removed in the meantime.
         let network = context.network_by_id(view.record.network).await.ok();
-        let mut names = Names::of(&[], network.as_slice());
+        let mut names = NameIndex::of(&[], network.as_slice());
         names.nodes.insert(view.node, context.own_name().clone());
         Ok(Json(views::endpoint(view, &names)))
     }
@@ -165,16 +165,17 @@ impl Api {
         let mut status = views::status(view, &members, &self.tls.stats())?;
         status.dns = self.dns;
         let wait = self.controller.members.voters_wait();
-        status.raft.waits = wait.map(|wait| cluster::waits(wait, &Names::of(&members, &[]).nodes));
+        status.raft.waits =
+            wait.map(|wait| cluster::waits(wait, &NameIndex::of(&members, &[]).nodes));
         Ok(status)
     }
 }
 
-async fn status(State(api): State<Api>) -> Answer<Status> {
+async fn status(State(api): State<Api>) -> JsonResult<Status> {
     Ok(Json(api.show_status().await?))
 }
 
-async fn networks(State(api): State<Api>) -> Answer<Vec<ListedNetwork>> {
+async fn networks(State(api): State<Api>) -> JsonResult<Vec<ListedNetwork>> {
     Ok(Json(api.controller.networks.states().await?))
 }
 
@@ -187,9 +188,9 @@ async fn network_create(
 
 async fn network_inspect(
     State(api): State<Api>,
-    At(network): At<String>,
+    PathParams(network): PathParams<String>,
     QueryString(query): QueryString<WaitQuery>,
-) -> Answer<NetworkDetail> {
+) -> JsonResult<NetworkDetail> {
     let view = match limit(query)? {
         Some(limit) => {
             api.controller
@@ -204,9 +205,9 @@ async fn network_inspect(
 
 async fn applied(
     State(api): State<Api>,
-    At(network): At<String>,
+    PathParams(network): PathParams<String>,
     QueryString(query): QueryString<WaitQuery>,
-) -> Answer<Applied> {
+) -> JsonResult<Applied> {
     let limit = limit(query)?.unwrap_or(WAIT.0);
     Ok(Json(api.controller.context.applied(&network, limit).await?))
 }
@@ -222,32 +223,41 @@ pub(super) fn limit(query: WaitQuery) -> Result<Option<Duration>, Failure> {
     }
 }
 
-async fn network_encrypt(State(api): State<Api>, At(network): At<String>) -> Answer<Network> {
+async fn network_encrypt(
+    State(api): State<Api>,
+    PathParams(network): PathParams<String>,
+) -> JsonResult<Network> {
     Ok(Json(api.controller.networks.encrypt(&network).await?))
 }
 
 async fn network_remove(
     State(api): State<Api>,
-    At(network): At<String>,
+    PathParams(network): PathParams<String>,
 ) -> Result<NoContent, Failure> {
     api.controller.networks.remove(&network).await?;
     Ok(NoContent)
 }
 
-async fn drivers(State(api): State<Api>) -> Answer<Vec<Driver>> {
+async fn drivers(State(api): State<Api>) -> JsonResult<Vec<Driver>> {
     Ok(Json(api.controller.drivers.list().await?))
 }
 
-async fn driver_inspect(State(api): State<Api>, At(driver): At<Name>) -> Answer<Vec<Driver>> {
+async fn driver_inspect(
+    State(api): State<Api>,
+    PathParams(driver): PathParams<Name>,
+) -> JsonResult<Vec<Driver>> {
     Ok(Json(api.controller.drivers.inspect(&driver).await?))
 }
 
-async fn plugins(State(api): State<Api>) -> Answer<Vec<Plugin>> {
+async fn plugins(State(api): State<Api>) -> JsonResult<Vec<PluginInfo>> {
     let plugins = api.controller.drivers.plugins().await?;
     Ok(Json(plugins.into_iter().map(show::plugin).collect()))
 }
 
-async fn plugin_inspect(State(api): State<Api>, At(plugin): At<String>) -> Answer<Plugin> {
+async fn plugin_inspect(
+    State(api): State<Api>,
+    PathParams(plugin): PathParams<String>,
+) -> JsonResult<PluginInfo> {
     let mut plugins = api.controller.drivers.plugins().await?.into_iter();
     let found = plugins.find(|found| found.name == plugin);
     let found = found.ok_or_else(|| {
@@ -257,23 +267,26 @@ async fn plugin_inspect(State(api): State<Api>, At(plugin): At<String>) -> Answe
     Ok(Json(show::plugin(found)))
 }
 
-async fn tables(State(api): State<Api>, At(network): At<String>) -> Answer<Vec<Table>> {
+async fn tables(
+    State(api): State<Api>,
+    PathParams(network): PathParams<String>,
+) -> JsonResult<Vec<Table>> {
     Ok(Json(api.controller.tables.list(&network).await?))
 }
 
 async fn entries(
     State(api): State<Api>,
-    At((network, table)): At<(String, TableName)>,
-) -> Answer<Vec<Entry>> {
+    PathParams((network, table)): PathParams<(String, TableName)>,
+) -> JsonResult<Vec<Entry>> {
     let entries = api.controller.tables.entries(&network, table).await?;
     Ok(Json(entries.into_iter().map(views::entry).collect()))
 }
 
 async fn entry_get(
     State(api): State<Api>,
-    At((network, table)): At<(String, TableName)>,
+    PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<KeyQuery>,
-) -> Answer<Entry> {
+) -> JsonResult<Entry> {
     let entry = api
         .controller
         .tables
@@ -284,7 +297,7 @@ async fn entry_get(
 
 async fn entry_put(
     State(api): State<Api>,
-    At((network, table)): At<(String, TableName)>,
+    PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<KeyQuery>,
     Body(requested): Body<PutEntry>,
 ) -> Result<NoContent, Failure> {
@@ -302,7 +315,7 @@ async fn entry_put(
 
 async fn entry_remove(
     State(api): State<Api>,
-    At((network, table)): At<(String, TableName)>,
+    PathParams((network, table)): PathParams<(String, TableName)>,
     QueryString(query): QueryString<KeyQuery>,
 ) -> Result<NoContent, Failure> {
     let key = key(&query)?;
@@ -376,20 +389,23 @@ fn last_seen(headers: &HeaderMap) -> Option<u64> {
     seen.and_then(|id| id.parse().ok())
 }
 
-async fn token(State(api): State<Api>) -> Answer<Token> {
+async fn token(State(api): State<Api>) -> JsonResult<Token> {
     show_token(&api, false).await
 }
 
-async fn token_rotate(State(api): State<Api>, Body(requested): Body<RotateToken>) -> Answer<Token> {
+async fn token_rotate(
+    State(api): State<Api>,
+    Body(requested): Body<RotateToken>,
+) -> JsonResult<Token> {
     show_token(&api, requested.rotate).await
 }
 
-async fn show_token(api: &Api, rotate: bool) -> Answer<Token> {
+async fn show_token(api: &Api, rotate: bool) -> JsonResult<Token> {
     let token = api.controller.trust.joins.token(rotate).await?.to_string();
     Ok(Json(Token { token }))
 }
 
-async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> Answer<Left> {
+async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResult<Left> {
     let _attempt = api.controller.trust.removal.begin_leave().await;
     let status = api.show_status().await?;
     let others = (status.members.alive + status.members.suspect).saturating_sub(1);
@@ -420,7 +436,7 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> Answer<L
     }))
 }
 
-async fn addresses(State(api): State<Api>) -> Answer<Vec<Pool>> {
+async fn addresses(State(api): State<Api>) -> JsonResult<Vec<Pool>> {
     Ok(Json(api.controller.networks.ipam().await?))
 }
 

@@ -7,7 +7,7 @@ pub const LINE_MAX: usize = 4 * 1024 * 1024;
 
 /// One event.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ServerSent {
+pub struct SseEvent {
     /// Its type; empty if it has none.
     pub event: String,
     /// Its data lines, joined with line ends.
@@ -32,9 +32,9 @@ pub enum SseError {
 pub struct SseReader {
     line: Vec<u8>,
     after_return: bool,
-    event: ServerSent,
+    event: SseEvent,
     has_data: bool,
-    ready: VecDeque<ServerSent>,
+    ready: VecDeque<SseEvent>,
 }
 
 impl SseReader {
@@ -59,7 +59,7 @@ impl SseReader {
     }
 
     /// Returns the next complete event.
-    pub fn poll_event(&mut self) -> Option<ServerSent> {
+    pub fn poll_event(&mut self) -> Option<SseEvent> {
         self.ready.pop_front()
     }
 
@@ -94,12 +94,12 @@ mod tests {
 
     const STREAM: &str = ": hello\n\nevent: entry\ndata: {\"a\":1}\n\nid: 7\r\nevent: change\r\ndata: x\r\ndata:  y\r\n\r\ndata: ü\n\n";
 
-    fn all(reader: &mut SseReader) -> Vec<ServerSent> {
+    fn all(reader: &mut SseReader) -> Vec<SseEvent> {
         std::iter::from_fn(|| reader.poll_event()).collect()
     }
 
-    fn expected() -> Vec<ServerSent> {
-        let event = |event: &str, data: &str, id: Option<&str>| ServerSent {
+    fn expected() -> Vec<SseEvent> {
+        let event = |event: &str, data: &str, id: Option<&str>| SseEvent {
             event: event.to_owned(),
             data: data.to_owned(),
             id: id.map(str::to_owned),

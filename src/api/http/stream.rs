@@ -15,14 +15,14 @@ use crate::{
 
 /// Events to send before the watcher is polled again.
 #[derive(Default)]
-struct Pending {
+struct PendingEvents {
     entries: vec::IntoIter<EntryView>,
     synced: Option<u64>,
 }
 
-struct WatchState {
+struct EntryWatchState {
     watcher: Watcher,
-    pending: Pending,
+    pending: PendingEvents,
     stop: CancellationToken,
     /// Limits the number of watches; released when the stream is dropped.
     _slot: OwnedSemaphorePermit,
@@ -34,11 +34,11 @@ pub(super) fn events(
     from: Option<u64>,
     (slot, stop): (OwnedSemaphorePermit, CancellationToken),
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let following = WatchState {
+    let following = EntryWatchState {
         watcher,
-        pending: Pending {
+        pending: PendingEvents {
             synced: from,
-            ..Pending::default()
+            ..PendingEvents::default()
         },
         stop,
         _slot: slot,
@@ -49,7 +49,7 @@ pub(super) fn events(
     })
 }
 
-impl WatchState {
+impl EntryWatchState {
     async fn next(&mut self) -> Option<WatchEvent> {
         loop {
             if let Some(entry) = self.pending.entries.next() {
@@ -63,22 +63,22 @@ impl WatchState {
                 () = self.stop.cancelled() => return None,
             };
             match received {
-                runtime::WatchEvent::Snapshot { entries, revision } => {
-                    self.pending = Pending {
+                runtime::WatcherEvent::Snapshot { entries, revision } => {
+                    self.pending = PendingEvents {
                         entries: entries.into_iter(),
                         synced: Some(revision),
                     };
                 }
-                runtime::WatchEvent::Change(revised) => {
+                runtime::WatcherEvent::Change(revised) => {
                     return Some(WatchEvent::Change(views::change(revised)));
                 }
-                runtime::WatchEvent::State {
+                runtime::WatcherEvent::State {
                     network,
                     state: sync,
                 } => {
                     return Some(WatchEvent::State { network, sync });
                 }
-                runtime::WatchEvent::Lagged => return Some(WatchEvent::Lagged),
+                runtime::WatcherEvent::Lagged => return Some(WatchEvent::Lagged),
             }
         }
     }

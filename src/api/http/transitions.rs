@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::members::{self, Member, MemberState};
 use crate::{
-    controller::{MemberWatch, MemberWatchEvent, TransitionView},
+    controller::{MemberWatch, MemberWatchEvent, NamedTransition},
     core::{
         membership::{TransitionCause, TransitionKind},
         model::{Name, NodeId},
@@ -22,7 +22,7 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "TransitionKind")]
-pub enum What {
+pub enum MemberEventKind {
     /// A new member is alive.
     Joined,
     /// The member is suspected.
@@ -41,7 +41,7 @@ pub enum What {
     Forgotten,
 }
 
-impl What {
+impl MemberEventKind {
     /// Returns the value in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl What {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "TransitionCause")]
-pub enum Why {
+pub enum MemberEventCause {
     /// The member is this node, which has started.
     Started,
     /// The member is this node. `by`, or a member list if `by` is `null`, reported it as suspect or down.
@@ -99,9 +99,9 @@ pub struct Transition {
     /// Name of the member, if known.
     pub name: Option<Name>,
     /// Kind of the change.
-    pub what: What,
+    pub what: MemberEventKind,
     /// Cause of the change.
-    pub why: Why,
+    pub why: MemberEventCause,
     /// The node that reported the change or sent the probe.
     pub by: Option<NodeId>,
     /// Name of that node, if known.
@@ -146,8 +146,8 @@ pub struct MemberWatchQuery {
     pub from: Option<u64>,
 }
 
-pub(super) fn transition(named: TransitionView) -> Transition {
-    let TransitionView {
+pub(super) fn transition(named: NamedTransition) -> Transition {
+    let NamedTransition {
         view,
         name,
         by,
@@ -172,40 +172,40 @@ pub(super) fn transition(named: TransitionView) -> Transition {
     }
 }
 
-fn what(what: TransitionKind) -> What {
+fn what(what: TransitionKind) -> MemberEventKind {
     match what {
-        TransitionKind::Joined => What::Joined,
-        TransitionKind::Suspected => What::Suspected,
-        TransitionKind::Refuted => What::Refuted,
-        TransitionKind::Down => What::Down,
-        TransitionKind::Left => What::Left,
-        TransitionKind::Returned => What::Returned,
-        TransitionKind::Restarted => What::Restarted,
-        TransitionKind::Expired => What::Forgotten,
+        TransitionKind::Joined => MemberEventKind::Joined,
+        TransitionKind::Suspected => MemberEventKind::Suspected,
+        TransitionKind::Refuted => MemberEventKind::Refuted,
+        TransitionKind::Down => MemberEventKind::Down,
+        TransitionKind::Left => MemberEventKind::Left,
+        TransitionKind::Returned => MemberEventKind::Returned,
+        TransitionKind::Restarted => MemberEventKind::Restarted,
+        TransitionKind::Expired => MemberEventKind::Forgotten,
     }
 }
 
-fn why(why: TransitionCause) -> Why {
+fn why(why: TransitionCause) -> MemberEventCause {
     match why {
-        TransitionCause::Started => Why::Started,
-        TransitionCause::PeerReport(_) => Why::SaidOfUs,
-        TransitionCause::SelfReport => Why::SaidItself,
-        TransitionCause::Update(_) => Why::Told,
-        TransitionCause::MemberList => Why::Listed,
+        TransitionCause::Started => MemberEventCause::Started,
+        TransitionCause::PeerReport(_) => MemberEventCause::SaidOfUs,
+        TransitionCause::SelfReport => MemberEventCause::SaidItself,
+        TransitionCause::Update(_) => MemberEventCause::Told,
+        TransitionCause::MemberList => MemberEventCause::Listed,
         TransitionCause::ProbeFailed {
             asked_on_stream: false,
-        } => Why::NoAck,
+        } => MemberEventCause::NoAck,
         TransitionCause::ProbeFailed {
             asked_on_stream: true,
-        } => Why::NoAnswer,
-        TransitionCause::NotRefuted => Why::NotRefuted,
-        TransitionCause::DownClaim(_) => Why::Accused,
-        TransitionCause::Removed => Why::Removed,
-        TransitionCause::Expired => Why::Outlived,
+        } => MemberEventCause::NoAnswer,
+        TransitionCause::NotRefuted => MemberEventCause::NotRefuted,
+        TransitionCause::DownClaim(_) => MemberEventCause::Accused,
+        TransitionCause::Removed => MemberEventCause::Removed,
+        TransitionCause::Expired => MemberEventCause::Outlived,
     }
 }
 
-struct WatchState {
+struct MemberWatchState {
     watch: MemberWatch,
     pending: vec::IntoIter<Member>,
     synced: Option<u64>,
@@ -220,7 +220,7 @@ pub(super) fn events(
     from: Option<u64>,
     (slot, stop): (OwnedSemaphorePermit, CancellationToken),
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let following = WatchState {
+    let following = MemberWatchState {
         watch,
         pending: Vec::new().into_iter(),
         synced: from,
@@ -233,7 +233,7 @@ pub(super) fn events(
     })
 }
 
-impl WatchState {
+impl MemberWatchState {
     async fn next(&mut self) -> Option<MemberEvent> {
         loop {
             if let Some(member) = self.pending.next() {

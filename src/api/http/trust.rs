@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     error::Failure,
-    extract::{At, Body, QueryString},
+    extract::{Body, PathParams, QueryString},
     route_table::Routes,
 };
 use crate::controller::Controller;
 
-pub use crate::controller::{Certificate, Keys, RemovedMember, Rotated};
+pub use crate::controller::{Certificate, KeyRotationReport, Keys, RemovedMember};
 
 /// `POST /v1/keys/rotate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -45,13 +45,13 @@ async fn keys(State(controller): State<Controller>) -> Result<Json<Keys>, Failur
 async fn rotate(
     State(controller): State<Controller>,
     Body(requested): Body<RotateKeys>,
-) -> Result<Json<Rotated>, Failure> {
+) -> Result<Json<KeyRotationReport>, Failure> {
     Ok(Json(controller.trust.keys.rotate(requested.retire).await?))
 }
 
 async fn remove(
     State(controller): State<Controller>,
-    At(member): At<String>,
+    PathParams(member): PathParams<String>,
     QueryString(requested): QueryString<RemoveMember>,
 ) -> Result<Json<RemovedMember>, Failure> {
     let removed = controller

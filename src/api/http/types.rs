@@ -17,11 +17,12 @@ use crate::core::model::{
 
 pub use super::blob::Blob;
 pub use super::dataplane::{DataplaneReadiness, DataplaneStatus};
-pub use super::drivers::{EndpointDetail, ExplainedEntry, Plugin, PluginState};
+pub use super::drivers::{EndpointDetail, ExplainedEntry, PluginInfo, PluginState};
 pub use super::error::{Code, ErrorBody, Failure};
 pub use super::members::{Member, MemberCounts, MemberState};
 pub use super::progress::{
-    Applied, Lacking, LeftEndpoint, ListedNetwork, SyncCounts, SyncState, Version, WaitQuery,
+    Applied, LaggingMember, LeftEndpoint, ListedNetwork, LogPosition, SyncCounts, SyncState,
+    WaitQuery,
 };
 pub use super::trust::Certificate;
 pub use crate::{
@@ -53,7 +54,7 @@ pub struct Status {
     /// The current leader, if known.
     pub leader: Option<NodeId>,
     /// State of this node in Raft.
-    pub raft: RaftStatus,
+    pub raft: RaftSummary,
     /// Number of members by state.
     pub members: MemberCounts,
     /// Number of networks by the state of their setup on this node.
@@ -74,7 +75,7 @@ pub struct Status {
     pub certificate: Option<Certificate>,
     /// Comparison of its clock with those of other members; missing in responses of release 0.1.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub clock: Option<Clock>,
+    pub clock: Option<ClockStatus>,
     /// Faults of the host or its network that an operator must correct, each with the remedy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
@@ -100,7 +101,7 @@ pub struct Status {
 
 /// Comparison of a node's clock with those of other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Clock {
+pub struct ClockStatus {
     /// How far the clock is ahead of the time on which a majority of the compared nodes agrees, in milliseconds; `null` without
     /// a majority.
     pub ahead_ms: Option<i64>,
@@ -110,7 +111,7 @@ pub struct Clock {
 
 /// State of a node in Raft.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-pub struct RaftStatus {
+pub struct RaftSummary {
     /// `leader`, `follower`, `candidate` or `learner`; `disk_full` while the node does not participate because its disk is full;
     /// `stopped` after Raft has ended.
     pub role: String,
@@ -126,7 +127,7 @@ pub struct RaftStatus {
     pub last_log: u64,
     /// The condition that the next change of the voters waits for; only on the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub waits: Option<super::cluster::Waits>,
+    pub waits: Option<super::cluster::VoterWait>,
 }
 
 /// Number of networks by the state of their setup on this node.

@@ -35,13 +35,13 @@ const PATH_MAX: usize = 107;
 
 /// Permissions of a socket, and the option that sets its path.
 #[derive(Debug, Clone, Copy)]
-pub struct Purpose {
+pub struct SocketPolicy {
     mode: u32,
     group: Option<&'static str>,
     option: &'static str,
 }
 
-impl Purpose {
+impl SocketPolicy {
     /// The control API: for root and the group `weft`, if it exists.
     pub const CONTROL: Self = Self {
         mode: 0o660,
@@ -105,13 +105,13 @@ pub struct UnixServer {
 impl UnixServer {
     /// Opens the socket of the control API.
     pub async fn open(path: &Path) -> Result<Self, UnixServerError> {
-        Self::open_for(Purpose::CONTROL, path).await
+        Self::open_for(SocketPolicy::CONTROL, path).await
     }
 
     /// Opens a socket with the permissions of its purpose, and replaces a stale one.
     ///
     /// The socket is created under a temporary name and then renamed, so it never exists with wider permissions at its path.
-    pub async fn open_for(purpose: Purpose, path: &Path) -> Result<Self, UnixServerError> {
+    pub async fn open_for(purpose: SocketPolicy, path: &Path) -> Result<Self, UnixServerError> {
         let fresh = fresh_name(path);
         if fresh.as_os_str().len() > PATH_MAX {
             return Err(UnixServerError::TooLong {
@@ -188,7 +188,7 @@ fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-fn restrict(path: &Path, purpose: Purpose) -> io::Result<()> {
+fn restrict(path: &Path, purpose: SocketPolicy) -> io::Result<()> {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(purpose.mode))?;
     if let Some(name) = purpose.group
         && let Ok(groups) = std::fs::read_to_string("/etc/group")
@@ -227,7 +227,7 @@ pub(crate) async fn serve_without_fallbacks(
     // axum does not close open connections at the end; this token does.
     let cut = CancellationToken::new();
     let _cut_at_the_end = cut.clone().drop_guard();
-    let bounded = Bounded {
+    let bounded = BoundedListener {
         slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         listening,
         cut,
@@ -259,13 +259,13 @@ pub(super) fn with_body_limit(routes: Router) -> Router {
 }
 
 /// A listener with a limited number of connections.
-struct Bounded {
+struct BoundedListener {
     slots: Arc<Semaphore>,
     listening: UnixServer,
     cut: CancellationToken,
 }
 
-impl Listener for Bounded {
+impl Listener for BoundedListener {
     type Io = WriteTimeoutStream;
     type Addr = ();
 
@@ -387,8 +387,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("weft.sock");
 
-        let listening = UnixServer::open_for(Purpose::DOCKER, &path).await.unwrap();
-        let second = UnixServer::open_for(Purpose::DOCKER, &path).await;
+        let listening = UnixServer::open_for(SocketPolicy::DOCKER, &path)
+            .await
+            .unwrap();
+        let second = UnixServer::open_for(SocketPolicy::DOCKER, &path).await;
 
         let mode = std::fs::metadata(listening.path())
             .unwrap()

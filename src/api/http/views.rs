@@ -7,12 +7,12 @@ use super::{
     error::{Code, Failure},
     members, problems,
     types::{
-        Blob, Change, ChangeKind, Clock, Endpoint, Entry, NetworkCounts, NetworkDetail, RaftStatus,
-        Setup, Status, SyncCounts, SyncState,
+        Blob, Change, ChangeKind, ClockStatus, Endpoint, Entry, NetworkCounts, NetworkDetail,
+        RaftSummary, Setup, Status, SyncCounts, SyncState,
     },
 };
 use crate::{
-    controller::{EndpointView, MemberView, NetworkView, StatusView},
+    controller::{EndpointView, NamedMember, NetworkView, StatusView},
     core::{
         model::{Name, NetworkId, NetworkRecord, NodeId},
         netdb::{self, EntryView, RemovalReason},
@@ -22,14 +22,14 @@ use crate::{
 };
 
 /// Names of nodes and networks, if known.
-pub(super) struct Names {
+pub(super) struct NameIndex {
     pub(super) nodes: BTreeMap<NodeId, Name>,
     networks: BTreeMap<NetworkId, Name>,
 }
 
-impl Names {
-    pub(super) fn of(members: &[MemberView], networks: &[NetworkRecord]) -> Self {
-        let node = |view: &MemberView| Some((view.member.node, view.name.clone()?));
+impl NameIndex {
+    pub(super) fn of(members: &[NamedMember], networks: &[NetworkRecord]) -> Self {
+        let node = |view: &NamedMember| Some((view.member.node, view.name.clone()?));
         let network = |record: &NetworkRecord| (record.id, record.name.clone());
         Self {
             nodes: members.iter().filter_map(node).collect(),
@@ -42,7 +42,7 @@ impl Names {
 /// after it has restored its endpoints and entries.
 pub(super) fn status(
     view: StatusView,
-    members: &[MemberView],
+    members: &[NamedMember],
     streams: &StreamStats,
 ) -> Result<Status, Failure> {
     let ours = members
@@ -69,7 +69,7 @@ pub(super) fn status(
         ready: ours.name.is_some(),
         uptime_ms: u64::try_from(uptime).unwrap_or(u64::MAX),
         leader,
-        raft: RaftStatus {
+        raft: RaftSummary {
             role: view.raft.role.as_str().to_owned(),
             term: view.raft.term,
             voters: view.raft.voters,
@@ -85,7 +85,7 @@ pub(super) fn status(
         endpoints: view.endpoints as u64,
         disk: view.disk,
         certificate: Some(view.certificate),
-        clock: Some(Clock {
+        clock: Some(ClockStatus {
             ahead_ms: view.runtime.stats.clocks.offset.map(i64::wrapping_neg),
             compared: view.runtime.stats.clocks.members as u64,
         }),
@@ -102,7 +102,7 @@ pub(super) fn status(
             .collect(),
         encryption: view
             .encryption
-            .map(|view| encryption::show(view, &Names::of(members, &[]).nodes)),
+            .map(|view| encryption::show(view, &NameIndex::of(members, &[]).nodes)),
         dataplane: view.dataplane,
         docker: view.docker,
         dns: None,
@@ -142,7 +142,7 @@ fn cluster_sync(states: &[(NetworkId, SyncState)]) -> Option<SyncState> {
     found.map(|(_, state)| *state)
 }
 
-pub(super) fn network_detail(view: NetworkView, names: &Names) -> NetworkDetail {
+pub(super) fn network_detail(view: NetworkView, names: &NameIndex) -> NetworkDetail {
     let endpoints = view.endpoints.into_iter();
     NetworkDetail {
         network: view.record,
@@ -157,7 +157,7 @@ pub(super) fn network_detail(view: NetworkView, names: &Names) -> NetworkDetail 
     }
 }
 
-pub(super) fn endpoint(view: EndpointView, names: &Names) -> Endpoint {
+pub(super) fn endpoint(view: EndpointView, names: &NameIndex) -> Endpoint {
     Endpoint {
         id: view.record.id,
         name: view.record.name,

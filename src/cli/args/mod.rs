@@ -30,13 +30,13 @@ pub(super) use network::{EndpointCommand, EndpointName, IpamCommand, NetworkComm
 pub(super) use sim::SimArgs;
 pub(super) use table::{TableCommand, TableKey};
 pub(super) use trust::{KeysCommand, NodeCommand};
-pub(super) use wait::Wait;
+pub(super) use wait::WaitArgs;
 
 use crate::{
     api::http::pools::DefaultPool,
     config::{
         Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, DockerMode, HttpListen,
-        KeyRotation, Layer, Listen, LogFormat, Profile, Resolver, Secret, Seed, WireVersion,
+        KeyRotation, Layer, Listen, LogFormat, Profile, Resolver, SecretSetting, Seed, WireVersion,
         WireguardMode,
     },
     core::{
@@ -90,14 +90,14 @@ With --json the result is one JSON value on standard output (`watch`: one per li
 )]
 pub(super) struct Args {
     #[command(flatten)]
-    pub(super) global: Global,
+    pub(super) global: GlobalArgs,
     #[command(subcommand)]
     pub(super) command: Command,
 }
 
 /// Options of every command.
 #[derive(Debug, Clone, clap::Args)]
-pub(super) struct Global {
+pub(super) struct GlobalArgs {
     /// Socket of the control API [default: /run/weft/weft.sock; if you are not root, $XDG_RUNTIME_DIR/weft/weft.sock]
     #[arg(
         long,
@@ -322,7 +322,7 @@ pub(super) struct UpArgs {
     pub(super) replace: bool,
     /// Join token, as `weft token` shows it on a member
     #[arg(long, env = "WEFT_TOKEN", hide_env_values = true, value_parser = secret, conflicts_with = "token_file")]
-    pub(super) token: Option<Secret>,
+    pub(super) token: Option<SecretSetting>,
     #[command(flatten)]
     pub(super) place: PlaceArgs,
     /// Address to listen on, UDP and TCP; port 0 selects a free one [default: all addresses, port 9338]
@@ -472,8 +472,8 @@ pub(super) struct UpArgs {
     clippy::unnecessary_wraps,
     reason = "clap's value parsers return a result"
 )]
-fn secret(text: &str) -> Result<Secret, std::convert::Infallible> {
-    Ok(Secret(text.to_owned()))
+fn secret(text: &str) -> Result<SecretSetting, std::convert::Infallible> {
+    Ok(SecretSetting(text.to_owned()))
 }
 
 /// Parses a value without surrounding white space, such as the line end of an environment file from Windows.
@@ -499,7 +499,7 @@ fn log_format() -> impl TypedValueParser<Value = LogFormat> {
 
 impl PlaceArgs {
     /// Converts flags and environment variables to settings.
-    pub(super) fn layer(self, global: &Global) -> Layer {
+    pub(super) fn layer(self, global: &GlobalArgs) -> Layer {
         Layer {
             name: self.name,
             data_dir: self.data_dir,
@@ -512,7 +512,7 @@ impl PlaceArgs {
 
 impl UpArgs {
     /// Converts flags and environment variables to settings.
-    pub(super) fn layer(self, global: &Global) -> Layer {
+    pub(super) fn layer(self, global: &GlobalArgs) -> Layer {
         Layer {
             listen: self.listen,
             label: Some(self.label).filter(|label| !label.is_empty()),

@@ -4,7 +4,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::Subcommand;
 
-use super::wait::{Wait, span};
+use super::wait::{WaitArgs, span};
 use crate::{
     api::http::pools::DefaultPool,
     core::model::{Name, Prefix},
@@ -210,7 +210,7 @@ Examples:
         #[command(flatten)]
         at: EndpointName,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Show an endpoint, its table entries with owner and meaning, and the members that may not have them yet
     #[command(after_help = "\

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use super::wait::Wait;
+use super::wait::WaitArgs;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum TableCommand {
@@ -39,14 +39,14 @@ Examples:
         #[arg(long)]
         update: bool,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Remove an entry of this node
     Rm {
         #[command(flatten)]
         at: TableKey,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// List the entries of a network's tables, then print every change until interrupted
     #[command(after_help = "\

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ffi::OsStr};
 use clap::CommandFactory;
 
 use super::*;
-use crate::config::Figures;
+use crate::config::MembershipOverrides;
 
 fn up(args: &[&str]) -> Layer {
     let words = ["weft", "up"].iter().chain(args);
@@ -144,12 +144,12 @@ fn flags_are_converted_to_settings() {
 
     assert_eq!(layer.join.unwrap().len(), 3);
     assert_eq!(layer.label.unwrap().len(), 2);
-    assert_eq!(layer.token, Some(Secret("t".to_owned())));
+    assert_eq!(layer.token, Some(SecretSetting("t".to_owned())));
     assert_eq!(layer.socket, Some("/s".into()));
     assert_eq!(layer.log_format, Some(LogFormat::Json));
     assert_eq!(layer.profile, Some(Profile::Local));
     let figures = ["probe-period=500ms", "copies=3"].map(|set| set.parse::<TunableOverride>());
-    let figures: Result<Figures, _> = figures.into_iter().collect();
+    let figures: Result<MembershipOverrides, _> = figures.into_iter().collect();
     assert_eq!(layer.membership, figures.ok());
 }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::{
     api::http::types::{Code, Failure},
     cli::{error::CliError, output::Output},
-    config::{Config, Host, Layer},
+    config::{Config, HostDefaults, Layer},
     core::model::{Hlc, Name, NodeId},
     raft::{RecoverError, Recovery},
     runtime::clock,
@@ -20,7 +20,7 @@ use crate::{
 
 /// Result of a recovery, or of its preview.
 #[derive(Debug, Serialize)]
-struct Recovered {
+struct RecoveryReport {
     /// The node that is the only voter.
     node: NodeId,
     name: Name,
@@ -30,9 +30,9 @@ struct Recovered {
     networks: usize,
     leases: usize,
     /// Nodes that are, or would be, removed from the cluster.
-    removed: Vec<Other>,
+    removed: Vec<OtherVoter>,
     /// Other voters that stay members and receive the log again.
-    kept: Vec<Other>,
+    kept: Vec<OtherVoter>,
     /// Whether the cluster needs a recovery.
     needed: bool,
     /// Whether the recovery was performed.
@@ -40,7 +40,7 @@ struct Recovered {
 }
 
 #[derive(Debug, Serialize)]
-struct Other {
+struct OtherVoter {
     node: NodeId,
     name: Option<Name>,
 }
@@ -55,7 +55,7 @@ pub(super) async fn run(
         data_dir,
         ..Layer::default()
     };
-    let config = Config::resolve(layer, &Host::here())?;
+    let config = Config::resolve(layer, &HostDefaults::here())?;
     if !config.data_dir.is_dir() {
         return Err(nothing(&config));
     }
@@ -114,24 +114,24 @@ fn kept(found: &Recovery, named: &[String]) -> Result<BTreeSet<NodeId>, CliError
     named.iter().map(find).collect()
 }
 
-fn describe(found: &Recovery, name: Name, keep: &BTreeSet<NodeId>) -> Recovered {
+fn describe(found: &Recovery, name: Name, keep: &BTreeSet<NodeId>) -> RecoveryReport {
     let state = found.state();
     let names: BTreeMap<NodeId, Name> = state
         .members()
         .iter()
         .map(|(node, member)| (*node, member.name.clone()))
         .collect();
-    let of = |kept: bool| -> Vec<Other> {
+    let of = |kept: bool| -> Vec<OtherVoter> {
         let others = found.others().iter().copied();
         let such = others.filter(|node| keep.contains(node) == kept);
-        let other = |node| Other {
+        let other = |node| OtherVoter {
             node,
             name: names.get(&node).cloned(),
         };
         such.map(other).collect()
     };
     let (term, index) = found.reach();
-    Recovered {
+    RecoveryReport {
         node: found.node(),
         name,
         term,
@@ -152,8 +152,8 @@ fn perform(found: Recovery, store: &Store, keep: &BTreeSet<NodeId>) -> Result<()
     Ok(())
 }
 
-fn show(recovered: &Recovered) -> String {
-    let Recovered { name, node, .. } = recovered;
+fn show(recovered: &RecoveryReport) -> String {
+    let RecoveryReport { name, node, .. } = recovered;
     if !recovered.needed {
         return format!("{name} ({node}) is the only voter already; no recovery is needed");
     }
@@ -175,14 +175,14 @@ fn show(recovered: &Recovered) -> String {
     )
 }
 
-fn stays(kept: &[Other]) -> String {
+fn stays(kept: &[OtherVoter]) -> String {
     if kept.is_empty() {
         return "all other members stay".to_owned();
     }
     format!("{} and all other members stay", names(kept))
 }
 
-fn names(others: &[Other]) -> String {
+fn names(others: &[OtherVoter]) -> String {
     let shown: Vec<String> = others
         .iter()
         .map(|other| match &other.name {

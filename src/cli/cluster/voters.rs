@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     api::{
         client::Client,
-        http::cluster::{Voter, VoterRole, Voters, Waits, WaitsFor, Why},
+        http::cluster::{RoleReason, Voter, VoterRole, VoterWait, Voters, WaitCondition},
     },
     cli::{
         error::CliError,
@@ -94,41 +94,41 @@ fn show_millis(millis: Option<u64>) -> String {
 }
 
 /// Describes the condition for the next change of the voters.
-pub(in crate::cli) fn waits(waits: &Waits) -> String {
+pub(in crate::cli) fn waits(waits: &VoterWait) -> String {
     let node = match (&waits.name, waits.node) {
         (Some(name), _) => name.to_string(),
         (None, Some(node)) => node.to_string(),
         (None, None) => String::new(),
     };
     match waits.what {
-        WaitsFor::Nothing => "healthy".to_owned(),
-        WaitsFor::Change => "the voters are being changed".to_owned(),
-        WaitsFor::Log => format!("waiting until {node} has the log"),
-        WaitsFor::Settled => format!("waiting until {node} has been up for a while"),
-        WaitsFor::Majority => "most voters are down: the voters cannot be changed".to_owned(),
-        WaitsFor::Return => format!("{node} is down: it is replaced unless it returns"),
-        WaitsFor::Replacement => format!("{node} is lost: add a node to replace it"),
-        WaitsFor::Nodes => "no fault tolerance: add nodes".to_owned(),
-        WaitsFor::Leader => "no leader: the voters cannot be changed".to_owned(),
-        WaitsFor::Other => "waiting for a condition that only newer versions know".to_owned(),
+        WaitCondition::Nothing => "healthy".to_owned(),
+        WaitCondition::Change => "the voters are being changed".to_owned(),
+        WaitCondition::Log => format!("waiting until {node} has the log"),
+        WaitCondition::Settled => format!("waiting until {node} has been up for a while"),
+        WaitCondition::Majority => "most voters are down: the voters cannot be changed".to_owned(),
+        WaitCondition::Return => format!("{node} is down: it is replaced unless it returns"),
+        WaitCondition::Replacement => format!("{node} is lost: add a node to replace it"),
+        WaitCondition::Nodes => "no fault tolerance: add nodes".to_owned(),
+        WaitCondition::Leader => "no leader: the voters cannot be changed".to_owned(),
+        WaitCondition::Other => "waiting for a condition that only newer versions know".to_owned(),
     }
 }
 
-fn why(why: Why) -> &'static str {
+fn why(why: RoleReason) -> &'static str {
     match why {
-        Why::Leads => "leader",
-        Why::Votes => "voter",
-        Why::Down => "voter; replaced after a minute",
-        Why::Gone => "voter; lost, replaced once another node can vote",
-        Why::Removed => "removed; stops voting once that is safe",
-        Why::Leaving => "voter; another node replaces it",
-        Why::CatchingUp => "becomes a voter once it has the log",
-        Why::Settling => "becomes a voter once it has been up for a while",
-        Why::Chosen => "becomes a voter once a majority is up",
-        Why::Standby => "has the log; an even number of voters is no safer",
-        Why::Spare => "enough other voters",
-        Why::Absent => "down",
-        Why::Unknown => "unknown: no leader",
+        RoleReason::Leads => "leader",
+        RoleReason::Votes => "voter",
+        RoleReason::Down => "voter; replaced after a minute",
+        RoleReason::Gone => "voter; lost, replaced once another node can vote",
+        RoleReason::Removed => "removed; stops voting once that is safe",
+        RoleReason::Leaving => "voter; another node replaces it",
+        RoleReason::CatchingUp => "becomes a voter once it has the log",
+        RoleReason::Settling => "becomes a voter once it has been up for a while",
+        RoleReason::Chosen => "becomes a voter once a majority is up",
+        RoleReason::Standby => "has the log; an even number of voters is no safer",
+        RoleReason::Spare => "enough other voters",
+        RoleReason::Absent => "down",
+        RoleReason::Unknown => "unknown: no leader",
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
             name: Some(Name::new(name).unwrap()),
             role,
             role_for_ms: Some(65_000),
-            up: why != Why::Down,
+            up: why != RoleReason::Down,
             state_for_ms: Some(5_000),
             behind: (role != VoterRole::None).then_some(0),
             zone: Some("a".to_owned()),
@@ -155,15 +155,15 @@ mod tests {
             leader: Some(NodeId(1)),
             term: 7,
             wanted: 3,
-            waits: Waits {
-                what: WaitsFor::Return,
+            waits: VoterWait {
+                what: WaitCondition::Return,
                 node: Some(down),
                 name: Some(Name::new("n2").unwrap()),
             },
             nodes: vec![
-                voter(1, "n1", VoterRole::Leader, Why::Leads),
-                voter(2, "n2", VoterRole::Voter, Why::Down),
-                voter(3, "n3", VoterRole::None, Why::Spare),
+                voter(1, "n1", VoterRole::Leader, RoleReason::Leads),
+                voter(2, "n2", VoterRole::Voter, RoleReason::Down),
+                voter(3, "n3", VoterRole::None, RoleReason::Spare),
             ],
         };
 

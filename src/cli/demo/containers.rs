@@ -7,7 +7,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::{
     StepError,
-    nodes::Start,
+    nodes::StartMode,
     poll::Polling,
     scenario::{CHANGE_TIMEOUT, NETWORK, RAFT_TIMEOUT, START_TIMEOUT, Scenario, call},
     traffic::{self, Pinger},
@@ -18,7 +18,7 @@ use crate::{api::http::types::JoinQuery, dataplane::VirtualHost};
 const PING_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The containers and their nodes.
-struct Containers {
+struct DemoContainers {
     client: VirtualHost,
     client_node: usize,
     server_node: usize,
@@ -46,14 +46,14 @@ impl Scenario<'_> {
         let running = self.nodes.running();
         let stopped = (0..self.nodes.len()).filter(|index| !running.contains(index));
         for index in stopped.collect::<Vec<_>>() {
-            self.nodes.start(index, &Start::Restart).await?;
+            self.nodes.start(index, &StartMode::Restart).await?;
             let polling = Polling::slow(START_TIMEOUT);
             self.status_once_ready(index, polling).await?;
         }
         self.stable_leader(Polling::slow(RAFT_TIMEOUT)).await
     }
 
-    async fn name_resolved(&mut self, leader: usize) -> Result<Containers, StepError> {
+    async fn name_resolved(&mut self, leader: usize) -> Result<DemoContainers, StepError> {
         self.report
             .begin("name_resolved", "starting containers on two nodes");
         let others = self.others(leader);
@@ -70,7 +70,7 @@ impl Scenario<'_> {
         self.join_container(server_node, "server", &server).await?;
         let address = self.resolve(client_node, "server").await?;
         let pinger = Pinger::open(&client, address).await;
-        let containers = Containers {
+        let containers = DemoContainers {
             client,
             client_node,
             server_node,
@@ -85,7 +85,7 @@ impl Scenario<'_> {
         Ok(containers)
     }
 
-    async fn ping_answered(&mut self, containers: &mut Containers) -> Result<(), StepError> {
+    async fn ping_answered(&mut self, containers: &mut DemoContainers) -> Result<(), StepError> {
         self.report
             .begin("ping_answered", "sending a ping between the containers");
         system("ping", containers.pinger.ping().await)?;
@@ -98,7 +98,7 @@ impl Scenario<'_> {
     async fn http_answered(
         &mut self,
         step: &'static str,
-        containers: &Containers,
+        containers: &DemoContainers,
     ) -> Result<(), StepError> {
         self.report
             .begin(step, "sending an HTTP request between the containers");
@@ -112,7 +112,7 @@ impl Scenario<'_> {
     async fn ping_after_failover(
         &mut self,
         leader: usize,
-        containers: &mut Containers,
+        containers: &mut DemoContainers,
     ) -> Result<(), StepError> {
         self.report.begin(
             "ping_after_failover",
@@ -143,7 +143,7 @@ impl Scenario<'_> {
         ))
     }
 
-    async fn name_after_failover(&mut self, containers: &Containers) -> Result<(), StepError> {
+    async fn name_after_failover(&mut self, containers: &DemoContainers) -> Result<(), StepError> {
         self.report
             .begin("name_after_failover", "resolving the name of the server");
         let address = self.resolve(containers.client_node, "server").await?;
@@ -196,7 +196,7 @@ impl Scenario<'_> {
     }
 
     /// Returns the names of the client's and the server's node.
-    fn node_names(&self, containers: &Containers) -> (String, String) {
+    fn node_names(&self, containers: &DemoContainers) -> (String, String) {
         let name = |index: usize| self.nodes.get(index).name.clone();
         (name(containers.client_node), name(containers.server_node))
     }

@@ -20,7 +20,7 @@ use tokio::{
 
 pub(super) use isolation::isolate;
 
-use self::{nodes::Nodes, report::Report, scenario::Scenario};
+use self::{nodes::DemoCluster, report::DemoReport, scenario::Scenario};
 use super::{
     error::CliError,
     output::{self, Output},
@@ -76,9 +76,9 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut report = Report::new(output);
+    let mut report = DemoReport::new(output);
     report.title(count)?;
-    let mut nodes = Nodes::new(usize::from(count), keep)?;
+    let mut nodes = DemoCluster::new(usize::from(count), keep)?;
     let connected = match isolated {
         Ok(()) => nodes.connect().await.map_err(|error| format!("{error:#}")),
         Err(reason) => Err(reason),
@@ -123,7 +123,11 @@ pub(super) async fn run(
     }
 }
 
-async fn fail(report: &mut Report, nodes: &mut Nodes, reason: &str) -> Result<(), CliError> {
+async fn fail(
+    report: &mut DemoReport,
+    nodes: &mut DemoCluster,
+    reason: &str,
+) -> Result<(), CliError> {
     if nodes.are_kept() {
         report.failed(reason, &nodes.log_tails())?;
         nodes.keep();

@@ -39,7 +39,7 @@ const UNDERLAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 const NAMESPACES: &str = "netns";
 
 /// How a node starts.
-pub(super) enum Start {
+pub(super) enum StartMode {
     /// It initialises the cluster.
     Init,
     /// It joins through this member, with a token.
@@ -59,7 +59,7 @@ pub(super) struct DemoNode {
 }
 
 /// All nodes, and the directory with their files.
-pub(super) struct Nodes {
+pub(super) struct DemoCluster {
     nodes: Vec<DemoNode>,
     temporary: Option<TempDir>,
     directory: PathBuf,
@@ -69,7 +69,7 @@ pub(super) struct Nodes {
     hosts: Vec<VirtualHost>,
 }
 
-impl Nodes {
+impl DemoCluster {
     /// Creates the directory. Starts no node.
     pub(super) fn new(count: usize, keep: bool) -> io::Result<Self> {
         let program = std::env::current_exe()?;
@@ -138,7 +138,7 @@ impl Nodes {
     }
 
     /// Starts a node.
-    pub(super) async fn start(&mut self, index: usize, start: &Start) -> Result<(), StepError> {
+    pub(super) async fn start(&mut self, index: usize, start: &StartMode) -> Result<(), StepError> {
         let host = self.hosts.get(index);
         let (network, dataplane) = match host {
             Some(_) => (UNDERLAY, "kernel"),
@@ -185,14 +185,14 @@ impl Nodes {
             }
         }
         match start {
-            Start::Init => drop(command.arg("--init")),
-            Start::Join(seed, token) => {
+            StartMode::Init => drop(command.arg("--init")),
+            StartMode::Join(seed, token) => {
                 // The list of processes would show a token on the command line.
                 command
                     .args(["--join", &seed.to_string()])
                     .env("WEFT_TOKEN", token);
             }
-            Start::Restart => {}
+            StartMode::Restart => {}
         }
         let child = match host {
             Some(host) => {
@@ -305,7 +305,7 @@ impl Nodes {
     }
 }
 
-impl Drop for Nodes {
+impl Drop for DemoCluster {
     fn drop(&mut self) {
         if self.temporary.is_some() {
             // Fails if nothing is mounted.
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn files_are_removed_unless_they_are_kept() {
-        let nodes = Nodes::new(3, false).unwrap();
+        let nodes = DemoCluster::new(3, false).unwrap();
         let directory = nodes.directory.clone();
         assert!(directory.join("n3").exists());
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::{StepError, nodes::Nodes};
+use super::{StepError, nodes::DemoCluster};
 use crate::{
     api::client::{Client, ClientError},
     core::model::EndpointId,
@@ -17,19 +17,19 @@ const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const PEERS: &str = "overlay_peers";
 
 /// State of a node in one poll.
-pub(super) enum Observed {
+pub(super) enum NodeObservation {
     /// The expected state.
     Expected,
     /// Another state, described for the error message.
     Other(String),
 }
 
-/// Returns [`Observed::Expected`] if the condition is true, else the description.
-pub(super) fn expect(condition: bool, describe: impl FnOnce() -> String) -> Observed {
+/// Returns [`NodeObservation::Expected`] if the condition is true, else the description.
+pub(super) fn expect(condition: bool, describe: impl FnOnce() -> String) -> NodeObservation {
     if condition {
-        Observed::Expected
+        NodeObservation::Expected
     } else {
-        Observed::Other(describe())
+        NodeObservation::Other(describe())
     }
 }
 
@@ -76,14 +76,14 @@ impl Polling {
 
 /// Polls these nodes until each reports the expected state. Returns the time at which each did.
 pub(super) async fn until<F, A>(
-    nodes: &mut Nodes,
+    nodes: &mut DemoCluster,
     indices: &[usize],
     polling: Polling,
     observe: F,
 ) -> Result<Vec<(String, Instant)>, StepError>
 where
     F: Fn(Client) -> A,
-    A: Future<Output = Result<Observed, ClientError>>,
+    A: Future<Output = Result<NodeObservation, ClientError>>,
 {
     let polls = indices.iter().map(|index| {
         let (name, client) = (
@@ -94,8 +94,8 @@ where
         async move {
             loop {
                 let last = match observe(client.clone()).await {
-                    Ok(Observed::Expected) => return Ok((name, Instant::now())),
-                    Ok(Observed::Other(state)) => state,
+                    Ok(NodeObservation::Expected) => return Ok((name, Instant::now())),
+                    Ok(NodeObservation::Other(state)) => state,
                     Err(error) => error.to_string(),
                 };
                 polling.wait(|| format!("on {name}, {last}")).await?;
@@ -110,7 +110,7 @@ where
     }
 }
 
-async fn until_exit(nodes: &mut Nodes) -> StepError {
+async fn until_exit(nodes: &mut DemoCluster) -> StepError {
     loop {
         if let Err(exited) = nodes.check() {
             return exited;
@@ -121,7 +121,7 @@ async fn until_exit(nodes: &mut Nodes) -> StepError {
 
 /// Whether a node should have the entries of endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Entries {
+pub(super) enum ExpectedEntries {
     /// All of them.
     Present,
     /// None of them.
@@ -133,8 +133,8 @@ pub(super) async fn entries(
     client: Client,
     network: &str,
     endpoints: &[EndpointId],
-    expected: Entries,
-) -> Result<Observed, ClientError> {
+    expected: ExpectedEntries,
+) -> Result<NodeObservation, ClientError> {
     let detail = client.network(network).await?;
     let peers = detail.driver_state["peers"].as_array();
     let in_driver = |endpoint: &&EndpointId| {
@@ -149,8 +149,8 @@ pub(super) async fn entries(
     let driver = endpoints.iter().filter(in_driver).count();
     let table = endpoints.iter().filter(in_table).count();
     let count = match expected {
-        Entries::Present => endpoints.len(),
-        Entries::Absent => 0,
+        ExpectedEntries::Present => endpoints.len(),
+        ExpectedEntries::Absent => 0,
     };
     Ok(expect(driver == count && table == count, || {
         let all = endpoints.len();

@@ -17,7 +17,7 @@ struct StepResult<'a> {
 }
 
 /// Prints the steps.
-pub(super) struct Report {
+pub(super) struct DemoReport {
     output: Output,
     spinner: Option<ProgressBar>,
     current: Option<(&'static str, Instant)>,
@@ -25,7 +25,7 @@ pub(super) struct Report {
     steps: usize,
 }
 
-impl Report {
+impl DemoReport {
     /// Starts the clock of the whole demo.
     pub(super) fn new(output: Output) -> Self {
         Self {

@@ -6,9 +6,9 @@ use tokio::time::Instant;
 
 use super::{
     StepError,
-    nodes::{Nodes, Start},
-    poll::{self, Entries, Polling, expect},
-    report::Report,
+    nodes::{DemoCluster, StartMode},
+    poll::{self, ExpectedEntries, Polling, expect},
+    report::DemoReport,
 };
 use crate::{
     api::{
@@ -39,14 +39,14 @@ pub(super) const NETWORK: &str = "app";
 
 /// Runs the steps.
 pub(super) struct Scenario<'a> {
-    pub(super) nodes: &'a mut Nodes,
-    pub(super) report: &'a mut Report,
+    pub(super) nodes: &'a mut DemoCluster,
+    pub(super) report: &'a mut DemoReport,
     indices: BTreeMap<NodeId, usize>,
 }
 
 impl<'a> Scenario<'a> {
     /// Creates a scenario for these nodes, none of which runs yet.
-    pub(super) fn new(nodes: &'a mut Nodes, report: &'a mut Report) -> Self {
+    pub(super) fn new(nodes: &'a mut DemoCluster, report: &'a mut DemoReport) -> Self {
         Self {
             nodes,
             report,
@@ -75,11 +75,11 @@ impl<'a> Scenario<'a> {
         self.report
             .begin("members_up", "starting the nodes; they join with a token");
         let polling = Polling::slow(START_TIMEOUT);
-        self.nodes.start(0, &Start::Init).await?;
+        self.nodes.start(0, &StartMode::Init).await?;
         let first = self.status_once_ready(0, polling).await?;
         let token = call("token", self.client(0).token().await)?.token;
         for index in 1..count {
-            let start = Start::Join(first.address, token.clone());
+            let start = StartMode::Join(first.address, token.clone());
             self.nodes.start(index, &start).await?;
         }
         for index in 0..count {
@@ -142,7 +142,7 @@ impl<'a> Scenario<'a> {
         // Polls the other nodes while the join is running, to exclude its response time from the measurement.
         let (joined, times) = tokio::join!(
             client.endpoint_join(NETWORK, &id),
-            self.until_entries(0, &endpoints, Entries::Present, CHANGE_TIMEOUT)
+            self.until_entries(0, &endpoints, ExpectedEntries::Present, CHANGE_TIMEOUT)
         );
         let (web, times) = (call("endpoint join", joined)?, times?);
         let address = web
@@ -163,7 +163,7 @@ impl<'a> Scenario<'a> {
         let started = self.report.restart_clock();
         let (left, times) = tokio::join!(
             client.endpoint_leave(NETWORK, &id),
-            self.until_entries(0, &endpoints, Entries::Absent, CHANGE_TIMEOUT)
+            self.until_entries(0, &endpoints, ExpectedEntries::Absent, CHANGE_TIMEOUT)
         );
         call("endpoint leave", left)?;
         self.succeed(&format!(
@@ -180,12 +180,12 @@ impl<'a> Scenario<'a> {
         let db = self.create(2, "db").await?;
         let cache = self.create(2, "cache").await?;
         let pair = [self.join(2, &db).await?.id, self.join(2, &cache).await?.id];
-        self.until_entries(2, &pair, Entries::Present, CHANGE_TIMEOUT)
+        self.until_entries(2, &pair, ExpectedEntries::Present, CHANGE_TIMEOUT)
             .await?;
         let started = self.report.restart_clock();
         self.nodes.kill(2).await?;
         let times = self
-            .until_entries(2, &pair, Entries::Absent, DETECTION_TIMEOUT)
+            .until_entries(2, &pair, ExpectedEntries::Absent, DETECTION_TIMEOUT)
             .await?;
         self.succeed(&format!(
             "n3 killed; both entries removed on {}",
@@ -197,9 +197,9 @@ impl<'a> Scenario<'a> {
     async fn entries_back(&mut self, pair: &[EndpointId; 2]) -> Result<(), StepError> {
         self.report.begin("entries_back", "restarting n3");
         let started = self.report.restart_clock();
-        self.nodes.start(2, &Start::Restart).await?;
+        self.nodes.start(2, &StartMode::Restart).await?;
         let times = self
-            .until_entries(2, pair, Entries::Present, START_TIMEOUT)
+            .until_entries(2, pair, ExpectedEntries::Present, START_TIMEOUT)
             .await?;
         self.succeed(&format!(
             "n3 restarted; both entries back on {}",
@@ -285,7 +285,7 @@ impl<'a> Scenario<'a> {
         &mut self,
         owner: usize,
         endpoints: &[EndpointId],
-        expected: Entries,
+        expected: ExpectedEntries,
         timeout: Duration,
     ) -> Result<Vec<(String, Instant)>, StepError> {
         let others = self.others(owner);

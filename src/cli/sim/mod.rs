@@ -24,7 +24,7 @@ const SPARK_WIDTH: usize = 48;
 
 /// Result of `weft sim`.
 #[derive(Debug, Serialize)]
-struct Answer {
+struct SimReport {
     nodes: u16,
     entries: u32,
     events: u64,
@@ -126,13 +126,13 @@ fn simulate(load: &LoadSimulation) -> LoadReport {
     outcome
 }
 
-fn answer(args: &SimArgs, outcome: &LoadReport) -> Answer {
+fn answer(args: &SimArgs, outcome: &LoadReport) -> SimReport {
     let nodes = f64::from(args.nodes);
     let seconds = outcome.lasted.as_secs_f64();
     let bytes = outcome.tally.bytes as f64;
     let beyond_idle = (bytes - outcome.idle_bytes * seconds).max(0.0);
     let rounded = |number: f64| (number * 100.0).round() / 100.0;
-    Answer {
+    SimReport {
         nodes: args.nodes,
         entries: args.entries,
         events: args.events,
@@ -160,7 +160,7 @@ fn title(args: &SimArgs) -> String {
     )
 }
 
-fn show(args: &SimArgs, answer: &Answer, outcome: &LoadReport) -> String {
+fn show(args: &SimArgs, answer: &SimReport, outcome: &LoadReport) -> String {
     let mut delays = Listing::new(&["UNTIL", "P50", "P90", "P99", "P99.9", "MAX"]);
     for (until, quantiles) in [
         ("visible on a node", &answer.each_ms),

@@ -11,27 +11,27 @@ use tokio::{
     task::JoinSet,
 };
 
-use self::notify::Notify;
+use self::notify::SystemdNotifier;
 use super::{
-    args::{Global, UpArgs},
+    args::{GlobalArgs, UpArgs},
     daemon_process::Supervisor,
     error::CliError,
     output::Output,
 };
 use crate::{
     api::client::Client,
-    config::{Config, Host, Layer},
-    daemon::{self, Ended, StartedNode},
+    config::{Config, HostDefaults, Layer},
+    daemon::{self, ExitReason, StartedNode},
 };
 
-pub(super) async fn run(args: UpArgs, global: &Global, output: Output) -> Result<(), CliError> {
+pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
     let file = match &args.place.config {
         Some(path) => Layer::from_file(path)?,
         None => Layer::default(),
     };
     let may_found = args.init;
     let is_requested = (may_found || !args.join.is_empty()) && Supervisor::find().is_none();
-    let config = Config::resolve(args.layer(global).over(file), &Host::here())?;
+    let config = Config::resolve(args.layer(global).over(file), &HostDefaults::here())?;
     log::start(&config)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -44,7 +44,7 @@ pub(super) async fn run(args: UpArgs, global: &Global, output: Output) -> Result
     tokio::pin!(stopped);
     let mut tasks = JoinSet::new();
     tasks.spawn(ignore_hangups(signal(SignalKind::hangup())?));
-    let notify = Notify::from_environment();
+    let notify = SystemdNotifier::from_environment();
 
     let start = daemon::start(&config, may_found, is_requested);
     let (mut daemon, is_new) = tokio::select! {
@@ -68,10 +68,10 @@ pub(super) async fn run(args: UpArgs, global: &Global, output: Output) -> Result
         ended = daemon.until_ended() => ended,
         why = &mut stopped => {
             tracing::info!(signal = why, "stopping");
-            Ok(Ended::Signal)
+            Ok(ExitReason::Signal)
         }
     };
-    if let Ok(ended @ Ended::Moved(_)) = ended {
+    if let Ok(ended @ ExitReason::Moved(_)) = ended {
         notify.status("restarting with the new address of this host");
         daemon.stop(ended).await?;
         return Err(start_again());

@@ -13,11 +13,11 @@ use std::{
 };
 
 /// Sends notifications to systemd. Without `NOTIFY_SOCKET`, it sends none.
-pub(super) struct Notify {
+pub(super) struct SystemdNotifier {
     socket: Option<OsString>,
 }
 
-impl Notify {
+impl SystemdNotifier {
     /// Reads the path of the socket.
     pub(super) fn from_environment() -> Self {
         Self {
@@ -65,7 +65,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
-        let notify = Notify {
+        let notify = SystemdNotifier {
             socket: Some(path.into()),
         };
 
@@ -78,6 +78,6 @@ mod tests {
 
     #[test]
     fn missing_notify_socket_is_ignored() {
-        Notify { socket: None }.ready("n1 is up");
+        SystemdNotifier { socket: None }.ready("n1 is up");
     }
 }

@@ -19,7 +19,7 @@ use tokio::sync::{oneshot, watch};
 
 use self::{
     delivered::DeliveredEntries,
-    outbox::{Lost, Outbox},
+    outbox::{EventOutbox, PositionLost},
 };
 use crate::{
     core::{
@@ -42,7 +42,7 @@ pub(super) struct Feed {
     network: NetworkId,
     tables: BTreeSet<TableName>,
     delivered: DeliveredEntries,
-    outbox: Outbox,
+    outbox: EventOutbox,
     /// Position in the node's history up to which changes were read; `None` if a snapshot is due.
     read: Option<u64>,
     feed_positions: FeedPositions,
@@ -59,7 +59,7 @@ impl Feed {
             network,
             tables: BTreeSet::new(),
             delivered: DeliveredEntries::new(network, BTreeSet::new()),
-            outbox: Outbox::new(clock::seed()),
+            outbox: EventOutbox::new(clock::seed()),
             read: None,
             feed_positions,
         }
@@ -112,7 +112,7 @@ impl Feed {
     /// Starts again with all entries.
     fn restart(&mut self) {
         self.delivered = DeliveredEntries::new(self.network, self.tables.clone());
-        self.outbox = Outbox::new(clock::seed());
+        self.outbox = EventOutbox::new(clock::seed());
         self.read = None;
     }
 
@@ -176,7 +176,7 @@ impl Feed {
             let taken = match driver.event_batch(batch).await {
                 Ok(progress) => {
                     let before = self.outbox.taken();
-                    if let Err(Lost) = self.outbox.handle_taken(progress.through) {
+                    if let Err(PositionLost) = self.outbox.handle_taken(progress.through) {
                         tracing::info!(network = %self.network, "a driver has lost its state, sending all entries again");
                         return self.restart();
                     }

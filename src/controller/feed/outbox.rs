@@ -16,13 +16,13 @@ const KEPT_MAX: (usize, usize) = (1024, 1024 * 1024);
 
 /// The driver's position is unknown or no longer in the queue.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Lost;
+pub(super) struct PositionLost;
 
 /// A stream of numbered events.
 ///
 /// **Invariant:** `events` contains the events after revision `gone`. The driver has confirmed the events up to `taken`.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(super) struct EventOutbox {
     stream: u64,
     events: VecDeque<TableEvent>,
     gone: u64,
@@ -34,7 +34,7 @@ pub(super) struct Outbox {
     is_begun: bool,
 }
 
-impl Outbox {
+impl EventOutbox {
     /// Starts a stream.
     pub(super) fn new(stream: u64) -> Self {
         Self {
@@ -53,8 +53,10 @@ impl Outbox {
     }
 
     /// Continues at the driver's position.
-    pub(super) fn resume(&mut self, at: Option<Position>) -> Result<(), Lost> {
-        let at = at.filter(|at| at.stream == self.stream).ok_or(Lost)?;
+    pub(super) fn resume(&mut self, at: Option<Position>) -> Result<(), PositionLost> {
+        let at = at
+            .filter(|at| at.stream == self.stream)
+            .ok_or(PositionLost)?;
         self.handle_taken(at.revision)
     }
 
@@ -81,9 +83,9 @@ impl Outbox {
     }
 
     /// Moves to the position that the driver has confirmed. It may be an earlier one that is still in the queue.
-    pub(super) fn handle_taken(&mut self, through: u64) -> Result<(), Lost> {
+    pub(super) fn handle_taken(&mut self, through: u64) -> Result<(), PositionLost> {
         if through < self.gone || self.place(through) > self.events.len() {
-            return Err(Lost);
+            return Err(PositionLost);
         }
         self.is_begun = true;
         let (before, now) = (self.place(self.taken), self.place(through));
@@ -131,7 +133,7 @@ mod tests {
 
     #[test]
     fn partly_confirmed_batch_continues_at_the_confirmed_position() {
-        let mut outbox = Outbox::new(9);
+        let mut outbox = EventOutbox::new(9);
         outbox.push((1..=5).map(|n| event(n, 1)));
 
         assert_eq!(numbers(&mut outbox), (0, vec![1, 2, 3, 4, 5]));
@@ -144,7 +146,7 @@ mod tests {
 
     #[test]
     fn empty_stream_is_announced_once() {
-        let mut outbox = Outbox::new(9);
+        let mut outbox = EventOutbox::new(9);
 
         let first = outbox.next(NETWORK).unwrap();
         assert_eq!((first.events.len(), first.last()), (0, 0));
@@ -155,7 +157,7 @@ mod tests {
 
     #[test]
     fn driver_resumes_at_its_position_in_the_same_stream_only() {
-        let mut outbox = Outbox::new(9);
+        let mut outbox = EventOutbox::new(9);
         outbox.push((1..=5).map(|n| event(n, 1)));
         outbox.handle_taken(5).unwrap();
 
@@ -163,28 +165,28 @@ mod tests {
         assert_eq!(outbox.resume(at(9, 3)), Ok(()));
         assert_eq!(numbers(&mut outbox), (3, vec![4, 5]));
         for foreign in [None, at(8, 3), at(9, 6)] {
-            assert_eq!(outbox.resume(foreign), Err(Lost));
+            assert_eq!(outbox.resume(foreign), Err(PositionLost));
         }
     }
 
     #[test]
     fn confirmed_events_are_limited() {
-        let mut outbox = Outbox::new(9);
+        let mut outbox = EventOutbox::new(9);
         outbox.push((0..3000).map(|n| event(n, 1)));
         outbox.handle_taken(3000).unwrap();
 
         assert_eq!(outbox.events.len(), KEPT_MAX.0);
         assert_eq!(outbox.handle_taken(3000 - 1024), Ok(()));
-        assert_eq!(outbox.handle_taken(1000), Err(Lost));
+        assert_eq!(outbox.handle_taken(1000), Err(PositionLost));
     }
 
     #[test]
     fn batch_is_limited_in_events_and_bytes() {
-        let mut outbox = Outbox::new(9);
+        let mut outbox = EventOutbox::new(9);
         outbox.push((0..300).map(|n| event(n, 1)));
         assert_eq!(outbox.next(NETWORK).unwrap().events.len(), BATCH_MAX);
 
-        let mut outbox = Outbox::new(9);
+        let mut outbox = EventOutbox::new(9);
         outbox.push((0..40).map(|n| event(n, 60_000)));
         let batch = outbox.next(NETWORK).unwrap();
         let bytes: usize = batch.events.iter().map(size).sum();
@@ -193,7 +195,7 @@ mod tests {
 
     const NETWORK: NetworkId = NetworkId(1);
 
-    fn numbers(outbox: &mut Outbox) -> (u64, Vec<u32>) {
+    fn numbers(outbox: &mut EventOutbox) -> (u64, Vec<u32>) {
         let batch = outbox.next(NETWORK).unwrap();
         let number = |event: &TableEvent| {
             let bytes = event.key.as_bytes().try_into().unwrap();

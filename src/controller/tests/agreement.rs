@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use tempfile::tempdir;
 
-use super::rig::{Node, Rig, SECRET, SOON, Spy, TIMINGS, key, name};
+use super::rig::{Node, SECRET, SOON, Spy, TIMINGS, TestCluster, key, name};
 use crate::{
-    controller::{ControllerError, CreateIpam, CreateNetwork, certificate::CertifyAnswer},
+    controller::{ControllerError, CreateIpam, CreateNetwork, certificate::CertifyReply},
     core::{
         allocator::Action,
         model::{ClusterId, NetworkId, NodeId, TableName},
@@ -20,7 +20,7 @@ use crate::{
 
 #[tokio::test]
 async fn network_has_a_unique_name_and_is_not_removed_while_in_use() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
 
@@ -43,7 +43,7 @@ async fn network_has_a_unique_name_and_is_not_removed_while_in_use() {
 
 #[tokio::test]
 async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
     let network = a.controller.networks.create(request("app")).await.unwrap();
@@ -79,7 +79,7 @@ async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
 
 #[tokio::test]
 async fn unknown_driver_is_rejected_before_the_network_is_committed() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
     let unknown = CreateNetwork {
@@ -118,7 +118,7 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
 
 #[tokio::test]
 async fn join_needs_the_token_and_a_unique_name_and_id() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
     let admit = |node, called, secret| {
@@ -158,7 +158,7 @@ async fn join_needs_the_token_and_a_unique_name_and_id() {
 
 #[tokio::test]
 async fn certificate_is_renewed_only_for_members_and_their_own_key() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
     let node = NodeId(5);
@@ -173,7 +173,7 @@ async fn certificate_is_renewed_only_for_members_and_their_own_key() {
         .certificates
         .certify_member(node, &member.csr_der)
         .await;
-    let CertifyAnswer::Certified(renewed) = renewed else {
+    let CertifyReply::Certified(renewed) = renewed else {
         panic!("not renewed");
     };
     assert_eq!(CertifiedName::of(&renewed.cert_der).unwrap().node, node);
@@ -183,14 +183,14 @@ async fn certificate_is_renewed_only_for_members_and_their_own_key() {
         .certificates
         .certify_member(node, &other_key)
         .await;
-    assert!(matches!(other, CertifyAnswer::Refused(_)));
+    assert!(matches!(other, CertifyReply::Refused(_)));
     let garbage = a
         .controller
         .trust
         .certificates
         .certify_member(node, &[0x30])
         .await;
-    assert!(matches!(garbage, CertifyAnswer::Refused(_)));
+    assert!(matches!(garbage, CertifyReply::Refused(_)));
 
     let removed = a.controller.context.propose(Action::RemoveMember { node });
     removed.await.unwrap();
@@ -200,12 +200,12 @@ async fn certificate_is_renewed_only_for_members_and_their_own_key() {
         .certificates
         .certify_member(node, &member.csr_der)
         .await;
-    assert!(matches!(removed, CertifyAnswer::Refused(_)));
+    assert!(matches!(removed, CertifyReply::Refused(_)));
 }
 
 #[tokio::test]
 async fn failed_authority_rotation_names_the_leader_and_the_reason() {
-    let (mut rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (mut rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
     rig.damage_authority();
@@ -228,7 +228,7 @@ async fn failed_authority_rotation_names_the_leader_and_the_reason() {
 
 #[tokio::test]
 async fn rotated_token_replaces_the_previous_one() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
     assert_eq!(
@@ -250,7 +250,7 @@ async fn rotated_token_replaces_the_previous_one() {
 
 #[tokio::test]
 async fn follower_forwards_joins_and_requests_once() {
-    let (rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let (a, b) = two(&rig, &disks).await;
 
     let joined = b
@@ -282,7 +282,7 @@ async fn follower_forwards_joins_and_requests_once() {
 
 #[tokio::test]
 async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
-    let (rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let (a, b) = two(&rig, &disks).await;
     let network = a.controller.networks.create(request("app")).await.unwrap();
     super::join(&a, "web").await;
@@ -310,7 +310,7 @@ async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
 
 #[tokio::test]
 async fn leaving_node_waits_for_a_leader_that_is_restarting() {
-    let (rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let (a, b) = two(&rig, &disks).await;
     a.stop().await;
 
@@ -326,7 +326,7 @@ async fn leaving_node_waits_for_a_leader_that_is_restarting() {
 
 #[tokio::test]
 async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is_removed() {
-    let (mut rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;
     super::join(&a, "web").await;
@@ -359,7 +359,7 @@ async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is
 }
 
 /// Starts a leader and a second node that has joined.
-async fn two(rig: &Rig, disks: &(tempfile::TempDir, tempfile::TempDir)) -> (Node, Node) {
+async fn two(rig: &TestCluster, disks: &(tempfile::TempDir, tempfile::TempDir)) -> (Node, Node) {
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     rig.found(&a).await;
     let admitted = a
@@ -405,7 +405,7 @@ fn anonymous() -> Caller {
 
 #[tokio::test]
 async fn restarted_node_confirms_its_leases_before_it_allocates() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.found(&a).await;
     a.controller.networks.create(request("app")).await.unwrap();
@@ -431,7 +431,7 @@ async fn restarted_node_confirms_its_leases_before_it_allocates() {
 
 #[tokio::test]
 async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
-    let (rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let (a, b) = two(&rig, &disks).await;
     let first = a
         .controller

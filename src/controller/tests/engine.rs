@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tempfile::tempdir;
 
-use super::rig::{Rig, Spy, name};
+use super::rig::{Spy, TestCluster, name};
 use crate::{
     controller::{ControllerError, EndpointNames, EngineEndpoint, ReservedAddress},
     core::model::{DNS_NAMES_TABLE, DnsName, EndpointId, Family},
@@ -14,7 +14,7 @@ const ENDPOINT: EndpointId = EndpointId(5);
 
 #[tokio::test]
 async fn names_of_a_container_are_published_until_its_endpoint_is_removed() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
@@ -61,7 +61,7 @@ async fn names_of_a_container_are_published_until_its_endpoint_is_removed() {
 
 #[tokio::test]
 async fn endpoints_can_exchange_their_names() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let node = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&node]).await.id;
@@ -118,7 +118,7 @@ fn names_of(endpoint: EndpointId, names: &[&str], is_complete: bool) -> Endpoint
 
 #[tokio::test]
 async fn reserved_address_is_free_after_its_release_and_without_an_endpoint() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let node = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&node]).await.id;

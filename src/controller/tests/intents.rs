@@ -2,7 +2,7 @@
 
 use tempfile::tempdir;
 
-use super::rig::{Node, Rig, Spy, name};
+use super::rig::{Node, Spy, TestCluster, name};
 use crate::{
     controller::ControllerError,
     core::model::{EndpointId, EndpointRecord, Mac, NetworkId},
@@ -11,7 +11,7 @@ use crate::{
 
 #[tokio::test]
 async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let intended = record(NetworkId(1));
     Store::open(disk.path())
@@ -44,7 +44,7 @@ async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
 /// The network is removed too, so only the stored intents contain the name of its driver.
 #[tokio::test]
 async fn removed_network_is_deleted_from_drivers_and_disk() {
-    let rig = Rig::new();
+    let rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let gone = NetworkId(9);
     let store = Store::open(disk.path()).unwrap();
@@ -74,7 +74,7 @@ async fn removed_network_is_deleted_from_drivers_and_disk() {
 /// A driver in this process loses its state with the daemon, so no intent is stored.
 #[tokio::test]
 async fn no_intent_is_stored_for_a_driver_in_the_daemon() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.network("app", &[&a]).await;
@@ -87,7 +87,7 @@ async fn no_intent_is_stored_for_a_driver_in_the_daemon() {
 /// The options with the state of an allocation are reserved.
 #[tokio::test]
 async fn allocation_state_cannot_be_set_by_users() {
-    let rig = Rig::new();
+    let rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a: Node = rig.start(1, &disk, Spy::new().0).await;
     let request = crate::controller::CreateNetwork {

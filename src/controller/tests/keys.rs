@@ -6,24 +6,24 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tempfile::tempdir;
 
-use super::rig::{Node, Rig, Spy};
+use super::rig::{Node, Spy, TestCluster};
 use crate::{
     controller::{
-        authority::Authorities,
+        authority::AuthoritiesReply,
         context::entropy,
-        keys::{Request, VoterAnswer},
+        keys::{TrustRequest, VoterReply},
     },
     core::{
         allocator::Action,
         model::{ClusterId, NodeId},
         wire::{
-            ca_rotation::AgreedAuthorities,
+            ca_rotation::CommittedAuthorities,
             codec,
-            keyring::{AgreedRing, ClusterKey, KeyId, Keyring},
+            keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
         },
     },
     runtime::{
-        streams::{Caller, Handler, Refusal, Service},
+        streams::{CallRejection, Caller, Handler, Service},
         trust::{Ca, CaSigned, Credentials},
     },
 };
@@ -33,8 +33,8 @@ const ATTACKER: NodeId = NodeId(3);
 
 /// A member with a valid certificate that claims to be a voter and sends false data.
 struct Attacker {
-    ring: CaSigned<AgreedRing>,
-    authorities: CaSigned<Authorities>,
+    ring: CaSigned<CommittedKeyring>,
+    authorities: CaSigned<AuthoritiesReply>,
 }
 
 impl Handler for Attacker {
@@ -43,15 +43,15 @@ impl Handler for Attacker {
         _caller: Caller,
         _service: Service,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
-        let answer = match codec::decode::<Request>(&request).unwrap() {
-            Request::Ring => codec::encode(&VoterAnswer::Has(self.ring.clone())),
-            Request::Authorities => codec::encode(&VoterAnswer::Has(self.authorities.clone())),
-            Request::Fetch(_)
-            | Request::Certify(_)
-            | Request::Trust(_)
-            | Request::RotateCa { .. }
-            | Request::TransferAddress(_) => panic!("unexpected request"),
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
+        let answer = match codec::decode::<TrustRequest>(&request).unwrap() {
+            TrustRequest::Ring => codec::encode(&VoterReply::Has(self.ring.clone())),
+            TrustRequest::Authorities => codec::encode(&VoterReply::Has(self.authorities.clone())),
+            TrustRequest::Fetch(_)
+            | TrustRequest::Certify(_)
+            | TrustRequest::Trust(_)
+            | TrustRequest::RotateCa { .. }
+            | TrustRequest::TransferAddress(_) => panic!("unexpected request"),
         };
         Box::pin(async { Ok(answer.into()) })
     }
@@ -59,19 +59,19 @@ impl Handler for Attacker {
 
 #[tokio::test]
 async fn keyring_and_authorities_are_accepted_only_from_voters() {
-    let (rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let voter = rig.start(1, &disks.0, Spy::new().0).await;
     let member = rig.start(2, &disks.1, Spy::new().0).await;
     rig.found(&voter).await;
     finish_rotation(&rig, &member, 2).await;
     let before = member.controller.trust.keys.own_ring().await.unwrap();
     let own = Ca::create(CLUSTER).unwrap();
-    let forged = AgreedRing {
+    let forged = CommittedKeyring {
         version: 99,
         keys: Keyring::new(KeyId(9), ClusterKey::random(&mut entropy())),
     };
     // The cluster's own authorities, with a version after which no other version is possible.
-    let settled = Authorities::new(AgreedAuthorities {
+    let settled = AuthoritiesReply::new(CommittedAuthorities {
         version: u64::MAX,
         signs: rig.ca().cert_der.clone(),
         other: None,
@@ -114,7 +114,7 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
 
 #[tokio::test]
 async fn older_keyring_of_a_voter_is_not_adopted_again() {
-    let (rig, disks) = (Rig::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let voter = rig.start(1, &disks.0, Spy::new().0).await;
     let member = rig.start(2, &disks.1, Spy::new().0).await;
     rig.found(&voter).await;
@@ -134,7 +134,7 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
         .await;
     let newest = member.controller.trust.keys.own_ring().await.unwrap();
     // A member can replay an older keyring that it received from a voter.
-    let settled = Authorities::new(own.raft.read(|state| state.authorities()).unwrap());
+    let settled = AuthoritiesReply::new(own.raft.read(|state| state.authorities()).unwrap());
     let again = Arc::new(Attacker {
         ring: CaSigned::sign(rig.ca(), CLUSTER, old).unwrap(),
         authorities: CaSigned::sign(rig.ca(), CLUSTER, settled).unwrap(),
@@ -158,7 +158,7 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
 }
 
 /// Stores the identity that makes a node a member.
-async fn finish_rotation(rig: &Rig, node: &Node, number: u64) {
+async fn finish_rotation(rig: &TestCluster, node: &Node, number: u64) {
     let identity = rig.identity(NodeId(number));
     let written = node
         .controller

@@ -2,9 +2,9 @@
 
 use tempfile::tempdir;
 
-use super::rig::{Node, Rig, SOON, Spy};
+use super::rig::{Node, SOON, Spy, TestCluster};
 use crate::{
-    controller::{ControllerError, MemberView},
+    controller::{ControllerError, NamedMember},
     core::{
         model::{Label, LabelChange, LabelError, Labels, NetworkId, NodeId},
         netdb::BarrierResult,
@@ -13,7 +13,7 @@ use crate::{
 
 #[tokio::test]
 async fn changed_labels_are_published_and_survive_a_restart() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     rig.labels = labels(&["zone=a"]);
     let a = rig.start(1, &disks.0, Spy::new().0).await;
@@ -49,7 +49,7 @@ async fn changed_labels_are_published_and_survive_a_restart() {
 
 #[tokio::test]
 async fn labels_are_changed_atomically() {
-    let (rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
     let numbered = |number| format!("k{number}=").parse().unwrap();
     let many: Vec<LabelChange> = (0..=Labels::MAX).map(numbered).collect();
@@ -85,7 +85,7 @@ async fn labels_are_changed_atomically() {
 }
 
 /// Returns node 1 as seen by another node.
-async fn seen(node: &Node) -> MemberView {
+async fn seen(node: &Node) -> NamedMember {
     let members = node.controller.members.list().await.unwrap();
     let mut members = members.into_iter();
     members.find(|view| view.member.node == NodeId(1)).unwrap()

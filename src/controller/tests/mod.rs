@@ -15,7 +15,7 @@ mod waiting;
 
 use tempfile::tempdir;
 
-use self::rig::{Rig, Spy, key, name};
+use self::rig::{Spy, TestCluster, key, name};
 use super::{ControllerError, EndpointState};
 use crate::{
     core::{
@@ -30,7 +30,7 @@ use crate::{
 /// it.
 #[tokio::test]
 async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (spies, mut receivers) = (Spy::new(), Spy::new());
     let (ours, mut our_receiver) = spies;
@@ -63,7 +63,7 @@ async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
 /// The entries of a stopped node are removed. A node that joins later receives the existing entries.
 #[tokio::test]
 async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;
@@ -92,7 +92,7 @@ async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
 /// The rest of a partly accepted batch is sent again, without duplicates.
 #[tokio::test]
 async fn driver_that_accepts_single_events_receives_each_once() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     rig.network("app", &[&a]).await;
@@ -121,7 +121,7 @@ async fn driver_that_accepts_single_events_receives_each_once() {
 /// A restart before the failure detection causes no events.
 #[tokio::test]
 async fn quick_restart_causes_no_events() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let (spy, mut receiver) = Spy::new();
@@ -145,7 +145,7 @@ async fn quick_restart_causes_no_events() {
 
 #[tokio::test]
 async fn driver_with_local_scope_publishes_no_entries() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let (spy, _receiver) = Spy::new();
     let local = Spy {
@@ -166,7 +166,7 @@ async fn driver_with_local_scope_publishes_no_entries() {
 /// The second entry is rejected because another node has one with this key. The first entry is removed too.
 #[tokio::test]
 async fn join_with_a_rejected_entry_publishes_no_entries() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (spy, _receiver) = Spy::new();
     let a = rig.start(1, &disks.0, spy.clone()).await;
@@ -199,7 +199,7 @@ async fn join_with_a_rejected_entry_publishes_no_entries() {
 
 #[tokio::test]
 async fn driver_cannot_write_the_endpoints_table() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let (spy, _receiver) = Spy::new();
     let greedy = Spy {
@@ -218,7 +218,7 @@ async fn driver_cannot_write_the_endpoints_table() {
 
 #[tokio::test]
 async fn repeated_endpoint_operations_succeed() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a = rig.start(1, &disk, Spy::new().0).await;
     rig.network("app", &[&a]).await;
@@ -241,7 +241,7 @@ async fn repeated_endpoint_operations_succeed() {
 
 #[tokio::test]
 async fn names_and_addresses_are_unique_and_only_the_owner_changes_an_endpoint() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
@@ -275,7 +275,7 @@ async fn names_and_addresses_are_unique_and_only_the_owner_changes_an_endpoint()
 
 #[tokio::test]
 async fn removed_network_deletes_its_endpoints() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let (spy, _receiver) = Spy::new();
     let a = rig.start(1, &disk, spy.clone()).await;
@@ -304,7 +304,7 @@ async fn removed_network_deletes_its_endpoints() {
 
 #[tokio::test]
 async fn failed_removal_is_retried_until_the_entry_is_gone() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;
@@ -328,7 +328,7 @@ async fn failed_removal_is_retried_until_the_entry_is_gone() {
 
 #[tokio::test]
 async fn write_above_the_limit_is_rejected_and_not_stored() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;
@@ -361,7 +361,7 @@ async fn write_above_the_limit_is_rejected_and_not_stored() {
 
 #[tokio::test]
 async fn user_entry_survives_a_restart_and_endpoint_entries_are_protected() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;

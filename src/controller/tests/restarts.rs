@@ -4,7 +4,7 @@ use std::{fs, net::IpAddr, time::Duration};
 
 use tempfile::tempdir;
 
-use super::rig::{Node, Rig, Spy, name};
+use super::rig::{Node, Spy, TestCluster, name};
 use crate::{
     controller::{EndpointState, EngineEndpoint},
     core::model::{EndpointId, Family, Mac, NetworkId, Prefix},
@@ -14,7 +14,7 @@ const ENDPOINT: EndpointId = EndpointId(5);
 
 #[tokio::test]
 async fn restarted_node_assigns_its_former_addresses_without_a_leader() {
-    let (mut rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let node = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&node]).await.id;
     let older = make(&node, network).await;
@@ -45,7 +45,7 @@ async fn restarted_node_assigns_its_former_addresses_without_a_leader() {
 /// After a power failure, containers request their addresses in any order.
 #[tokio::test]
 async fn restarted_node_keeps_fixed_addresses_for_their_containers() {
-    let (mut rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let node = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&node]).await.id;
     let any = make(&node, network).await;
@@ -69,7 +69,7 @@ async fn restarted_node_keeps_fixed_addresses_for_their_containers() {
 
 #[tokio::test]
 async fn endpoint_without_sandbox_is_not_published_and_its_address_is_free() {
-    let (mut rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let sandboxes = tempdir().unwrap();
     let sandbox = sandboxes.path().join("web");
     fs::write(&sandbox, "").unwrap();
@@ -112,7 +112,7 @@ async fn endpoint_without_sandbox_is_not_published_and_its_address_is_free() {
 
 #[tokio::test]
 async fn endpoint_has_the_mac_address_of_its_ip_address() {
-    let (mut rig, disk) = (Rig::new(), tempdir().unwrap());
+    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let node = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&node]).await.id;
 

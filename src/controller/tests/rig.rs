@@ -12,11 +12,11 @@ use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    controller::{Controller, Dependencies, Lifetimes, Streams, reads_actions},
+    controller::{Controller, Dependencies, Lifetimes, RaftStreams, reads_actions},
     core::{
         allocator::{
-            Action, Allocator, Command, LeaseAnswer, LeaseRequest, NetworkSpec, Outcome, Secret,
-            TokenSecret,
+            Action, ActionResult, Allocator, LeaseReply, LeaseRequest, NetworkSpec, Proposal,
+            Secret, TokenSecret,
         },
         membership::MembershipConfig,
         model::{
@@ -24,7 +24,7 @@ use crate::{
             Name, NetworkId, NetworkRecord, NodeId, Prefix, TableEntry, TableName, Value,
         },
         netdb, node,
-        wire::keyring::{AgreedRing, ClusterKey, KeyId, Keyring},
+        wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
     },
     driver::{
         Agreed, Capability, Driver, DriverError, EventBatch, Joined, ObjectType, Origin, Progress,
@@ -58,7 +58,7 @@ pub(super) const TIMINGS: RaftTimings = RaftTimings {
 };
 
 /// Test nodes with shared state that a leader would have committed.
-pub(super) struct Rig {
+pub(super) struct TestCluster {
     cluster: ClusterId,
     ca: Ca,
     keyring: Keyring,
@@ -68,7 +68,7 @@ pub(super) struct Rig {
     pub(super) labels: Labels,
 }
 
-impl Rig {
+impl TestCluster {
     pub(super) fn new() -> Self {
         let cluster = ClusterId(7);
         let ca = Ca::create(cluster).unwrap();
@@ -120,9 +120,9 @@ impl Rig {
         founded.await.unwrap();
     }
 
-    fn agree(&mut self, action: Action) -> Outcome {
+    fn agree(&mut self, action: Action) -> ActionResult {
         self.requests += 1;
-        let command = Command {
+        let command = Proposal {
             at: Hlc::default().tick(clock::wall()),
             request: self.requests,
             action,
@@ -141,7 +141,7 @@ impl Rig {
             v6: false,
             avoid: Vec::new(),
         }));
-        let Outcome::Network(record) = made else {
+        let ActionResult::Network(record) = made else {
             panic!("a network: {made:?}")
         };
         for node in nodes {
@@ -159,14 +159,14 @@ impl Rig {
             family: Family::V4,
         });
         let id = node.controller.context.parts.node;
-        let expected = Outcome::Leases {
+        let expected = ActionResult::Leases {
             network: network.id,
             node: id,
             blocks: Vec::new(),
         };
         let mut leases = node.controller.context.locks.lock(network.id).await;
         for outcome in [expected, leased] {
-            let answer = (LeaseRequest::Confirm, LeaseAnswer::Applied(outcome));
+            let answer = (LeaseRequest::Confirm, LeaseReply::Applied(outcome));
             leases.handle_answer((network, id), answer, &[], Instant::default());
         }
     }
@@ -196,7 +196,7 @@ impl Rig {
             name: name(&format!("n{}", node.0)),
             cluster: self.cluster,
             credentials: self.credentials(node).to_bytes(),
-            ring: AgreedRing {
+            ring: CommittedKeyring {
                 version: 0,
                 keys: self.keyring.clone(),
             },
@@ -247,7 +247,7 @@ impl Rig {
             membership: MembershipConfig::local(),
             signer: tls.signer().clone(),
             newest: crate::core::wire::versions::NEWEST,
-            netdb: netdb::Config::default(),
+            netdb: netdb::NetDbConfig::default(),
             seed: number,
         };
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
@@ -256,7 +256,7 @@ impl Rig {
         let (raft, updates) = Raft::start(RaftConfig {
             node: id,
             store: store.clone(),
-            transport: Arc::new(Streams::new(handle.clone(), dialer.clone())),
+            transport: Arc::new(RaftStreams::new(handle.clone(), dialer.clone())),
             clock: Arc::new(clock::wall),
             // A random seed for each start, as in the daemon: it makes request ids unique.
             seed: clock::seed(),

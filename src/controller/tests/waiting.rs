@@ -5,7 +5,7 @@ use std::time::Duration;
 use tempfile::{TempDir, tempdir};
 use tokio_util::sync::CancellationToken;
 
-use super::rig::{Node, Rig, Spy, key, name};
+use super::rig::{Node, Spy, TestCluster, key, name};
 use crate::{
     controller::{EndpointState, Setup},
     core::{
@@ -13,7 +13,7 @@ use crate::{
         netdb::{PutMode, SyncState},
         watch::WatchFilter,
     },
-    runtime::{WatchEvent, Watcher},
+    runtime::{Watcher, WatcherEvent},
 };
 
 /// Time limit for events that must happen.
@@ -149,7 +149,7 @@ async fn endpoint_that_joins_again_during_its_leave_stays_joined() {
 #[tokio::test]
 async fn watch_reports_synced_after_all_entries() {
     const ENTRIES: usize = 40;
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;
@@ -168,7 +168,7 @@ async fn watch_reports_synced_after_all_entries() {
     };
     let mut watch = b.controller.context.parts.handle.watch(filter, None);
     assert!(
-        matches!(next(&mut watch).await, WatchEvent::Snapshot { entries, .. } if entries.is_empty())
+        matches!(next(&mut watch).await, WatcherEvent::Snapshot { entries, .. } if entries.is_empty())
     );
     assert_eq!(next(&mut watch).await, state(&network, None));
 
@@ -178,14 +178,14 @@ async fn watch_reports_synced_after_all_entries() {
     let mut reported = 0;
     loop {
         match next(&mut watch).await {
-            WatchEvent::Change(_) => reported += 1,
-            WatchEvent::State {
+            WatcherEvent::Change(_) => reported += 1,
+            WatcherEvent::State {
                 state: Some(SyncState::Synced),
                 ..
             } => break,
-            event @ (WatchEvent::State { .. }
-            | WatchEvent::Snapshot { .. }
-            | WatchEvent::Lagged) => {
+            event @ (WatcherEvent::State { .. }
+            | WatcherEvent::Snapshot { .. }
+            | WatcherEvent::Lagged) => {
                 assert_eq!(event, state(&network, Some(SyncState::Syncing)));
             }
         }
@@ -203,7 +203,7 @@ async fn watch_reports_synced_after_all_entries() {
 
 #[tokio::test]
 async fn watch_reports_that_the_node_has_detached_from_the_network() {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a = rig.start(1, &disk, Spy::new().0).await;
     let network = rig.network("app", &[&a]).await;
@@ -217,7 +217,7 @@ async fn watch_reports_that_the_node_has_detached_from_the_network() {
     let mut watch = watch.unwrap();
     assert!(matches!(
         next(&mut watch).await,
-        WatchEvent::Snapshot { .. }
+        WatcherEvent::Snapshot { .. }
     ));
     assert_eq!(
         next(&mut watch).await,
@@ -231,7 +231,7 @@ async fn watch_reports_that_the_node_has_detached_from_the_network() {
 
 #[tokio::test]
 async fn network_removed_before_the_attachment_is_detached() {
-    let rig = Rig::new();
+    let rig = TestCluster::new();
     let disk = tempdir().unwrap();
     let a = rig.start(1, &disk, Spy::new().0).await;
 
@@ -260,7 +260,7 @@ async fn network_removed_before_the_attachment_is_detached() {
 
 /// Starts two nodes that know each other and have synced the network `app`.
 async fn two(disks: &(TempDir, TempDir), spy: &Spy) -> (Node, Node, NetworkRecord) {
-    let mut rig = Rig::new();
+    let mut rig = TestCluster::new();
     let a = rig.start(1, &disks.0, spy.clone()).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
     b.meet(&a).await;
@@ -281,7 +281,7 @@ async fn two(disks: &(TempDir, TempDir), spy: &Spy) -> (Node, Node, NetworkRecor
     (a, b, network)
 }
 
-async fn next(watch: &mut Watcher) -> WatchEvent {
+async fn next(watch: &mut Watcher) -> WatcherEvent {
     let event = tokio::time::timeout(LONG, watch.next());
     event
         .await
@@ -289,15 +289,15 @@ async fn next(watch: &mut Watcher) -> WatchEvent {
         .unwrap()
 }
 
-fn state(network: &NetworkRecord, state: Option<SyncState>) -> WatchEvent {
-    WatchEvent::State {
+fn state(network: &NetworkRecord, state: Option<SyncState>) -> WatcherEvent {
+    WatcherEvent::State {
         network: network.id,
         state,
     }
 }
 
-fn second_node() -> crate::controller::Lacking {
-    crate::controller::Lacking {
+fn second_node() -> crate::controller::LaggingMember {
+    crate::controller::LaggingMember {
         node: NodeId(2),
         name: Some(name("n2")),
     }

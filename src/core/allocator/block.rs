@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 
 use super::{
-    Action, AllocatorError, Outcome, SubnetSpec,
+    Action, ActionResult, AllocatorError, SubnetSpec,
     log::{LogWriter, blocks_table},
     recover::MissingReports,
 };
@@ -197,7 +197,7 @@ pub(super) struct LeaseTable {
 
 /// A request of a node for a lease in a network.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeaseFor<'a> {
+pub(super) struct LeaseTarget<'a> {
     pub(super) network: NetworkId,
     pub(super) node: NodeId,
     /// The subnets that the lease may be in.
@@ -210,9 +210,9 @@ impl LeaseTable {
     pub(super) fn lease_next_block(
         &mut self,
         log: &mut LogWriter<'_>,
-        request: LeaseFor<'_>,
-    ) -> Result<Outcome, AllocatorError> {
-        let LeaseFor { node, subnets, .. } = request;
+        request: LeaseTarget<'_>,
+    ) -> Result<ActionResult, AllocatorError> {
+        let LeaseTarget { node, subnets, .. } = request;
         self.lease_free_block(log, request, |blocks| {
             blocks.find(subnets, blocks.growth(node))
         })
@@ -223,10 +223,10 @@ impl LeaseTable {
     pub(super) fn lease_idle_block(
         &mut self,
         log: &mut LogWriter<'_>,
-        request: LeaseFor<'_>,
+        request: LeaseTarget<'_>,
         idle: u64,
-    ) -> Result<Outcome, AllocatorError> {
-        let LeaseFor { node, subnets, .. } = request;
+    ) -> Result<ActionResult, AllocatorError> {
+        let LeaseTarget { node, subnets, .. } = request;
         let latest = UnixMillis(log.at.wall().0.saturating_sub(idle));
         self.lease_free_block(log, request, |blocks| {
             blocks.find_idle(subnets, blocks.growth(node), latest)
@@ -236,9 +236,9 @@ impl LeaseTable {
     fn lease_free_block(
         &mut self,
         log: &mut LogWriter<'_>,
-        LeaseFor { network, node, .. }: LeaseFor<'_>,
+        LeaseTarget { network, node, .. }: LeaseTarget<'_>,
         find: impl Fn(&Blocks) -> Option<Prefix>,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         self.check_reports(log.at, network)?;
         let blocks = self.blocks.entry(network).or_default();
         blocks.quarantine.end_cool_downs(log.at.wall());
@@ -250,7 +250,7 @@ impl LeaseTable {
             node,
         };
         let lease = self.lease(log, &record);
-        Ok(Outcome::Leased(record, lease))
+        Ok(ActionResult::Leased(record, lease))
     }
 
     /// If the node already has the lease, the lease gets a new number: an older return request that is still on its way is then
@@ -258,23 +258,23 @@ impl LeaseTable {
     pub(super) fn lease_address(
         &mut self,
         log: &mut LogWriter<'_>,
-        request: LeaseFor<'_>,
+        request: LeaseTarget<'_>,
         address: IpAddr,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let record = self.block_for(log.at, request, address)?;
         let lease = self.lease(log, &record);
-        Ok(Outcome::Leased(record, lease))
+        Ok(ActionResult::Leased(record, lease))
     }
 
     /// Returns the block of the node that contains the address, or else a block of this one address.
     fn block_for(
         &mut self,
         at: Hlc,
-        LeaseFor {
+        LeaseTarget {
             network,
             node,
             subnets,
-        }: LeaseFor<'_>,
+        }: LeaseTarget<'_>,
         address: IpAddr,
     ) -> Result<BlockRecord, AllocatorError> {
         let is_free =
@@ -313,7 +313,7 @@ impl LeaseTable {
         &mut self,
         log: &mut LogWriter<'_>,
         (network, node): (NetworkId, NodeId),
-    ) -> Outcome {
+    ) -> ActionResult {
         for record in self.blocks_of(network, node) {
             self.lease(log, &record);
         }
@@ -325,13 +325,13 @@ impl LeaseTable {
         &self,
         number: impl Fn(Key) -> Option<u64>,
         (network, node): (NetworkId, NodeId),
-    ) -> Outcome {
+    ) -> ActionResult {
         let number = |record: BlockRecord| {
             let key = block_key(network, record.prefix);
             Some((record.prefix, number(key)?))
         };
         let owned = self.blocks_of(network, node);
-        Outcome::Leases {
+        ActionResult::Leases {
             network,
             node,
             blocks: owned.into_iter().filter_map(number).collect(),
@@ -351,7 +351,7 @@ impl LeaseTable {
         log: &mut LogWriter<'_>,
         (network, node): (NetworkId, NodeId),
         (prefix, lease): (Prefix, Option<u64>),
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let key = block_key(network, prefix);
         let blocks = self
             .blocks
@@ -371,7 +371,7 @@ impl LeaseTable {
         blocks.remove(prefix, node);
         blocks.quarantine.add(log.at.wall(), prefix, false);
         log.delete(blocks_table(), key);
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     /// Returns all leases of the node that had the block.
@@ -382,7 +382,7 @@ impl LeaseTable {
         &mut self,
         log: &mut LogWriter<'_>,
         action: &Action,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let Action::SplitLease {
             network,
             node,

@@ -4,13 +4,13 @@
 use bincode::{Decode, Encode};
 
 use super::{
-    Action, AllocatorError, Outcome, Secret, TokenSecret,
+    Action, ActionResult, AllocatorError, Secret, TokenSecret,
     keys::{ClusterTrust, table, version_value},
     log::LogWriter,
 };
 use crate::{
     model::{Hlc, Key},
-    wire::ca_rotation::{AgreedAuthorities, OtherAuthority},
+    wire::ca_rotation::{CommittedAuthorities, OtherAuthority},
 };
 
 /// State of the rotation, in addition to the [active CA](super::ClusterCredentials::ca_cert_der).
@@ -48,7 +48,7 @@ struct FormerCa {
 
 impl ClusterTrust {
     /// Returns the CAs that every member must trust; `None` before the cluster is initialised.
-    pub(super) fn agreed_authorities(&self) -> Option<AgreedAuthorities> {
+    pub(super) fn agreed_authorities(&self) -> Option<CommittedAuthorities> {
         let credentials = self.credentials.as_ref()?;
         let other = match &self.authorities.stage {
             CaRotationStage::Settled => None,
@@ -62,7 +62,7 @@ impl ClusterTrust {
                 since: former.since.wall(),
             }),
         };
-        Some(AgreedAuthorities {
+        Some(CommittedAuthorities {
             version: self.authorities.version,
             signs: credentials.ca_cert_der.clone(),
             other,
@@ -74,7 +74,7 @@ impl ClusterTrust {
         &mut self,
         log: &mut LogWriter<'_>,
         action: &Action,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let Action::AnnounceAuthority {
             cert_der,
             key_der,
@@ -94,7 +94,7 @@ impl ClusterTrust {
             cross_der: cross_der.clone(),
         };
         self.set_stage(log, CaRotationStage::Announced(next));
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     pub(super) fn promote_authority(
@@ -102,7 +102,7 @@ impl ClusterTrust {
         log: &mut LogWriter<'_>,
         version: u64,
         secret: &TokenSecret,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let credentials = self
             .credentials
             .as_mut()
@@ -121,27 +121,27 @@ impl ClusterTrust {
         credentials.ca_key_der = next.key_der.clone();
         credentials.token_secret = secret.clone();
         self.set_stage(log, CaRotationStage::Promoted(former));
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     pub(super) fn retire_authority(
         &mut self,
         log: &mut LogWriter<'_>,
         version: u64,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let is_it = version == self.authorities.version;
         if !is_it || !matches!(self.authorities.stage, CaRotationStage::Promoted(_)) {
             return Err(AllocatorError::AuthoritiesChanged);
         }
         self.authorities.skips_unreachable = false;
         self.set_stage(log, CaRotationStage::Settled);
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     pub(super) fn force_ca_rotation(
         &mut self,
         log: &mut LogWriter<'_>,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let stage = self.authorities.stage.clone();
         if stage == CaRotationStage::Settled {
             return Err(AllocatorError::AuthoritiesChanged);
@@ -149,7 +149,7 @@ impl ClusterTrust {
         if !std::mem::replace(&mut self.authorities.skips_unreachable, true) {
             self.set_stage(log, stage);
         }
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     fn set_stage(&mut self, log: &mut LogWriter<'_>, stage: CaRotationStage) {

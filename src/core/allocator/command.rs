@@ -19,7 +19,7 @@ use crate::{
 
 /// One proposal, as stored in the Raft log.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct Command {
+pub struct Proposal {
     /// Time of the proposal, used as the timestamp of cluster log entries.
     pub at: Hlc,
     /// Random id of the request. A repeated request gets the first reply and has no effect.
@@ -302,7 +302,7 @@ pub const VXLANID_LIST_DOCKER: &str = "com.docker.network.driver.overlay.vxlanid
 
 /// A requested subnet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
-pub struct SubnetRequest {
+pub struct RequestedSubnet {
     /// The requested prefix. `None`: the next free subnet of the default pools. `0.0.0.0/N` or `::/N`: the next free subnet of
     /// that size.
     pub prefix: Option<Prefix>,
@@ -332,7 +332,7 @@ impl fmt::Debug for TokenSecret {
 
 /// The result of an applied command.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub enum Outcome {
+pub enum ActionResult {
     /// Applied, without further data.
     Done,
     /// The created network.

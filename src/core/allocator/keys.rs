@@ -4,12 +4,12 @@
 use bincode::{Decode, Encode};
 
 use super::{
-    Action, AllocatorError, KEYS_TABLE, Outcome, Secret, TokenSecret, ca_rotation::CaRotation,
+    Action, ActionResult, AllocatorError, KEYS_TABLE, Secret, TokenSecret, ca_rotation::CaRotation,
     log::LogWriter,
 };
 use crate::{
     model::{ClusterId, Hlc, Key, TableName, Value},
-    wire::keyring::{AgreedRing, ClusterKey, KeyId, Keyring},
+    wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
 
 /// The state that the first node created.
@@ -66,17 +66,20 @@ impl ClusterTrust {
         Ok(())
     }
 
-    pub(super) fn rotate_token(&mut self, secret: &TokenSecret) -> Result<Outcome, AllocatorError> {
+    pub(super) fn rotate_token(
+        &mut self,
+        secret: &TokenSecret,
+    ) -> Result<ActionResult, AllocatorError> {
         let credentials = self.credentials.as_mut();
         let credentials = credentials.ok_or(AllocatorError::NotInitialised)?;
         credentials.token_secret = secret.clone();
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     /// Returns the keyring; `None` before the cluster is initialised.
-    pub(super) fn ring(&self) -> Option<AgreedRing> {
+    pub(super) fn ring(&self) -> Option<CommittedKeyring> {
         let credentials = self.credentials.as_ref()?;
-        Some(AgreedRing {
+        Some(CommittedKeyring {
             version: self.ring_version,
             keys: credentials.keyring.clone(),
         })
@@ -86,12 +89,12 @@ impl ClusterTrust {
         &mut self,
         log: &mut LogWriter<'_>,
         key: &ClusterKey,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         self.rotated = Some(log.at);
         self.change_ring(log, |ring| {
             let id = ring.free_id();
             ring.add(id, key.clone());
-            Ok(Outcome::Key(id))
+            Ok(ActionResult::Key(id))
         })
     }
 
@@ -99,11 +102,11 @@ impl ClusterTrust {
         &mut self,
         log: &mut LogWriter<'_>,
         id: KeyId,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         self.change_ring(log, |ring| {
             // Reject an older key, which a concurrent rotation has already replaced.
             if !ring.primary().0.is_after(id) && ring.promote(id) {
-                Ok(Outcome::Done)
+                Ok(ActionResult::Done)
             } else {
                 Err(AllocatorError::NoSuchKey(id.0))
             }
@@ -113,18 +116,18 @@ impl ClusterTrust {
     pub(super) fn retire_keys(
         &mut self,
         log: &mut LogWriter<'_>,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         self.change_ring(log, |ring| {
             ring.retire();
-            Ok(Outcome::Done)
+            Ok(ActionResult::Done)
         })
     }
 
     fn change_ring(
         &mut self,
         log: &mut LogWriter<'_>,
-        change: impl FnOnce(&mut Keyring) -> Result<Outcome, AllocatorError>,
-    ) -> Result<Outcome, AllocatorError> {
+        change: impl FnOnce(&mut Keyring) -> Result<ActionResult, AllocatorError>,
+    ) -> Result<ActionResult, AllocatorError> {
         let credentials = self
             .credentials
             .as_mut()

@@ -7,9 +7,9 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use super::{Action, Outcome, WantedAddress};
+use super::{Action, ActionResult, WantedAddress};
 use crate::{
-    ipam::{AddressError, COOL_DOWN, Lease, LeaseOrigin, NoAddress, NodeAddressPool},
+    ipam::{AddressError, COOL_DOWN, Lease, LeaseOrigin, NoAddressReason, NodeAddressPool},
     model::{Family, Instant, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
 };
 
@@ -74,9 +74,9 @@ pub enum LeaseStep {
 
 /// The result of a request to the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum LeaseAnswer {
+pub enum LeaseReply {
     /// The action was applied.
-    Applied(Outcome),
+    Applied(ActionResult),
     /// Every address of the network is leased, or in the cool-down on this node.
     NothingFree,
     /// The leader rejected the action; no state was changed.
@@ -239,12 +239,12 @@ impl LeaseClient {
     pub fn handle_answer(
         &mut self,
         (network, node): (&NetworkRecord, NodeId),
-        (request, answer): (LeaseRequest, LeaseAnswer),
+        (request, answer): (LeaseRequest, LeaseReply),
         used: &[IpAddr],
         now: Instant,
     ) -> LeaseStep {
         match answer {
-            LeaseAnswer::Applied(Outcome::Leases { blocks, .. }) => {
+            LeaseReply::Applied(ActionResult::Leases { blocks, .. }) => {
                 // An earlier run of the program may have released some addresses recently, or a lost answer may have leased a
                 // requested address.
                 for (prefix, number) in blocks {
@@ -262,7 +262,7 @@ impl LeaseClient {
                     None => self.step((network.id, node), request, now),
                 }
             }
-            LeaseAnswer::Applied(Outcome::Leased(block, number)) => {
+            LeaseReply::Applied(ActionResult::Leased(block, number)) => {
                 let prefix = block.prefix;
                 if let LeaseRequest::IdleBlock(..) | LeaseRequest::Adopt(_) = request {
                     self.pool.forget_return(prefix);
@@ -279,21 +279,24 @@ impl LeaseClient {
                     None => self.cut_short(request),
                 }
             }
-            LeaseAnswer::Applied(
-                Outcome::Done | Outcome::Network(_) | Outcome::Block(_) | Outcome::Key(_),
+            LeaseReply::Applied(
+                ActionResult::Done
+                | ActionResult::Network(_)
+                | ActionResult::Block(_)
+                | ActionResult::Key(_),
             ) => LeaseStep::Done,
-            LeaseAnswer::NothingFree => {
+            LeaseReply::NothingFree => {
                 if let LeaseRequest::Any(family) = request {
                     self.exhausted = Some(family);
                 }
                 LeaseStep::Done
             }
-            LeaseAnswer::Rejected | LeaseAnswer::Unknown => {
+            LeaseReply::Rejected | LeaseReply::Unknown => {
                 // After a failed return or transfer, the lease is not used until the leader has confirmed it, because an earlier
                 // attempt may have succeeded.
                 let is_return = matches!(request, LeaseRequest::Return(_));
                 let is_transfer = self.transferring.take().is_some();
-                if answer == LeaseAnswer::Unknown || is_return || is_transfer {
+                if answer == LeaseReply::Unknown || is_return || is_transfer {
                     self.is_current = false;
                 }
                 LeaseStep::Done
@@ -395,7 +398,7 @@ impl LeaseClient {
     }
 
     /// Returns the reason why this node has no free address of a family.
-    pub fn no_address_reason(&self, family: Family) -> NoAddress {
+    pub fn no_address_reason(&self, family: Family) -> NoAddressReason {
         self.pool.no_address_reason(family)
     }
 }
@@ -468,7 +471,7 @@ mod tests {
                 prefix: Prefix(address.into()),
                 node: NODE,
             };
-            let leased = LeaseAnswer::Applied(Outcome::Leased(block, number));
+            let leased = LeaseReply::Applied(ActionResult::Leased(block, number));
             let request = LeaseRequest::Specific(address);
             client.handle_answer((&network(), NODE), (request, leased), &[], at(0));
         }
@@ -513,13 +516,13 @@ mod tests {
             prefix: Prefix("10.0.0.16/30".parse().unwrap()),
             node: NODE,
         };
-        let confirmed = Outcome::Leases {
+        let confirmed = ActionResult::Leases {
             network: network.id,
             node: NODE,
             blocks: Vec::new(),
         };
-        for outcome in [confirmed, Outcome::Leased(block, 1)] {
-            let answer = (LeaseRequest::Confirm, LeaseAnswer::Applied(outcome));
+        for outcome in [confirmed, ActionResult::Leased(block, 1)] {
+            let answer = (LeaseRequest::Confirm, LeaseReply::Applied(outcome));
             client.handle_answer((&network, NODE), answer, &[], at(0));
         }
         client

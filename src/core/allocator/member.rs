@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bincode::{Decode, Encode};
 
 use super::{
-    AllocatorError, NodeAdmission, Outcome, REMOVED_TABLE,
+    ActionResult, AllocatorError, NodeAdmission, REMOVED_TABLE,
     log::{LogWriter, members_table},
 };
 use crate::{
@@ -47,13 +47,13 @@ impl MemberRegistry {
         log: &mut LogWriter<'_>,
         node: NodeId,
         name: &Name,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         if self.removed.contains(&node) || node == NodeId::CLUSTER {
             return Err(AllocatorError::Removed(node));
         }
         if let Some(member) = self.members.get(&node) {
             if member.name == *name {
-                return Ok(Outcome::Done);
+                return Ok(ActionResult::Done);
             }
             let name = member.name.clone();
             return Err(AllocatorError::IdTaken { node, name });
@@ -70,7 +70,7 @@ impl MemberRegistry {
         };
         log.put(members_table(), member_key(node), member_value(&record));
         self.members.insert(node, record);
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     /// A repeated admission must have the same key: the first answer was lost, or the certificate has expired.
@@ -79,7 +79,7 @@ impl MemberRegistry {
         log: &mut LogWriter<'_>,
         (node, name): (NodeId, &Name),
         key: [u8; 32],
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let is_member = self.members.contains_key(&node);
         if is_member && self.keys.get(&node) != Some(&key) {
             return Err(AllocatorError::NotItsKey(node));
@@ -93,12 +93,12 @@ impl MemberRegistry {
         &mut self,
         log: &mut LogWriter<'_>,
         newcomers: &[NodeAdmission],
-    ) -> Outcome {
+    ) -> ActionResult {
         for NodeAdmission { node, name, key } in newcomers {
             // The proposer checks with `has_admitted` which nodes were admitted.
             let _passed_over = self.admit_with_key(log, (*node, name), *key);
         }
-        Outcome::Done
+        ActionResult::Done
     }
 
     /// Returns whether a node is a member under that name and with that key.
@@ -112,12 +112,12 @@ impl MemberRegistry {
         &mut self,
         node: NodeId,
         key: [u8; 32],
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         self.check(node)?;
         if *self.keys.entry(node).or_insert(key) != key {
             return Err(AllocatorError::NotItsKey(node));
         }
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 
     /// Removes a member. Its blocks must be returned, and [`publish_removal`] must be called.

@@ -1,4 +1,4 @@
-//! The replicated state machine: networks, VNIs, address pools, address blocks, keys, members. `Command` → `apply` → `Outcome`.
+//! The replicated state machine: networks, VNIs, address pools, address blocks, keys, members. `Proposal` → `apply` → `ActionResult`.
 //!
 //! **Invariants:** `apply` depends only on the state and the command, so every voter computes the same state. A rejected
 //! command has no effect. Networks never share a VNI or overlapping subnets, and nodes never share an address block. A
@@ -29,12 +29,12 @@ use std::collections::BTreeMap;
 pub use address_search::{AddressSearch, SearchStep, TransferReply, WantedAddress};
 pub use block::block_length;
 pub use command::{
-    ACTIONS_VERSION, Action, AllocatorError, Command, NodeAdmission, Outcome, Secret,
-    SubnetRequest, TokenSecret, VXLANID_LIST, VXLANID_LIST_DOCKER,
+    ACTIONS_VERSION, Action, ActionResult, AllocatorError, NodeAdmission, Proposal,
+    RequestedSubnet, Secret, TokenSecret, VXLANID_LIST, VXLANID_LIST_DOCKER,
 };
 pub use keys::ClusterCredentials;
 pub use lease_client::{
-    LeaseAnswer, LeaseClient, LeaseRequest, LeaseStep, ReturnableLease, Transfer,
+    LeaseClient, LeaseReply, LeaseRequest, LeaseStep, ReturnableLease, Transfer,
 };
 pub use log::TOMBSTONES_MAX;
 pub use member::MemberRecord;
@@ -47,7 +47,7 @@ pub use snapshot::{SNAPSHOT_OLDEST, SNAPSHOT_VERSION, SnapshotError};
 pub use vni::VNI_FIRST;
 
 use self::{
-    block::{LeaseFor, LeaseTable},
+    block::{LeaseTable, LeaseTarget},
     keys::ClusterTrust,
     log::ClusterLog,
     member::MemberRegistry,
@@ -60,7 +60,7 @@ use super::{
         BlockRecord, ClusterId, Family, Hlc, NetworkId, NetworkRecord, NodeId, OwnedLogEntry,
         Prefix, Subnet, UnixMillis,
     },
-    wire::{ca_rotation::AgreedAuthorities, keyring::AgreedRing},
+    wire::{ca_rotation::CommittedAuthorities, keyring::CommittedKeyring},
 };
 
 /// Cluster log table with one [`NetworkRecord`] per network.
@@ -102,7 +102,7 @@ pub struct Allocator {
 
 impl Allocator {
     /// Applies one command, in the order of the Raft log.
-    pub fn apply(&mut self, command: &Command) -> Result<Outcome, AllocatorError> {
+    pub fn apply(&mut self, command: &Proposal) -> Result<ActionResult, AllocatorError> {
         if let Some(reply) = self.replies.get(command.request) {
             return self.repeat_reply(reply.clone());
         }
@@ -114,8 +114,8 @@ impl Allocator {
     #[expect(clippy::too_many_lines, reason = "one arm for each action")]
     fn apply_new(
         &mut self,
-        Command { at, action, .. }: &Command,
-    ) -> Result<Outcome, AllocatorError> {
+        Proposal { at, action, .. }: &Proposal,
+    ) -> Result<ActionResult, AllocatorError> {
         let is_genesis = matches!(action, Action::Genesis { .. });
         if self.trust.credentials.is_none() && !is_genesis {
             return Err(AllocatorError::NotInitialised);
@@ -134,7 +134,7 @@ impl Allocator {
                 self.networks.remove(*at, *id)?;
                 self.leases.remove_network(log, *id);
                 network::publish_removal(log, *id);
-                Ok(Outcome::Done)
+                Ok(ActionResult::Done)
             }
             Action::ReplaceOptions { id, was, options } => {
                 self.networks.replace_options(log, *id, (was, options))
@@ -144,7 +144,7 @@ impl Allocator {
                 self.leases.quarantine_blocks_of(log, *node);
                 self.leases.mark_removed(log, *node);
                 member::publish_removal(log, *node);
-                Ok(Outcome::Done)
+                Ok(ActionResult::Done)
             }
             Action::AdmitNode { node, name, key } => {
                 self.members.admit_with_key(log, (*node, name), *key)
@@ -177,7 +177,7 @@ impl Allocator {
                 node,
                 address,
             } => {
-                let request = LeaseFor {
+                let request = LeaseTarget {
                     network: *network,
                     node: *node,
                     subnets: subnets_for(&self.networks, &self.members, (*network, *node))?,
@@ -212,14 +212,14 @@ impl Allocator {
                 let report = (*node, *recovered, owned.as_slice());
                 self.leases
                     .handle_report(log, &self.networks.networks, report);
-                Ok(Outcome::Done)
+                Ok(ActionResult::Done)
             }
             Action::Unused1
             | Action::Unused3
             | Action::Unused4
             | Action::Unused6
             | Action::Unused11
-            | Action::Unused21 => Ok(Outcome::Done),
+            | Action::Unused21 => Ok(ActionResult::Done),
         }
     }
 
@@ -228,12 +228,12 @@ impl Allocator {
         at: Hlc,
         (network, node, family): (NetworkId, NodeId, Family),
         idle: Option<u64>,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let subnets = subnets_for(&self.networks, &self.members, (network, node))?;
         let subnets = subnets.iter();
         let subnets = subnets.filter(|subnet| Family::of(subnet.gateway) == family);
         let subnets: Vec<Subnet> = subnets.cloned().collect();
-        let request = LeaseFor {
+        let request = LeaseTarget {
             network,
             node,
             subnets: &subnets,
@@ -250,12 +250,12 @@ impl Allocator {
         at: Hlc,
         spec: &NetworkSpec,
         is_local_scope: bool,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let site = site_of(self.cluster().ok_or(AllocatorError::NotInitialised)?);
         let log = &mut self.log.at(at);
         let (record, specs) = self.networks.allocate(log, site, spec, is_local_scope)?;
         self.leases.reserve_addresses(log, &record, &specs);
-        Ok(Outcome::Network(record))
+        Ok(ActionResult::Network(record))
     }
 
     /// Returns the cluster log entries since the last call, with consecutive numbers.
@@ -332,7 +332,7 @@ impl Allocator {
     }
 
     /// Returns the keyring; `None` before the cluster is initialised.
-    pub fn ring(&self) -> Option<AgreedRing> {
+    pub fn ring(&self) -> Option<CommittedKeyring> {
         self.trust.ring()
     }
 
@@ -342,7 +342,7 @@ impl Allocator {
     }
 
     /// Returns the CAs that every member must trust; `None` before the cluster is initialised.
-    pub fn authorities(&self) -> Option<AgreedAuthorities> {
+    pub fn authorities(&self) -> Option<CommittedAuthorities> {
         self.trust.agreed_authorities()
     }
 

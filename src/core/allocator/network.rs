@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    AVOIDED_PREFIXES_MAX, AllocatorError, ENCRYPTION_TABLE, NetworkSpec, Outcome, SubnetSpec,
+    AVOIDED_PREFIXES_MAX, ActionResult, AllocatorError, ENCRYPTION_TABLE, NetworkSpec, SubnetSpec,
     log::{LogWriter, networks_table},
     overlay::{network_allocate, network_free},
     pools::publish_pools,
@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     ipam::{
-        self, AddressSpace, AddressSpaceName, DefaultPools, Pool, PoolError, PrefixSearchError,
-        Quarantine, checked,
+        self, AddressSpace, AddressSpaceName, DefaultPools, PoolError, PrefixSearchError,
+        Quarantine, SubnetPool, checked,
     },
     model::{Hlc, Key, Name, NetworkId, NetworkRecord, Prefix, Subnet, TableName, Value, Vni},
     wire::codec,
@@ -58,7 +58,7 @@ impl NetworkRegistry {
     pub(super) fn allocate(
         &mut self,
         log: &mut LogWriter<'_>,
-        site: Pool,
+        site: SubnetPool,
         spec: &NetworkSpec,
         is_local_scope: bool,
     ) -> Result<(NetworkRecord, Vec<SubnetSpec>), AllocatorError> {
@@ -124,7 +124,7 @@ impl NetworkRegistry {
         log: &mut LogWriter<'_>,
         id: NetworkId,
         (was, options): (&BTreeMap<String, String>, &BTreeMap<String, String>),
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         let existing = self.get(id)?;
         if existing.options != *was {
             return Err(AllocatorError::NetworkChanged(id));
@@ -136,7 +136,7 @@ impl NetworkRegistry {
         let value = encode_record(&record)?;
         self.networks.insert(id, record.clone());
         log.put(networks_table(), network_key(id), value);
-        Ok(Outcome::Network(record))
+        Ok(ActionResult::Network(record))
     }
 
     /// The blocks of the network must be removed, too, and [`publish_removal`] must be called.
@@ -167,11 +167,11 @@ impl NetworkRegistry {
         &mut self,
         log: &mut LogWriter<'_>,
         pools: &DefaultPools,
-    ) -> Result<Outcome, AllocatorError> {
+    ) -> Result<ActionResult, AllocatorError> {
         pools.check()?;
         self.pools.clone_from(pools);
         publish_pools(log, pools);
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     }
 }
 
@@ -181,7 +181,7 @@ pub(super) fn publish_removal(log: &mut LogWriter<'_>, id: NetworkId) {
 }
 
 /// Publishes the default. The node that creates a network adds the option, so that the allocation stays the same in all versions.
-pub(super) fn encrypt_by_default(log: &mut LogWriter<'_>) -> Outcome {
+pub(super) fn encrypt_by_default(log: &mut LogWriter<'_>) -> ActionResult {
     let valid = "a constant within the limits";
     let table = TableName::new(ENCRYPTION_TABLE).expect(valid);
     log.put(
@@ -189,7 +189,7 @@ pub(super) fn encrypt_by_default(log: &mut LogWriter<'_>) -> Outcome {
         Key::new(b"default").expect(valid),
         Value::new(Vec::new()).expect(valid),
     );
-    Outcome::Done
+    ActionResult::Done
 }
 
 fn check_sizes(spec: &NetworkSpec, specs: &[SubnetSpec]) -> Result<(), AllocatorError> {
@@ -213,7 +213,7 @@ struct NetworkAllocation<'a> {
     space: &'a mut AddressSpace,
     vnis: &'a mut VniSet,
     /// The IPv4 pools and the IPv6 pools.
-    pools: [Vec<Pool>; 2],
+    pools: [Vec<SubnetPool>; 2],
     /// Prefixes that nodes have routes for.
     avoid: AddressSpace,
     /// Subnets of recently removed networks.

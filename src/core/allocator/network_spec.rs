@@ -8,7 +8,7 @@ use std::{
 use bincode::{Decode, Encode};
 use ipnet::IpNet;
 
-use super::{AllocatorError, SubnetRequest};
+use super::{AllocatorError, RequestedSubnet};
 use crate::{
     ipam::{PoolError, checked, is_usable},
     model::{Name, Prefix, Subnet},
@@ -45,15 +45,15 @@ pub struct NetworkSpec {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct SubnetSpec {
     /// Prefix and gateway.
-    pub subnet: SubnetRequest,
+    pub subnet: RequestedSubnet,
     /// The range for automatic allocation; a requested address may be outside it. `None` for the complete subnet.
     pub range: Option<Prefix>,
     /// Addresses that external devices use.
     pub reserved: Vec<IpAddr>,
 }
 
-impl From<SubnetRequest> for SubnetSpec {
-    fn from(subnet: SubnetRequest) -> Self {
+impl From<RequestedSubnet> for SubnetSpec {
+    fn from(subnet: RequestedSubnet) -> Self {
         Self {
             subnet,
             ..Self::default()
@@ -75,7 +75,7 @@ impl NetworkSpec {
         };
         if self.v6 && !subnets.iter().any(is_v6) {
             let any = IpNet::new(Ipv6Addr::UNSPECIFIED.into(), usual);
-            subnets.push(SubnetSpec::from(SubnetRequest {
+            subnets.push(SubnetSpec::from(RequestedSubnet {
                 prefix: any.map(Prefix).ok(),
                 gateway: None,
             }));

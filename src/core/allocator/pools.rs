@@ -2,7 +2,7 @@
 
 use super::{POOLS_TABLE, log::LogWriter};
 use crate::{
-    ipam::{DefaultPools, Pool, unique_local_pool},
+    ipam::{DefaultPools, SubnetPool, unique_local_pool},
     model::{ClusterId, Key, TableName, Value},
     wire::codec,
 };
@@ -14,7 +14,7 @@ pub(super) fn publish_pools(log: &mut LogWriter<'_>, pools: &DefaultPools) {
 
 /// Returns the cluster's own /48, derived from the first bits of its id. IPv6 subnets come from it unless IPv6 pools are
 /// configured.
-pub fn site_of(cluster: ClusterId) -> Pool {
+pub fn site_of(cluster: ClusterId) -> SubnetPool {
     unique_local_pool((cluster.0 >> 88) as u64)
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bincode::{Decode, Encode};
 
 use super::{
-    Action, Allocator, AllocatorError, CLAIMS_TABLE, Command, VNI_FIRST,
+    Action, Allocator, AllocatorError, CLAIMS_TABLE, Proposal, VNI_FIRST,
     block::{LeaseTable, block_key},
     log::{LogWriter, blocks_table},
     member::member_key,
@@ -77,7 +77,7 @@ impl Allocator {
             let node = *node;
             let action = Action::RemoveMember { node };
             // An error means that the node was already removed.
-            let _ = self.apply(&Command {
+            let _ = self.apply(&Proposal {
                 at,
                 request,
                 action,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bincode::{Decode, Encode};
 
-use super::{Allocator, AllocatorError, Outcome, log::blocks_table};
+use super::{ActionResult, Allocator, AllocatorError, log::blocks_table};
 use crate::{
     model::{BlockRecord, NetworkId, NodeId},
     wire::keyring::KeyId,
@@ -38,14 +38,14 @@ impl StoredReplies {
         self.by_request.get(&request)
     }
 
-    pub(super) fn keep(&mut self, request: u128, reply: &Result<Outcome, AllocatorError>) {
+    pub(super) fn keep(&mut self, request: u128, reply: &Result<ActionResult, AllocatorError>) {
         let reply = match reply {
-            Ok(Outcome::Done) => StoredReply::Done,
-            Ok(Outcome::Network(record)) => StoredReply::Network(record.id),
-            Ok(Outcome::Block(record)) => StoredReply::Block(record.clone()),
-            Ok(Outcome::Leased(record, lease)) => StoredReply::Leased(record.clone(), *lease),
-            Ok(Outcome::Leases { network, node, .. }) => StoredReply::Leases(*network, *node),
-            Ok(Outcome::Key(id)) => StoredReply::Key(*id),
+            Ok(ActionResult::Done) => StoredReply::Done,
+            Ok(ActionResult::Network(record)) => StoredReply::Network(record.id),
+            Ok(ActionResult::Block(record)) => StoredReply::Block(record.clone()),
+            Ok(ActionResult::Leased(record, lease)) => StoredReply::Leased(record.clone(), *lease),
+            Ok(ActionResult::Leases { network, node, .. }) => StoredReply::Leases(*network, *node),
+            Ok(ActionResult::Key(id)) => StoredReply::Key(*id),
             Err(refused) => StoredReply::Refused(refused.clone()),
         };
         self.restore(request, reply);
@@ -71,17 +71,17 @@ impl StoredReplies {
 
 impl Allocator {
     /// Returns the stored reply. If the network was removed in the meantime, the reply is an error.
-    pub(super) fn repeat_reply(&self, reply: StoredReply) -> Result<Outcome, AllocatorError> {
+    pub(super) fn repeat_reply(&self, reply: StoredReply) -> Result<ActionResult, AllocatorError> {
         match reply {
-            StoredReply::Done => Ok(Outcome::Done),
+            StoredReply::Done => Ok(ActionResult::Done),
             StoredReply::Network(id) => {
                 let record = self.networks.get(id).cloned();
-                record.map(Outcome::Network)
+                record.map(ActionResult::Network)
             }
-            StoredReply::Block(record) => Ok(Outcome::Block(record)),
-            StoredReply::Key(id) => Ok(Outcome::Key(id)),
+            StoredReply::Block(record) => Ok(ActionResult::Block(record)),
+            StoredReply::Key(id) => Ok(ActionResult::Key(id)),
             StoredReply::Refused(refused) => Err(refused),
-            StoredReply::Leased(record, lease) => Ok(Outcome::Leased(record, lease)),
+            StoredReply::Leased(record, lease) => Ok(ActionResult::Leased(record, lease)),
             StoredReply::Leases(network, node) => {
                 let number = |key| self.log.number(blocks_table(), key);
                 Ok(self.leases.leases(number, (network, node)))

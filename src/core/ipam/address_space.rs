@@ -10,7 +10,7 @@ use crate::model::Prefix;
 
 /// A pool of subnets: `base`, divided into prefixes of length `length`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct Pool {
+pub struct SubnetPool {
     /// The prefix that is divided. If it has host bits, the search starts at that address.
     pub base: Prefix,
     /// The prefix length of the subnets.
@@ -59,12 +59,12 @@ impl AddressSpace {
     /// pools.
     pub fn take_from(
         &mut self,
-        pools: &[Pool],
+        pools: &[SubnetPool],
         length: Option<u8>,
         reserved: &Self,
     ) -> Result<Prefix, PrefixSearchError> {
-        let wanted = |pool: &Pool| length.unwrap_or(pool.length);
-        let fits = |pool: &&Pool| {
+        let wanted = |pool: &SubnetPool| length.unwrap_or(pool.length);
+        let fits = |pool: &&SubnetPool| {
             let length = wanted(pool);
             (pool.base.0.prefix_len()..=pool.base.0.max_prefix_len()).contains(&length)
         };
@@ -212,8 +212,8 @@ mod tests {
         space
     }
 
-    fn pools(pools: &[(&str, u8)]) -> Vec<Pool> {
-        let pool = |(base, length): &(&str, u8)| Pool {
+    fn pools(pools: &[(&str, u8)]) -> Vec<SubnetPool> {
+        let pool = |(base, length): &(&str, u8)| SubnetPool {
             base: prefix(base),
             length: *length,
         };

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AddressSpace, Overlap, Pool, PoolError, checked};
+use super::{AddressSpace, Overlap, PoolError, SubnetPool, checked};
 use crate::model::Prefix;
 
 /// Maximum number of configured default pools per address space.
@@ -119,9 +119,9 @@ impl FromStr for AddressSpaceName {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct DefaultPools {
     /// Pools for networks with local scope.
-    pub local: Vec<Pool>,
+    pub local: Vec<SubnetPool>,
     /// Pools for networks with global scope.
-    pub global: Vec<Pool>,
+    pub global: Vec<SubnetPool>,
 }
 
 impl DefaultPools {
@@ -140,7 +140,7 @@ impl DefaultPools {
     }
 
     /// Returns the configured pools of an address space, of both families.
-    pub fn configured(&self, space: AddressSpaceName) -> &[Pool] {
+    pub fn configured(&self, space: AddressSpaceName) -> &[SubnetPool] {
         match space {
             AddressSpaceName::Local => &self.local,
             AddressSpaceName::Global => &self.global,
@@ -148,7 +148,7 @@ impl DefaultPools {
     }
 
     /// Adds a pool after the existing ones.
-    pub fn add(&mut self, space: AddressSpaceName, pool: Pool) {
+    pub fn add(&mut self, space: AddressSpaceName, pool: SubnetPool) {
         match space {
             AddressSpaceName::Local => self.local.push(pool),
             AddressSpaceName::Global => self.global.push(pool),
@@ -156,10 +156,15 @@ impl DefaultPools {
     }
 
     /// Returns the pools of an address space and family in their order, and whether they were configured.
-    pub fn of(&self, space: AddressSpaceName, v6: bool, site: Pool) -> (Vec<Pool>, bool) {
-        let of_family = |pool: &&Pool| pool.base.0.addr().is_ipv6() == v6;
+    pub fn of(
+        &self,
+        space: AddressSpaceName,
+        v6: bool,
+        site: SubnetPool,
+    ) -> (Vec<SubnetPool>, bool) {
+        let of_family = |pool: &&SubnetPool| pool.base.0.addr().is_ipv6() == v6;
         let configured = self.configured(space).iter().filter(of_family);
-        let configured: Vec<Pool> = configured.copied().collect();
+        let configured: Vec<SubnetPool> = configured.copied().collect();
         if !configured.is_empty() {
             return (configured, true);
         }
@@ -172,7 +177,7 @@ impl DefaultPools {
     }
 }
 
-fn check(pools: &[Pool]) -> Result<(), PoolError> {
+fn check(pools: &[SubnetPool]) -> Result<(), PoolError> {
     if pools.len() > POOLS_MAX {
         return Err(PoolError::TooManyPools {
             asked: pools.len() as u64,
@@ -180,7 +185,7 @@ fn check(pools: &[Pool]) -> Result<(), PoolError> {
         });
     }
     let mut space = AddressSpace::default();
-    for Pool { base, length } in pools.iter().copied() {
+    for SubnetPool { base, length } in pools.iter().copied() {
         checked(base)?;
         // A subnet needs addresses for a gateway and an endpoint.
         let longest = base.0.max_prefix_len() - 1;
@@ -201,7 +206,7 @@ fn check(pools: &[Pool]) -> Result<(), PoolError> {
 }
 
 /// Returns the built-in local pools: 31 subnets, 15 of length 16 and 16 of length 20.
-fn local_pools() -> Vec<Pool> {
+fn local_pools() -> Vec<SubnetPool> {
     vec![
         v4([172, 17, 0, 0], 16, 16),
         v4([172, 18, 0, 0], 16, 16),
@@ -214,23 +219,23 @@ fn local_pools() -> Vec<Pool> {
 }
 
 /// Returns the built-in global pool: 65,536 subnets of length 24.
-fn global_pool() -> Pool {
+fn global_pool() -> SubnetPool {
     v4([10, 0, 0, 0], 8, 24)
 }
 
 /// Returns the pool of unique local IPv6 addresses of a site, divided into /64s: fd and 40 random bits (RFC 4193 §3.2.1).
-pub fn unique_local_pool(bits: u64) -> Pool {
+pub fn unique_local_pool(bits: u64) -> SubnetPool {
     let site = (0xfd << 120) | (u128::from(bits & 0x00ff_ffff_ffff) << 80);
     pool(Ipv6Addr::from_bits(site).into(), 48, 64)
 }
 
-fn v4(octets: [u8; 4], base: u8, length: u8) -> Pool {
+fn v4(octets: [u8; 4], base: u8, length: u8) -> SubnetPool {
     pool(Ipv4Addr::from(octets).into(), base, length)
 }
 
-fn pool(address: IpAddr, base: u8, length: u8) -> Pool {
+fn pool(address: IpAddr, base: u8, length: u8) -> SubnetPool {
     let net = IpNet::new(address, base).expect("a constant within the family's length");
-    Pool {
+    SubnetPool {
         base: Prefix(net),
         length,
     }
@@ -240,14 +245,14 @@ fn pool(address: IpAddr, base: u8, length: u8) -> Pool {
 mod tests {
     use super::*;
 
-    fn named(text: &str, length: u8) -> Pool {
-        Pool {
+    fn named(text: &str, length: u8) -> SubnetPool {
+        SubnetPool {
             base: Prefix(text.parse().unwrap()),
             length,
         }
     }
 
-    fn count(pools: &[Pool]) -> u64 {
+    fn count(pools: &[SubnetPool]) -> u64 {
         pools
             .iter()
             .map(|pool| 1 << (pool.length - pool.base.0.prefix_len()))

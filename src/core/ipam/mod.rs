@@ -19,12 +19,12 @@ mod offsets;
 mod pools;
 mod quarantine;
 
-pub use address_space::{AddressSpace, Overlap, Pool, PrefixSearchError};
+pub use address_space::{AddressSpace, Overlap, PrefixSearchError, SubnetPool};
 pub use block::{AddressBlock, AddressError, COOL_DOWN};
 pub use default_pools::{
     AddressSpaceName, DefaultPools, POOLS_MAX, ReservedRange, check_range, unique_local_pool,
 };
-pub use node_pool::{Lease, LeaseOrigin, LeaseSplit, NoAddress, NodeAddressPool};
+pub use node_pool::{Lease, LeaseOrigin, LeaseSplit, NoAddressReason, NodeAddressPool};
 pub use pools::{NEARLY_FULL_PERCENT, PoolError, Utilisation, checked};
 pub use quarantine::{QUARANTINE_MAX, Quarantine, cool_down_ended};
 

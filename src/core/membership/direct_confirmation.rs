@@ -14,7 +14,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use super::{Member, MemberStatus, MemberUpdate, MembershipConfig};
+use super::{MemberStatus, MemberUpdate, MembershipConfig, SwimMember};
 use crate::model::{Instant, NodeId};
 
 /// Part of `suspect_for` that a member has to answer: several times the duration of a handshake and a reply.
@@ -68,7 +68,7 @@ impl PendingConfirmations {
 }
 
 /// Returns whether a claim about a known member needs its confirmation: a leave, or a new address.
-pub(super) fn is_confirmable_only_by_member(known: &Member, claim: &MemberUpdate) -> bool {
+pub(super) fn is_confirmable_only_by_member(known: &SwimMember, claim: &MemberUpdate) -> bool {
     let moves =
         claim.identity.addr != known.identity.addr && claim.identity.is_newer_than(&known.identity);
     moves || (claim.state == MemberStatus::Left && known.state.is_alive())

@@ -110,7 +110,7 @@ impl MemberUpdate {
 
 /// A row of the member table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Member {
+pub struct SwimMember {
     /// The member.
     pub identity: Identity,
     /// Its state.
@@ -121,7 +121,7 @@ pub struct Member {
     pub since: Instant,
 }
 
-impl Member {
+impl SwimMember {
     /// Returns the update that other nodes receive about this member.
     pub fn to_update(&self) -> MemberUpdate {
         MemberUpdate {

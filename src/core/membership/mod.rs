@@ -60,10 +60,10 @@ mod tunables;
 pub use config::{MembershipConfig, Profile, UnknownProfile};
 pub use foca_adapter::ClusterSizeTuning;
 pub use history::{
-    MEMBER_TRANSITIONS_MAX, MemberHistory, MemberTransitions, RECENT_MAX, RevisedTransition,
-    Transition, TransitionCause, TransitionKind, TransitionsDropped,
+    MEMBER_TRANSITIONS_MAX, MemberHistory, MemberTransition, MemberTransitions, RECENT_MAX,
+    RevisedTransition, TransitionCause, TransitionKind, TransitionsDropped,
 };
-pub use identity::{Identity, Member, MemberStatus, MemberUpdate};
+pub use identity::{Identity, MemberStatus, MemberUpdate, SwimMember};
 pub use output::{MembershipError, MembershipEvent, MembershipStats, OutgoingRecord, PacketError};
 pub use probe_stats::{MemberHealth, PROBES_MAX};
 pub use state_machine::Membership;

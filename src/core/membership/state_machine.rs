@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::{
-    ClusterSizeTuning, Identity, Member, MemberHealth, MemberHistory, MemberStatus, MemberUpdate,
+    ClusterSizeTuning, Identity, MemberHealth, MemberHistory, MemberStatus, MemberUpdate,
     MembershipConfig, MembershipError, MembershipEvent, MembershipStats, OutgoingRecord,
-    PacketError,
+    PacketError, SwimMember,
     direct_confirmation::PendingConfirmations,
     duplicates::DuplicateFilter,
     history::{TransitionCause, TransitionKind},
@@ -332,12 +332,12 @@ impl Membership {
     }
 
     /// Returns all other members, including those that are down or have left.
-    pub fn members(&self) -> impl Iterator<Item = &Member> {
+    pub fn members(&self) -> impl Iterator<Item = &SwimMember> {
         self.swim.table.rows().map(|row| &row.member)
     }
 
     /// Returns another member, even if it is down or has left.
-    pub fn member(&self, node: NodeId) -> Option<&Member> {
+    pub fn member(&self, node: NodeId) -> Option<&SwimMember> {
         self.swim.table.get(node).map(|row| &row.member)
     }
 

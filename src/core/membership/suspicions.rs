@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Identity, Member, MemberStatus, MembershipConfig};
+use super::{Identity, MemberStatus, MembershipConfig, SwimMember};
 use crate::model::{Instant, NodeId};
 
 /// Part of `suspect_for` that a member gets to refute a claim of another node: enough for several notifications and an answer
@@ -61,7 +61,7 @@ impl Suspicions {
 pub(super) fn refutable_until(
     now: Instant,
     config: &MembershipConfig,
-    known: &Member,
+    known: &SwimMember,
     claimed: Identity,
 ) -> Instant {
     let time_to_refute: Duration = config.suspect_for / REFUTE_TIME_DIVISOR;

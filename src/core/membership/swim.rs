@@ -6,8 +6,8 @@ use foca::Timer;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
-    Identity, Member, MemberStatus, MemberUpdate, MembershipConfig, MembershipEvent,
-    MembershipStats,
+    Identity, MemberStatus, MemberUpdate, MembershipConfig, MembershipEvent, MembershipStats,
+    SwimMember,
     contact::Contact,
     foca_adapter::{FocaAdapter, FocaOutput},
     history::{ChangeSource, TransitionCause, TransitionKind, TransitionLog, UpdateSource},
@@ -537,6 +537,6 @@ impl Swim {
 }
 
 /// Returns the address and boot of a member. If either changes, the member must be contacted differently.
-fn place(member: &Member) -> (SocketAddr, Boot) {
+fn place(member: &SwimMember) -> (SocketAddr, Boot) {
     (member.identity.addr, member.identity.boot)
 }

@@ -10,7 +10,7 @@ use std::{
 
 use rand::{Rng, RngExt};
 
-use super::{Identity, Member, MemberStatus, MemberUpdate, MembershipError};
+use super::{Identity, MemberStatus, MemberUpdate, MembershipError, SwimMember};
 use crate::model::{self, Instant, NetworkId, NodeId, mix};
 
 /// Maximum number of other members. At the limit, unknown members are rejected.
@@ -31,7 +31,7 @@ const RETURNS_MIN: u8 = 2;
 /// A row of the member table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MemberRow {
-    pub(super) member: Member,
+    pub(super) member: SwimMember,
 }
 
 impl MemberRow {
@@ -52,15 +52,15 @@ impl MemberRow {
 /// Result of a change to a row.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RowChange {
-    pub(super) before: Option<Member>,
-    pub(super) after: Member,
+    pub(super) before: Option<SwimMember>,
+    pub(super) after: SwimMember,
     /// Previous address, if the member alternates between two addresses: two nodes share its id.
     pub(super) alternates_with: Option<SocketAddr>,
 }
 
 /// The last change of a member's address.
 #[derive(Debug, Clone, Copy)]
-struct Move {
+struct AddressChange {
     from: SocketAddr,
     at: Instant,
     /// How often in a row the member has returned to its previous address.
@@ -72,7 +72,7 @@ struct Move {
 pub(super) struct MemberTable {
     rows: BTreeMap<NodeId, MemberRow>,
     /// The last move of members that have moved. Moves are rare.
-    moves: BTreeMap<NodeId, Move>,
+    moves: BTreeMap<NodeId, AddressChange>,
     /// Live members in the order of their hashes. All nodes compute the same ring.
     ring: BTreeSet<(u64, NodeId)>,
     /// Suspected members.
@@ -133,7 +133,7 @@ impl MemberTable {
     }
 
     /// Returns the members that count as alive, ordered by id.
-    pub(super) fn alive(&self) -> impl Iterator<Item = &Member> {
+    pub(super) fn alive(&self) -> impl Iterator<Item = &SwimMember> {
         self.rows
             .values()
             .map(|row| &row.member)
@@ -184,7 +184,7 @@ impl MemberTable {
         let node = update.identity.node;
         let before = self.rows.get(&node).copied();
         let same_state = before.is_some_and(|row| row.member.state == update.state);
-        let after = Member {
+        let after = SwimMember {
             identity: update.identity,
             state: update.state,
             incarnation: update.incarnation,
@@ -203,7 +203,7 @@ impl MemberTable {
             let returns = last.map_or(0, |last| last.returns.saturating_add(1));
             alternates_with = (returns >= RETURNS_MIN).then_some(from);
             let at = now;
-            self.moves.insert(node, Move { from, at, returns });
+            self.moves.insert(node, AddressChange { from, at, returns });
         }
         self.rows.insert(node, MemberRow { member: after });
         self.leave_ring(before.as_ref());
@@ -263,7 +263,7 @@ impl MemberTable {
     /// **Invariant:** a member is not removed because it has been down for long. After a long partition, its address
     /// is needed to reconnect.
     pub(super) fn expired_members(&self, now: Instant, memory: Duration) -> Vec<Identity> {
-        let mut gone: Vec<&Member> = self
+        let mut gone: Vec<&SwimMember> = self
             .rows
             .values()
             .map(|row| &row.member)

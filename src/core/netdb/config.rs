@@ -39,7 +39,7 @@ impl Default for PushScheme {
 
 /// Settings of dissemination and anti-entropy.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct NetDbConfig {
     /// Interval between comparisons of root hashes: 0.5–1 s at one site, a few seconds across sites.
     pub digest_every: Duration,
     /// The nodes to which a new log entry is pushed immediately in a large network.
@@ -64,7 +64,7 @@ pub struct Config {
     pub mutated: Mutated,
 }
 
-impl Config {
+impl NetDbConfig {
     /// Settings for one site; the default.
     pub fn lan() -> Self {
         Self {
@@ -95,7 +95,7 @@ impl Config {
     }
 }
 
-impl Default for Config {
+impl Default for NetDbConfig {
     fn default() -> Self {
         Self::lan()
     }

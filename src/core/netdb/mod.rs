@@ -71,12 +71,12 @@ use self::{
     barrier::Barriers,
     gossip::{Gossip, QueuedMessage},
     logs::{LogStore, PendingLogs, Replica, VisibleEntry},
-    sync::{AntiEntropy, Gaps, Parts},
+    sync::{AntiEntropy, Gaps, SyncContext},
 };
 pub use self::{
     barrier::{BarrierId, BarrierResult},
     change::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
-    config::{Config, PushScheme},
+    config::{NetDbConfig, PushScheme},
     error::WriteError,
     logs::LogView,
     message::LogId,
@@ -186,7 +186,7 @@ pub const BODY_MAX: usize = record::BODY_MAX - record::RECIPIENT_BOOT_LEN;
 /// The replicated network database of one node.
 #[derive(Debug)]
 pub struct NetDb {
-    config: Arc<Config>,
+    config: Arc<NetDbConfig>,
     store: LogStore,
     pending: PendingLogs,
     gossip: Gossip,
@@ -200,7 +200,7 @@ impl NetDb {
     ///
     /// **Invariant:** each start of a node has a new generation; otherwise one number could identify two log entries.
     pub fn new(
-        config: Config,
+        config: NetDbConfig,
         (me, generation): (NodeId, Generation),
         signer: Arc<dyn Signer>,
         seed: u64,
@@ -228,8 +228,8 @@ impl NetDb {
     }
 
     /// Returns the anti-entropy, and the parts that it works on.
-    fn sync_parts(&mut self) -> (&mut AntiEntropy, Parts<'_>) {
-        let parts = Parts {
+    fn sync_parts(&mut self) -> (&mut AntiEntropy, SyncContext<'_>) {
+        let parts = SyncContext {
             store: &mut self.store,
             pending: &mut self.pending,
             gossip: &mut self.gossip,
@@ -478,7 +478,7 @@ impl NetDb {
     pub fn handle_timeout(&mut self, now: Now) {
         self.gossip.queues().handle_timeout(now.instant);
         self.republish_future_entries(now);
-        let mut parts = Parts {
+        let mut parts = SyncContext {
             store: &mut self.store,
             pending: &mut self.pending,
             gossip: &mut self.gossip,

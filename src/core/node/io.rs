@@ -39,7 +39,7 @@ pub struct NodeConfig {
     /// Settings of failure detection.
     pub membership: MembershipConfig,
     /// Settings of dissemination and anti-entropy.
-    pub netdb: netdb::Config,
+    pub netdb: netdb::NetDbConfig,
     /// Random seed.
     pub seed: u64,
 }
@@ -88,7 +88,7 @@ pub enum DatagramError {
 
 /// Reason why a stream request or its reply was rejected. Errors are counted as faults of the peer.
 #[derive(Debug, thiserror::Error)]
-pub enum StreamError {
+pub enum NodeStreamError {
     /// This version does not know the type of the request.
     #[error("unknown stream request type")]
     Unknown,
@@ -143,9 +143,9 @@ mod tests {
     #[test]
     fn digest_interval_is_shorter_than_neighbour_silence() {
         let profiles = [
-            (MembershipConfig::lan(), netdb::Config::lan()),
-            (MembershipConfig::wan(), netdb::Config::wan()),
-            (MembershipConfig::local(), netdb::Config::lan()),
+            (MembershipConfig::lan(), netdb::NetDbConfig::lan()),
+            (MembershipConfig::wan(), netdb::NetDbConfig::wan()),
+            (MembershipConfig::local(), netdb::NetDbConfig::lan()),
         ];
         for (membership, netdb) in profiles {
             assert!(membership.neighbour_silence > netdb.digest_every.mul_f64(1.1));

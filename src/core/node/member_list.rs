@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{MEMBERS, Node, StreamError};
+use super::{MEMBERS, Node, NodeStreamError};
 use crate::{
     membership::MemberUpdate,
     model::{Instant, Mutation, NodeId, Now},
@@ -63,10 +63,10 @@ impl Node {
         (now, asked): (Instant, Instant),
         from: NodeId,
         member: &[u8],
-    ) -> Result<(), StreamError> {
-        let member: MemberUpdate = codec::decode(member).map_err(StreamError::Members)?;
+    ) -> Result<(), NodeStreamError> {
+        let member: MemberUpdate = codec::decode(member).map_err(NodeStreamError::Members)?;
         if member.identity.node != from {
-            return Err(StreamError::Unknown);
+            return Err(NodeStreamError::Unknown);
         }
         if member.state.is_alive() {
             // It may have been asked because a ping was not acknowledged.
@@ -135,10 +135,10 @@ impl Node {
 }
 
 /// Decodes the reply to [`super::MEMBERS_REQUEST`].
-pub fn decode_member_list(reply: &[u8]) -> Result<Vec<MemberUpdate>, StreamError> {
+pub fn decode_member_list(reply: &[u8]) -> Result<Vec<MemberUpdate>, NodeStreamError> {
     match reply.split_first() {
         Some((&MEMBERS, list)) => Ok(codec::decode(list)?),
-        Some(_) | None => Err(StreamError::Unknown),
+        Some(_) | None => Err(NodeStreamError::Unknown),
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
             signer: std::sync::Arc::new(crate::wire::signature::Unsigned),
             newest: NEWEST,
             membership: MembershipConfig::lan(),
-            netdb: netdb::Config::lan(),
+            netdb: netdb::NetDbConfig::lan(),
             seed: 1,
         };
         let mut node = Node::new(config, at(0));

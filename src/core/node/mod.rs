@@ -20,7 +20,7 @@ mod udp_paths;
 use std::collections::VecDeque;
 
 pub use clock_offsets::ClockComparison;
-pub use io::{DatagramError, NodeConfig, NodeEvent, NodeStats, StreamError, Transmit};
+pub use io::{DatagramError, NodeConfig, NodeEvent, NodeStats, NodeStreamError, Transmit};
 pub use member_list::decode_member_list;
 pub use udp_paths::BlockedUdp;
 
@@ -218,13 +218,13 @@ impl Node {
         now: Now,
         from: NodeId,
         request: &[u8],
-    ) -> Result<Vec<u8>, StreamError> {
+    ) -> Result<Vec<u8>, NodeStreamError> {
         match request.split_first() {
             Some((&SYNC, request)) => {
                 let reply = self
                     .netdb
                     .handle_stream(from, request)
-                    .map_err(StreamError::Sync)?;
+                    .map_err(NodeStreamError::Sync)?;
                 Ok(with_type(SYNC, &reply))
             }
             Some((&MEMBERS, [])) => Ok(with_type(MEMBERS, &codec::encode(&self.membership.list()))),
@@ -237,7 +237,7 @@ impl Node {
             Some(_) | None => {
                 self.netdb
                     .count_rejected_from(from, RejectReason::Malformed);
-                Err(StreamError::Unknown)
+                Err(NodeStreamError::Unknown)
             }
         }
     }
@@ -248,7 +248,7 @@ impl Node {
         now: Now,
         call: CallId,
         reply: &[u8],
-    ) -> Result<(), StreamError> {
+    ) -> Result<(), NodeStreamError> {
         if call.is_datagrams() {
             return self.handle_datagrams_reply(now.instant, call.to, reply);
         }
@@ -256,19 +256,19 @@ impl Node {
             (None, Some((&SYNC, reply))) => self
                 .netdb
                 .handle_stream_reply(now, call, reply)
-                .map_err(StreamError::Sync),
+                .map_err(NodeStreamError::Sync),
             (Some(asked), Some((&MEMBERS, list))) => codec::decode(list)
                 .map(|members| self.apply_member_list((now.instant, asked), members))
-                .map_err(StreamError::Members),
+                .map_err(NodeStreamError::Members),
             (Some(asked), Some((&PING, member))) => {
                 self.handle_pong((now.instant, asked), call.to, member)
             }
             _ => {
                 self.netdb.handle_stream_failed(now.instant, call);
-                Err(StreamError::Unknown)
+                Err(NodeStreamError::Unknown)
             }
         };
-        if let Err(StreamError::Members(_) | StreamError::Unknown) = &taken {
+        if let Err(NodeStreamError::Members(_) | NodeStreamError::Unknown) = &taken {
             self.netdb
                 .count_rejected_from(call.to, RejectReason::Malformed);
         }

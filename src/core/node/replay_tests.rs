@@ -57,7 +57,7 @@ fn node(id: u8, boot: u32) -> Node {
         signer: std::sync::Arc::new(crate::wire::signature::Unsigned),
         newest: NEWEST,
         membership: MembershipConfig::lan(),
-        netdb: netdb::Config::lan(),
+        netdb: netdb::NetDbConfig::lan(),
         seed: id.into(),
     };
     Node::new(config, at(0))

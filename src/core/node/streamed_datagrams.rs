@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    DATAGRAMS, LAST_DATAGRAM, Node, StreamError, Transmit, udp_paths::CheckStep, with_type,
+    DATAGRAMS, LAST_DATAGRAM, Node, NodeStreamError, Transmit, udp_paths::CheckStep, with_type,
 };
 use crate::{
     model::{Instant, NodeId, Now},
@@ -58,8 +58,9 @@ impl Node {
         now: Now,
         from: NodeId,
         datagrams: &[u8],
-    ) -> Result<Vec<u8>, StreamError> {
-        let datagrams: Vec<Vec<u8>> = codec::decode(datagrams).map_err(StreamError::Datagrams)?;
+    ) -> Result<Vec<u8>, NodeStreamError> {
+        let datagrams: Vec<Vec<u8>> =
+            codec::decode(datagrams).map_err(NodeStreamError::Datagrams)?;
         self.udp_paths.record_streamed(from);
         for datagram in datagrams {
             // As over UDP, rejected datagrams are counted and skipped.
@@ -85,17 +86,17 @@ impl Node {
         now: Instant,
         from: NodeId,
         reply: &[u8],
-    ) -> Result<(), StreamError> {
+    ) -> Result<(), NodeStreamError> {
         match reply.split_first() {
             Some((&DATAGRAMS, [])) => self.udp_paths.handle_delivered(from),
             Some((&LAST_DATAGRAM, last)) => {
-                let last: Option<u64> = codec::decode(last).map_err(StreamError::Datagrams)?;
+                let last: Option<u64> = codec::decode(last).map_err(NodeStreamError::Datagrams)?;
                 self.udp_paths
                     .handle_answer(now, from, last.map(Duration::from_millis));
             }
             Some(_) | None => {
                 let _is_silent = self.udp_paths.handle_failed(now, from);
-                return Err(StreamError::Unknown);
+                return Err(NodeStreamError::Unknown);
             }
         }
         Ok(())

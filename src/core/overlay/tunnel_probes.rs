@@ -93,14 +93,14 @@ struct TunnelState {
     /// The last request of the other node. Requests before a fault began do not count.
     last_received: Option<Instant>,
     /// Result of the last thorough check.
-    suspected: Option<Finding>,
+    suspected: Option<TunnelFinding>,
     /// The suspicion that a second check confirmed.
-    fault: Option<Finding>,
+    fault: Option<TunnelFinding>,
 }
 
 /// Result of a thorough check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Finding {
+enum TunnelFinding {
     NoResponse,
     Loss { percent: u8 },
     PathMtu { path: u32 },
@@ -108,7 +108,7 @@ enum Finding {
 
 /// The current check.
 #[derive(Debug)]
-struct Check {
+struct TunnelCheck {
     tunnel: Tunnel,
     is_thorough: bool,
     /// Number of finished rounds. A quick check has one round.
@@ -129,7 +129,7 @@ struct SentProbe {
 #[derive(Debug, Default)]
 pub struct TunnelProbes {
     tunnels: BTreeMap<Tunnel, TunnelState>,
-    check: Option<Check>,
+    check: Option<TunnelCheck>,
     /// Start of the next check.
     next: Instant,
     /// Start of the next check of a healthy node.
@@ -152,7 +152,7 @@ impl TunnelProbes {
                 fault: None,
             });
         }
-        let is_known = |check: &Check| self.tunnels.contains_key(&check.tunnel);
+        let is_known = |check: &TunnelCheck| self.tunnels.contains_key(&check.tunnel);
         if !self.check.as_ref().is_some_and(is_known) {
             self.check = None;
         }
@@ -229,12 +229,12 @@ impl TunnelProbes {
             let has_propagated =
                 |last_received| now.saturating_duration_since(last_received) < REACHABLE_FOR;
             let fault = match state.fault? {
-                Finding::NoResponse if state.last_received.is_some_and(has_propagated) => {
+                TunnelFinding::NoResponse if state.last_received.is_some_and(has_propagated) => {
                     TunnelFault::NotDelivered
                 }
-                Finding::NoResponse => TunnelFault::NoResponse,
-                Finding::Loss { percent } => TunnelFault::Loss { percent },
-                Finding::PathMtu { path } => TunnelFault::PathMtu {
+                TunnelFinding::NoResponse => TunnelFault::NoResponse,
+                TunnelFinding::Loss { percent } => TunnelFault::Loss { percent },
+                TunnelFinding::PathMtu { path } => TunnelFault::PathMtu {
                     path,
                     network: path.saturating_sub(state.size.overhead),
                 },
@@ -245,7 +245,7 @@ impl TunnelProbes {
 
     /// Returns whether no other node responds.
     pub fn is_isolated(&self) -> bool {
-        let is_silent = |state: &TunnelState| state.fault == Some(Finding::NoResponse);
+        let is_silent = |state: &TunnelState| state.fault == Some(TunnelFinding::NoResponse);
         !self.tunnels.is_empty() && self.tunnels.values().all(is_silent)
     }
 
@@ -278,7 +278,7 @@ impl TunnelProbes {
     }
 
     fn start(&mut self, now: Instant, tunnel: Tunnel, is_thorough: bool) -> Vec<Probe> {
-        self.check = Some(Check {
+        self.check = Some(TunnelCheck {
             tunnel,
             is_thorough,
             rounds: 0,
@@ -325,25 +325,25 @@ impl TunnelProbes {
     }
 
     /// Evaluates a thorough check. Returns `None` if the tunnel is healthy.
-    fn evaluate(&self) -> Option<Finding> {
+    fn evaluate(&self) -> Option<TunnelFinding> {
         let check = self.check.as_ref()?;
         let size = self.tunnels.get(&check.tunnel)?.size;
         let small = check.sent.iter().filter(|sent| sent.size == SMALL);
         let lost = small.filter(|sent| !sent.is_answered).count();
         if lost == ROUNDS {
-            return Some(Finding::NoResponse);
+            return Some(TunnelFinding::NoResponse);
         }
         if lost >= LOST_MIN {
             let percent = u8::try_from(lost * 100 / ROUNDS).unwrap_or(u8::MAX);
-            return Some(Finding::Loss { percent });
+            return Some(TunnelFinding::Loss { percent });
         }
         let answered = check.sent.iter().filter(|sent| sent.is_answered);
         let path = answered.map(|sent| sent.size).max()?;
-        (path < size.mtu + size.overhead).then_some(Finding::PathMtu { path })
+        (path < size.mtu + size.overhead).then_some(TunnelFinding::PathMtu { path })
     }
 
     /// Ends the current check.
-    fn finish(&mut self, now: Instant, finding: Option<Finding>) {
+    fn finish(&mut self, now: Instant, finding: Option<TunnelFinding>) {
         let check = self.check.take();
         self.next = now + PAUSE;
         let Some(state) = check.and_then(|check| self.tunnels.get_mut(&check.tunnel)) else {
@@ -351,7 +351,7 @@ impl TunnelProbes {
         };
         state.checked = Some(now);
         state.is_healthy = finding.is_none();
-        let kind = |finding: &Finding| std::mem::discriminant(finding);
+        let kind = |finding: &TunnelFinding| std::mem::discriminant(finding);
         let is_confirmed = state.suspected.as_ref().map(kind) == finding.as_ref().map(kind);
         state.suspected = finding;
         if is_confirmed || finding.is_none() {

@@ -51,7 +51,7 @@ pub struct Keyring {
 
 /// The current key ring of the cluster, as committed by Raft. The greater version is newer.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct AgreedRing {
+pub struct CommittedKeyring {
     /// Number of changes since the cluster was created.
     pub version: u64,
     /// The key ring.

@@ -26,11 +26,11 @@ const PEERS_MAX: usize = 16_384;
 #[derive(Clone, Debug)]
 pub struct PeerVersions {
     newest: u8,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerVersion>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Peer {
+struct PeerVersion {
     boot: Boot,
     /// The highest version that both nodes support.
     common: u8,
@@ -92,11 +92,11 @@ impl PeerVersions {
     }
 
     /// Returns the state of a peer, which is reset when the peer has restarted, because its version may have changed.
-    fn peer(&mut self, node: NodeId, boot: Boot) -> Option<&mut Peer> {
+    fn peer(&mut self, node: NodeId, boot: Boot) -> Option<&mut PeerVersion> {
         if !self.peers.contains_key(&node) && self.peers.len() >= PEERS_MAX {
             return None;
         }
-        let fresh = Peer {
+        let fresh = PeerVersion {
             boot,
             common: OLDEST,
             knows_ours: false,

@@ -9,10 +9,10 @@ use std::{path::Path, time::Duration};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-use super::{Daemon, DaemonError, Ended, founding, listeners::Listeners, member::Member};
+use super::{Daemon, DaemonError, ExitReason, founding, listeners::Listeners, member::LocalMember};
 use crate::{
     api::{
-        client::{Client, ClientError, Watch},
+        client::{Client, ClientError, WatchStream},
         http::{
             Exit, UnixServer,
             types::{
@@ -21,9 +21,11 @@ use crate::{
             },
         },
     },
-    config::{Config, DataplaneMode, DnsListen, Host, Layer, Profile, Resolver, Secret},
+    config::{
+        Config, DataplaneMode, DnsListen, HostDefaults, Layer, Profile, Resolver, SecretSetting,
+    },
     core::model::Name,
-    plugin::{self, Address},
+    plugin::{self, PluginAddress},
     runtime::Sockets,
 };
 
@@ -45,7 +47,7 @@ impl Node {
             dataplane: Some(DataplaneMode::None),
             ..layer
         };
-        let config = Config::resolve(layer, &Host::default())
+        let config = Config::resolve(layer, &HostDefaults::default())
             .map_err(|invalid| DaemonError::Usage(invalid.to_string()))?;
         // A blocking thread of a stopped daemon may still have the file. Outside these tests, it ends with its process.
         let mut store = founding::open(&config.data_dir).await;
@@ -59,7 +61,7 @@ impl Node {
         let store = store?;
         let listeners = Listeners::open(&config).await?;
         let sockets = Sockets::bind(config.listen)?;
-        let member = Member::find(&config, &store, sockets.addr, may_found).await?;
+        let member = LocalMember::find(&config, &store, sockets.addr, may_found).await?;
         let daemon = Daemon::start(member, store, sockets, listeners, &config).await?;
         daemon.until_ready().await?;
         Ok(Self {
@@ -74,7 +76,7 @@ impl Node {
         let token = self.client.token().await.unwrap().token;
         Layer {
             join: Some(vec![status.address.to_string().parse().unwrap()]),
-            token: Some(Secret(token)),
+            token: Some(SecretSetting(token)),
             ..named(name)
         }
     }
@@ -103,7 +105,7 @@ fn refused<T>(answer: Result<T, ClientError>) -> Code {
 }
 
 /// Returns the next change, and skips changes of the sync state.
-async fn change(watch: &mut Watch) -> Change {
+async fn change(watch: &mut WatchStream) -> Change {
     loop {
         match watch.next().await.unwrap().unwrap() {
             WatchEvent::Change(change) => return change,
@@ -167,7 +169,7 @@ async fn networks_endpoints_and_entries_are_available_through_the_api() {
     assert_eq!(entry.value, "80".into());
     assert!(client.metrics().await.unwrap().contains("weft_endpoints 1"));
     client.healthy().await.unwrap();
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +224,7 @@ async fn each_invalid_request_has_its_error_code() {
         .await;
     assert_eq!(refused(put), Code::TooLarge);
     assert_eq!(refused(client.leave(false).await), Code::LastMember);
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -246,7 +248,7 @@ async fn watches_are_limited_and_a_closed_one_frees_its_slot() {
 
     assert_eq!(refusal, Code::Busy);
     eventually(async || node.client.watch(&query).await.is_ok()).await;
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,7 +288,7 @@ async fn second_node_joins_watches_and_leaves() {
     let ended = second.daemon.until_ended().await.unwrap();
     second.daemon.stop(ended).await.unwrap();
 
-    assert_eq!((ended, left.remaining), (Ended::Left, 1));
+    assert_eq!((ended, left.remaining), (ExitReason::Left, 1));
     let store = founding::open(&directories[1].path().join("data"))
         .await
         .unwrap();
@@ -298,7 +300,7 @@ async fn second_node_joins_watches_and_leaves() {
             .all(|member| member.ours || member.state == MemberState::Left)
     })
     .await;
-    first.daemon.stop(Ended::Signal).await.unwrap();
+    first.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -315,7 +317,7 @@ async fn restarted_node_restores_its_endpoints_and_entries() {
         .put("app", "t", &"k".into(), "v".into())
         .await
         .unwrap();
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 
     let node = Node::start(&directory, named("n1")).await.unwrap();
 
@@ -328,7 +330,7 @@ async fn restarted_node_restores_its_endpoints_and_entries() {
     );
     let entry = node.client.entry("app", "t", &"k".into()).await.unwrap();
     assert_eq!(entry.value, "v".into());
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -343,7 +345,7 @@ async fn rejected_join_names_the_reason() {
         ..old.clone()
     };
     let half_a_token = Layer {
-        token: Some(Secret("weft-1-abc".to_owned())),
+        token: Some(SecretSetting("weft-1-abc".to_owned())),
         ..old.clone()
     };
 
@@ -365,7 +367,7 @@ async fn rejected_join_names_the_reason() {
         code == 2 && message.contains("copy the complete token"),
         "{code} {message}"
     );
-    first.daemon.stop(Ended::Signal).await.unwrap();
+    first.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test]
@@ -376,9 +378,9 @@ async fn start_without_a_cluster_names_the_options() {
         data_dir: Some(directory.path().to_owned()),
         ..named("n1")
     };
-    let config = Config::resolve(layer, &Host::default()).unwrap();
+    let config = Config::resolve(layer, &HostDefaults::default()).unwrap();
 
-    let found = Member::find(&config, &store, "127.0.0.1:1".parse().unwrap(), false).await;
+    let found = LocalMember::find(&config, &store, "127.0.0.1:1".parse().unwrap(), false).await;
 
     let (code, message) = exit(found);
     assert_eq!(code, 2);
@@ -439,7 +441,7 @@ async fn joined_endpoint_resolves_by_name_until_it_leaves() {
     // Forwarded: the code of the resolver is in the low half of the fourth byte (RFC 1035 §4.1.1).
     eventually(async || ask_for_web(&dns)[3] & 0xf == REFUSED).await;
 
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 /// The response code of a DNS server that refuses a query.
@@ -480,12 +482,12 @@ async fn docker_plugin_is_served_at_the_configured_path_until_the_node_stops() {
         ..named("n1")
     };
     let node = Node::start(&directory, layer).await.unwrap();
-    let engine = plugin::Client::new(Address::Unix(path.clone()), Duration::from_secs(10));
+    let engine = plugin::Client::new(PluginAddress::Unix(path.clone()), Duration::from_secs(10));
 
     let activation: serde_json::Value = engine.call("Plugin.Activate", &()).await.unwrap();
 
     assert_eq!(activation["Implements"][0], "NetworkDriver");
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
     assert!(!path.exists());
 }
 
@@ -509,7 +511,7 @@ async fn dns_port_or_plugin_socket_in_use_names_its_option() {
     };
 
     for (layer, option) in [(no_port, "--dns"), (no_socket, "--docker-plugin")] {
-        let config = Config::resolve(layer, &Host::default()).unwrap();
+        let config = Config::resolve(layer, &HostDefaults::default()).unwrap();
         let (code, message) = exit(Listeners::open(&config).await);
         assert!(code == 5 && message.contains(option), "{code} {message}");
     }

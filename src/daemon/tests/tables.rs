@@ -9,14 +9,14 @@ use std::{
 use super::{Node, change, eventually, name, named, refused};
 use crate::{
     api::{
-        client::{Client, ClientError, Watch},
+        client::{Client, ClientError, WatchStream},
         http::types::{
             Blob, ChangeKind, Code, CreateNetwork, Encoding, Failure, PutEntry, PutMode, SyncState,
             WatchEvent, WatchQuery,
         },
     },
     core::model::{NetworkId, TableName},
-    daemon::Ended,
+    daemon::ExitReason,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +61,7 @@ async fn rejected_write_names_the_owner() {
     let kept = second.client.entry("app", "t", &key).await.unwrap();
     assert_eq!((kept.value, kept.ours), ("1".into(), false));
     for node in [second, first] {
-        node.daemon.stop(Ended::Signal).await.unwrap();
+        node.daemon.stop(ExitReason::Signal).await.unwrap();
     }
 }
 
@@ -114,7 +114,7 @@ async fn keys_and_values_may_be_binary_up_to_their_limits() {
     let empty = client.put("app", "t", &"".into(), "v".into()).await;
     assert_eq!(refused(empty), Code::Invalid);
     assert_eq!(client.entries("app", "t").await.unwrap(), []);
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,7 +160,7 @@ async fn similar_names_are_separate_and_a_prefix_matches_them() {
     };
     let (there, _) = begin(client, &query).await;
     assert_eq!(there, ["kk"]);
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -227,7 +227,7 @@ async fn watch_resumes_after_a_revision_or_lists_again() {
     let returned = with_last_event_id(&node, seen[2].revision);
     assert!(returned.contains(r#""kind":"removed""#), "{returned}");
     assert!(!returned.contains("event: entry"), "{returned}");
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -252,7 +252,7 @@ async fn too_many_watches_and_too_long_timeouts_are_rejected() {
     let nowhere = client.applied("nope", short).await;
     assert_eq!(refused(nowhere), Code::NoSuchNetwork);
     drop(watches);
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -280,7 +280,7 @@ async fn status_lists_and_watches_show_the_sync_state_of_a_network() {
     assert_eq!(watch.next().await.unwrap().unwrap(), state);
     let metrics = client.metrics().await.unwrap();
     assert!(metrics.contains("weft_networks_sync{state=\"synced\"} 1"));
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 async fn create(client: &Client, network: &str) {
@@ -308,7 +308,7 @@ fn failure<T>(answer: Result<T, ClientError>) -> Failure {
 }
 
 /// Starts a watch, and returns the keys that existed before.
-async fn begin(client: &Client, query: &WatchQuery) -> (Vec<String>, Watch) {
+async fn begin(client: &Client, query: &WatchQuery) -> (Vec<String>, WatchStream) {
     let mut watch = client.watch(query).await.unwrap();
     let mut there = Vec::new();
     loop {

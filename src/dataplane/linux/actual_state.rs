@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     address,
-    expected::{Expected, LinkState, Object},
+    expected::{ExpectedObjects, LinkState, Object},
     link, name,
     netlink::Netlink,
 };
@@ -27,7 +27,7 @@ const UNFINISHED: Link = Link::Vxlan {
 /// Adds the links of a namespace to `plane`, and returns its VXLAN interfaces: the VNI by index.
 pub(super) async fn read_links(
     netlink: &Netlink,
-    (found, isolates): (&[link::Found], bool),
+    (found, isolates): (&[link::KernelLink], bool),
     plane: &mut DataplaneState,
 ) -> Result<BTreeMap<u32, Vni>, DataplaneError> {
     let addresses = address::list(netlink).await?;
@@ -67,8 +67,8 @@ pub(super) async fn read_links(
 
 /// Stores the listed objects, to recognise changes by other programs.
 pub(super) fn expect(
-    expected: &Expected,
-    found: &[link::Found],
+    expected: &ExpectedObjects,
+    found: &[link::KernelLink],
     tunnels: &BTreeMap<u32, Vni>,
     plane: &DataplaneState,
 ) {

@@ -13,7 +13,7 @@ use rtnetlink::packet_route::{
 };
 
 use super::netlink::{
-    Change, Netlink,
+    Netlink, NetlinkChange,
     libc_errno::{EADDRNOTAVAIL, EEXIST},
 };
 use crate::{DataplaneError, core::model::Prefix};
@@ -39,14 +39,14 @@ pub(super) async fn add(netlink: &Netlink, link: u32, address: Prefix) -> io::Re
             message.attributes.push(no_dad);
         }
     }
-    let added = Change::create(RouteNetlinkMessage::NewAddress(message));
+    let added = NetlinkChange::create(RouteNetlinkMessage::NewAddress(message));
     netlink.execute(added.accept(EEXIST)).await
 }
 
 /// Removes an address from a link. Succeeds if the link does not have it.
 pub(super) async fn remove(netlink: &Netlink, link: u32, address: Prefix) -> io::Result<()> {
     let removed = RouteNetlinkMessage::DelAddress(message(link, address));
-    let removed = Change::existing(removed).accept(EADDRNOTAVAIL);
+    let removed = NetlinkChange::existing(removed).accept(EADDRNOTAVAIL);
     netlink.execute(removed).await
 }
 

@@ -4,7 +4,7 @@ use super::{
     NetworkNamespace,
     expected::Object,
     fdb, neighbour,
-    netlink::{self, Change},
+    netlink::{self, NetlinkChange},
 };
 use crate::{
     DataplaneError, Step,
@@ -56,7 +56,7 @@ pub(super) async fn take_entries(
 }
 
 /// Returns the change for a step, its entry, and whether the entry exists afterwards.
-fn change_entry(tunnel: u32, step: &Step) -> Option<(Change, Object, bool)> {
+fn change_entry(tunnel: u32, step: &Step) -> Option<(NetlinkChange, Object, bool)> {
     let fdb = |mac| Object::Fdb(tunnel, mac);
     let neighbour = |address| Object::Neighbour(tunnel, address);
     match *step {

@@ -38,7 +38,7 @@ pub(super) struct LinkState {
 
 /// The objects of one network.
 #[derive(Default)]
-pub(super) struct Expected(Mutex<Objects>);
+pub(super) struct ExpectedObjects(Mutex<Objects>);
 
 #[derive(Default)]
 struct Objects {
@@ -51,7 +51,7 @@ struct Objects {
     differing: BTreeSet<Object>,
 }
 
-impl Expected {
+impl ExpectedObjects {
     /// Replaces all objects by those that were listed.
     pub(super) fn replace(
         &self,
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn own_changes_differ_at_most_until_their_last_notification() {
-        let expected = Expected::default();
+        let expected = ExpectedObjects::default();
         assert!(!expected.handle(&link(2, LinkFlags::empty())));
         expected.add_link(2, STATE, None);
 
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn entries_are_still_expected_after_their_tunnel_was_corrected() {
-        let expected = Expected::default();
+        let expected = ExpectedObjects::default();
         expected.add_link(2, STATE, Vni::new(4096));
         expected.add(Object::Neighbour(2, IpAddr::from([10, 0, 0, 2])));
 
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn changes_by_other_programs_differ_until_the_objects_are_listed_again() {
-        let expected = Expected::default();
+        let expected = ExpectedObjects::default();
         expected.add_link(2, STATE, Vni::new(4096));
         let entry = Object::Neighbour(2, IpAddr::from([10, 0, 0, 2]));
         expected.add(entry);
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn late_notification_of_an_own_deletion_is_ignored_once() {
-        let expected = Expected::default();
+        let expected = ExpectedObjects::default();
         let entry = Object::Neighbour(2, IpAddr::from([10, 0, 0, 2]));
         let gone = RouteNetlinkMessage::DelNeighbour(neighbour::message(2, [10, 0, 0, 2].into()));
         expected.add(entry);

@@ -12,7 +12,7 @@ use rtnetlink::packet_route::{
     },
 };
 
-use super::netlink::{Change, Netlink, libc_errno::ENOENT};
+use super::netlink::{Netlink, NetlinkChange, libc_errno::ENOENT};
 use crate::{
     DataplaneError,
     core::model::{Mac, Vni, Vtep},
@@ -81,30 +81,30 @@ fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
 }
 
 /// Creates or replaces an entry.
-pub(super) fn set(tunnel: u32, (mac, vtep): (Mac, Vtep)) -> Change {
+pub(super) fn set(tunnel: u32, (mac, vtep): (Mac, Vtep)) -> NetlinkChange {
     let mut message = message(tunnel, mac);
     message.header.flags = NeighbourFlags::Own;
     let destination = NeighbourAttribute::Destination(vtep.0.into());
     message.attributes.push(destination);
-    Change::replace(RouteNetlinkMessage::NewNeighbour(message))
+    NetlinkChange::replace(RouteNetlinkMessage::NewNeighbour(message))
 }
 
 /// Adds the MAC address of an endpoint to the forwarding table of its bridge; the entry is removed with the bridge port.
 ///
 /// An endpoint that moved here has the MAC address that it had on another node. The bridge may have learned that the address is
 /// behind a tunnel, and an endpoint that only answers never sends the packet that would correct it.
-pub(super) fn pin(port: u32, mac: Mac) -> Change {
+pub(super) fn pin(port: u32, mac: Mac) -> NetlinkChange {
     let mut message = message(port, mac);
     message.header.flags = NeighbourFlags::Controller;
     message.header.state = NeighbourState::Noarp;
-    Change::replace(RouteNetlinkMessage::NewNeighbour(message))
+    NetlinkChange::replace(RouteNetlinkMessage::NewNeighbour(message))
 }
 
 /// Deletes an entry. Succeeds if it does not exist.
-pub(super) fn remove(tunnel: u32, mac: Mac) -> Change {
+pub(super) fn remove(tunnel: u32, mac: Mac) -> NetlinkChange {
     let mut message = message(tunnel, mac);
     message.header.flags = NeighbourFlags::Own;
-    Change::existing(RouteNetlinkMessage::DelNeighbour(message)).accept(ENOENT)
+    NetlinkChange::existing(RouteNetlinkMessage::DelNeighbour(message)).accept(ENOENT)
 }
 
 fn message(link: u32, mac: Mac) -> NeighbourMessage {

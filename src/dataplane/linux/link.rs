@@ -20,11 +20,11 @@ use rtnetlink::{
 
 use super::{
     address,
-    expected::{Expected, LinkState},
+    expected::{ExpectedObjects, LinkState},
     fdb,
-    name::{self, Names, alias},
+    name::{self, LinkNames, alias},
     netlink::{
-        Change, Netlink, errno,
+        Netlink, NetlinkChange, errno,
         libc_errno::{EADDRINUSE, EEXIST, ENODEV},
         refused, refused_in,
     },
@@ -40,7 +40,7 @@ use crate::{
 
 /// A link as reported by the kernel.
 #[derive(Debug, Clone)]
-pub(super) struct Found {
+pub(super) struct KernelLink {
     pub(super) index: u32,
     pub(super) name: String,
     pub(super) alias: Option<String>,
@@ -63,14 +63,14 @@ pub(super) struct LinkFactory<'a> {
     pub(super) host: &'a Netlink,
     pub(super) inner: &'a Netlink,
     pub(super) namespace: &'a File,
-    pub(super) names: &'a Names,
-    pub(super) expected: &'a Expected,
+    pub(super) names: &'a LinkNames,
+    pub(super) expected: &'a ExpectedObjects,
     /// Whether the kernel can isolate bridge ports.
     pub(super) isolates: bool,
 }
 
 /// Lists all links of a namespace.
-pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Found>, DataplaneError> {
+pub(super) async fn list(netlink: &Netlink) -> Result<Vec<KernelLink>, DataplaneError> {
     let mut asked = LinkMessage::default();
     asked.attributes.push(without_statistics());
     let asked = RouteNetlinkMessage::GetLink(asked);
@@ -85,7 +85,10 @@ pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Found>, DataplaneError
 }
 
 /// Finds a link by name.
-pub(super) async fn find(netlink: &Netlink, name: &str) -> Result<Option<Found>, DataplaneError> {
+pub(super) async fn find(
+    netlink: &Netlink,
+    name: &str,
+) -> Result<Option<KernelLink>, DataplaneError> {
     let mut asked = LinkMessage::default();
     let name_is = LinkAttribute::IfName(name.to_owned());
     asked.attributes.push(name_is);
@@ -97,14 +100,14 @@ pub(super) async fn find(netlink: &Netlink, name: &str) -> Result<Option<Found>,
 pub(super) async fn find_index(
     netlink: &Netlink,
     index: u32,
-) -> Result<Option<Found>, DataplaneError> {
+) -> Result<Option<KernelLink>, DataplaneError> {
     let mut asked = LinkMessage::default();
     asked.header.index = index;
     let found = get(netlink, asked).await;
     found.map_err(refused(format!("look up link {index}")))
 }
 
-async fn get(netlink: &Netlink, mut asked: LinkMessage) -> io::Result<Option<Found>> {
+async fn get(netlink: &Netlink, mut asked: LinkMessage) -> io::Result<Option<KernelLink>> {
     asked.attributes.push(without_statistics());
     match netlink.get(RouteNetlinkMessage::GetLink(asked)).await {
         Ok(RouteNetlinkMessage::NewLink(found)) => Ok(Some(read(found))),
@@ -117,13 +120,13 @@ async fn get(netlink: &Netlink, mut asked: LinkMessage) -> io::Result<Option<Fou
 /// Creates a link.
 pub(super) async fn add(netlink: &Netlink, link: LinkMessage) -> io::Result<()> {
     let link = RouteNetlinkMessage::NewLink(link);
-    netlink.execute(Change::create(link)).await
+    netlink.execute(NetlinkChange::create(link)).await
 }
 
 /// Changes properties of a link.
 pub(super) async fn set(netlink: &Netlink, link: LinkMessage) -> io::Result<()> {
     let link = RouteNetlinkMessage::SetLink(link);
-    netlink.execute(Change::existing(link)).await
+    netlink.execute(NetlinkChange::existing(link)).await
 }
 
 /// Most of the description of a link are statistics, which this program does not use.
@@ -135,13 +138,13 @@ fn without_statistics() -> LinkAttribute {
 pub(super) async fn remove(netlink: &Netlink, index: u32) -> io::Result<()> {
     let mut link = LinkMessage::default();
     link.header.index = index;
-    let removed = Change::existing(RouteNetlinkMessage::DelLink(link));
+    let removed = NetlinkChange::existing(RouteNetlinkMessage::DelLink(link));
     netlink.execute(removed.accept(ENODEV)).await
 }
 
 /// Decodes a link.
-pub(super) fn read(message: LinkMessage) -> Found {
-    let mut found = Found {
+pub(super) fn read(message: LinkMessage) -> KernelLink {
+    let mut found = KernelLink {
         index: message.header.index,
         name: String::new(),
         alias: None,
@@ -203,7 +206,7 @@ pub(super) async fn isolate(netlink: &Netlink, port: u32) -> io::Result<()> {
         .build();
     // The kernel accepts settings of a port only in this type of message.
     let port = RouteNetlinkMessage::NewLink(message);
-    netlink.execute(Change::existing(port)).await
+    netlink.execute(NetlinkChange::existing(port)).await
 }
 
 impl LinkFactory<'_> {

@@ -58,11 +58,11 @@ use self::{
     announce::UnusualMacs,
     changed_networks::ChangedNetworks,
     entries::{take_entries, tunnel_of},
-    expected::Expected,
+    expected::ExpectedObjects,
     link::LinkFactory,
-    name::Names,
+    name::LinkNames,
     netlink::{Netlink, refused},
-    remembered::Remembered,
+    remembered::SandboxRecords,
     vtep_allowlist::VtepAllowlists,
 };
 use super::{Dataplane, DataplaneError, Placement, ProbePath, SandboxAttachment, SandboxId, Step};
@@ -81,11 +81,11 @@ pub struct Kernel {
     directory: PathBuf,
     host: Netlink,
     features: probe::Features,
-    underlay: underlay::Watch,
-    remembered: Remembered,
+    underlay: underlay::UnderlayWatch,
+    remembered: SandboxRecords,
     allowlists: Arc<VtepAllowlists>,
     _watcher: JoinSet<()>,
-    names: Names,
+    names: LinkNames,
     spaces: Mutex<BTreeMap<NetworkId, Arc<NetworkNamespace>>>,
     changed_networks: Arc<ChangedNetworks>,
     /// Tunnel probes that the networks have received.
@@ -97,7 +97,7 @@ pub struct Kernel {
 struct NetworkNamespace {
     namespace: File,
     netlink: Netlink,
-    expected: Arc<Expected>,
+    expected: Arc<ExpectedObjects>,
     unusual_macs: Mutex<UnusualMacs>,
     _listener: JoinSet<()>,
 }
@@ -121,7 +121,7 @@ impl Kernel {
             }]
         };
         let host = Netlink::open().map_err(no_netlink)?;
-        let underlay = underlay::Watch::start().map_err(no_netlink)?;
+        let underlay = underlay::UnderlayWatch::start().map_err(no_netlink)?;
         let (allowlists, works) = VtepAllowlists::open().await;
         let changed_networks = Arc::<ChangedNetworks>::default();
         let mut watcher = JoinSet::new();
@@ -143,14 +143,14 @@ impl Kernel {
         Ok(Self {
             probes,
             received_probes: AsyncMutex::new(received_probes),
-            remembered: Remembered::beside(&directory),
+            remembered: SandboxRecords::beside(&directory),
             directory,
             host,
             features,
             underlay,
             allowlists,
             _watcher: watcher,
-            names: Names::default(),
+            names: LinkNames::default(),
             spaces: Mutex::default(),
             changed_networks,
         })
@@ -206,7 +206,7 @@ impl Kernel {
         namespace::remove(&place).map_err(refused("remove the namespace of a network"))
     }
 
-    fn note_names(&self, network: NetworkId, found: &[link::Found]) {
+    fn note_names(&self, network: NetworkId, found: &[link::KernelLink]) {
         let ours = found.iter().filter_map(|link| {
             let (id, _) = name::read(&link.name, link.alias.as_deref(), link.mtu)?;
             match id {
@@ -371,8 +371,10 @@ impl Kernel {
     ) -> Result<Arc<NetworkNamespace>, DataplaneError> {
         let failed = "enter the namespace of a network";
         let again = namespace.try_clone().map_err(refused(failed))?;
-        let (changed_networks, expected) =
-            (self.changed_networks.clone(), Arc::<Expected>::default());
+        let (changed_networks, expected) = (
+            self.changed_networks.clone(),
+            Arc::<ExpectedObjects>::default(),
+        );
         let (known, objects) = (expected.clone(), expected.clone());
         let opened = namespace::inside(again, move || {
             let handle = move |message: Option<&_>| match message {

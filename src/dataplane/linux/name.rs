@@ -27,15 +27,15 @@ const DIGITS: usize = 11;
 ///
 /// **Invariant:** names are unique, although they contain only a part of the endpoint id.
 #[derive(Default)]
-pub(super) struct Names(Mutex<Assigned>);
+pub(super) struct LinkNames(Mutex<AssignedNames>);
 
 #[derive(Default)]
-struct Assigned {
+struct AssignedNames {
     names: BTreeMap<(NetworkId, EndpointId), String>,
     in_use: BTreeSet<String>,
 }
 
-impl Assigned {
+impl AssignedNames {
     fn insert(&mut self, of: (NetworkId, EndpointId), name: String) {
         self.remove(of);
         self.in_use.insert(name.clone());
@@ -49,7 +49,7 @@ impl Assigned {
     }
 }
 
-impl Names {
+impl LinkNames {
     /// Returns the name of an endpoint's link.
     pub(super) fn of_endpoint(&self, network: NetworkId, endpoint: EndpointId) -> String {
         let assigned = self.assigned().names.get(&(network, endpoint)).cloned();
@@ -113,7 +113,7 @@ impl Names {
         }
     }
 
-    fn assigned(&self) -> MutexGuard<'_, Assigned> {
+    fn assigned(&self) -> MutexGuard<'_, AssignedNames> {
         // If a thread panicked while it updated the names, a wrong name is corrected: the kernel rejects it, and the
         // next attempt assigns another.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn endpoints_with_the_same_id_prefix_get_different_names() {
-        let names = Names::default();
+        let names = LinkNames::default();
         let network = NetworkId(1);
         // The default name of the last one is the next alternative name of the others, and it is in another network.
         let ids = [
@@ -389,6 +389,6 @@ mod tests {
     }
 
     fn name_of(id: LinkId) -> String {
-        Names::default().of(NetworkId(1), id)
+        LinkNames::default().of(NetworkId(1), id)
     }
 }

@@ -12,7 +12,7 @@ use rtnetlink::packet_route::{
 
 use super::{
     fdb,
-    netlink::{Change, Netlink, libc_errno::ENOENT, refused},
+    netlink::{Netlink, NetlinkChange, libc_errno::ENOENT, refused},
 };
 use crate::{
     DataplaneError,
@@ -86,18 +86,18 @@ pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
 }
 
 /// Creates or replaces a neighbour entry.
-pub(super) fn set(tunnel: u32, (address, mac): (IpAddr, Mac)) -> Change {
+pub(super) fn set(tunnel: u32, (address, mac): (IpAddr, Mac)) -> NetlinkChange {
     let mut message = message(tunnel, address);
     message.header.state = NeighbourState::Permanent;
     let mac = NeighbourAttribute::LinkLayerAddress(mac.0.to_vec());
     message.attributes.push(mac);
-    Change::replace(RouteNetlinkMessage::NewNeighbour(message))
+    NetlinkChange::replace(RouteNetlinkMessage::NewNeighbour(message))
 }
 
 /// Deletes a neighbour entry. Succeeds if it does not exist.
-pub(super) fn remove(link: u32, address: IpAddr) -> Change {
+pub(super) fn remove(link: u32, address: IpAddr) -> NetlinkChange {
     let removed = RouteNetlinkMessage::DelNeighbour(message(link, address));
-    Change::existing(removed).accept(ENOENT)
+    NetlinkChange::existing(removed).accept(ENOENT)
 }
 
 /// Returns the message that identifies an entry.

@@ -27,9 +27,9 @@ const ALIGNMENT: usize = 4;
 pub(super) const RESPONSE_MAX: usize = 32 * 1024;
 
 /// A connection to the kernel for one network namespace.
-pub(super) struct Netlink(Mutex<Connection>);
+pub(super) struct Netlink(Mutex<NetlinkSocket>);
 
-struct Connection {
+struct NetlinkSocket {
     socket: Socket,
     /// The sequence number of the last request.
     number: u32,
@@ -39,14 +39,14 @@ struct Connection {
 
 /// The change of one kernel object.
 #[derive(Debug)]
-pub(super) struct Change {
+pub(super) struct NetlinkChange {
     message: RouteNetlinkMessage,
     flags: u16,
     /// The error that means that the desired state already exists.
     accepted: Option<i32>,
 }
 
-impl Change {
+impl NetlinkChange {
     /// Creates an object that does not exist.
     pub(super) fn create(object: RouteNetlinkMessage) -> Self {
         Self::new(object, NLM_F_CREATE | NLM_F_EXCL)
@@ -84,7 +84,7 @@ impl Netlink {
         let socket = Socket::new(NETLINK_ROUTE)?;
         // A missing response is an error, and does not block the thread.
         socket.set_non_blocking(true)?;
-        Ok(Self(Mutex::new(Connection {
+        Ok(Self(Mutex::new(NetlinkSocket {
             socket,
             number: 0,
             listing: None,
@@ -92,17 +92,20 @@ impl Netlink {
     }
 
     /// Executes a change.
-    pub(super) async fn execute(&self, change: Change) -> io::Result<()> {
+    pub(super) async fn execute(&self, change: NetlinkChange) -> io::Result<()> {
         let executed = self.execute_all(vec![change]).await;
         executed.map_err(|(_only, error)| error)
     }
 
     /// Executes changes in this order. Returns the first error and the number of its change; later changes may have been executed.
-    pub(super) async fn execute_all(&self, changes: Vec<Change>) -> Result<(), (usize, io::Error)> {
+    pub(super) async fn execute_all(
+        &self,
+        changes: Vec<NetlinkChange>,
+    ) -> Result<(), (usize, io::Error)> {
         let mut changes = changes.into_iter();
         let mut executed = 0;
         loop {
-            let batch: Vec<Change> = changes.by_ref().take(BATCH).collect();
+            let batch: Vec<NetlinkChange> = changes.by_ref().take(BATCH).collect();
             let count = batch.len();
             let outcome = self.0.lock().await.execute(batch);
             outcome.map_err(|(number, error)| (executed + number, error))?;
@@ -117,7 +120,7 @@ impl Netlink {
     /// Returns one object.
     pub(super) async fn get(&self, asked: RouteNetlinkMessage) -> io::Result<RouteNetlinkMessage> {
         let mut found = None;
-        let request = vec![Change::existing(asked)];
+        let request = vec![NetlinkChange::existing(asked)];
         let answered = self
             .0
             .lock()
@@ -164,15 +167,15 @@ impl Netlink {
     }
 }
 
-impl Connection {
-    fn execute(&mut self, changes: Vec<Change>) -> Result<(), (usize, io::Error)> {
+impl NetlinkSocket {
+    fn execute(&mut self, changes: Vec<NetlinkChange>) -> Result<(), (usize, io::Error)> {
         self.request(changes, drop)
     }
 
     /// Sends requests in one system call, and calls `take` for each object in the responses.
     fn request(
         &mut self,
-        requests: Vec<Change>,
+        requests: Vec<NetlinkChange>,
         mut take: impl FnMut(RouteNetlinkMessage),
     ) -> Result<(), (usize, io::Error)> {
         let Some(last) = requests.len().checked_sub(1) else {

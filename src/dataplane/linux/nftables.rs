@@ -16,7 +16,7 @@ use tokio::{sync::Notify, task::JoinSet};
 
 /// The type of a message. The response to a `Get` request has the number of the corresponding `New` message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum NftMessageType {
     NewTable = 0,
     DeleteTable = 2,
     NewChain = 3,
@@ -110,23 +110,26 @@ pub(super) fn text(bytes: &[u8], wanted: u16) -> Option<&str> {
 }
 
 /// Executes changes in one transaction.
-pub(super) async fn change(changes: &[(Kind, Attributes)]) -> io::Result<()> {
+pub(super) async fn change(changes: &[(NftMessageType, Attributes)]) -> io::Result<()> {
     let mut batch = batch(changes);
     write(&mut batch, (COMMIT, REQUEST), &Attributes::default());
     transact(&batch).await
 }
 
 /// Checks whether changes would succeed, without applying them.
-pub(super) async fn check(changes: &[(Kind, Attributes)]) -> io::Result<()> {
+pub(super) async fn check(changes: &[(NftMessageType, Attributes)]) -> io::Result<()> {
     // The kernel discards a transaction without a commit message.
     transact(&batch(changes)).await
 }
 
-fn batch(changes: &[(Kind, Attributes)]) -> Vec<u8> {
+fn batch(changes: &[(NftMessageType, Attributes)]) -> Vec<u8> {
     let mut batch = Vec::new();
     write(&mut batch, (BEGIN, REQUEST), &Attributes::default());
     for (at, (kind, attributes)) in changes.iter().enumerate() {
-        let creates = if matches!(kind, Kind::DeleteTable | Kind::DeleteElements) {
+        let creates = if matches!(
+            kind,
+            NftMessageType::DeleteTable | NftMessageType::DeleteElements
+        ) {
             0
         } else {
             CREATE
@@ -158,7 +161,7 @@ async fn transact(batch: &[u8]) -> io::Result<()> {
 }
 
 /// Lists the objects of a kind. Returns the attributes of each.
-pub(super) async fn list(kind: Kind, of: &Attributes) -> io::Result<Vec<Vec<u8>>> {
+pub(super) async fn list(kind: NftMessageType, of: &Attributes) -> io::Result<Vec<Vec<u8>>> {
     let mut request = Vec::new();
     write(&mut request, (about(kind), REQUEST | LIST), of);
     let mut listed = Vec::new();
@@ -215,7 +218,7 @@ fn tables(bytes: &[u8]) -> impl Iterator<Item = &str> {
     foreign.filter_map(|(_, message)| text(message.get(HEADERS.1..)?, TABLE))
 }
 
-fn about(kind: Kind) -> u16 {
+fn about(kind: NftMessageType) -> u16 {
     u16::from_be_bytes([SUBSYSTEM, kind as u8])
 }
 
@@ -254,17 +257,21 @@ mod tests {
     fn notifications_contain_the_changed_tables() {
         let named = |name: &str| Attributes::default().text(3, "x").text(TABLE, name);
         let mut notification = Vec::new();
-        write(&mut notification, (about(Kind::NewRule), 0), &named("weft"));
+        write(
+            &mut notification,
+            (about(NftMessageType::NewRule), 0),
+            &named("weft"),
+        );
         let generation = Attributes::default().number(TABLE, 9);
         write(
             &mut notification,
-            (about(Kind::NewElements), 0),
+            (about(NftMessageType::NewElements), 0),
             &generation,
         );
         write(&mut notification, (0x0106, 0), &named("weft"));
         write(
             &mut notification,
-            (about(Kind::NewSet), 0),
+            (about(NftMessageType::NewSet), 0),
             &named("filter"),
         );
 

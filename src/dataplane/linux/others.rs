@@ -10,8 +10,8 @@ use crate::core::model::{Mac, Vni};
 
 /// Describes the device that uses this VNI and port, as far as it can be found.
 pub(super) async fn user_of_vni(host: &Netlink, vni: Vni, port: u16) -> String {
-    let is_it = |found: &link::Found| found.tunnel == Some((vni.get(), port));
-    let named = |links: Vec<link::Found>| links.into_iter().find(is_it).map(|link| link.name);
+    let is_it = |found: &link::KernelLink| found.tunnel == Some((vni.get(), port));
+    let named = |links: Vec<link::KernelLink>| links.into_iter().find(is_it).map(|link| link.name);
     let here = link::list(host).await.unwrap_or_default();
     if let Some(name) = named(here) {
         return format!("device {name}");
@@ -50,7 +50,11 @@ pub(super) async fn follow_mtu(host: &Netlink, ends: &[FarEnd]) {
     }
 }
 
-async fn set_mtu(netlink: &Netlink, links: Vec<link::Found>, ends: &BTreeMap<(Mac, u32), u32>) {
+async fn set_mtu(
+    netlink: &Netlink,
+    links: Vec<link::KernelLink>,
+    ends: &BTreeMap<(Mac, u32), u32>,
+) {
     for found in links {
         let end = found.mac.zip(found.pair).and_then(|end| ends.get(&end));
         let Some(mtu) = end.copied().filter(|mtu| *mtu != found.mtu) else {
@@ -63,7 +67,7 @@ async fn set_mtu(netlink: &Netlink, links: Vec<link::Found>, ends: &BTreeMap<(Ma
     }
 }
 
-async fn links_in(namespace: File) -> Option<(Netlink, Vec<link::Found>)> {
+async fn links_in(namespace: File) -> Option<(Netlink, Vec<link::KernelLink>)> {
     let netlink = namespace::inside(namespace, Netlink::open).await.ok()?;
     let links = link::list(&netlink).await.ok()?;
     Some((netlink, links))

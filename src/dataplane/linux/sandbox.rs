@@ -18,7 +18,7 @@ use rtnetlink::{
 
 use super::{
     address, link, namespace,
-    netlink::{Change, Netlink, libc_errno::EEXIST, refused},
+    netlink::{Netlink, NetlinkChange, libc_errno::EEXIST, refused},
 };
 use crate::{
     DataplaneError, Placement, SandboxAttachment, SandboxId,
@@ -99,7 +99,7 @@ pub(super) async fn withdraw(placed: &SandboxAttachment) -> Result<(), Dataplane
     moved.map_err(refused(what))
 }
 
-fn free_name(there: &[link::Found], prefix: &str) -> String {
+fn free_name(there: &[link::KernelLink], prefix: &str) -> String {
     let mut names = (0..INTERFACES_MAX).map(|n| format!("{prefix}{n}"));
     let is_free = |name: &String| !there.iter().any(|link| link.name == *name);
     names.find(is_free).unwrap_or_else(|| "weft0".to_owned())
@@ -180,7 +180,7 @@ async fn add_route(
     let Some(message) = route(link, destination, via) else {
         return Ok(());
     };
-    let added = Change::create(RouteNetlinkMessage::NewRoute(message));
+    let added = NetlinkChange::create(RouteNetlinkMessage::NewRoute(message));
     inside.execute(added.accept(EEXIST)).await
 }
 

@@ -21,9 +21,9 @@ use rtnetlink::{
 
 use super::{
     Kernel, address,
-    link::{self, Found},
+    link::{self, KernelLink},
     netlink::{
-        Change, Netlink, errno,
+        Netlink, NetlinkChange, errno,
         libc_errno::{EEXIST, ENODEV, ENOENT},
         refused,
     },
@@ -49,7 +49,7 @@ struct TapAlias {
 }
 
 impl TapAlias {
-    fn of(tap: &Found) -> Option<Self> {
+    fn of(tap: &KernelLink) -> Option<Self> {
         let mut words = tap.alias.as_ref()?.strip_prefix("weft-tap ")?.split(' ');
         Some(Self {
             endpoint: words.next()?.parse().ok()?,
@@ -168,7 +168,7 @@ fn without_filters(name: &str) -> impl FnOnce(io::Error) -> DataplaneError {
     ))
 }
 
-async fn is_tap(host: &Netlink, link: &Found) -> io::Result<bool> {
+async fn is_tap(host: &Netlink, link: &KernelLink) -> io::Result<bool> {
     let mut request = LinkMessage::default();
     request.header.index = link.index;
     let RouteNetlinkMessage::NewLink(found) =
@@ -184,8 +184,8 @@ async fn is_tap(host: &Netlink, link: &Found) -> io::Result<bool> {
 
 async fn connect(
     host: &Netlink,
-    tap: &Found,
-    outer: &Found,
+    tap: &KernelLink,
+    outer: &KernelLink,
     alias: &TapAlias,
 ) -> Result<(), DataplaneError> {
     let what = format!("set up link {}", tap.name);
@@ -214,7 +214,11 @@ async fn connect(
     Ok(())
 }
 
-async fn disconnect(host: &Netlink, tap: &Found, alias: &TapAlias) -> Result<(), DataplaneError> {
+async fn disconnect(
+    host: &Netlink,
+    tap: &KernelLink,
+    alias: &TapAlias,
+) -> Result<(), DataplaneError> {
     let failed = refused(format!("disconnect {}", tap.name));
     if alias.is_created {
         return link::remove(host, tap.index).await.map_err(failed);
@@ -230,17 +234,20 @@ async fn disconnect(host: &Netlink, tap: &Found, alias: &TapAlias) -> Result<(),
     ];
     // Another program may have removed the device or its filter.
     let missing = [ENODEV, ENOENT, Errno::EINVAL as i32];
-    match host.execute_all(changes.map(Change::existing).into()).await {
+    match host
+        .execute_all(changes.map(NetlinkChange::existing).into())
+        .await
+    {
         Err((_, error)) if !missing.contains(&errno(&error)) => Err(failed(error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-fn add_ingress(link: &Found) -> Change {
-    Change::create(RouteNetlinkMessage::NewQueueDiscipline(ingress(link)))
+fn add_ingress(link: &KernelLink) -> NetlinkChange {
+    NetlinkChange::create(RouteNetlinkMessage::NewQueueDiscipline(ingress(link)))
 }
 
-fn ingress(link: &Found) -> TcMessage {
+fn ingress(link: &KernelLink) -> TcMessage {
     let mut message = TcMessage::with_index(link.index.cast_signed());
     message.header.parent = TcHandle::INGRESS;
     message.header.handle = INGRESS.into();
@@ -249,7 +256,7 @@ fn ingress(link: &Found) -> TcMessage {
 }
 
 /// Returns the filter that sends all frames which `from` receives out of `to`.
-fn redirect(from: &Found, to: &Found) -> Change {
+fn redirect(from: &KernelLink, to: &KernelLink) -> NetlinkChange {
     let mut all = TcU32Selector::default();
     all.flags = TcU32SelectorFlags::Terminal;
     all.nkeys = 1;
@@ -276,5 +283,5 @@ fn redirect(from: &Found, to: &Found) -> Change {
         TcAttribute::Kind(TcFilterU32::KIND.to_owned()),
         TcAttribute::Options(options.map(TcOption::U32).into()),
     ];
-    Change::replace(RouteNetlinkMessage::NewTrafficFilter(message))
+    NetlinkChange::replace(RouteNetlinkMessage::NewTrafficFilter(message))
 }

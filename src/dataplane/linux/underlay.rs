@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Detects changes of the interface that was last found.
-pub(super) struct Watch {
+pub(super) struct UnderlayWatch {
     interface: Arc<AtomicU32>,
     /// The address of the VTEP, which never changes.
     address: Arc<OnceLock<IpAddr>>,
@@ -31,7 +31,7 @@ pub(super) struct Watch {
     _listener: JoinSet<()>,
 }
 
-impl Watch {
+impl UnderlayWatch {
     /// Starts to listen in the namespace of the calling thread.
     pub(super) fn start() -> std::io::Result<Self> {
         let (interface, has_changed) = (Arc::<AtomicU32>::default(), Arc::<Notify>::default());

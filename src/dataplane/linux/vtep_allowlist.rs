@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, Notify};
 use super::{
     filter_rules::{self, Direction, list, value},
     netlink::refused,
-    nftables::{self, Attributes, Kind, TABLE as IN_TABLE, attribute, attributes, text},
+    nftables::{self, Attributes, NftMessageType, TABLE as IN_TABLE, attribute, attributes, text},
 };
 use crate::{
     DataplaneError,
@@ -231,20 +231,20 @@ async fn put(cached: &FilterTable) -> Result<(), DataplaneError> {
 
 /// Returns the changes that replace the table by one with these filters. The attribute numbers here and below are those
 /// of the kernel's `nf_tables.h`.
-fn table(cached: &FilterTable) -> Vec<(Kind, Attributes)> {
+fn table(cached: &FilterTable) -> Vec<(NftMessageType, Attributes)> {
     let in_table = Attributes::default().text(IN_TABLE, TABLE);
     // Create the table first, because deleting a missing table is an error.
     let mut changes = vec![
-        (Kind::NewTable, in_table.clone()),
-        (Kind::DeleteTable, in_table.clone()),
+        (NftMessageType::NewTable, in_table.clone()),
+        (NftMessageType::DeleteTable, in_table.clone()),
     ];
     if cached.is_empty() {
         return changes;
     }
-    changes.push((Kind::NewTable, in_table.clone()));
-    changes.push((Kind::NewChain, chain(in_table.clone(), INPUT)));
+    changes.push((NftMessageType::NewTable, in_table.clone()));
+    changes.push((NftMessageType::NewChain, chain(in_table.clone(), INPUT)));
     if encrypted(cached).next().is_some() {
-        changes.push((Kind::NewChain, chain(in_table, OUTPUT)));
+        changes.push((NftMessageType::NewChain, chain(in_table, OUTPUT)));
     }
     for (place, allowlist) in cached {
         changes.extend(new_filter(*place, allowlist));
@@ -257,7 +257,7 @@ fn difference(
     table: &FilterTable,
     place: (NetworkId, Vni),
     now: &VtepAllowlist,
-) -> Option<Vec<(Kind, Attributes)>> {
+) -> Option<Vec<(NftMessageType, Attributes)>> {
     let Some(before) = table.get(&place) else {
         let has_chains = table
             .values()
@@ -271,12 +271,12 @@ fn difference(
     for family in Family::BOTH {
         let set = (&*set_name(place, now, family), family);
         changes.extend(elements(
-            Kind::NewElements,
+            NftMessageType::NewElements,
             set,
             &(&now.members - &before.members),
         ));
         changes.extend(elements(
-            Kind::DeleteElements,
+            NftMessageType::DeleteElements,
             set,
             &(&before.members - &now.members),
         ));
@@ -285,9 +285,17 @@ fn difference(
 }
 
 /// Returns the sets and rules of one tunnel.
-fn new_filter(place: (NetworkId, Vni), allowlist: &VtepAllowlist) -> Vec<(Kind, Attributes)> {
+fn new_filter(
+    place: (NetworkId, Vni),
+    allowlist: &VtepAllowlist,
+) -> Vec<(NftMessageType, Attributes)> {
     let in_table = || Attributes::default().text(IN_TABLE, TABLE);
-    let new_rule = |chain, rule| (Kind::NewRule, in_table().text(2, chain).nested(4, &rule));
+    let new_rule = |chain, rule| {
+        (
+            NftMessageType::NewRule,
+            in_table().text(2, chain).nested(4, &rule),
+        )
+    };
     let tunnel = (place.1, allowlist.port);
     let mut changes = Vec::new();
     if allowlist.is_encrypted {
@@ -307,9 +315,9 @@ fn new_filter(place: (NetworkId, Vni), allowlist: &VtepAllowlist) -> Vec<(Kind, 
         };
         let set = in_table().text(2, &name).number(3, 0);
         let set = set.number(4, kind).number(5, length).number(10, number);
-        changes.push((Kind::NewSet, set));
+        changes.push((NftMessageType::NewSet, set));
         changes.extend(elements(
-            Kind::NewElements,
+            NftMessageType::NewElements,
             (&name, family),
             &allowlist.members,
         ));
@@ -323,10 +331,10 @@ fn new_filter(place: (NetworkId, Vni), allowlist: &VtepAllowlist) -> Vec<(Kind, 
 
 /// Returns the changes that add or delete those members that have the family of a set.
 fn elements(
-    kind: Kind,
+    kind: NftMessageType,
     (set, family): (&str, Family),
     members: &BTreeSet<Vtep>,
-) -> Vec<(Kind, Attributes)> {
+) -> Vec<(NftMessageType, Attributes)> {
     let addresses = members.iter().map(|vtep| vtep.0);
     let addresses: Vec<IpAddr> = addresses.filter(|ip| Family::of(*ip) == family).collect();
     let messages = addresses.chunks(NAMED).map(|addresses| {
@@ -385,7 +393,7 @@ async fn ask() -> Result<FilterTable, DataplaneError> {
 async fn read() -> io::Result<FilterTable> {
     let in_table = Attributes::default().text(IN_TABLE, TABLE);
     let is_ours = |one: &Vec<u8>| text(one, IN_TABLE) == Some(TABLE);
-    let sets = nftables::list(Kind::GetSets, &in_table).await?;
+    let sets = nftables::list(NftMessageType::GetSets, &in_table).await?;
     let (mut cached, mut count) = (FilterTable::new(), 0);
     for set in sets.iter().filter(|set| is_ours(set)) {
         count += 1;
@@ -395,7 +403,7 @@ async fn read() -> io::Result<FilterTable> {
             continue;
         };
         let of_set = in_table.clone().text(2, name);
-        let elements = nftables::list(Kind::GetElements, &of_set).await?;
+        let elements = nftables::list(NftMessageType::GetElements, &of_set).await?;
         let elements = elements.iter().filter_map(|part| attribute(part, 3));
         let members = elements
             .flat_map(attributes)
@@ -407,7 +415,7 @@ async fn read() -> io::Result<FilterTable> {
         });
         allowlist.members.extend(members);
     }
-    let rules = nftables::list(Kind::GetRules, &in_table).await?;
+    let rules = nftables::list(NftMessageType::GetRules, &in_table).await?;
     let rules = rules.iter().filter(|rule| is_ours(rule)).count();
     let is_complete = rules == count + 2 * encrypted(&cached).count() && count == 2 * cached.len();
     Ok(if is_complete {

@@ -10,7 +10,7 @@ use hickory_proto::{
     },
 };
 
-use super::{Client, NameTable, Resolvers, Rotation};
+use super::{DnsClient, NameTable, Resolvers, Rotation};
 
 /// Default time for which a resolver may cache an answer. It is short because an address is reused after its endpoint is removed.
 pub const TTL: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ pub struct QueryContext<'a> {
     /// How the query arrived.
     pub transport: Transport,
     /// The sender, which limits the names that it can resolve.
-    pub client: Client,
+    pub client: DnsClient,
     /// Selects the first of several addresses.
     pub rotation: &'a Rotation,
     /// Time for which a resolver may cache the answer.
@@ -45,7 +45,7 @@ pub struct QueryContext<'a> {
 
 /// The result of a query.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Outcome {
+pub enum QueryOutcome {
     /// Not a query, or a response: send no answer.
     Ignore,
     /// Send this answer.
@@ -57,17 +57,17 @@ pub enum Outcome {
         /// The answer without a resolver.
         fallback: Vec<u8>,
     },
-    /// The answer depends on the networks of the client, which is [`Client::Pending`].
+    /// The answer depends on the networks of the client, which is [`DnsClient::Pending`].
     LookUpClient,
 }
 
 /// Answers one query. A response gets no answer, so two servers cannot send each other messages forever.
-pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Outcome {
+pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> QueryOutcome {
     let Ok(request) = Message::from_vec(query) else {
-        return malformed(query).map_or(Outcome::Ignore, Outcome::Reply);
+        return malformed(query).map_or(QueryOutcome::Ignore, QueryOutcome::Reply);
     };
     if request.metadata.message_type != MessageType::Query {
-        return Outcome::Ignore;
+        return QueryOutcome::Ignore;
     }
     let mut response = empty_response(&request);
     let mut forward_to = None;
@@ -94,7 +94,7 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Ou
                     forward_to = Some(Resolvers::Local);
                     ResponseCode::NXDomain
                 }
-                Resolution::UnknownClient => return Outcome::LookUpClient,
+                Resolution::UnknownClient => return QueryOutcome::LookUpClient,
             }
         }
         _ => ResponseCode::FormErr,
@@ -104,14 +104,14 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Ou
         Transport::Tcp => u16::MAX,
     };
     let Some(bytes) = encode(response, usize::from(limit)) else {
-        return Outcome::Ignore;
+        return QueryOutcome::Ignore;
     };
     match forward_to {
-        Some(to) => Outcome::Forward {
+        Some(to) => QueryOutcome::Forward {
             to,
             fallback: bytes,
         },
-        None => Outcome::Reply(bytes),
+        None => QueryOutcome::Reply(bytes),
     }
 }
 
@@ -190,7 +190,7 @@ fn resolve(question: &Query, names: &NameTable, context: &QueryContext<'_>) -> R
         Ok(data) => data,
         Err(other) => return other,
     };
-    if context.client == Client::Pending {
+    if context.client == DnsClient::Pending {
         return Resolution::UnknownClient;
     }
     let ttl = context.ttl.as_secs().try_into().unwrap_or(u32::MAX);
@@ -219,7 +219,7 @@ fn forward(
     if let Some(addresses) = names.resolve(&name, &context.client) {
         let data = addresses.into_iter().map(record);
         let mut data: Vec<RData> = data.filter(|data| data.record_type() == kind).collect();
-        if data.len() > 1 && context.client != Client::Pending {
+        if data.len() > 1 && context.client != DnsClient::Pending {
             let first = context.rotation.next(&name, kind) % data.len();
             data.rotate_left(first);
         }
@@ -243,7 +243,11 @@ fn record(address: IpAddr) -> RData {
 }
 
 /// Resolves an address to names.
-fn reverse(address: IpAddr, names: &NameTable, client: &Client) -> Result<Vec<RData>, Resolution> {
+fn reverse(
+    address: IpAddr,
+    names: &NameTable,
+    client: &DnsClient,
+) -> Result<Vec<RData>, Resolution> {
     match names.names(address, client) {
         None => Err(Resolution::Forward(Resolvers::All)),
         Some(found) if found.is_empty() => Err(Resolution::NoSuchName),

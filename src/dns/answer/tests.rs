@@ -86,12 +86,15 @@ fn container_of_another_network_gets_no_answer_from_this_one() {
         answer(&query, &names(), &context)
     };
 
-    let outside = outcome(Client::Container(BTreeSet::new()));
-    let inside = outcome(Client::Container([APP].into()));
+    let outside = outcome(DnsClient::Container(BTreeSet::new()));
+    let inside = outcome(DnsClient::Container([APP].into()));
 
-    assert!(matches!(outside, Outcome::Forward { .. }), "{outside:?}");
-    assert!(matches!(inside, Outcome::Reply(_)), "{inside:?}");
-    assert_eq!(outcome(Client::Pending), Outcome::LookUpClient);
+    assert!(
+        matches!(outside, QueryOutcome::Forward { .. }),
+        "{outside:?}"
+    );
+    assert!(matches!(inside, QueryOutcome::Reply(_)), "{inside:?}");
+    assert_eq!(outcome(DnsClient::Pending), QueryOutcome::LookUpClient);
 }
 
 #[test]
@@ -99,13 +102,16 @@ fn query_for_a_public_name_does_not_wait_for_the_lookup_of_its_client() {
     let query = query("example.org.", RecordType::A).to_vec().unwrap();
     let rotation = Rotation::default();
     let context = QueryContext {
-        client: Client::Pending,
+        client: DnsClient::Pending,
         ..context(Transport::Udp, &rotation)
     };
 
     let outcome = answer(&query, &names(), &context);
 
-    assert!(matches!(outcome, Outcome::Forward { .. }), "{outcome:?}");
+    assert!(
+        matches!(outcome, QueryOutcome::Forward { .. }),
+        "{outcome:?}"
+    );
 }
 
 #[test]
@@ -114,7 +120,7 @@ fn addresses_rotate_independently_of_other_types_and_names() {
     let first = |name: &str, kind| {
         let query = query(name, kind).to_vec().unwrap();
         let outcome = answer(&query, &names, &context(Transport::Tcp, &rotation));
-        let Outcome::Reply(bytes) = outcome else {
+        let QueryOutcome::Reply(bytes) = outcome else {
             panic!("not answered: {outcome:?}")
         };
         let response = Message::from_vec(&bytes).unwrap();
@@ -307,22 +313,22 @@ fn query(name: &str, kind: RecordType) -> Message {
 fn context(transport: Transport, rotation: &Rotation) -> QueryContext<'_> {
     QueryContext {
         transport,
-        client: Client::Other,
+        client: DnsClient::Other,
         rotation,
         ttl: TTL,
     }
 }
 
-fn outcome(query: &[u8], transport: Transport) -> Outcome {
+fn outcome(query: &[u8], transport: Transport) -> QueryOutcome {
     answer(query, &names(), &context(transport, &Rotation::default()))
 }
 
 /// Returns the answer, or the one that is sent if there is no resolver.
 fn bytes(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
     match outcome(query, transport) {
-        Outcome::Ignore | Outcome::LookUpClient => None,
-        Outcome::Reply(bytes)
-        | Outcome::Forward {
+        QueryOutcome::Ignore | QueryOutcome::LookUpClient => None,
+        QueryOutcome::Reply(bytes)
+        | QueryOutcome::Forward {
             fallback: bytes, ..
         } => Some(bytes),
     }
@@ -331,8 +337,8 @@ fn bytes(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
 fn forwarded(name: &str, kind: RecordType) -> Option<Resolvers> {
     let query = query(name, kind).to_vec().unwrap();
     match outcome(&query, Transport::Udp) {
-        Outcome::Forward { to, .. } => Some(to),
-        Outcome::Ignore | Outcome::LookUpClient | Outcome::Reply(_) => None,
+        QueryOutcome::Forward { to, .. } => Some(to),
+        QueryOutcome::Ignore | QueryOutcome::LookUpClient | QueryOutcome::Reply(_) => None,
     }
 }
 

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::pending::PendingEndpoints;
 use super::{
-    Clients, InstalledRoutes, NameTable, Service, Upstream, serve,
+    DnsClients, DnsService, InstalledRoutes, NameTable, Upstream, serve,
     table::{AliasKind, Aliases},
 };
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
         watch::WatchFilter,
         wire::codec,
     },
-    runtime::{Handle, Sockets, Stopped, WatchEvent},
+    runtime::{Handle, Sockets, Stopped, WatcherEvent},
 };
 
 /// The table of the endpoints that have joined a network.
@@ -36,12 +36,12 @@ const ENDPOINTS_TABLE: &str = "endpoints";
 pub async fn run(
     handle: Handle,
     sockets: Sockets,
-    (clients, upstream, ttl): (Clients, Upstream, Duration),
+    (clients, upstream, ttl): (DnsClients, Upstream, Duration),
     routes: watch::Receiver<InstalledRoutes>,
     stop: CancellationToken,
 ) {
     let (names, known) = watch::channel(NameTable::default());
-    let service = Service {
+    let service = DnsService {
         names: known,
         clients,
         upstream,
@@ -102,14 +102,14 @@ async fn follow(
     }
 }
 
-fn handle_networks(names: &mut NameTable, event: WatchEvent) {
+fn handle_networks(names: &mut NameTable, event: WatcherEvent) {
     match event {
-        WatchEvent::Snapshot { entries, .. } => {
+        WatcherEvent::Snapshot { entries, .. } => {
             let records = entries.iter();
             let records = records.filter_map(|entry| network(&entry.key, &entry.value));
             names.set_networks(records.collect());
         }
-        WatchEvent::Change(revised) => {
+        WatcherEvent::Change(revised) => {
             let change = revised.change;
             match change.value.and_then(|value| network(&change.key, &value)) {
                 Some(record) => names.put_network(record),
@@ -121,7 +121,7 @@ fn handle_networks(names: &mut NameTable, event: WatchEvent) {
             }
         }
         // Entries that are still missing arrive as changes; a snapshot follows after lost changes.
-        WatchEvent::State { .. } | WatchEvent::Lagged => {}
+        WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
     }
 }
 
@@ -129,10 +129,10 @@ fn handle_networks(names: &mut NameTable, event: WatchEvent) {
 fn handle_endpoints(
     names: &mut NameTable,
     pending: &mut PendingEndpoints,
-    event: WatchEvent,
+    event: WatcherEvent,
 ) -> bool {
     match event {
-        WatchEvent::Snapshot { entries, .. } => {
+        WatcherEvent::Snapshot { entries, .. } => {
             let records = entries.iter();
             let records =
                 records.filter_map(|entry| endpoint(entry.network, &entry.key, &entry.value));
@@ -140,7 +140,7 @@ fn handle_endpoints(
             pending.clear();
             true
         }
-        WatchEvent::Change(revised) => {
+        WatcherEvent::Change(revised) => {
             let change = revised.change;
             let value = change.value;
             match value.and_then(|value| endpoint(change.network, &change.key, &value)) {
@@ -158,13 +158,13 @@ fn handle_endpoints(
             }
         }
         // Entries that are still missing arrive as changes; a snapshot follows after lost changes.
-        WatchEvent::State { .. } | WatchEvent::Lagged => false,
+        WatcherEvent::State { .. } | WatcherEvent::Lagged => false,
     }
 }
 
-fn handle_aliases(names: &mut NameTable, kind: AliasKind, event: WatchEvent) {
+fn handle_aliases(names: &mut NameTable, kind: AliasKind, event: WatcherEvent) {
     match event {
-        WatchEvent::Snapshot { entries, .. } => {
+        WatcherEvent::Snapshot { entries, .. } => {
             let all = entries.iter().filter_map(|entry| {
                 Some(Aliases {
                     network: entry.network,
@@ -174,7 +174,7 @@ fn handle_aliases(names: &mut NameTable, kind: AliasKind, event: WatchEvent) {
             });
             names.set_aliases(kind, all.collect());
         }
-        WatchEvent::Change(revised) => {
+        WatcherEvent::Change(revised) => {
             let change = revised.change;
             let Some(endpoint) = endpoint_of(&change.key) else {
                 return;
@@ -192,7 +192,7 @@ fn handle_aliases(names: &mut NameTable, kind: AliasKind, event: WatchEvent) {
             }
         }
         // Entries that are still missing arrive as changes; a snapshot follows after lost changes.
-        WatchEvent::State { .. } | WatchEvent::Lagged => {}
+        WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
             signature::Unsigned,
         },
     },
-    dns::{Client, TTL},
+    dns::{DnsClient, TTL},
     runtime::{
         self, clock,
         streams::{Dialer, Limits, Tls},
@@ -48,7 +48,7 @@ async fn endpoint_resolves_while_it_exists() {
     running.spawn(run(
         handle,
         sockets,
-        (Clients::default(), upstream, TTL),
+        (DnsClients::default(), upstream, TTL),
         no_routes(),
         stop.clone(),
     ));
@@ -87,14 +87,14 @@ async fn existing_and_changed_records_are_followed() {
     running.spawn(async move { follow(&handle, &names, no_routes()).await });
 
     let is_at = |known: &NameTable, address: &str| {
-        known.resolve("web.app", &Client::Other) == Some(vec![address.parse().unwrap()])
+        known.resolve("web.app", &DnsClient::Other) == Some(vec![address.parse().unwrap()])
     };
     until(&mut known, |known| is_at(known, "10.0.0.2")).await;
     node.put_endpoint("10.0.0.9/24").await;
     until(&mut known, |known| is_at(known, "10.0.0.9")).await;
     node.handle.detach(APP).await.unwrap();
     until(&mut known, |known| {
-        known.resolve("web.app", &Client::Other).is_none()
+        known.resolve("web.app", &DnsClient::Other).is_none()
     })
     .await;
     node.handle
@@ -157,7 +157,7 @@ impl Node {
             membership: MembershipConfig::local(),
             signer: Arc::new(Unsigned),
             newest: crate::core::wire::versions::NEWEST,
-            netdb: netdb::Config::default(),
+            netdb: netdb::NetDbConfig::default(),
             seed: 1,
         };
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());

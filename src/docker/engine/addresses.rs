@@ -18,14 +18,14 @@ use futures_util::{StreamExt, stream};
 use tokio::{sync::Notify, time::sleep};
 
 use super::{
-    EngineError,
-    listing::{Event, Network},
+    ReconcileError,
+    listing::{EngineEvent, EngineNetwork},
     names::UNCONNECTED_PREFIX,
 };
 use crate::{
     controller::Controller,
     core::model::NetworkId,
-    dns::{Bridge, Clients},
+    dns::{Bridge, DnsClients},
     plugin::{CallError, Client},
 };
 
@@ -39,8 +39,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The containers of this host and their addresses. All clones share one table.
 #[derive(Clone, Default)]
-pub(super) struct Addresses {
-    clients: Clients,
+pub(super) struct ContainerAddresses {
+    clients: DnsClients,
     state: Arc<Mutex<AddressState>>,
     changed: Arc<Notify>,
 }
@@ -57,7 +57,7 @@ struct AddressState {
     /// Containers that were connected since the last inspection. Their queries wait.
     connecting: BTreeSet<String>,
     /// Events since the inspection that is in progress began.
-    recent: Vec<Change>,
+    recent: Vec<AddressEvent>,
 }
 
 /// A network of the engine.
@@ -73,7 +73,7 @@ struct InspectedNetwork {
 
 /// What an event changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Change {
+enum AddressEvent {
     NetworkCreated(String),
     NetworkRemoved(String),
     Connected { network: String, container: String },
@@ -81,8 +81,8 @@ enum Change {
     Ended(String),
 }
 
-impl Change {
-    fn of(event: &Event) -> Option<Self> {
+impl AddressEvent {
+    fn of(event: &EngineEvent) -> Option<Self> {
         let id = event.actor.id.clone();
         let container = || event.actor.attributes.get("container").cloned();
         match (event.kind.as_str(), event.action.as_str()) {
@@ -103,21 +103,21 @@ impl Change {
 }
 
 impl AddressState {
-    fn apply(&mut self, change: Change) {
+    fn apply(&mut self, change: AddressEvent) {
         match change {
-            Change::NetworkCreated(id) => {
+            AddressEvent::NetworkCreated(id) => {
                 self.outdated.insert(id);
             }
-            Change::NetworkRemoved(id) => {
+            AddressEvent::NetworkRemoved(id) => {
                 self.networks.remove(&id);
                 self.outdated.remove(&id);
             }
-            Change::Connected { network, container } => {
+            AddressEvent::Connected { network, container } => {
                 self.connecting.insert(container);
                 self.outdated.extend([network, GATEWAY_BRIDGE.to_owned()]);
             }
             // The container may have another default route now.
-            Change::Disconnected { network, container } => {
+            AddressEvent::Disconnected { network, container } => {
                 for id in [network.as_str(), GATEWAY_BRIDGE] {
                     if let Some(network) = self.networks.get_mut(id) {
                         network.containers.remove(&container);
@@ -125,7 +125,7 @@ impl AddressState {
                 }
                 self.outdated.insert(GATEWAY_BRIDGE.to_owned());
             }
-            Change::Ended(container) => {
+            AddressEvent::Ended(container) => {
                 self.connecting.remove(&container);
                 for network in self.networks.values_mut() {
                     network.containers.remove(&container);
@@ -190,8 +190,8 @@ impl AddressState {
     }
 }
 
-impl Addresses {
-    pub(super) fn new(clients: Clients) -> Self {
+impl ContainerAddresses {
+    pub(super) fn new(clients: DnsClients) -> Self {
         Self {
             clients,
             ..Self::default()
@@ -199,8 +199,8 @@ impl Addresses {
     }
 
     /// Applies an event of the engine.
-    pub(super) fn handle_event(&self, event: &Event) {
-        if let Some(change) = Change::of(event) {
+    pub(super) fn handle_event(&self, event: &EngineEvent) {
+        if let Some(change) = AddressEvent::of(event) {
             let mut state = self.lock();
             state.recent.push(change.clone());
             state.apply(change);
@@ -255,8 +255,8 @@ impl Addresses {
         client: &Client,
         controller: &Controller,
         driver: &str,
-    ) -> Result<Infallible, EngineError> {
-        let listed: Vec<Network> = client.get("/networks").await?;
+    ) -> Result<Infallible, ReconcileError> {
+        let listed: Vec<EngineNetwork> = client.get("/networks").await?;
         {
             let mut state = self.lock();
             let ids = listed
@@ -281,7 +281,7 @@ impl Addresses {
             let known = &controller.engine.networks().await?;
             let inspected = stream::iter(ids).map(|id| async move {
                 let path = format!("/networks/{id}");
-                match client.get::<Network>(&path).await {
+                match client.get::<EngineNetwork>(&path).await {
                     Ok(network) => {
                         let weft = network.is_of(driver).then(|| known.get(&id).copied());
                         Ok((id, Some(inspect(&network, weft.flatten()))))
@@ -322,7 +322,7 @@ impl Addresses {
     }
 }
 
-fn inspect(network: &Network, weft: Option<NetworkId>) -> InspectedNetwork {
+fn inspect(network: &EngineNetwork, weft: Option<NetworkId>) -> InspectedNetwork {
     let containers = network.containers.iter();
     let containers = containers
         .filter(|(id, _)| !id.starts_with(UNCONNECTED_PREFIX))
@@ -351,7 +351,7 @@ mod tests {
         addresses.inspect([app(&["a"]), shop(&[]), gateway(&[("a", REUSED)])]);
         assert_eq!(
             addresses.client(REUSED),
-            dns::Client::Container([APP].into())
+            dns::DnsClient::Container([APP].into())
         );
 
         addresses.event("container", "die", "a", None);
@@ -362,11 +362,11 @@ mod tests {
 
         assert_eq!(
             (between, connecting),
-            (dns::Client::Pending, dns::Client::Pending)
+            (dns::DnsClient::Pending, dns::DnsClient::Pending)
         );
         assert_eq!(
             addresses.client(REUSED),
-            dns::Client::Container([SHOP].into())
+            dns::DnsClient::Container([SHOP].into())
         );
     }
 
@@ -380,7 +380,7 @@ mod tests {
         addresses.event("container", "die", "a", None);
         addresses.finish([app(&["a"]), gateway(&[("a", REUSED)])]);
 
-        assert_eq!(addresses.client(REUSED), dns::Client::Pending);
+        assert_eq!(addresses.client(REUSED), dns::DnsClient::Pending);
     }
 
     #[test]
@@ -395,7 +395,7 @@ mod tests {
         ]);
 
         let both = ["172.19.0.2", "172.19.0.3"].map(|address| addresses.client(address));
-        let expected = [[APP].into(), BTreeSet::new()].map(dns::Client::Container);
+        let expected = [[APP].into(), BTreeSet::new()].map(dns::DnsClient::Container);
         assert_eq!(both, expected);
         let gateway = "172.19.0.1".parse().unwrap();
         assert_eq!(
@@ -408,27 +408,27 @@ mod tests {
     fn sender_is_looked_up_while_the_subnet_of_a_new_network_is_unknown() {
         let addresses = listed();
         addresses.inspect([app(&[])]);
-        assert_eq!(addresses.client(REUSED), dns::Client::Other);
+        assert_eq!(addresses.client(REUSED), dns::DnsClient::Other);
 
         // The engine makes its bridge for the first container.
         addresses.event("network", "connect", "app", Some("a"));
         let before = addresses.client(REUSED);
         addresses.inspect([app(&["a"]), gateway(&[("a", REUSED)])]);
 
-        assert_eq!(before, dns::Client::Pending);
+        assert_eq!(before, dns::DnsClient::Pending);
         assert_eq!(
             addresses.client(REUSED),
-            dns::Client::Container([APP].into())
+            dns::DnsClient::Container([APP].into())
         );
     }
 
-    fn listed() -> Addresses {
-        let addresses = Addresses::default();
+    fn listed() -> ContainerAddresses {
+        let addresses = ContainerAddresses::default();
         addresses.lock().is_listed = true;
         addresses
     }
 
-    impl Addresses {
+    impl ContainerAddresses {
         fn event(&self, kind: &str, action: &str, id: &str, container: Option<&str>) {
             let attributes = container.map(|container| serde_json::json!({"container": container}));
             let event = serde_json::json!({
@@ -449,7 +449,7 @@ mod tests {
             self.publish(&state, &BTreeSet::new());
         }
 
-        fn client(&self, address: &str) -> dns::Client {
+        fn client(&self, address: &str) -> dns::DnsClient {
             self.clients.get(address.parse().unwrap())
         }
     }

@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::addresses::Addresses;
+use super::addresses::ContainerAddresses;
 use crate::{api::null_as_default, dataplane::run_in_namespace, plugin::Client};
 
 /// Time between probes while the answers arrive.
@@ -71,7 +71,7 @@ impl DnsProbe {
     }
 
     /// Runs the next probe when it is due. Returns whether the server answered; forever waits without a server.
-    pub(super) async fn next(&mut self, client: &Client, addresses: &Addresses) -> bool {
+    pub(super) async fn next(&mut self, client: &Client, addresses: &ContainerAddresses) -> bool {
         let Some(server) = self.server else {
             return std::future::pending().await;
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::listing::Network;
+use super::listing::EngineNetwork;
 use crate::{
     api::null_as_default,
     core::{
@@ -37,12 +37,12 @@ impl ApiVersion {
 /// The engine's version.
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Version {
+pub(super) struct EngineVersion {
     pub(super) version: String,
     api_version: String,
 }
 
-impl Version {
+impl EngineVersion {
     /// Returns a warning if Weft is not tested with this version.
     pub(super) fn untested(&self) -> Option<String> {
         let Self {
@@ -64,7 +64,7 @@ impl Version {
 /// The engine's information about its swarm.
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Host {
+pub(super) struct EngineInfo {
     #[serde(deserialize_with = "null_as_default")]
     swarm: Swarm,
 }
@@ -75,25 +75,25 @@ struct Swarm {
     local_node_state: String,
     /// Only managers have it.
     #[serde(deserialize_with = "null_as_default")]
-    cluster: Cluster,
+    cluster: SwarmCluster,
 }
 
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Cluster {
+struct SwarmCluster {
     /// 0: the default port.
     #[serde(deserialize_with = "null_as_default")]
     data_path_port: u16,
 }
 
-impl Host {
+impl EngineInfo {
     /// Returns whether its membership in a swarm is final. While it joins one, the swarm's networks exist before the state is `active`,
     /// and no event announces that.
-    pub(super) fn is_settled(&self, listed: &[Network]) -> bool {
+    pub(super) fn is_settled(&self, listed: &[EngineNetwork]) -> bool {
         match self.swarm.local_node_state.as_str() {
             "active" => true,
             "pending" => false,
-            _ => !listed.iter().any(Network::is_swarms),
+            _ => !listed.iter().any(EngineNetwork::is_swarms),
         }
     }
 
@@ -101,7 +101,7 @@ impl Host {
     /// and port.
     pub(super) fn swarm_conflict(
         &self,
-        listed: &[Network],
+        listed: &[EngineNetwork],
         wanted: &[&NetworkRecord],
     ) -> Option<String> {
         if self.swarm.local_node_state != "active" {
@@ -154,7 +154,7 @@ fn port_of(network: &NetworkRecord) -> Option<u16> {
     }
 }
 
-fn vnis_of_swarm(listed: &[Network]) -> BTreeMap<Vni, &str> {
+fn vnis_of_swarm(listed: &[EngineNetwork]) -> BTreeMap<Vni, &str> {
     let mut vnis = BTreeMap::new();
     for network in listed.iter().filter(|network| network.is_swarms()) {
         let list = network.options.get(SWARM_VNIS).map(String::as_str);
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn older_or_newer_engine_is_reported() {
-        let version = |text: &str| Version {
+        let version = |text: &str| EngineVersion {
             version: "28.2.2".to_owned(),
             api_version: text.to_owned(),
         };
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn engine_that_joins_a_swarm_is_not_settled() {
-        let enters = |state: &str| Host {
+        let enters = |state: &str| EngineInfo {
             swarm: Swarm {
                 local_node_state: state.to_owned(),
                 ..Swarm::default()
@@ -223,7 +223,7 @@ mod tests {
         );
         let plain = network("plain", &[], None);
         let ingress = [listed("ingress", "4096"), listed("backend", "5000,5001")];
-        let none: [Network; 0] = [];
+        let none: [EngineNetwork; 0] = [];
 
         let both = manager(0)
             .swarm_conflict(&ingress, &[&plain, &app])
@@ -243,7 +243,7 @@ mod tests {
             (&manager(7777), vec![&app]),
             (&worker, vec![&apart]),
             (&worker, vec![&plain]),
-            (&Host::default(), vec![&app]),
+            (&EngineInfo::default(), vec![&app]),
         ] {
             assert_eq!(host.swarm_conflict(&ingress, &wanted), None);
         }
@@ -254,13 +254,13 @@ mod tests {
         );
     }
 
-    fn host(more: serde_json::Value) -> Host {
+    fn host(more: serde_json::Value) -> EngineInfo {
         let mut swarm = json!({"LocalNodeState": "active"});
         swarm["Cluster"] = more["Cluster"].clone();
         serde_json::from_value(json!({"Swarm": swarm})).unwrap()
     }
 
-    fn listed(name: &str, vnis: &str) -> Network {
+    fn listed(name: &str, vnis: &str) -> EngineNetwork {
         serde_json::from_value(json!({
             "Id": name, "Name": name, "Driver": "overlay", "Options": {SWARM_VNIS: vnis},
         }))

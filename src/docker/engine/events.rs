@@ -9,8 +9,8 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    addresses::Addresses,
-    listing::{Actor, Event},
+    addresses::ContainerAddresses,
+    listing::{Actor, EngineEvent},
     names::UNCONNECTED_PREFIX,
 };
 use crate::{
@@ -27,11 +27,11 @@ pub(super) type Place = (NetworkId, EndpointId);
 
 /// The endpoints that each container has had. Removed containers are not in it.
 #[derive(Clone, Default)]
-pub(super) struct Places {
+pub(super) struct ContainerEndpoints {
     of: Arc<Mutex<BTreeMap<String, BTreeSet<Place>>>>,
 }
 
-impl Places {
+impl ContainerEndpoints {
     /// Notes that a container has an endpoint.
     pub(super) fn note(&self, container: &str, place: Place) {
         if !container.starts_with(UNCONNECTED_PREFIX) {
@@ -64,17 +64,17 @@ pub(super) enum EventMessage {
     /// An event that cannot be read: anything may have changed.
     Unknown,
     /// An event other than the end of a container.
-    Event(Event),
+    Event(EngineEvent),
 }
 
 /// Reads events until the engine stops.
 pub(super) async fn read_events(
     mut events: Lines,
-    (controller, places, addresses): (Controller, Places, Addresses),
+    (controller, places, addresses): (Controller, ContainerEndpoints, ContainerAddresses),
     messages: mpsc::Sender<EventMessage>,
 ) {
     while let Ok(Some(line)) = events.next().await {
-        let event = serde_json::from_slice::<Event>(&line);
+        let event = serde_json::from_slice::<EngineEvent>(&line);
         if let Ok(event) = &event {
             addresses.handle_event(event);
         }
@@ -110,7 +110,7 @@ async fn hide(controller: &Controller, places: BTreeSet<Place>) {
 }
 
 /// Returns whether a container has ended, or received SIGKILL.
-fn is_end(event: &Event) -> bool {
+fn is_end(event: &EngineEvent) -> bool {
     match (event.kind.as_str(), event.action.as_str()) {
         ("container", "die") => true,
         ("container", "kill") => is_sigkill(&event.actor),

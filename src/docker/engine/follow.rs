@@ -11,13 +11,13 @@ use tokio::{
 };
 
 use super::{
-    ChangeNotifier, EngineError,
-    addresses::Addresses,
+    ChangeNotifier, ReconcileError,
+    addresses::ContainerAddresses,
     dns_probe::DnsProbe,
-    engine_checks::{Host, Version},
-    events::{EventMessage, Place, Places, WAITING_MAX, read_events},
-    listing::{Event, Network},
-    names::{Containers, OldNames},
+    engine_checks::{EngineInfo, EngineVersion},
+    events::{ContainerEndpoints, EventMessage, Place, WAITING_MAX, read_events},
+    listing::{EngineEvent, EngineNetwork},
+    names::{ContainerCache, OldNames},
     unused_addresses::UnusedAddresses,
 };
 use crate::{
@@ -35,16 +35,16 @@ const SLOW: Duration = Duration::from_secs(30);
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Follows one engine.
-pub(super) struct Follower {
+pub(super) struct EngineFollower {
     pub(super) client: Client,
     pub(super) driver: String,
     pub(super) controller: Controller,
     pub(super) changes: ChangeNotifier,
-    pub(super) addresses: Addresses,
+    pub(super) addresses: ContainerAddresses,
     pub(super) dns_probe: DnsProbe,
-    pub(super) containers: Containers,
+    pub(super) containers: ContainerCache,
     pub(super) old_names: OldNames,
-    pub(super) places: Places,
+    pub(super) places: ContainerEndpoints,
     /// The names that were published for each endpoint. Only changes are published; every 30 s, all names.
     pub(super) named: BTreeMap<Place, EndpointNames>,
     pub(super) unused: UnusedAddresses,
@@ -60,7 +60,7 @@ pub(super) struct Follower {
 
 /// What to reconcile.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Extent {
+pub(super) enum ReconcileScope {
     /// All networks.
     All,
     /// The endpoints of these networks of the engine.
@@ -69,14 +69,14 @@ pub(super) enum Extent {
     Container(String),
 }
 
-impl Follower {
+impl EngineFollower {
     /// Follows the engine until it stops; an error if it is not running.
-    pub(super) async fn follow(&mut self) -> Result<(), EngineError> {
+    pub(super) async fn follow(&mut self) -> Result<(), ReconcileError> {
         // Before the first list, so that no change is missed.
         let events = self.client.lines(EVENTS).await?;
         tracing::info!(engine = %self.client.address(), "following the Docker engine");
         self.containers.clear();
-        self.places = Places::default();
+        self.places = ContainerEndpoints::default();
         self.named.clear();
         self.note_version().await?;
         let (sender, messages) = mpsc::channel(WAITING_MAX);
@@ -95,46 +95,46 @@ impl Follower {
     /// Reconciles until the stream of events ends.
     async fn reconcile_on_change(&mut self, mut messages: mpsc::Receiver<EventMessage>) {
         let mut setups = self.controller.context.setups();
-        let (mut extent, mut next) = (Extent::All, Instant::now());
+        let (mut extent, mut next) = (ReconcileScope::All, Instant::now());
         loop {
-            let is_full = extent == Extent::All;
+            let is_full = extent == ReconcileScope::All;
             let wanted = self.compare(extent).await;
             next = due(next, is_full, wanted);
             let client = self.client.clone();
             extent = tokio::select! {
                 message = messages.recv() => match message {
                     Some(EventMessage::Event(event)) => self.handle_event(event),
-                    Some(EventMessage::Unknown) => Extent::All,
+                    Some(EventMessage::Unknown) => ReconcileScope::All,
                     None => return,
                 },
                 // The channel cannot close: this struct has the controller.
-                _ = setups.changed() => Extent::All,
+                _ = setups.changed() => ReconcileScope::All,
                 mut changed = self.changes.changed() => {
                     // The engine lists all containers of a network, so it is asked only for endpoints without a name.
                     changed.retain(|_, only| only.is_none_or(|only| !self.named.contains_key(&only)));
-                    Extent::Networks(changed.into_keys().collect())
+                    ReconcileScope::Networks(changed.into_keys().collect())
                 }
                 changed = self.containers.inspected(&client) => match changed {
-                    Some(container) => Extent::Container(container),
-                    None => Extent::Networks(BTreeSet::new()),
+                    Some(container) => ReconcileScope::Container(container),
+                    None => ReconcileScope::Networks(BTreeSet::new()),
                 },
-                container = self.old_names.expired() => Extent::Container(container),
+                container = self.old_names.expired() => ReconcileScope::Container(container),
                 answered = self.dns_probe.next(&client, &self.addresses) => {
                     self.note_dns(answered);
-                    Extent::Networks(BTreeSet::new())
+                    ReconcileScope::Networks(BTreeSet::new())
                 }
                 () = sleep_until(next) => {
                     self.named.clear();
-                    Extent::All
+                    ReconcileScope::All
                 }
             };
         }
     }
 
     /// Reconciles and returns the time of the next reconciliation.
-    async fn compare(&mut self, extent: Extent) -> Instant {
+    async fn compare(&mut self, extent: ReconcileScope) -> Instant {
         let now = Instant::now();
-        if extent == Extent::Networks(BTreeSet::new()) {
+        if extent == ReconcileScope::Networks(BTreeSet::new()) {
             return now + SLOW;
         }
         match self.pass(extent).await {
@@ -165,8 +165,8 @@ impl Follower {
     }
 
     /// Reads the engine's version, and logs once if Weft is not tested with it.
-    async fn note_version(&mut self) -> Result<(), EngineError> {
-        let version: Version = self.client.get("/version").await?;
+    async fn note_version(&mut self) -> Result<(), ReconcileError> {
+        let version: EngineVersion = self.client.get("/version").await?;
         let untested = version.untested();
         if let Some(untested) = &untested
             && self.view.untested.as_ref() != Some(untested)
@@ -213,9 +213,9 @@ impl Follower {
     /// Checks for a conflict with the engine's swarm when its networks or Weft's have changed, and every 30 s. Logs it once.
     pub(super) async fn check_swarm(
         &mut self,
-        listed: &[Network],
+        listed: &[EngineNetwork],
         wanted: &[ListedNetwork],
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), ReconcileError> {
         let theirs = listed.iter().filter(|network| network.is_swarms());
         let ours = wanted.iter().map(|state| state.network.name.to_string());
         let seen: BTreeSet<String> = theirs
@@ -229,7 +229,7 @@ impl Follower {
         {
             return Ok(());
         }
-        let host: Host = self.client.get("/info").await?;
+        let host: EngineInfo = self.client.get("/info").await?;
         let wanted: Vec<&NetworkRecord> = wanted.iter().map(|state| &state.network).collect();
         let swarm_conflict = host.swarm_conflict(listed, &wanted);
         if let Some(message) = &swarm_conflict
@@ -244,9 +244,9 @@ impl Follower {
     }
 
     /// Returns what to reconcile after an event.
-    fn handle_event(&mut self, event: Event) -> Extent {
-        let nothing = Extent::Networks(BTreeSet::new());
-        let one = |id: String| Extent::Networks(BTreeSet::from([id]));
+    fn handle_event(&mut self, event: EngineEvent) -> ReconcileScope {
+        let nothing = ReconcileScope::Networks(BTreeSet::new());
+        let one = |id: String| ReconcileScope::Networks(BTreeSet::from([id]));
         match (event.kind.as_str(), event.action.as_str()) {
             // At `create`, because the engine does not answer while the container starts.
             ("container", "create" | "start") => {
@@ -255,7 +255,7 @@ impl Follower {
             }
             ("container", "rename") => {
                 self.old_names.handle_rename(&event);
-                Extent::Container(event.actor.id)
+                ReconcileScope::Container(event.actor.id)
             }
             ("container", "destroy") => {
                 self.containers.remove(&event.actor.id);
@@ -269,7 +269,7 @@ impl Follower {
                 }
                 one(event.actor.id)
             }
-            ("network", "create" | "destroy") => Extent::All,
+            ("network", "create" | "destroy") => ReconcileScope::All,
             _ => nothing,
         }
     }

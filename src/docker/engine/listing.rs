@@ -16,7 +16,7 @@ pub(super) const NETWORK_OPTION: &str = "weft.network";
 /// A network. Its containers are listed only if one network is requested.
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Network {
+pub(super) struct EngineNetwork {
     pub(super) id: String,
     #[serde(default)]
     pub(super) name: String,
@@ -28,13 +28,13 @@ pub(super) struct Network {
     #[serde(default, deserialize_with = "null_as_default")]
     pub(super) options: BTreeMap<String, String>,
     #[serde(rename = "IPAM", default)]
-    pub(super) ipam: Ipam,
+    pub(super) ipam: EngineIpam,
     /// By the container's id. While the container is connected: by `ep-` and the id of the endpoint.
     #[serde(default, deserialize_with = "null_as_default")]
-    pub(super) containers: BTreeMap<String, Endpoint>,
+    pub(super) containers: BTreeMap<String, ListedEndpoint>,
 }
 
-impl Network {
+impl EngineNetwork {
     /// Returns whether it belongs to a Weft network. `driver` is the name of Weft's plugin.
     pub(super) fn is_of(&self, driver: &str) -> bool {
         self.driver == driver && self.options.contains_key(NETWORK_OPTION)
@@ -61,7 +61,7 @@ impl Network {
 
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Ipam {
+pub(super) struct EngineIpam {
     #[serde(default, deserialize_with = "null_as_default")]
     config: Vec<IpamConfig>,
 }
@@ -81,7 +81,7 @@ struct IpamConfig {
     auxiliary: BTreeMap<String, String>,
 }
 
-impl Ipam {
+impl EngineIpam {
     /// Returns the addresses that were reserved when the network was created.
     pub(super) fn auxiliary(&self) -> impl Iterator<Item = &str> {
         let all = self.config.iter().flat_map(|part| part.auxiliary.values());
@@ -92,7 +92,7 @@ impl Ipam {
 /// The endpoint of a container in a network. Its name is the container's.
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Endpoint {
+pub(super) struct ListedEndpoint {
     #[serde(default)]
     pub(super) name: String,
     #[serde(rename = "EndpointID", default)]
@@ -103,7 +103,7 @@ pub(super) struct Endpoint {
     second: String,
 }
 
-impl Endpoint {
+impl ListedEndpoint {
     /// Returns its addresses.
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let given = [&self.address, &self.second].into_iter();
@@ -119,14 +119,14 @@ pub(super) fn bare(address: &str) -> &str {
 /// A container.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Container {
+pub(super) struct EngineContainer {
     /// Its name at the time of the inspection, after a slash.
     #[serde(default)]
     name: String,
     #[serde(default, deserialize_with = "null_as_default")]
     config: ContainerConfig,
     #[serde(default, deserialize_with = "null_as_default")]
-    network_settings: Settings,
+    network_settings: ContainerNetworks,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -139,15 +139,15 @@ struct ContainerConfig {
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-struct Settings {
+struct ContainerNetworks {
     /// By name or id, as in the request that created the container.
     #[serde(default, deserialize_with = "null_as_default")]
-    networks: BTreeMap<String, Attachment>,
+    networks: BTreeMap<String, NetworkAttachment>,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-struct Attachment {
+struct NetworkAttachment {
     #[serde(rename = "NetworkID", default)]
     network: String,
     #[serde(default, deserialize_with = "null_as_default")]
@@ -157,10 +157,10 @@ struct Attachment {
     dns_names: Vec<String>,
 }
 
-impl Container {
+impl EngineContainer {
     /// Returns its aliases in a network, and its host name. The container's own name is not an alias: after a rename it would resolve
     /// until the next inspection.
-    pub(super) fn aliases(&self, network: &Network) -> impl Iterator<Item = &str> {
+    pub(super) fn aliases(&self, network: &EngineNetwork) -> impl Iterator<Item = &str> {
         let own = self.name.trim_start_matches('/');
         let attachments = self.network_settings.networks.iter();
         let here = attachments.filter(move |(given, attachment)| {
@@ -187,9 +187,9 @@ impl Container {
                 } else {
                     given
                 };
-                let network = Network {
+                let network = EngineNetwork {
                     id: id_or_name.clone(),
-                    ..Network::default()
+                    ..EngineNetwork::default()
                 };
                 let aliases = self
                     .aliases(&network)
@@ -203,7 +203,7 @@ impl Container {
 /// An event of the engine.
 #[derive(Deserialize, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Event {
+pub(super) struct EngineEvent {
     #[serde(rename = "Type", default)]
     pub(super) kind: String,
     #[serde(default)]
@@ -223,21 +223,21 @@ pub(super) struct Actor {
 /// The request that creates a network.
 #[derive(Serialize, Debug)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct CreateNetwork<'a> {
+pub(super) struct EngineNetworkRequest<'a> {
     pub(super) name: &'a str,
     pub(super) check_duplicate: bool,
     #[serde(rename = "EnableIPv6")]
     pub(super) enable_ipv6: bool,
     pub(super) driver: &'a str,
     #[serde(rename = "IPAM")]
-    pub(super) ipam: CreateIpam<'a>,
+    pub(super) ipam: EngineIpamRequest<'a>,
     pub(super) options: BTreeMap<&'static str, &'a str>,
     pub(super) labels: BTreeMap<&'static str, String>,
 }
 
 #[derive(Serialize, Debug)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct CreateIpam<'a> {
+pub(super) struct EngineIpamRequest<'a> {
     pub(super) driver: &'a str,
     /// The engine accepts `--ip` only if the subnet was given.
     pub(super) config: Vec<CreatePool>,
@@ -259,12 +259,12 @@ mod tests {
 
     #[test]
     fn container_has_its_host_name_whatever_the_version_of_the_engine() {
-        let network = Network {
+        let network = EngineNetwork {
             id: "n1".to_owned(),
-            ..Network::default()
+            ..EngineNetwork::default()
         };
         let names = |document: serde_json::Value| {
-            let container: Container = from_value(document).unwrap();
+            let container: EngineContainer = from_value(document).unwrap();
             let names = container.aliases(&network).map(str::to_owned);
             names.collect::<BTreeSet<String>>()
         };
@@ -288,7 +288,8 @@ mod tests {
     fn start_changes_the_aliases_only_for_an_abbreviated_network_id() {
         let container = |network: &str, id: &str, aliases: &[&str]| {
             let networks = json!({network: {"NetworkID": id, "Aliases": aliases}});
-            from_value::<Container>(json!({"NetworkSettings": {"Networks": networks}})).unwrap()
+            from_value::<EngineContainer>(json!({"NetworkSettings": {"Networks": networks}}))
+                .unwrap()
         };
         let changes = |network, alias| {
             let created = container(network, "", &["db"]);
@@ -303,15 +304,15 @@ mod tests {
 
     #[test]
     fn former_name_of_a_renamed_container_is_not_an_alias() {
-        let network = Network {
+        let network = EngineNetwork {
             id: "n1".to_owned(),
-            ..Network::default()
+            ..EngineNetwork::default()
         };
         let settings =
             json!({"NetworkID": "n1", "Aliases": [], "DNSNames": ["web", "0a1b2c3d4e5f", "blue"]});
         let document = json!({"Name": "/web", "NetworkSettings": {"Networks": {"app": settings}}});
 
-        let container: Container = from_value(document).unwrap();
+        let container: EngineContainer = from_value(document).unwrap();
 
         let names: Vec<&str> = container.aliases(&network).collect();
         assert_eq!(names, ["0a1b2c3d4e5f", "blue"]);
@@ -320,7 +321,7 @@ mod tests {
     #[test]
     fn bridge_without_a_listed_gateway_has_the_first_address() {
         // The default bridge of engine 20.10.
-        let network: Network = from_value(json!({
+        let network: EngineNetwork = from_value(json!({
             "Id": "b", "Name": "bridge", "Driver": "bridge", "Options": {},
             "IPAM": {"Driver": "default", "Options": null, "Config": [{"Subnet": "172.17.0.0/16"}]},
         }))

@@ -39,14 +39,15 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::starting::ASKED_MAX;
 use self::{
-    addresses::Addresses, dns_probe::DnsProbe, events::Place, follow::Follower, names::Containers,
+    addresses::ContainerAddresses, dns_probe::DnsProbe, events::Place, follow::EngineFollower,
+    names::ContainerCache,
 };
-pub use self::{starting::Starting, withdraw::withdraw};
+pub use self::{starting::StartingContainers, withdraw::withdraw};
 use crate::{
     controller::{Controller, ControllerError, EngineView},
     core::model::{EndpointId, IdError, NetworkId},
-    dns::Clients,
-    plugin::{Address, CallError, Client},
+    dns::DnsClients,
+    plugin::{CallError, Client, PluginAddress},
     runtime::Backoff,
 };
 
@@ -57,7 +58,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_
 
 /// The engine to follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
+pub struct EngineConfig {
     /// The engine's socket.
     pub socket: PathBuf,
     /// The name of Weft's plugin in the engine, which is the name of its socket.
@@ -66,7 +67,7 @@ pub struct Config {
 
 /// Error of a reconciliation, which is repeated.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EngineError {
+pub(crate) enum ReconcileError {
     /// A call of the engine's API failed.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -109,21 +110,21 @@ pub fn endpoint_id(engines: &str) -> Result<EndpointId, IdError> {
 ///
 /// `clients` is for the DNS server, which listens on `dns`.
 pub async fn run(
-    config: Config,
+    config: EngineConfig,
     controller: Controller,
     changes: ChangeNotifier,
-    (clients, dns): (Clients, Option<SocketAddr>),
+    (clients, dns): (DnsClients, Option<SocketAddr>),
     stop: CancellationToken,
 ) {
     let socket = config.socket.display().to_string();
-    let mut follower = Follower {
-        client: Client::new(Address::Unix(config.socket), CALL_MAX),
+    let mut follower = EngineFollower {
+        client: Client::new(PluginAddress::Unix(config.socket), CALL_MAX),
         driver: config.driver,
         controller,
         changes,
-        addresses: Addresses::new(clients),
+        addresses: ContainerAddresses::new(clients),
         dns_probe: DnsProbe::new(dns),
-        containers: Containers::default(),
+        containers: ContainerCache::default(),
         old_names: Default::default(),
         places: Default::default(),
         named: BTreeMap::new(),

@@ -12,7 +12,7 @@ use tokio::{
 
 use super::{
     endpoint_id,
-    listing::{Container, Endpoint, Event, Network},
+    listing::{EngineContainer, EngineEvent, EngineNetwork, ListedEndpoint},
 };
 use crate::{controller::EndpointNames, core::model::DnsName, plugin::Client};
 
@@ -32,10 +32,10 @@ const OLD_NAME_KEPT: Duration = Duration::from_secs(2);
 
 /// What is known of the engine's containers, by id. Containers that were removed are not in it.
 #[derive(Default)]
-pub(super) struct Containers {
+pub(super) struct ContainerCache {
     /// `None` if the engine did not show the container.
-    known: BTreeMap<String, Option<Container>>,
-    inspections: JoinSet<(String, Option<Container>)>,
+    known: BTreeMap<String, Option<EngineContainer>>,
+    inspections: JoinSet<(String, Option<EngineContainer>)>,
     waiting: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct OldNames {
 
 impl OldNames {
     /// Keeps the old name of a renamed container for a moment.
-    pub(super) fn handle_rename(&mut self, event: &Event) {
+    pub(super) fn handle_rename(&mut self, event: &EngineEvent) {
         if let Some(old) = event.actor.attributes.get("oldName") {
             let old = old.trim_start_matches('/').to_owned();
             let until = Instant::now() + OLD_NAME_KEPT;
@@ -74,14 +74,14 @@ impl OldNames {
     }
 
     /// Returns the old name of a container, unless another container of the network has it now.
-    fn get(&self, network: &Network, id: &str) -> Option<&str> {
+    fn get(&self, network: &EngineNetwork, id: &str) -> Option<&str> {
         let (old, _) = self.by_container.get(id)?;
         let mut others = network.containers.values();
         others.all(|other| other.name != *old).then_some(old)
     }
 }
 
-impl Containers {
+impl ContainerCache {
     /// Inspects a container. What is known of it stays until the result.
     pub(super) fn inspect(&mut self, client: &Client, id: &str) {
         if self.inspections.len() >= INSPECTED_MAX {
@@ -135,8 +135,8 @@ impl Containers {
     pub(super) fn names(
         &self,
         old_names: &OldNames,
-        network: &Network,
-        (id, endpoint): (&str, &Endpoint),
+        network: &EngineNetwork,
+        (id, endpoint): (&str, &ListedEndpoint),
     ) -> Option<EndpointNames> {
         let known = self.known.get(id).and_then(Option::as_ref);
         let aliases = known.into_iter();
@@ -207,13 +207,13 @@ mod tests {
     /// Returns the names of the first of two containers.
     fn names(old_names: &OldNames, [first, second]: [(&str, &str); 2]) -> Vec<String> {
         let endpoint = |name: &str| json!({"Name": name, "EndpointID": "0".repeat(32)});
-        let network: Network = from_value(json!({
+        let network: EngineNetwork = from_value(json!({
             "Id": "n1",
             "Containers": {first.0: endpoint(first.1), second.0: endpoint(second.1)},
         }))
         .unwrap();
         let endpoint = (first.0, &network.containers[first.0]);
-        let names = Containers::default().names(old_names, &network, endpoint);
+        let names = ContainerCache::default().names(old_names, &network, endpoint);
         let names = names.unwrap().names;
         names.iter().map(ToString::to_string).collect()
     }

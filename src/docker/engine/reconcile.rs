@@ -8,27 +8,29 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    EngineError, endpoint_id,
-    follow::{Extent, Follower},
-    listing::{CreateIpam, CreateNetwork, CreatePool, NETWORK_OPTION, Network, bare},
-    unused_addresses::InUse,
+    ReconcileError, endpoint_id,
+    follow::{EngineFollower, ReconcileScope},
+    listing::{
+        CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest, NETWORK_OPTION, bare,
+    },
+    unused_addresses::EngineUsage,
 };
 use crate::{
     controller::{EndpointNames, ListedNetwork, Setup},
     core::model::{Family, NetworkId, NetworkRecord},
 };
 
-impl Follower {
+impl EngineFollower {
     /// Reconciles the engine and this node. Returns whether this is complete.
-    pub(super) async fn pass(&mut self, extent: Extent) -> Result<bool, EngineError> {
+    pub(super) async fn pass(&mut self, extent: ReconcileScope) -> Result<bool, ReconcileError> {
         let known = self.controller.engine.networks().await?;
         let concerned: Vec<(String, NetworkId)> = match extent {
-            Extent::All => return self.pass_all().await,
-            Extent::Networks(ids) => {
+            ReconcileScope::All => return self.pass_all().await,
+            ReconcileScope::Networks(ids) => {
                 let known = known.into_iter();
                 known.filter(|(id, _)| ids.contains(id)).collect()
             }
-            Extent::Container(container) => {
+            ReconcileScope::Container(container) => {
                 let networks = self.places.networks(&container);
                 let known = known.into_iter();
                 known
@@ -44,14 +46,14 @@ impl Follower {
         Ok(all)
     }
 
-    async fn pass_all(&mut self) -> Result<bool, EngineError> {
-        let listed: Vec<Network> = self.client.get("/networks").await?;
+    async fn pass_all(&mut self) -> Result<bool, ReconcileError> {
+        let listed: Vec<EngineNetwork> = self.client.get("/networks").await?;
         let wanted = self.controller.networks.states().await?;
         self.seen
             .extend(wanted.iter().map(|state| state.network.id));
         let ours = self.ours(&listed, &wanted).await?;
         let mut all = self.create_missing(&listed, &ours, &wanted).await;
-        let mut in_use = InUse::default();
+        let mut in_use = EngineUsage::default();
         for (engines, network) in &ours {
             if wanted.iter().any(|state| state.network.id == *network) {
                 let detail = self.inspect(engines).await?;
@@ -70,9 +72,9 @@ impl Follower {
     /// Returns the network of Weft for each network of the engine that has one. Removes the ones that the engine no longer lists.
     async fn ours(
         &self,
-        listed: &[Network],
+        listed: &[EngineNetwork],
         wanted: &[ListedNetwork],
-    ) -> Result<BTreeMap<String, NetworkId>, EngineError> {
+    ) -> Result<BTreeMap<String, NetworkId>, ReconcileError> {
         let mut known = self.controller.engine.networks().await?;
         let gone = |id: &String| listed.iter().all(|network| network.id != *id);
         let forgotten: Vec<String> = known.keys().filter(|id| gone(id)).cloned().collect();
@@ -101,14 +103,14 @@ impl Follower {
         Ok(known)
     }
 
-    fn is_ours(&self, network: &Network) -> bool {
+    fn is_ours(&self, network: &EngineNetwork) -> bool {
         network.is_of(&self.driver)
     }
 
     /// Creates the missing networks in the engine; returns whether all that are possible exist.
     async fn create_missing(
         &mut self,
-        listed: &[Network],
+        listed: &[EngineNetwork],
         ours: &BTreeMap<String, NetworkId>,
         wanted: &[ListedNetwork],
     ) -> bool {
@@ -147,18 +149,18 @@ impl Follower {
         all
     }
 
-    async fn create(&self, record: &NetworkRecord) -> Result<(), EngineError> {
+    async fn create(&self, record: &NetworkRecord) -> Result<(), ReconcileError> {
         let name = record.name.as_str();
         let pools = record.subnets.iter().map(|subnet| CreatePool {
             subnet: subnet.prefix,
             gateway: subnet.gateway,
         });
-        let request = CreateNetwork {
+        let request = EngineNetworkRequest {
             name,
             check_duplicate: true,
             enable_ipv6: record.families().any(|family| family == Family::V6),
             driver: &self.driver,
-            ipam: CreateIpam {
+            ipam: EngineIpamRequest {
                 driver: &self.driver,
                 config: pools.collect(),
                 options: [(NETWORK_OPTION, name)].into(),
@@ -176,7 +178,7 @@ impl Follower {
         &mut self,
         engines: &str,
         network: NetworkId,
-        listed: &[Network],
+        listed: &[EngineNetwork],
     ) -> bool {
         let is_ours = listed
             .iter()
@@ -199,12 +201,12 @@ impl Follower {
         }
     }
 
-    async fn inspect(&self, engines: &str) -> Result<Network, EngineError> {
+    async fn inspect(&self, engines: &str) -> Result<EngineNetwork, ReconcileError> {
         Ok(self.client.get(&format!("/networks/{engines}")).await?)
     }
 
     /// Gives endpoints the names of their containers; returns whether no change failed.
-    async fn name_endpoints(&mut self, listed: &Network, network: NetworkId) -> bool {
+    async fn name_endpoints(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
         let mut changed = Vec::new();
         for (container, endpoint) in &listed.containers {
             self.containers.inspect_if_new(&self.client, container);
@@ -249,7 +251,7 @@ impl Follower {
     }
 
     /// Releases addresses and endpoints that the engine no longer has, and returns their number.
-    async fn release_unused(&mut self, in_use: &InUse) -> Result<usize, EngineError> {
+    async fn release_unused(&mut self, in_use: &EngineUsage) -> Result<usize, ReconcileError> {
         let reserved = self.controller.engine.reserved().await?;
         let released = self.unused.update(reserved, in_use, Instant::now());
         for unused in &released {
@@ -275,7 +277,7 @@ fn is_usable(record: &NetworkRecord) -> bool {
     record.families().any(|family| family == Family::V4)
 }
 
-fn note_use(in_use: &mut InUse, listed: &Network, network: NetworkId) {
+fn note_use(in_use: &mut EngineUsage, listed: &EngineNetwork, network: NetworkId) {
     let mut addresses: Vec<IpAddr> = Vec::new();
     for endpoint in listed.containers.values() {
         in_use.endpoints.extend(endpoint_id(&endpoint.id).ok());

@@ -8,10 +8,10 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use super::Config;
+use super::EngineConfig;
 use crate::{
     core::model::Name,
-    plugin::{Address, Client},
+    plugin::{Client, PluginAddress},
 };
 
 /// How much longer than `GET /version` a request for a container may take that is not locked.
@@ -25,15 +25,15 @@ pub(crate) const ASKED_MAX: usize = 8;
 
 /// A client for this check.
 #[derive(Clone, Debug)]
-pub struct Starting {
+pub struct StartingContainers {
     client: Client,
 }
 
-impl Starting {
+impl StartingContainers {
     /// Creates a client. It does not connect yet.
-    pub fn new(config: &Config) -> Self {
+    pub fn new(config: &EngineConfig) -> Self {
         // Timeouts are expected here. They must not open the circuit breaker of the client that follows the engine.
-        let address = Address::Unix(config.socket.clone());
+        let address = PluginAddress::Unix(config.socket.clone());
         Self {
             client: Client::new(address, 2 * ANSWER_MAX),
         }
@@ -93,7 +93,7 @@ mod tests {
     #[tokio::test]
     async fn locked_container_is_being_started() {
         let place = tempfile::tempdir().unwrap();
-        let config = Config {
+        let config = EngineConfig {
             socket: place.path().join("docker.sock"),
             driver: "weft".to_owned(),
         };
@@ -105,7 +105,7 @@ mod tests {
         let listener = UnixListener::bind(&config.socket).unwrap();
         let mut tasks = JoinSet::new();
         tasks.spawn(axum::serve(listener, engine).into_future());
-        let starting = Starting::new(&config);
+        let starting = StartingContainers::new(&config);
 
         let found = starting
             .last_of(&names(&["second", "stopped", "first", "removed"]))
@@ -119,13 +119,15 @@ mod tests {
     #[tokio::test]
     async fn engine_without_answers_is_not_mistaken_for_locked_containers() {
         let place = tempfile::tempdir().unwrap();
-        let config = Config {
+        let config = EngineConfig {
             socket: place.path().join("docker.sock"),
             driver: "weft".to_owned(),
         };
         let _listener = UnixListener::bind(&config.socket).unwrap();
 
-        let found = Starting::new(&config).last_of(&names(&["web"])).await;
+        let found = StartingContainers::new(&config)
+            .last_of(&names(&["web"]))
+            .await;
 
         assert_eq!(found, None);
     }

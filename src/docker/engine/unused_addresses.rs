@@ -18,12 +18,12 @@ const UNUSED_MIN: Duration = Duration::from_secs(5);
 
 /// The endpoints and addresses in the engine's lists.
 #[derive(Debug, Default)]
-pub(super) struct InUse {
+pub(super) struct EngineUsage {
     pub(super) endpoints: BTreeSet<EndpointId>,
     pub(super) addresses: BTreeSet<(NetworkId, IpAddr)>,
 }
 
-impl InUse {
+impl EngineUsage {
     fn has(&self, reserved: &ReservedAddress) -> bool {
         let endpoint = reserved
             .endpoint
@@ -46,7 +46,7 @@ impl UnusedAddresses {
     pub(super) fn update(
         &mut self,
         reserved: Vec<ReservedAddress>,
-        in_use: &InUse,
+        in_use: &EngineUsage,
         now: Instant,
     ) -> Vec<ReservedAddress> {
         let unused: BTreeSet<ReservedAddress> = reserved
@@ -86,7 +86,7 @@ mod tests {
             reserved(4, Some(4)),
             reserved(5, None),
         ];
-        let mut in_use = InUse::default();
+        let mut in_use = EngineUsage::default();
         in_use.endpoints.insert(EndpointId(2));
         in_use
             .addresses

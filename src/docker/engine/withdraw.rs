@@ -7,8 +7,10 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{CALL_MAX, Config, EngineError, listing::Network, names::UNCONNECTED_PREFIX};
-use crate::plugin::{Address, Client};
+use super::{
+    CALL_MAX, EngineConfig, ReconcileError, listing::EngineNetwork, names::UNCONNECTED_PREFIX,
+};
+use crate::plugin::{Client, PluginAddress};
 
 /// Maximum total time. The engine calls the plugin for each container.
 const WITHDRAW_MAX: Duration = Duration::from_secs(8);
@@ -22,12 +24,12 @@ struct Disconnect<'a> {
 }
 
 /// Disconnects all containers from Weft's networks and removes these networks from the engine. The plugin socket must be served.
-pub async fn withdraw(config: &Config) {
-    let client = Client::new(Address::Unix(config.socket.clone()), CALL_MAX);
+pub async fn withdraw(config: &EngineConfig) {
+    let client = Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX);
     match timeout(WITHDRAW_MAX, withdraw_with(&client, &config.driver)).await {
         Ok(Ok(())) => {}
         // The engine is not running.
-        Ok(Err(EngineError::Call(error))) if error.is_gone() => {}
+        Ok(Err(ReconcileError::Call(error))) if error.is_gone() => {}
         Ok(Err(error)) => {
             tracing::warn!(%error, "cannot remove Weft's networks from the Docker engine: remove them with docker network rm");
         }
@@ -39,12 +41,12 @@ pub async fn withdraw(config: &Config) {
     }
 }
 
-async fn withdraw_with(client: &Client, driver: &str) -> Result<(), EngineError> {
-    let listed: Vec<Network> = client.get("/networks").await?;
+async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileError> {
+    let listed: Vec<EngineNetwork> = client.get("/networks").await?;
     let ours = listed.iter().filter(|network| network.is_of(driver));
     for network in ours {
         let path = format!("/networks/{}", network.id);
-        let detail: Network = client.get(&path).await?;
+        let detail: EngineNetwork = client.get(&path).await?;
         let disconnected = detail.containers.iter().map(|(container, endpoint)| {
             let (client, path) = (client, format!("{path}/disconnect"));
             // A container that is starting is listed without its id, but with its name.

@@ -168,9 +168,9 @@ impl PluginCallError {
 }
 
 /// Successful response.
-pub(super) struct Answer<T>(pub(super) T);
+pub(super) struct PluginResponse<T>(pub(super) T);
 
-impl<T: Serialize> IntoResponse for Answer<T> {
+impl<T: Serialize> IntoResponse for PluginResponse<T> {
     fn into_response(self) -> Response {
         ([(header::CONTENT_TYPE, MEDIA_TYPE)], axum::Json(self.0)).into_response()
     }
@@ -183,7 +183,7 @@ pub(super) struct Empty {}
 /// Error response for network drivers and for IPAM drivers.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Failed {
+struct PluginErrorResponse {
     err: String,
     error: String,
 }
@@ -192,11 +192,11 @@ impl IntoResponse for PluginCallError {
     fn into_response(self) -> Response {
         let status = self.status();
         let text = self.text();
-        let failed = Failed {
+        let failed = PluginErrorResponse {
             err: text.clone(),
             error: text,
         };
-        (status, Answer(failed)).into_response()
+        (status, PluginResponse(failed)).into_response()
     }
 }
 

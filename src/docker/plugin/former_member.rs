@@ -4,7 +4,7 @@ use axum::{Router, routing::post};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    call::{Answer, Empty, PluginCallError},
+    call::{Empty, PluginCallError, PluginResponse},
     capabilities,
 };
 use crate::api::http::{self, UnixServer};
@@ -22,7 +22,7 @@ const RELEASE_CALLS: [&str; 6] = [
 /// Serves the plugin socket until `stop`, while the engine removes Weft's networks. The calls change no state, because the node has
 /// deleted it already.
 pub async fn serve_releases(server: UnixServer, stop: CancellationToken) {
-    let released = || post(async || Answer(Empty {}));
+    let released = || post(async || PluginResponse(Empty {}));
     let calls = RELEASE_CALLS
         .into_iter()
         .fold(capabilities(), |calls, call| calls.route(call, released()));

@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    PluginState,
-    call::{Answer, Empty, PluginCallError, address, read},
+    HandlerState,
+    call::{Empty, PluginCallError, PluginResponse, address, read},
     pool::{ADDRESS_SPACE, PoolId, network_and_gateway, network_by_options, subnet_of},
 };
 use crate::{
@@ -21,14 +21,14 @@ use crate::{
 const PURPOSE: (&str, &str) = ("RequestAddressType", "com.docker.network.gateway");
 
 #[derive(Serialize)]
-struct Capabilities {
+struct IpamCapabilities {
     #[serde(rename = "RequiresMACAddress")]
     requires_mac_address: bool,
     #[serde(rename = "RequiresRequestReplay")]
     requires_request_replay: bool,
 }
 
-impl Capabilities {
+impl IpamCapabilities {
     /// Addresses do not depend on MAC addresses. They are stored on disk, so the engine need not repeat its requests after a restart.
     const WEFT: Self = Self {
         requires_mac_address: false,
@@ -73,7 +73,7 @@ struct ReleasePool {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Pool {
+struct PoolResponse {
     #[serde(rename = "PoolID")]
     pool_id: String,
     pool: Prefix,
@@ -93,7 +93,7 @@ struct RequestAddress {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Address {
+struct AddressResponse {
     address: Prefix,
     data: BTreeMap<String, String>,
 }
@@ -111,15 +111,15 @@ pub(super) fn capabilities<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new()
         .route(
             "/IpamDriver.GetCapabilities",
-            post(async || Answer(Capabilities::WEFT)),
+            post(async || PluginResponse(IpamCapabilities::WEFT)),
         )
         .route(
             "/IpamDriver.GetDefaultAddressSpaces",
-            post(async || Answer(AddressSpaces::WEFT)),
+            post(async || PluginResponse(AddressSpaces::WEFT)),
         )
 }
 
-pub(super) fn router() -> Router<PluginState> {
+pub(super) fn router() -> Router<HandlerState> {
     Router::new()
         .route("/IpamDriver.RequestPool", post(request_pool))
         .route("/IpamDriver.ReleasePool", post(release_pool))
@@ -128,9 +128,9 @@ pub(super) fn router() -> Router<PluginState> {
 }
 
 async fn request_pool(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Pool>, PluginCallError> {
+) -> Result<PluginResponse<PoolResponse>, PluginCallError> {
     let request: RequestPool = read(&body)?;
     let network = network_by_options(&state.controller, &request.options).await?;
     let family = if request.v6 { Family::V6 } else { Family::V4 };
@@ -146,7 +146,7 @@ async fn request_pool(
     if request.pool.is_empty() {
         state.unused_pools.handle_request(pool)?;
     }
-    Ok(Answer(Pool {
+    Ok(PluginResponse(PoolResponse {
         pool_id: pool.to_string(),
         pool: prefix,
         data: BTreeMap::new(),
@@ -154,27 +154,27 @@ async fn request_pool(
 }
 
 /// Always succeeds: Weft stores no state for a pool, and the engine deletes the pool after any response.
-async fn release_pool(State(state): State<PluginState>, body: Bytes) -> Answer<Empty> {
+async fn release_pool(State(state): State<HandlerState>, body: Bytes) -> PluginResponse<Empty> {
     if let Ok(request) = read::<ReleasePool>(&body)
         && let Ok(pool) = request.pool_id.parse()
     {
         state.unused_pools.handle_use(pool);
     }
-    Answer(Empty {})
+    PluginResponse(Empty {})
 }
 
 async fn request_address(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Address>, PluginCallError> {
-    let AddressRequest {
+) -> Result<PluginResponse<AddressResponse>, PluginCallError> {
+    let DecodedAddressRequest {
         pool,
         address: wanted,
         is_gateway,
     } = read_address_request(&body)?;
     state.unused_pools.handle_use(pool);
     let answer = |address| {
-        Answer(Address {
+        PluginResponse(AddressResponse {
             address,
             data: BTreeMap::new(),
         })
@@ -217,7 +217,7 @@ async fn request_address(
 /// Proxies resolve the names of their backends once. If several containers restart at the same time, the first request most likely belongs
 /// to the container that stopped first.
 async fn reserve_last_address(
-    state: &PluginState,
+    state: &HandlerState,
     network: NetworkId,
     family: Family,
 ) -> Result<Option<Prefix>, PluginCallError> {
@@ -251,17 +251,17 @@ async fn reserve_last_address(
 }
 
 /// Decoded request for an address.
-struct AddressRequest {
+struct DecodedAddressRequest {
     pool: PoolId,
     /// `None`: any address.
     address: Option<IpAddr>,
     is_gateway: bool,
 }
 
-fn read_address_request(body: &Bytes) -> Result<AddressRequest, PluginCallError> {
+fn read_address_request(body: &Bytes) -> Result<DecodedAddressRequest, PluginCallError> {
     let request: RequestAddress = read(body)?;
     let purpose = request.options.get(PURPOSE.0);
-    Ok(AddressRequest {
+    Ok(DecodedAddressRequest {
         pool: request.pool_id.parse()?,
         address: address(&request.address)?,
         is_gateway: purpose.is_some_and(|purpose| purpose == PURPOSE.1),
@@ -270,9 +270,9 @@ fn read_address_request(body: &Bytes) -> Result<AddressRequest, PluginCallError>
 
 /// Releases an address. Has no effect for a gateway, which is never reserved.
 async fn release_address(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Empty>, PluginCallError> {
+) -> Result<PluginResponse<Empty>, PluginCallError> {
     let (pool, address) = read_released(&body)?;
     if let Some(address) = address {
         state
@@ -281,7 +281,7 @@ async fn release_address(
             .free_address(pool.network, address)
             .await?;
     }
-    Ok(Answer(Empty {}))
+    Ok(PluginResponse(Empty {}))
 }
 
 fn read_released(body: &Bytes) -> Result<(PoolId, Option<IpAddr>), PluginCallError> {

@@ -20,19 +20,19 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 pub use self::former_member::serve_releases;
-use self::{call::Answer, pool::UnusedPools};
+use self::{call::PluginResponse, pool::UnusedPools};
 use crate::{
     api::http::{self, UnixServer},
     controller::Controller,
-    docker::engine::{ChangeNotifier, Starting},
+    docker::engine::{ChangeNotifier, StartingContainers},
 };
 
 /// Shared state of the handlers.
 #[derive(Clone)]
-struct PluginState {
+struct HandlerState {
     controller: Controller,
     changes: ChangeNotifier,
-    starting: Starting,
+    starting: StartingContainers,
     unused_pools: UnusedPools,
 }
 
@@ -43,7 +43,7 @@ struct PluginState {
 pub async fn serve(
     server: UnixServer,
     controller: Controller,
-    (changes, starting): (ChangeNotifier, Starting),
+    (changes, starting): (ChangeNotifier, StartingContainers),
     stop: CancellationToken,
 ) {
     http::serve_without_fallbacks(server, router(controller, changes, starting), stop).await;
@@ -51,11 +51,15 @@ pub async fn serve(
 
 /// Returns the routes of the plugin socket. Handlers parse the body themselves, because the engine sends no content type, and omits
 /// an empty body.
-pub fn router(controller: Controller, changes: ChangeNotifier, starting: Starting) -> Router {
+pub fn router(
+    controller: Controller,
+    changes: ChangeNotifier,
+    starting: StartingContainers,
+) -> Router {
     capabilities()
         .merge(network::router())
         .merge(ipam::router())
-        .with_state(PluginState {
+        .with_state(HandlerState {
             controller,
             changes,
             starting,
@@ -71,18 +75,21 @@ pub fn decode_any(body: &Bytes) -> usize {
 /// Returns the routes with which an engine queries the capabilities of the plugin.
 fn capabilities<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new()
-        .route("/Plugin.Activate", post(async || Answer(Activation::WEFT)))
+        .route(
+            "/Plugin.Activate",
+            post(async || PluginResponse(ActivateResponse::WEFT)),
+        )
         .merge(network::capabilities())
         .merge(ipam::capabilities())
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Activation {
+struct ActivateResponse {
     implements: &'static [&'static str],
 }
 
-impl Activation {
+impl ActivateResponse {
     const WEFT: Self = Self {
         implements: &["NetworkDriver", "IpamDriver"],
     };

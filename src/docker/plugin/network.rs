@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    PluginState,
-    call::{Answer, Empty, PluginCallError, address, read},
+    HandlerState,
+    call::{Empty, PluginCallError, PluginResponse, address, read},
     pool::{ADDRESS_SPACE, network_by_options, subnet_of},
 };
 use crate::core::overlay::is_encrypted;
@@ -24,13 +24,13 @@ const GENERIC: &str = "com.docker.network.generic";
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Capabilities {
+struct NetworkCapabilities {
     scope: &'static str,
     connectivity_scope: &'static str,
     gw_alloc_checker: bool,
 }
 
-impl Capabilities {
+impl NetworkCapabilities {
     /// The scope is local, because an engine outside a swarm rejects others; the connectivity covers the cluster.
     const WEFT: Self = Self {
         scope: "local",
@@ -47,9 +47,9 @@ struct CreateNetwork {
     #[serde(default, deserialize_with = "null_as_default")]
     options: BTreeMap<String, Value>,
     #[serde(rename = "IPv4Data", default, deserialize_with = "null_as_default")]
-    ipv4: Vec<Ipam>,
+    ipv4: Vec<PoolData>,
     #[serde(rename = "IPv6Data", default, deserialize_with = "null_as_default")]
-    ipv6: Vec<Ipam>,
+    ipv6: Vec<PoolData>,
 }
 
 #[derive(Deserialize)]
@@ -70,7 +70,7 @@ struct GwAllocChecked {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Ipam {
+struct PoolData {
     #[serde(default)]
     address_space: String,
     #[serde(default)]
@@ -78,13 +78,13 @@ struct Ipam {
 }
 
 #[derive(Deserialize)]
-struct OfNetwork {
+struct NetworkIdRequest {
     #[serde(rename = "NetworkID")]
     network_id: String,
 }
 
 #[derive(Deserialize)]
-struct OfEndpoint {
+struct EndpointIds {
     #[serde(rename = "NetworkID")]
     network_id: String,
     #[serde(rename = "EndpointID")]
@@ -124,7 +124,7 @@ struct Interface {
 /// Contains only values that the engine did not send: it rejects all others as changes.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Created {
+struct CreateEndpointResponse {
     interface: CreatedInterface,
 }
 
@@ -138,7 +138,7 @@ struct CreatedInterface {
 /// Without a gateway, so that the engine also connects the container to its bridge, for the default route and published ports.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Joined {
+struct JoinResponse {
     interface_name: InterfaceName,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     static_routes: Vec<StaticRoute>,
@@ -167,11 +167,11 @@ struct OperInfo {
     value: BTreeMap<String, String>,
 }
 
-pub(super) fn router() -> Router<PluginState> {
-    let empty = async || Answer(Empty {});
+pub(super) fn router() -> Router<HandlerState> {
+    let empty = async || PluginResponse(Empty {});
     let swarm = async || PluginCallError::Swarm;
     let show = async || {
-        Answer(OperInfo {
+        PluginResponse(OperInfo {
             value: BTreeMap::new(),
         })
     };
@@ -195,7 +195,7 @@ pub(super) fn router() -> Router<PluginState> {
 pub(super) fn capabilities<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new().route(
         "/NetworkDriver.GetCapabilities",
-        post(async || Answer(Capabilities::WEFT)),
+        post(async || PluginResponse(NetworkCapabilities::WEFT)),
     )
 }
 
@@ -206,7 +206,7 @@ pub(super) fn decode_any(body: &Bytes) -> usize {
     let all = [
         create.is_ok(),
         check.is_ok(),
-        read::<OfNetwork>(body).is_ok(),
+        read::<NetworkIdRequest>(body).is_ok(),
         read_create_endpoint(body).is_ok(),
         read_endpoint(body).is_ok(),
         read_sandbox(body).is_ok(),
@@ -215,9 +215,9 @@ pub(super) fn decode_any(body: &Bytes) -> usize {
 }
 
 async fn create_network(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Empty>, PluginCallError> {
+) -> Result<PluginResponse<Empty>, PluginCallError> {
     let request: CreateNetwork = read(&body)?;
     let mut pools = request.ipv4.iter().chain(&request.ipv6);
     if request.ipv4.is_empty() || pools.any(|pool| pool.address_space != ADDRESS_SPACE) {
@@ -244,23 +244,23 @@ async fn create_network(
         .put_network(&request.network_id, network.id)
         .await?;
     tracing::info!(network = %network.name, engine = request.network_id, "network created in Docker");
-    Ok(Answer(Empty {}))
+    Ok(PluginResponse(Empty {}))
 }
 
 /// Returns the families for which the engine needs no gateway address, because the network has no subnet of them.
 ///
 /// This is the first call for a new network. Invalid options are reported by the next one, which requests a pool.
 async fn check_gateways(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<GwAllocChecked>, PluginCallError> {
+) -> Result<PluginResponse<GwAllocChecked>, PluginCallError> {
     let request: GwAllocCheck = read(&body)?;
     let Ok(network) = network_by_options(&state.controller, &user_options(&request.options)).await
     else {
-        return Ok(Answer(GwAllocChecked::default()));
+        return Ok(PluginResponse(GwAllocChecked::default()));
     };
     let has = |family| network.families().any(|of| of == family);
-    Ok(Answer(GwAllocChecked {
+    Ok(PluginResponse(GwAllocChecked {
         skip_ipv4: !has(Family::V4),
         skip_ipv6: !has(Family::V6),
     }))
@@ -277,22 +277,22 @@ fn user_options(options: &BTreeMap<String, Value>) -> BTreeMap<String, String> {
 }
 
 async fn delete_network(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Empty>, PluginCallError> {
-    let request: OfNetwork = read(&body)?;
+) -> Result<PluginResponse<Empty>, PluginCallError> {
+    let request: NetworkIdRequest = read(&body)?;
     state
         .controller
         .engine
         .remove_network(&request.network_id)
         .await?;
-    Ok(Answer(Empty {}))
+    Ok(PluginResponse(Empty {}))
 }
 
 async fn create_endpoint(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Created>, PluginCallError> {
+) -> Result<PluginResponse<CreateEndpointResponse>, PluginCallError> {
     let (docker_network, request) = read_create_endpoint(&body)?;
     let network = known_network(&state, &docker_network).await?;
     let has_mac = request.mac.is_some();
@@ -303,7 +303,7 @@ async fn create_endpoint(
     let answer = CreatedInterface {
         mac_address: (!has_mac).then(|| created.record.mac.to_string()),
     };
-    Ok(Answer(Created { interface: answer }))
+    Ok(PluginResponse(CreateEndpointResponse { interface: answer }))
 }
 
 /// Decodes a request for a new endpoint. Returns the id of its Docker network, and its properties.
@@ -329,9 +329,9 @@ fn read_create_endpoint(body: &Bytes) -> Result<(String, EngineEndpoint), Plugin
 }
 
 async fn join(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Joined>, PluginCallError> {
+) -> Result<PluginResponse<JoinResponse>, PluginCallError> {
     let (docker_network, endpoint) = read_endpoint(&body)?;
     let sandbox = read_sandbox(&body)?;
     let network = known_network(&state, &docker_network).await?;
@@ -345,7 +345,7 @@ async fn join(
         return Err(PluginCallError::NoInterface);
     };
     state.changes.notify(docker_network, (network, endpoint));
-    Ok(Answer(answer))
+    Ok(PluginResponse(answer))
 }
 
 fn read_sandbox(body: &Bytes) -> Result<Option<PathBuf>, PluginCallError> {
@@ -355,19 +355,19 @@ fn read_sandbox(body: &Bytes) -> Result<Option<PathBuf>, PluginCallError> {
 
 /// Decodes the ids of a Docker network and an endpoint.
 fn read_endpoint(body: &Bytes) -> Result<(String, EndpointId), PluginCallError> {
-    let request: OfEndpoint = read(body)?;
+    let request: EndpointIds = read(body)?;
     let endpoint = endpoint_id(&request.endpoint_id)?;
     Ok((request.network_id, endpoint))
 }
 
-fn joined_answer(sandbox: Sandbox) -> Option<Joined> {
+fn joined_answer(sandbox: Sandbox) -> Option<JoinResponse> {
     let interface = sandbox.interface?;
     let routes = sandbox.routes.into_iter().map(|route| StaticRoute {
         destination: route.destination,
         route_type: u8::from(route.via.is_none()),
         next_hop: route.via.map(|via| via.to_string()).unwrap_or_default(),
     });
-    Some(Joined {
+    Some(JoinResponse {
         interface_name: InterfaceName {
             src_name: interface.source,
             dst_prefix: interface.prefix,
@@ -378,29 +378,29 @@ fn joined_answer(sandbox: Sandbox) -> Option<Joined> {
 
 /// Succeeds for unknown endpoints: the engine removes its endpoint after any response.
 async fn leave(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Empty>, PluginCallError> {
+) -> Result<PluginResponse<Empty>, PluginCallError> {
     let (docker_network, endpoint) = read_endpoint(&body)?;
     if let Some(network) = network(&state, &docker_network).await? {
         state.controller.engine.leave(network, endpoint).await?;
     }
-    Ok(Answer(Empty {}))
+    Ok(PluginResponse(Empty {}))
 }
 
 async fn delete_endpoint(
-    State(state): State<PluginState>,
+    State(state): State<HandlerState>,
     body: Bytes,
-) -> Result<Answer<Empty>, PluginCallError> {
+) -> Result<PluginResponse<Empty>, PluginCallError> {
     let (docker_network, endpoint) = read_endpoint(&body)?;
     if let Some(network) = network(&state, &docker_network).await? {
         state.controller.engine.remove(network, endpoint).await?;
     }
-    Ok(Answer(Empty {}))
+    Ok(PluginResponse(Empty {}))
 }
 
 async fn network(
-    state: &PluginState,
+    state: &HandlerState,
     docker_network: &str,
 ) -> Result<Option<NetworkId>, PluginCallError> {
     let networks = state.controller.engine.networks().await?;
@@ -408,7 +408,7 @@ async fn network(
 }
 
 async fn known_network(
-    state: &PluginState,
+    state: &HandlerState,
     docker_network: &str,
 ) -> Result<NetworkId, PluginCallError> {
     let found = network(state, docker_network).await?;

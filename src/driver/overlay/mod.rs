@@ -23,14 +23,15 @@ use tokio::sync::{Notify, watch};
 
 pub use self::encryption::Encryption;
 use self::{
-    network::Network,
+    network::OverlayNetwork,
     options::{check_names, settings},
     records::{TABLE, addresses_of, check_subnets, endpoint_of, handle_event, interest, joined},
-    tunnels::{Probing, Underlays},
+    tunnels::{TunnelProber, Underlays},
 };
 use super::{
     Capability, DataplaneHealth, DataplaneView, DataplaneWarning, Driver, DriverError,
-    EncryptionView, Joined, SandboxPlace, Scope, TableEvent, TableInterest, Why, sandbox,
+    EncryptionView, Joined, ReconcileCause, SandboxPlace, Scope, TableEvent, TableInterest,
+    sandbox,
 };
 use crate::{
     core::{
@@ -53,12 +54,12 @@ pub struct Overlay {
     underlays: Arc<Underlays>,
     /// Notified when the underlay of another node may require another MTU.
     mtu_limits_changed: Notify,
-    probing: Probing,
+    probing: TunnelProber,
     dataplane: Arc<dyn Dataplane>,
     /// Kernel features that the data plane needs and this host lacks. Empty if the data plane works or is disabled by
     /// configuration.
     missing: Vec<String>,
-    networks: Mutex<BTreeMap<NetworkId, Arc<Network>>>,
+    networks: Mutex<BTreeMap<NetworkId, Arc<OverlayNetwork>>>,
     /// This node, which determines its address in encrypted networks.
     node: NodeId,
     /// The encryption, or why this node cannot encrypt.
@@ -72,7 +73,7 @@ impl Overlay {
             underlay: watch::Sender::new(underlay),
             underlays: Arc::default(),
             mtu_limits_changed: Notify::new(),
-            probing: Probing::default(),
+            probing: TunnelProber::default(),
             dataplane,
             missing: Vec::new(),
             networks: Mutex::default(),
@@ -146,12 +147,12 @@ impl Overlay {
         }
     }
 
-    fn networks(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<Network>>> {
+    fn networks(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<OverlayNetwork>>> {
         // A change is one insert or remove, so a panic cannot leave it half done.
         self.networks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn network(&self, id: NetworkId) -> Result<Arc<Network>, DriverError> {
+    fn network(&self, id: NetworkId) -> Result<Arc<OverlayNetwork>, DriverError> {
         let found = self.networks().get(&id).cloned();
         found.ok_or(DriverError::NoNetwork(id))
     }
@@ -170,7 +171,7 @@ impl Overlay {
             let overlay =
                 overlay::OverlayState::new(underlay.vtep, settings, record.subnets.clone());
             let shared = (self.dataplane.clone(), self.underlays.clone());
-            Arc::new(Network::new(record, overlay, shared))
+            Arc::new(OverlayNetwork::new(record, overlay, shared))
         };
         let network = self
             .networks()
@@ -186,7 +187,7 @@ impl Overlay {
             let mut state = network.state.lock().await;
             state.overlay.set_vtep(underlay.vtep);
             state.overlay.set_settings(settings);
-            state.apply(Why::Underlay).await?;
+            state.apply(ReconcileCause::Underlay).await?;
         }
         Ok(vec![interest()])
     }
@@ -228,7 +229,7 @@ impl Overlay {
             mac: endpoint.mac,
         };
         state.overlay.handle_join(endpoint.id, local);
-        if let Err(refused) = state.apply(Why::Join).await {
+        if let Err(refused) = state.apply(ReconcileCause::Join).await {
             if !had_joined {
                 state.overlay.handle_leave(endpoint.id);
                 state.undo_join().await;
@@ -250,7 +251,7 @@ impl Overlay {
         };
         let mut state = network.state.lock().await;
         state.overlay.drop_adopted();
-        state.apply(Why::Settled).await
+        state.apply(ReconcileCause::Settled).await
     }
 
     async fn enter_now(
@@ -300,7 +301,7 @@ impl Overlay {
         for event in events.iter().filter(|event| event.table.as_str() == TABLE) {
             handle_event(&mut state, event);
         }
-        state.apply(Why::Event).await
+        state.apply(ReconcileCause::Event).await
     }
 
     async fn next_lost(&self, id: NetworkId) -> EndpointId {
@@ -368,7 +369,7 @@ impl Driver for Overlay {
             let mut state = existing.state.lock().await;
             state.gone = true;
             // Keep the network until the kernel state is removed, so that a failed call can be repeated.
-            state.apply(Why::Removal).await?;
+            state.apply(ReconcileCause::Removal).await?;
             state.forget_sandboxes();
             self.networks().remove(&network);
             if let Some(encryption) = self.encryption() {

@@ -17,7 +17,7 @@ use super::{
     tunnels::{NetworkTunnels, TunnelsOfNetwork, Underlays},
 };
 use crate::{
-    DataplaneView, DriverError, Reconciled, Why,
+    DataplaneView, DriverError, ReconcileCause, Reconciled,
     core::{
         model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, Subnet},
         overlay::{self, DataplaneState, StateChange},
@@ -25,10 +25,10 @@ use crate::{
     dataplane::{Dataplane, DataplaneError, SandboxAttachment, is_there, reconcile_seen, steps},
 };
 
-pub(super) struct Network {
+pub(super) struct OverlayNetwork {
     pub(super) record: NetworkRecord,
     /// Held across a reconciliation, so that an older desired state is never applied over a newer one.
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<OverlayNetworkState>,
     /// Notified when the sandbox of an endpoint no longer exists.
     sandbox_lost: Arc<Notify>,
     failure: Failure,
@@ -38,7 +38,7 @@ pub(super) struct Network {
 /// Reason why the last reconciliation failed. Can be read during a reconciliation.
 type Failure = Arc<RwLock<Option<String>>>;
 
-pub(super) struct State {
+pub(super) struct OverlayNetworkState {
     id: NetworkId,
     /// The name of the network, for the log.
     pub(super) name: Name,
@@ -54,30 +54,30 @@ pub(super) struct State {
     has_adopted: bool,
     /// Set by `delete_network`: a concurrent call that still has a reference must not program the network again.
     pub(super) gone: bool,
-    last: Option<LastReconciliation>,
+    last: Option<ReconcileRecord>,
     failure: Failure,
     tunnels: NetworkTunnels,
     /// The underlays of other nodes, which limit the MTU; `None` if an option of the network sets it.
     underlays: Option<Arc<Underlays>>,
-    counts: Counts,
+    counts: ReconcileCounts,
 }
 
 /// The last reconciliation.
-struct LastReconciliation {
+struct ReconcileRecord {
     at: Instant,
     took: Duration,
-    why: Why,
+    why: ReconcileCause,
     outcome: Result<usize, DataplaneError>,
 }
 
 #[derive(Default)]
-struct Counts {
+struct ReconcileCounts {
     reconciliations: u64,
     steps: u64,
     failures: u64,
 }
 
-impl Network {
+impl OverlayNetwork {
     pub(super) fn new(
         record: &NetworkRecord,
         overlay: overlay::OverlayState,
@@ -91,7 +91,7 @@ impl Network {
         let failure = Failure::default();
         let tunnels = NetworkTunnels::default();
         let underlays = (!has_mtu(&record.options)).then_some(underlays);
-        let state = State {
+        let state = OverlayNetworkState {
             id: record.id,
             name: record.name.clone(),
             dataplane,
@@ -106,7 +106,7 @@ impl Network {
             failure: failure.clone(),
             tunnels: tunnels.clone(),
             underlays,
-            counts: Counts::default(),
+            counts: ReconcileCounts::default(),
         };
         Self {
             record: record.clone(),
@@ -136,7 +136,7 @@ impl Network {
     }
 
     /// Reconciles the kernel state, and moves recreated interfaces back into their sandboxes.
-    pub(super) async fn repair_state(&self, why: Why) {
+    pub(super) async fn repair_state(&self, why: ReconcileCause) {
         self.state.lock().await.repair_state(why).await;
     }
 
@@ -151,9 +151,9 @@ impl Network {
     }
 }
 
-impl State {
+impl OverlayNetworkState {
     /// Reconciles the kernel state with the desired state.
-    pub(super) async fn apply(&mut self, why: Why) -> Result<(), DriverError> {
+    pub(super) async fn apply(&mut self, why: ReconcileCause) -> Result<(), DriverError> {
         let at = Instant::now();
         let outcome = self.reconcile(why).await;
         self.counts.reconciliations += 1;
@@ -162,7 +162,7 @@ impl State {
             Err(_) => self.counts.failures += 1,
         }
         let failed = outcome.clone().map(drop);
-        self.last = Some(LastReconciliation {
+        self.last = Some(ReconcileRecord {
             at,
             took: at.elapsed(),
             why,
@@ -181,12 +181,15 @@ impl State {
     }
 
     /// Executes only the steps for changed endpoints if the kernel state is known, and otherwise compares the complete state.
-    async fn reconcile(&mut self, why: Why) -> Result<usize, DataplaneError> {
+    async fn reconcile(&mut self, why: ReconcileCause) -> Result<usize, DataplaneError> {
         if let Some(underlays) = &self.underlays {
             let limit = underlays.mtu_limit(self.overlay.vteps());
             self.overlay.set_mtu_limit(limit);
         }
-        let is_known = matches!(why, Why::Join | Why::Leave | Why::Event) && !self.gone;
+        let is_known = matches!(
+            why,
+            ReconcileCause::Join | ReconcileCause::Leave | ReconcileCause::Event
+        ) && !self.gone;
         let change = self.overlay.take_change().filter(|_| is_known);
         let done = match change {
             Some(change) => self.apply_change(change).await,
@@ -250,7 +253,7 @@ impl State {
         }
     }
 
-    async fn repair_state(&mut self, why: Why) {
+    async fn repair_state(&mut self, why: ReconcileCause) {
         let before = self.problem();
         if self.apply(why).await.is_ok() {
             self.place_again().await;
@@ -286,7 +289,7 @@ impl State {
     /// Removes the kernel state that a failed join has left: some of its steps may have succeeded. The next periodic reconciliation
     /// removes the rest. The join is still shown as the last reconciliation.
     pub(super) async fn undo_join(&mut self) {
-        let undone = self.reconcile(Why::Changed).await;
+        let undone = self.reconcile(ReconcileCause::Changed).await;
         self.share_failure(undone.err().map(|error| error.to_string()));
     }
 
@@ -312,7 +315,7 @@ impl State {
     pub(super) async fn leave(&mut self, endpoint: EndpointId) -> Result<(), DriverError> {
         self.overlay.handle_leave(endpoint);
         self.sandboxes.forget(endpoint);
-        self.apply(Why::Leave).await?;
+        self.apply(ReconcileCause::Leave).await?;
         self.dataplane.forget(self.id, endpoint);
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::network::State;
+use super::network::OverlayNetworkState;
 use crate::{
     DriverError, InterfaceName, Joined, ObjectType, Route, TableEvent, TableInterest,
     contract::check_subnet,
@@ -120,7 +120,7 @@ pub(super) fn endpoint_of(key: &Key) -> Option<EndpointId> {
 }
 
 /// Applies a peer record. An invalid record removes the peer and does not affect other records.
-pub(super) fn handle_event(state: &mut State, event: &TableEvent) {
+pub(super) fn handle_event(state: &mut OverlayNetworkState, event: &TableEvent) {
     let Some(endpoint) = endpoint_of(&event.key) else {
         state.refused += 1;
         tracing::warn!(network = %state.name, owner = %event.owner, "peer record without a valid endpoint id, ignored");

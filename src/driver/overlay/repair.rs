@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Overlay, network::Network, options::settings};
-use crate::{Why, core::model::NetworkId};
+use super::{Overlay, network::OverlayNetwork, options::settings};
+use crate::{ReconcileCause, core::model::NetworkId};
 
 /// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
 pub(super) const DEBOUNCE: Duration = Duration::from_millis(50);
@@ -18,14 +18,14 @@ impl Overlay {
         let mut interval = 0;
         loop {
             tokio::select! {
-                network = self.dataplane.changed() => self.repair_state(network, Why::Changed).await,
+                network = self.dataplane.changed() => self.repair_state(network, ReconcileCause::Changed).await,
                 () = self.dataplane.underlay_changed() => {
                     tokio::time::sleep(DEBOUNCE).await;
                     self.follow_underlay().await;
                 }
                 () = self.mtu_limits_changed.notified() => {
                     tokio::time::sleep(DEBOUNCE).await;
-                    self.repair_all(Why::Underlay).await;
+                    self.repair_all(ReconcileCause::Underlay).await;
                 }
                 _ = clock.tick() => {
                     self.follow_underlay().await;
@@ -33,7 +33,7 @@ impl Overlay {
                         self.dataplane.invalidate_cache().await;
                     }
                     for network in self.due(interval) {
-                        self.repair_state(network, Why::Clock).await;
+                        self.repair_state(network, ReconcileCause::Clock).await;
                     }
                     interval += 1;
                 }
@@ -50,14 +50,14 @@ impl Overlay {
         due.map(|(_, (id, _))| *id).collect()
     }
 
-    pub(super) async fn repair_all(&self, why: Why) {
+    pub(super) async fn repair_all(&self, why: ReconcileCause) {
         let networks: Vec<NetworkId> = self.networks().keys().copied().collect();
         for network in networks {
             self.repair_state(network, why).await;
         }
     }
 
-    pub(super) async fn repair_state(&self, id: NetworkId, why: Why) {
+    pub(super) async fn repair_state(&self, id: NetworkId, why: ReconcileCause) {
         if let Ok(network) = self.network(id) {
             network.repair_state(why).await;
         }
@@ -82,7 +82,7 @@ impl Overlay {
         if let Some(encryption) = self.encryption() {
             encryption.set_underlay(now).await;
         }
-        let networks: Vec<Arc<Network>> = self.networks().values().cloned().collect();
+        let networks: Vec<Arc<OverlayNetwork>> = self.networks().values().cloned().collect();
         for network in networks {
             let mut state = network.state.lock().await;
             let underlay = self.underlay_for(state.overlay.is_encrypted());
@@ -91,7 +91,7 @@ impl Overlay {
                 state.overlay.set_settings(settings);
             }
             drop(state);
-            network.repair_state(Why::Underlay).await;
+            network.repair_state(ReconcileCause::Underlay).await;
         }
     }
 }

@@ -190,13 +190,13 @@ async fn removed_forwarding_entry_is_reported_until_it_is_repaired() {
     let before = driver.dataplane(NETWORK).await.unwrap();
     assert!(before.is_as_desired());
     let last = before.last.unwrap();
-    assert_eq!((last.why, last.outcome), (Why::Event, Ok(3)));
+    assert_eq!((last.why, last.outcome), (ReconcileCause::Event, Ok(3)));
     let (vni, mac) = (Vni::new(4096).unwrap(), mac(2));
     let step = Step::RemoveFdb { vni, mac };
     memory.apply(NETWORK, vec![step]).await.unwrap();
 
     let taken = driver.dataplane(NETWORK).await.unwrap();
-    driver.repair_state(NETWORK, Why::Changed).await;
+    driver.repair_state(NETWORK, ReconcileCause::Changed).await;
     let repaired = driver.dataplane(NETWORK).await.unwrap();
 
     let differing: Vec<_> = taken.compared.iter().filter(|one| one.differs()).collect();
@@ -224,7 +224,7 @@ async fn deleted_sandbox_is_reported_after_another_reconciliation() {
     let gone = Step::RemoveLink(LinkId::Endpoint(EndpointId(1)));
     memory.apply(NETWORK, vec![gone]).await.unwrap();
     driver.event_notify(&[created(2)]).await.unwrap();
-    driver.repair_state(NETWORK, Why::Changed).await;
+    driver.repair_state(NETWORK, ReconcileCause::Changed).await;
 
     let vanished = driver.next_lost_sandbox(NETWORK).now_or_never();
     assert_eq!(vanished, Some(EndpointId(1)));
@@ -247,9 +247,9 @@ async fn recreated_interface_is_moved_to_its_sandbox_with_retries() {
     driver.event_notify(&[created(3)]).await.unwrap();
 
     // The data plane rejects the first call.
-    driver.repair_state(NETWORK, Why::Changed).await;
+    driver.repair_state(NETWORK, ReconcileCause::Changed).await;
     let refused = driver.dataplane(NETWORK).await.unwrap().last.unwrap();
-    driver.repair_state(NETWORK, Why::Clock).await;
+    driver.repair_state(NETWORK, ReconcileCause::Clock).await;
     let repaired = driver.dataplane(NETWORK).await.unwrap().last.unwrap();
 
     assert!(refused.outcome.is_err());
@@ -282,13 +282,13 @@ async fn health_names_networks_whose_last_reconciliation_failed() {
         other => panic!("expected an active data plane: {other:?}"),
     };
 
-    driver.repair_all(Why::Clock).await;
+    driver.repair_all(ReconcileCause::Clock).await;
     let before = failures();
     kernel.refuses.store(true, Ordering::Relaxed);
-    driver.repair_all(Why::Clock).await;
+    driver.repair_all(ReconcileCause::Clock).await;
     let refused = failures();
     kernel.refuses.store(false, Ordering::Relaxed);
-    driver.repair_all(Why::Clock).await;
+    driver.repair_all(ReconcileCause::Clock).await;
 
     assert_eq!((before.len(), failures().len()), (0, 0));
     assert!(refused[&NETWORK].contains("another program removed it"));
@@ -304,7 +304,9 @@ async fn each_round_reconciles_all_networks_once_and_failed_ones_in_each_interva
         driver.create_network(&record).await.unwrap();
     }
     kernel.refuses.store(true, Ordering::Relaxed);
-    driver.repair_state(NetworkId(50), Why::Clock).await;
+    driver
+        .repair_state(NetworkId(50), ReconcileCause::Clock)
+        .await;
 
     let mut all = Vec::new();
     for interval in 0..repair::ROUND {
@@ -356,7 +358,7 @@ async fn networks_follow_a_changed_underlay_mtu() {
 
     assert_eq!(mtus(), [8950; 3]);
     let last = driver.dataplane(NETWORK).await.unwrap().last.unwrap();
-    assert_eq!(last.why, Why::Underlay);
+    assert_eq!(last.why, ReconcileCause::Underlay);
 }
 
 #[test]

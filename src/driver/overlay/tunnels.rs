@@ -144,7 +144,7 @@ fn network_mtu(vtep: Vtep, record: &UnderlayRecord) -> u32 {
 
 /// The probes of this node.
 #[derive(Debug, Default)]
-pub(super) struct Probing(Mutex<ProbingState>);
+pub(super) struct TunnelProber(Mutex<ProbingState>);
 
 #[derive(Debug, Default)]
 struct ProbingState {
@@ -156,7 +156,7 @@ struct ProbingState {
     now: model::Instant,
 }
 
-impl Probing {
+impl TunnelProber {
     fn lock(&self) -> MutexGuard<'_, ProbingState> {
         // A panic can at most lose the result of a check, which is repeated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn node_without_tunnels_does_not_wake_up() {
-        let probing = Probing::default();
+        let probing = TunnelProber::default();
         assert_eq!(probing.next_poll(), None);
 
         probing.lock().own = Some((NodeId(1), ProbeKey::default()));

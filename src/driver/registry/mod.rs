@@ -40,7 +40,7 @@ pub enum Origin {
 
 /// The kind of a driver. Names are unique only within a kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Kind {
+pub enum RegistryKind {
     /// Network driver.
     Network,
     /// IPAM driver: allocates pools and addresses.
@@ -106,7 +106,7 @@ pub enum SourceError {
 }
 
 /// The result of a lookup in a driver source.
-pub struct Found {
+pub struct SourceLookup {
     /// The driver.
     pub driver: Arc<dyn Driver>,
     /// The allocator of its networks. `None` if they need no resources that are allocated once in the cluster.
@@ -116,7 +116,7 @@ pub struct Found {
 /// Finds drivers that are not built in.
 pub trait DriverSource: Send + Sync {
     /// Finds and activates a network driver.
-    fn get<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Found, SourceError>>;
+    fn get<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<SourceLookup, SourceError>>;
 
     /// Finds and activates an IPAM driver.
     fn get_ipam<'a>(
@@ -127,21 +127,21 @@ pub trait DriverSource: Send + Sync {
     }
 
     /// Returns all plugins of this host, including unused ones.
-    fn list(&self) -> BoxFuture<'_, Result<Vec<plugin::Listed>, SourceError>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<plugin::PluginListed>, SourceError>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
     /// Called when a network of this node starts to use a driver of this source.
     fn acquire<'a>(
         &'a self,
-        _kind: Kind,
+        _kind: RegistryKind,
         _name: &'a Name,
     ) -> BoxFuture<'a, Result<(), SourceError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Called when a network no longer uses the driver.
-    fn release(&self, _kind: Kind, _name: &Name) {}
+    fn release(&self, _kind: RegistryKind, _name: &Name) {}
 }
 
 /// The reason for which [`Notify`] rejected a driver.
@@ -172,7 +172,7 @@ struct Contents {
     drivers: Registrations<dyn Driver>,
     ipams: Registrations<dyn IpamDriver>,
     allocators: Registrations<dyn NetworkAllocator>,
-    misses: BTreeMap<(Kind, Name), Instant>,
+    misses: BTreeMap<(RegistryKind, Name), Instant>,
 }
 
 /// Network drivers, IPAM drivers and network allocators by name, in three independent maps.
@@ -231,7 +231,9 @@ impl Registry {
         // Check again, because `notify` ran without the lock.
         let mut contents = self.contents();
         check_free(&contents.drivers, &name)?;
-        contents.misses.remove(&(Kind::Network, name.clone()));
+        contents
+            .misses
+            .remove(&(RegistryKind::Network, name.clone()));
         contents
             .drivers
             .insert(name, Registration { origin, driver });
@@ -295,7 +297,7 @@ impl Registry {
     }
 
     /// Adds a network of this node to the users of a driver. Drivers from a source are reported to it.
-    pub async fn acquire(&self, kind: Kind, name: &Name) -> Result<(), SourceError> {
+    pub async fn acquire(&self, kind: RegistryKind, name: &Name) -> Result<(), SourceError> {
         match &self.source {
             Some(source) if !self.is_built_in(kind, name) => source.acquire(kind, name).await,
             Some(_) | None => Ok(()),
@@ -303,24 +305,24 @@ impl Registry {
     }
 
     /// Removes a network from the users of a driver.
-    pub fn release(&self, kind: Kind, name: &Name) {
+    pub fn release(&self, kind: RegistryKind, name: &Name) {
         if let Some(source) = &self.source {
             source.release(kind, name);
         }
     }
 
-    fn is_built_in(&self, kind: Kind, name: &Name) -> bool {
+    fn is_built_in(&self, kind: RegistryKind, name: &Name) -> bool {
         let contents = self.contents();
         let origin = match kind {
-            Kind::Network => origin(&contents.drivers, name),
-            Kind::Ipam => origin(&contents.ipams, name),
-            Kind::Allocator => origin(&contents.allocators, name),
+            RegistryKind::Network => origin(&contents.drivers, name),
+            RegistryKind::Ipam => origin(&contents.ipams, name),
+            RegistryKind::Allocator => origin(&contents.allocators, name),
         };
         origin == Some(Origin::BuiltIn)
     }
 
     /// Returns all plugins of the source.
-    pub async fn plugins(&self) -> Result<Vec<plugin::Listed>, SourceError> {
+    pub async fn plugins(&self) -> Result<Vec<plugin::PluginListed>, SourceError> {
         match &self.source {
             Some(source) => source.list().await,
             None => Ok(Vec::new()),
@@ -333,7 +335,7 @@ impl Registry {
             return Ok(driver);
         }
         let found = self
-            .ask(Kind::Network, name, now, |source| source.get(name))
+            .ask(RegistryKind::Network, name, now, |source| source.get(name))
             .await?;
         self.keep(name, found)
     }
@@ -365,7 +367,7 @@ impl Registry {
         }
         let mut contents = self.contents();
         check_free(&contents.ipams, &name)?;
-        contents.misses.remove(&(Kind::Ipam, name.clone()));
+        contents.misses.remove(&(RegistryKind::Ipam, name.clone()));
         contents.ipams.insert(name, Registration { origin, driver });
         Ok(())
     }
@@ -388,7 +390,9 @@ impl Registry {
             }
         }
         let driver = self
-            .ask(Kind::Ipam, name, now, |source| source.get_ipam(name))
+            .ask(RegistryKind::Ipam, name, now, |source| {
+                source.get_ipam(name)
+            })
             .await?;
         let mut contents = self.contents();
         // A concurrent call may have registered the driver already.
@@ -406,7 +410,7 @@ impl Registry {
     /// Searches the source with a time limit, unless a recent search was unsuccessful.
     async fn ask<'a, T>(
         &'a self,
-        kind: Kind,
+        kind: RegistryKind,
         name: &Name,
         now: Instant,
         question: impl FnOnce(&'a dyn DriverSource) -> BoxFuture<'a, Result<T, SourceError>>,
@@ -451,11 +455,13 @@ impl Registry {
 
     /// Registers a driver from the source, unless a concurrent call has already done so. All callers must get the same
     /// instance, because a remote driver stores which calls its plugin has executed.
-    fn keep(&self, name: &Name, found: Found) -> Result<Arc<dyn Driver>, RegistryError> {
-        let Found { driver, allocator } = found;
+    fn keep(&self, name: &Name, found: SourceLookup) -> Result<Arc<dyn Driver>, RegistryError> {
+        let SourceLookup { driver, allocator } = found;
         self.announce(name, &*driver)?;
         let mut contents = self.contents();
-        contents.misses.remove(&(Kind::Network, name.clone()));
+        contents
+            .misses
+            .remove(&(RegistryKind::Network, name.clone()));
         if let Some(existing) = contents.drivers.get(name.as_str())
             && !existing.driver.session().is_cancelled()
         {
@@ -478,13 +484,13 @@ impl Registry {
         Ok(driver)
     }
 
-    fn was_missed(&self, kind: Kind, name: &Name, now: Instant) -> bool {
+    fn was_missed(&self, kind: RegistryKind, name: &Name, now: Instant) -> bool {
         let contents = self.contents();
         let missed = contents.misses.get(&(kind, name.clone()));
         missed.is_some_and(|at| now.saturating_duration_since(*at) < NOT_FOUND_FOR)
     }
 
-    fn remember_miss(&self, kind: Kind, name: &Name, now: Instant) {
+    fn remember_miss(&self, kind: RegistryKind, name: &Name, now: Instant) {
         let mut contents = self.contents();
         if contents.misses.len() >= MISSES_MAX {
             contents.misses.clear();

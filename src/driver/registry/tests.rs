@@ -209,9 +209,9 @@ impl Source {
 }
 
 impl DriverSource for Source {
-    fn get<'a>(&'a self, _: &'a Name) -> BoxFuture<'a, Result<Found, SourceError>> {
+    fn get<'a>(&'a self, _: &'a Name) -> BoxFuture<'a, Result<SourceLookup, SourceError>> {
         self.asked.fetch_add(1, Ordering::SeqCst);
-        let answer = self.answer.clone().map(|()| Found {
+        let answer = self.answer.clone().map(|()| SourceLookup {
             driver: plugin(),
             allocator: Some(Arc::new(Agreed::OVERLAY)),
         });

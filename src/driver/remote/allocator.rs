@@ -11,8 +11,8 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    link::{Link, means_already_exists},
-    message::{AllocateNetwork, AllocateReply, NetworkCall, Nothing},
+    link::{PluginSession, means_already_exists},
+    message::{AllocateNetwork, AllocateReply, EmptyReply, NetworkCall},
 };
 use crate::{
     Allocation, DriverError, NetworkAllocator, Options,
@@ -30,7 +30,7 @@ const OWN: &str = "weft.";
 
 /// An allocator in another process. Each instance is used until the process ends or restarts.
 pub(super) struct RemoteAllocator {
-    link: Arc<Link>,
+    link: Arc<PluginSession>,
     /// The response for each network, or `None` for a restored network.
     done: Mutex<BTreeMap<NetworkId, Option<Options>>>,
     /// Serialises the calls, so that a network cannot be freed while it is being allocated.
@@ -38,7 +38,7 @@ pub(super) struct RemoteAllocator {
 }
 
 impl RemoteAllocator {
-    pub(super) fn new(link: Arc<Link>) -> Self {
+    pub(super) fn new(link: Arc<PluginSession>) -> Self {
         Self {
             link,
             done: Mutex::default(),
@@ -120,9 +120,9 @@ impl RemoteAllocator {
         let request = NetworkCall::of(network);
         let freed = self
             .link
-            .ask_within::<Nothing>("FreeNetwork", &request, DEADLINE);
+            .ask_within::<EmptyReply>("FreeNetwork", &request, DEADLINE);
         match freed.await? {
-            Ok(Nothing {}) | Err(CallError::NotImplemented { .. }) => {}
+            Ok(EmptyReply {}) | Err(CallError::NotImplemented { .. }) => {}
             Err(error) => return Err(self.link.failure(&error)),
         }
         self.done().remove(&network);

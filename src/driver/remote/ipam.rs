@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{link::Link, message::Nothing};
+use super::{link::PluginSession, message::EmptyReply};
 use crate::{
     AddressRequest, IpamCapability, IpamDriver, IpamError, Pool, PoolRequest, Spaces,
     core::model::{Name, Prefix},
@@ -31,7 +31,7 @@ const MAC: &str = "com.docker.network.endpoint.macaddress";
 
 /// An IPAM driver in another process.
 pub struct RemoteIpam {
-    link: Link,
+    link: PluginSession,
     capability: IpamCapability,
     spaces: Spaces,
     reserved: Mutex<BTreeSet<String>>,
@@ -39,7 +39,7 @@ pub struct RemoteIpam {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Capabilities {
+struct IpamCapabilitiesReply {
     #[serde(rename = "RequiresMACAddress")]
     requires_mac: bool,
     #[serde(rename = "RequiresRequestReplay")]
@@ -104,10 +104,10 @@ struct AddressReply {
 impl RemoteIpam {
     /// Requests the requirements and address spaces of a plugin.
     pub async fn connect(name: &Name, client: Client) -> Result<Self, IpamError> {
-        let link = Link::new(name, "IpamDriver", client).await;
-        let response: Capabilities = match link.ask("GetCapabilities", &()).await? {
+        let link = PluginSession::new(name, "IpamDriver", client).await;
+        let response: IpamCapabilitiesReply = match link.ask("GetCapabilities", &()).await? {
             // The plugin has no requirements.
-            Err(CallError::NotImplemented { .. }) => Capabilities::default(),
+            Err(CallError::NotImplemented { .. }) => IpamCapabilitiesReply::default(),
             response => response.map_err(|error| link.failure(&error))?,
         };
         let spaces: SpacesReply = link.call("GetDefaultAddressSpaces", &()).await?;
@@ -211,7 +211,7 @@ impl RemoteIpam {
     }
 
     async fn give_back(&self, method: &str, what: &impl Serialize) {
-        if let Err(error) = self.link.call::<Nothing>(method, what).await {
+        if let Err(error) = self.link.call::<EmptyReply>(method, what).await {
             tracing::warn!(driver = self.link.name(), %error, "cannot release an invalid pool or address of an IPAM driver");
         }
     }
@@ -277,7 +277,7 @@ impl IpamDriver for RemoteIpam {
 
     fn release_pool<'a>(&'a self, pool: &'a str) -> BoxFuture<'a, Result<(), IpamError>> {
         Box::pin(async move {
-            let _: Nothing = self.link.call("ReleasePool", &PoolCall { pool }).await?;
+            let _: EmptyReply = self.link.call("ReleasePool", &PoolCall { pool }).await?;
             self.reserved().remove(pool);
             Ok(())
         })
@@ -299,7 +299,7 @@ impl IpamDriver for RemoteIpam {
         Box::pin(async move {
             let address = address.to_string();
             let released = ReleaseAddress { pool, address };
-            let _: Nothing = self.link.call("ReleaseAddress", &released).await?;
+            let _: EmptyReply = self.link.call("ReleaseAddress", &released).await?;
             Ok(())
         })
     }

@@ -12,11 +12,11 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 use tokio_util::sync::CancellationToken;
 
-use super::message::Nothing;
+use super::message::EmptyReply;
 use crate::{
     DriverError,
     core::model::Name,
-    plugin::{CallError, Client, Mark},
+    plugin::{CallError, Client, SocketIdentity},
 };
 
 /// Time limit of reverting a call.
@@ -24,18 +24,18 @@ const UNDO_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The connection to a plugin. After the plugin has ended or restarted, all calls fail, because the new process does
 /// not have the state of the former one.
-pub(super) struct Link {
+pub(super) struct PluginSession {
     name: String,
     /// The prefix of the method names, for example `NetworkDriver`.
     protocol: &'static str,
     client: Client,
-    mark: Option<Mark>,
+    mark: Option<SocketIdentity>,
     session: CancellationToken,
     /// Calls that may have been executed and are not reverted yet: the method that reverts them, and its request.
     pending_reverts: Mutex<BTreeSet<(&'static str, String)>>,
 }
 
-impl Link {
+impl PluginSession {
     pub(super) async fn new(name: &Name, protocol: &'static str, client: Client) -> Self {
         Self {
             name: name.to_string(),
@@ -98,12 +98,13 @@ impl Link {
         let full = self.full(method);
         let undone = self
             .client
-            .call_within::<Nothing>(&full, request, UNDO_DEADLINE)
+            .call_within::<EmptyReply>(&full, request, UNDO_DEADLINE)
             .await;
         let reverted = (method, body(request));
         match undone {
             // An error response means that there is nothing to revert.
-            Ok(Nothing {}) | Err(CallError::Failed { .. } | CallError::NotImplemented { .. }) => {
+            Ok(EmptyReply {})
+            | Err(CallError::Failed { .. } | CallError::NotImplemented { .. }) => {
                 self.pending_reverts().remove(&reverted);
             }
             // The process has ended, and its state is lost.

@@ -286,13 +286,13 @@ impl Join {
 /// The request of `ProgramExternalConnectivity`. Weft maps no ports.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Outside {
+pub(super) struct ExternalConnectivity {
     #[serde(flatten)]
     ids: EndpointCall,
     options: BTreeMap<&'static str, [(); 0]>,
 }
 
-impl Outside {
+impl ExternalConnectivity {
     pub(super) fn of(endpoint: &EndpointRecord) -> Self {
         Self {
             ids: EndpointCall::of(endpoint.network, endpoint.id),
@@ -337,11 +337,11 @@ impl Discovery {
 
 /// A response without data. Additional fields are ignored.
 #[derive(Deserialize)]
-pub(super) struct Nothing {}
+pub(super) struct EmptyReply {}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Capabilities {
+pub(super) struct CapabilitiesReply {
     #[serde(default)]
     pub(super) scope: String,
     #[serde(default)]
@@ -412,12 +412,12 @@ pub(super) struct EventNotify {
     pub(super) network: String,
     pub(super) stream: String,
     pub(super) after: u64,
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<EventRecord>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Event {
+pub(super) struct EventRecord {
     pub(super) revision: u64,
     /// As in libnetwork: 1 created, 2 updated, 3 deleted.
     #[serde(rename = "Type")]

@@ -33,13 +33,13 @@ pub use plugins::Plugins;
 
 use self::{
     allocator::RemoteAllocator,
-    link::{Link, means_already_exists},
-    message::{Capabilities, DecodeReply, EndpointCall, EventReply, NetworkCall},
+    link::{PluginSession, means_already_exists},
+    message::{CapabilitiesReply, DecodeReply, EndpointCall, EventReply, NetworkCall},
     tables::Interests,
 };
 use super::{
-    Capability, Decoded, Driver, DriverError, EventBatch, Found, Joined, NetworkAllocator,
-    NodePlace, Position, Progress, SandboxPlace, Scope, TableEvent, TableInterest,
+    Capability, Decoded, Driver, DriverError, EventBatch, Joined, NetworkAllocator, NodePlace,
+    Position, Progress, SandboxPlace, Scope, SourceLookup, TableEvent, TableInterest,
 };
 use crate::{
     core::model::{
@@ -56,7 +56,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The objects that a plugin has created in this instance.
 #[derive(Default)]
-struct Done {
+struct CreatedObjects {
     networks: BTreeMap<NetworkId, (NetworkRecord, Interests)>,
     /// With the addresses that the plugin has assigned.
     endpoints: BTreeMap<EndpointId, (EndpointRecord, Vec<Prefix>)>,
@@ -76,12 +76,12 @@ enum IfExists {
 
 /// A driver in another process.
 pub struct Remote {
-    link: Arc<Link>,
+    link: Arc<PluginSession>,
     capability: Capability,
     has_tables: bool,
     /// Whether the plugin supports `GwAllocCheck`.
     checks_gateways: bool,
-    done: Mutex<Done>,
+    done: Mutex<CreatedObjects>,
     /// The nodes that were reported to the plugin. Locked during the calls.
     notified: tokio::sync::Mutex<BTreeSet<NodePlace>>,
     /// Moves the links that the plugin creates into sandboxes.
@@ -95,8 +95,8 @@ impl Remote {
         client: Client,
         has_tables: bool,
     ) -> Result<Self, DriverError> {
-        let link = Link::new(name, "NetworkDriver", client).await;
-        let response: Capabilities = link.call("GetCapabilities", &()).await?;
+        let link = PluginSession::new(name, "NetworkDriver", client).await;
+        let response: CapabilitiesReply = link.call("GetCapabilities", &()).await?;
         let scope = |text: &str| match text {
             "local" => Ok(Scope::Local),
             "global" => Ok(Scope::Global),
@@ -130,12 +130,12 @@ impl Remote {
     }
 
     /// Returns the driver, and also an allocator if the data scope is global.
-    fn found(self) -> Found {
+    fn found(self) -> SourceLookup {
         let allocator: Option<Arc<dyn NetworkAllocator>> = match self.capability.data_scope {
             Scope::Global => Some(Arc::new(RemoteAllocator::new(self.link.clone()))),
             Scope::Local => None,
         };
-        Found {
+        SourceLookup {
             driver: Arc::new(self),
             allocator,
         }
@@ -181,7 +181,7 @@ impl Remote {
         }
     }
 
-    fn done(&self) -> MutexGuard<'_, Done> {
+    fn done(&self) -> MutexGuard<'_, CreatedObjects> {
         // Each change is a single insert or remove, so the state of a poisoned lock is valid.
         self.done.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     Remote,
-    message::{Discovery, Nothing},
+    message::{Discovery, EmptyReply},
 };
 use crate::{DriverError, NodePlace, plugin::CallError};
 
@@ -31,10 +31,10 @@ impl Remote {
     async fn send_node(&self, method: &str, node: NodePlace) -> Result<(), DriverError> {
         match self
             .link
-            .ask::<Nothing>(method, &Discovery::of(node))
+            .ask::<EmptyReply>(method, &Discovery::of(node))
             .await?
         {
-            Ok(Nothing {}) | Err(CallError::NotImplemented { .. }) => Ok(()),
+            Ok(EmptyReply {}) | Err(CallError::NotImplemented { .. }) => Ok(()),
             Err(refused @ CallError::Failed { .. }) => {
                 tracing::warn!(driver = self.link.name(), method, address = %node.address, %refused, "a plugin rejected a node notification, ignored");
                 Ok(())

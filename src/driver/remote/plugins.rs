@@ -9,10 +9,10 @@ use futures_util::future::BoxFuture;
 
 use super::{Remote, RemoteIpam, link::brief};
 use crate::{
-    DriverSource, Found, IpamDriver, Kind, SourceError,
+    DriverSource, IpamDriver, RegistryKind, SourceError, SourceLookup,
     core::model::Name,
     dataplane::Dataplane,
-    plugin::{self, GetError, Getter, Mode, Origin},
+    plugin::{self, GetError, Getter, LookupMode, PluginOrigin},
 };
 
 /// A driver source that uses the plugin getter.
@@ -24,7 +24,7 @@ pub struct Plugins {
     users: Arc<Mutex<Users>>,
 }
 
-type Users = BTreeMap<(Kind, Name), Vec<String>>;
+type Users = BTreeMap<(RegistryKind, Name), Vec<String>>;
 
 impl Plugins {
     /// Creates a source. `links` moves the links that the plugins create.
@@ -36,19 +36,23 @@ impl Plugins {
         }
     }
 
-    async fn find(&self, name: &Name) -> Result<Found, SourceError> {
+    async fn find(&self, name: &Name) -> Result<SourceLookup, SourceError> {
         let plugin = self
-            .plugin(name, plugin::Capability::NETWORK_DRIVER, Mode::Lookup)
+            .plugin(
+                name,
+                plugin::PluginCapability::NETWORK_DRIVER,
+                LookupMode::Lookup,
+            )
             .await?;
-        let has_tables = plugin.can(plugin::Capability::TABLE_DRIVER);
+        let has_tables = plugin.can(plugin::PluginCapability::TABLE_DRIVER);
         let remote = Remote::connect(name, plugin.client, has_tables).await;
         let remote = remote.map_err(|error| SourceError::Broken(brief(error.to_string())))?;
         Ok(remote.moved_by(self.links.clone()).found())
     }
 
     async fn find_ipam(&self, name: &Name) -> Result<Arc<dyn IpamDriver>, SourceError> {
-        let capability = plugin::Capability::IPAM_DRIVER;
-        let plugin = self.plugin(name, capability, Mode::Lookup).await?;
+        let capability = plugin::PluginCapability::IPAM_DRIVER;
+        let plugin = self.plugin(name, capability, LookupMode::Lookup).await?;
         let remote = RemoteIpam::connect(name, plugin.client).await;
         let remote = remote.map_err(|error| SourceError::Broken(brief(error.to_string())))?;
         Ok(Arc::new(remote))
@@ -57,8 +61,8 @@ impl Plugins {
     async fn plugin(
         &self,
         name: &Name,
-        capability: plugin::Capability,
-        mode: Mode,
+        capability: plugin::PluginCapability,
+        mode: LookupMode,
     ) -> Result<plugin::Plugin, SourceError> {
         let found = self.getter.get(name.as_str(), capability, mode);
         found.await.map_err(|error| match error {
@@ -79,7 +83,7 @@ impl Plugins {
 }
 
 impl DriverSource for Plugins {
-    fn get<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Found, SourceError>> {
+    fn get<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<SourceLookup, SourceError>> {
         Box::pin(self.find(name))
     }
 
@@ -90,28 +94,34 @@ impl DriverSource for Plugins {
         Box::pin(self.find_ipam(name))
     }
 
-    fn acquire<'a>(&'a self, kind: Kind, name: &'a Name) -> BoxFuture<'a, Result<(), SourceError>> {
+    fn acquire<'a>(
+        &'a self,
+        kind: RegistryKind,
+        name: &'a Name,
+    ) -> BoxFuture<'a, Result<(), SourceError>> {
         let capability = match kind {
-            Kind::Network | Kind::Allocator => plugin::Capability::NETWORK_DRIVER,
-            Kind::Ipam => plugin::Capability::IPAM_DRIVER,
+            RegistryKind::Network | RegistryKind::Allocator => {
+                plugin::PluginCapability::NETWORK_DRIVER
+            }
+            RegistryKind::Ipam => plugin::PluginCapability::IPAM_DRIVER,
         };
         Box::pin(async move {
-            let plugin = self.plugin(name, capability, Mode::Acquire).await?;
-            if let Origin::Managed(id) = plugin.origin {
+            let plugin = self.plugin(name, capability, LookupMode::Acquire).await?;
+            if let PluginOrigin::Managed(id) = plugin.origin {
                 self.with_users(|users| users.entry((kind, name.clone())).or_default().push(id));
             }
             Ok(())
         })
     }
 
-    fn release(&self, kind: Kind, name: &Name) {
+    fn release(&self, kind: RegistryKind, name: &Name) {
         let of = (kind, name.clone());
         if let Some(id) = self.with_users(|users| users.get_mut(&of)?.pop()) {
             self.getter.release(&id);
         }
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<plugin::Listed>, SourceError>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<plugin::PluginListed>, SourceError>> {
         Box::pin(async {
             let listed = self.getter.list().await;
             listed.map_err(|error| SourceError::Broken(brief(error.to_string())))

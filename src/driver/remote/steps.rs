@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use super::{
     IfExists, Remote,
     message::{
-        CreateEndpoint, CreateNetwork, EndpointCall, GwAllocCheck, GwAllocReply, InterfaceReply,
-        Join, JoinReply, NetworkCall, NetworkReply, Nothing, Outside,
+        CreateEndpoint, CreateNetwork, EmptyReply, EndpointCall, ExternalConnectivity,
+        GwAllocCheck, GwAllocReply, InterfaceReply, Join, JoinReply, NetworkCall, NetworkReply,
     },
     tables::{self, Interests},
 };
@@ -65,7 +65,7 @@ impl Remote {
         if !self.done().networks.contains_key(&network) {
             return Ok(());
         }
-        let _: Nothing = self.link.call("DeleteNetwork", &request).await?;
+        let _: EmptyReply = self.link.call("DeleteNetwork", &request).await?;
         self.done().networks.remove(&network);
         Ok(())
     }
@@ -177,7 +177,7 @@ impl Remote {
         if self.done().joined.contains_key(&endpoint) {
             self.disconnect_outside(&request, endpoint).await;
             self.withdraw(network, endpoint).await;
-            let _: Nothing = self.link.call("Leave", &request).await?;
+            let _: EmptyReply = self.link.call("Leave", &request).await?;
             self.done().joined.remove(&endpoint);
         }
         self.links.forget(network, endpoint);
@@ -191,12 +191,12 @@ impl Remote {
         if self.done().outside.contains(&endpoint.id) {
             return Ok(());
         }
-        let request = Outside::of(endpoint);
+        let request = ExternalConnectivity::of(endpoint);
         let answer = self
             .link
-            .ask::<Nothing>("ProgramExternalConnectivity", &request);
+            .ask::<EmptyReply>("ProgramExternalConnectivity", &request);
         match answer.await? {
-            Ok(Nothing {}) => {
+            Ok(EmptyReply {}) => {
                 self.done().outside.insert(endpoint.id);
                 Ok(())
             }
@@ -230,7 +230,7 @@ impl Remote {
         if !self.done().endpoints.contains_key(&endpoint) {
             return Ok(());
         }
-        let _: Nothing = self.link.call("DeleteEndpoint", &request).await?;
+        let _: EmptyReply = self.link.call("DeleteEndpoint", &request).await?;
         self.done().endpoints.remove(&endpoint);
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 
 use super::message::{
-    DecodeReply, DecodeTableEntry, EntryReply, Event, EventNotify, EventReply, NetworkReply,
+    DecodeReply, DecodeTableEntry, EntryReply, EventNotify, EventRecord, EventReply, NetworkReply,
     TableReply, network_id,
 };
 use crate::{
@@ -109,9 +109,9 @@ pub(super) fn notice(batch: &EventBatch<'_>) -> EventNotify {
     }
 }
 
-fn event(revision: u64, change: &TableEvent) -> Event {
+fn event(revision: u64, change: &TableEvent) -> EventRecord {
     let text = |value: &Option<Value>| Some(BASE64.encode(value.as_ref()?.as_bytes()));
-    Event {
+    EventRecord {
         revision,
         kind: match (&change.previous, &change.value) {
             (None, Some(_)) => 1,

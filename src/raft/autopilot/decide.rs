@@ -24,7 +24,7 @@ pub(crate) struct Members {
 
 /// The input of a decision.
 #[derive(Clone, Debug, Default)]
-pub(super) struct View {
+pub(super) struct DecisionInput {
     pub(super) us: u64,
     pub(super) voters: BTreeSet<u64>,
     pub(super) learners: BTreeSet<u64>,
@@ -42,7 +42,7 @@ pub(super) struct View {
 
 /// A change of the Raft membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum MembershipChange {
     AddLearner(u64),
     SetVoters(BTreeSet<u64>),
     Forget(BTreeSet<u64>),
@@ -107,20 +107,23 @@ pub enum VoterReason {
 /// The next change, and what further changes wait for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Decision {
-    pub(super) step: Option<Step>,
+    pub(super) step: Option<MembershipChange>,
     pub(super) wait: VotersWait,
     /// The voters after all changes.
     pub(super) voters: BTreeSet<u64>,
 }
 
 /// Computes the next change.
-pub(super) fn decide(view: &View) -> Decision {
+pub(super) fn decide(view: &DecisionInput) -> Decision {
     let voters = desired_voters(view);
     let (step, wait) = next_change(view, &voters);
     Decision { step, wait, voters }
 }
 
-fn next_change(view: &View, voters: &BTreeSet<u64>) -> (Option<Step>, VotersWait) {
+fn next_change(
+    view: &DecisionInput,
+    voters: &BTreeSet<u64>,
+) -> (Option<MembershipChange>, VotersWait) {
     if !view.voters.contains(&view.us) {
         // This leader has just lost its vote and is about to step down; openraft accepts no change from it.
         return (None, VotersWait::Change);
@@ -128,12 +131,18 @@ fn next_change(view: &View, voters: &BTreeSet<u64>) -> (Option<Step>, VotersWait
     let is_successor =
         |id: &u64| *id != view.us && is_up(view, id) && view.members.all.contains(id);
     if !view.members.all.contains(&view.us) && view.voters.iter().any(is_successor) {
-        return (Some(Step::TransferLeadership), VotersWait::Change);
+        return (
+            Some(MembershipChange::TransferLeadership),
+            VotersWait::Change,
+        );
     }
     let newcomers: Vec<u64> = voters.difference(&view.voters).copied().collect();
     let mut waiting = newcomers.iter().copied();
     if let Some(new) = waiting.find(|id| !view.learners.contains(id)) {
-        return (Some(Step::AddLearner(new)), VotersWait::Log(NodeId(new)));
+        return (
+            Some(MembershipChange::AddLearner(new)),
+            VotersWait::Log(NodeId(new)),
+        );
     }
     if *voters != view.voters || view.joint {
         let lacks_log = |id: &&u64| **id != view.us && !view.caught_up.contains(id);
@@ -146,18 +155,24 @@ fn next_change(view: &View, voters: &BTreeSet<u64>) -> (Option<Step>, VotersWait
         if voters.is_empty() || !has_majority(view, voters) || !has_majority(view, &view.voters) {
             return (None, VotersWait::Majority);
         }
-        return (Some(Step::SetVoters(voters.clone())), VotersWait::Change);
+        return (
+            Some(MembershipChange::SetVoters(voters.clone())),
+            VotersWait::Change,
+        );
     }
     let standby = standby(view, voters);
     let wait = wait_for_nodes(view, voters);
     if let Some(new) = standby.iter().find(|id| !view.learners.contains(id)) {
-        return (Some(Step::AddLearner(*new)), wait);
+        return (Some(MembershipChange::AddLearner(*new)), wait);
     }
     let stale: BTreeSet<u64> = view.learners.difference(&standby).copied().collect();
-    ((!stale.is_empty()).then_some(Step::Forget(stale)), wait)
+    (
+        (!stale.is_empty()).then_some(MembershipChange::Forget(stale)),
+        wait,
+    )
 }
 
-fn wait_for_nodes(view: &View, voters: &BTreeSet<u64>) -> VotersWait {
+fn wait_for_nodes(view: &DecisionInput, voters: &BTreeSet<u64>) -> VotersWait {
     let mut down = voters.iter().filter(|id| !is_up(view, id));
     match down.next() {
         Some(gone) if view.gone.contains(gone) => VotersWait::Replacement(NodeId(*gone)),
@@ -168,7 +183,7 @@ fn wait_for_nodes(view: &View, voters: &BTreeSet<u64>) -> VotersWait {
 }
 
 /// Returns the reason why a node is a voter, or is not.
-pub(super) fn reason(view: &View, decision: &Decision, node: u64) -> VoterReason {
+pub(super) fn reason(view: &DecisionInput, decision: &Decision, node: u64) -> VoterReason {
     let shall_vote = decision.voters.contains(&node);
     let is_down = !is_up(view, &node);
     if view.voters.contains(&node) {
@@ -191,27 +206,27 @@ pub(super) fn reason(view: &View, decision: &Decision, node: u64) -> VoterReason
     }
 }
 
-fn is_up(view: &View, node: &u64) -> bool {
+fn is_up(view: &DecisionInput, node: &u64) -> bool {
     *node == view.us || view.members.alive.contains(node)
 }
 
-fn has_majority(view: &View, voters: &BTreeSet<u64>) -> bool {
+fn has_majority(view: &DecisionInput, voters: &BTreeSet<u64>) -> bool {
     is_majority(voters, |id| is_up(view, id))
 }
 
-fn zone<'a>(view: &'a View, node: &u64) -> &'a str {
+fn zone<'a>(view: &'a DecisionInput, node: &u64) -> &'a str {
     view.members.zones.get(node).map_or("", String::as_str)
 }
 
 /// Returns the number of voters in the zone of a node.
-fn voters_in_zone(view: &View, voters: &BTreeSet<u64>, node: &u64) -> usize {
+fn voters_in_zone(view: &DecisionInput, voters: &BTreeSet<u64>, node: &u64) -> usize {
     let shares = |id: &&u64| zone(view, id) == zone(view, node);
     voters.iter().filter(shares).count()
 }
 
 /// Returns the nodes that could become voters in addition to `beside`, the best first: the zone with the fewest voters, then
 /// the minimum uptime, then a node that has the log, then the lowest id.
-fn candidates(view: &View, beside: &BTreeSet<u64>) -> Vec<u64> {
+fn candidates(view: &DecisionInput, beside: &BTreeSet<u64>) -> Vec<u64> {
     let may = |id: &&u64| {
         view.members.all.contains(id) && !view.gone.contains(id) && !beside.contains(id)
     };
@@ -228,7 +243,7 @@ fn candidates(view: &View, beside: &BTreeSet<u64>) -> Vec<u64> {
     candidates
 }
 
-fn desired_voters(view: &View) -> BTreeSet<u64> {
+fn desired_voters(view: &DecisionInput) -> BTreeSet<u64> {
     let kept = view.voters.intersection(&view.members.all);
     let mut voters: BTreeSet<u64> = kept.copied().collect();
     let gone: Vec<u64> = voters.intersection(&view.gone).copied().collect();
@@ -264,7 +279,7 @@ fn desired_voters(view: &View) -> BTreeSet<u64> {
 
 /// Returns the voter to remove first: never this node, then one that is down, then one in the zone with the most voters, then
 /// the highest id.
-fn least(view: &View, voters: &BTreeSet<u64>) -> Option<u64> {
+fn least(view: &DecisionInput, voters: &BTreeSet<u64>) -> Option<u64> {
     let worth = |id: &u64| {
         let voters_in_zone = voters_in_zone(view, voters, id);
         (
@@ -277,7 +292,7 @@ fn least(view: &View, voters: &BTreeSet<u64>) -> Option<u64> {
 }
 
 /// Moves one vote to a zone with fewer voters. Only while all voters are up and no other change is necessary.
-fn spread(view: &View, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
+fn spread(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
     let is_stable = voters == view.voters && voters.iter().all(|id| is_up(view, id));
     if !is_stable {
         return voters;
@@ -297,7 +312,7 @@ fn spread(view: &View, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
 }
 
 /// Returns the nodes that should be learners: in a cluster of two nodes, the second one.
-fn standby(view: &View, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
+fn standby(view: &DecisionInput, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
     let room = view.target.saturating_sub(voters.len());
     candidates(view, voters).into_iter().take(room).collect()
 }

@@ -22,7 +22,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{Decision, Step, View, decide};
+use self::decide::{Decision, DecisionInput, MembershipChange, decide};
 pub(super) use self::{
     decide::Members,
     report::{leader_report, leaderless_report},
@@ -44,7 +44,7 @@ type Metrics = RaftMetrics<u64, EmptyNode>;
 /// The last input and decision of the leader.
 #[derive(Clone, Debug)]
 pub(super) struct AutopilotView {
-    view: View,
+    view: DecisionInput,
     decision: Decision,
     /// For each node: whether it is up, and since when, as observed by this node.
     since: BTreeMap<u64, (bool, Instant)>,
@@ -141,7 +141,7 @@ impl Autopilot {
             };
             since.iter().filter(is).map(|(id, _)| *id).collect()
         };
-        let view = View {
+        let view = DecisionInput {
             us: self.us,
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
@@ -166,7 +166,7 @@ impl Autopilot {
     }
 
     /// Returns the role of each node and its start time, which is kept while the role does not change.
-    fn roles(&self, view: &View, now: Instant) -> BTreeMap<u64, (VoterRole, Instant)> {
+    fn roles(&self, view: &DecisionInput, now: Instant) -> BTreeMap<u64, (VoterRole, Instant)> {
         let before = self.autopilot_view.borrow();
         let before = before.as_ref().map(|current| &current.roles);
         let of = |id: &u64| {
@@ -178,16 +178,19 @@ impl Autopilot {
         view.voters.union(&view.learners).map(of).collect()
     }
 
-    async fn take(&self, step: Step) {
+    async fn take(&self, step: MembershipChange) {
         tracing::info!(?step, "changing the set of voters");
         // A former voter remains a learner until the next change, so that it receives this one. openraft would not let a leader
         // step down that remains a learner.
-        let retains_voters = matches!(&step, Step::SetVoters(voters) if voters.contains(&self.us));
+        let retains_voters =
+            matches!(&step, MembershipChange::SetVoters(voters) if voters.contains(&self.us));
         let change = match step {
-            Step::AddLearner(id) => ChangeMembers::AddNodes(BTreeMap::from([(id, EmptyNode {})])),
-            Step::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
-            Step::Forget(learners) => ChangeMembers::RemoveNodes(learners),
-            Step::TransferLeadership => return self.transfer_requested.notify_one(),
+            MembershipChange::AddLearner(id) => {
+                ChangeMembers::AddNodes(BTreeMap::from([(id, EmptyNode {})]))
+            }
+            MembershipChange::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
+            MembershipChange::Forget(learners) => ChangeMembers::RemoveNodes(learners),
+            MembershipChange::TransferLeadership => return self.transfer_requested.notify_one(),
         };
         let changing = self.raft.change_membership(change, retains_voters);
         let changed = tokio::select! {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{
     AutopilotView, Metrics,
-    decide::{Members, View, VoterReason, VotersWait, reason},
+    decide::{DecisionInput, Members, VoterReason, VotersWait, reason},
 };
 use crate::core::model::NodeId;
 
@@ -61,7 +61,7 @@ pub struct VoterReport {
 }
 
 /// Returns the role of a node in the view of the leader.
-pub(super) fn role(view: &View, node: u64) -> VoterRole {
+pub(super) fn role(view: &DecisionInput, node: u64) -> VoterRole {
     if node == view.us {
         VoterRole::Leader
     } else if view.voters.contains(&node) {

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::decide::{Members, Step, View, VoterReason, VotersWait, decide, reason};
+use super::decide::{
+    DecisionInput, Members, MembershipChange, VoterReason, VotersWait, decide, reason,
+};
 use crate::core::model::NodeId;
 
-fn step(view: &View) -> Option<Step> {
+fn step(view: &DecisionInput) -> Option<MembershipChange> {
     decide(view).step
 }
 
@@ -16,8 +18,8 @@ fn set(ids: &[u64]) -> BTreeSet<u64> {
 }
 
 /// Node 1 is the leader; all voters and learners have the complete log.
-fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> View {
-    View {
+fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> DecisionInput {
+    DecisionInput {
         us: 1,
         voters: set(voters),
         learners: set(learners),
@@ -29,7 +31,7 @@ fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> View {
             zones: BTreeMap::new(),
         },
         target: 3,
-        ..View::default()
+        ..DecisionInput::default()
     }
 }
 
@@ -38,7 +40,7 @@ fn second_node_becomes_learner() {
     let lone = view(&[1], &[], &[1, 2], &[1, 2]);
     let stable = view(&[1], &[2], &[1, 2], &[1, 2]);
 
-    assert_eq!(step(&lone), Some(Step::AddLearner(2)));
+    assert_eq!(step(&lone), Some(MembershipChange::AddLearner(2)));
     assert_eq!(step(&stable), None);
 }
 
@@ -49,9 +51,12 @@ fn three_nodes_become_voters_when_learners_have_the_log() {
     second.caught_up = set(&[2]);
     let third = view(&[1], &[2, 3], &[1, 2, 3], &[1, 2, 3]);
 
-    assert_eq!(step(&first), Some(Step::AddLearner(3)));
+    assert_eq!(step(&first), Some(MembershipChange::AddLearner(3)));
     assert_eq!(step(&second), None);
-    assert_eq!(step(&third), Some(Step::SetVoters(set(&[1, 2, 3]))));
+    assert_eq!(
+        step(&third),
+        Some(MembershipChange::SetVoters(set(&[1, 2, 3])))
+    );
 }
 
 #[test]
@@ -66,11 +71,14 @@ fn voter_that_is_down_for_too_long_is_replaced() {
     let mut view = view(&[1, 2, 3], &[], &[1, 2, 4], &[1, 2, 3, 4]);
     view.gone = set(&[3]);
 
-    assert_eq!(step(&view), Some(Step::AddLearner(4)));
+    assert_eq!(step(&view), Some(MembershipChange::AddLearner(4)));
     view.learners = set(&[4]);
     assert_eq!(step(&view), None);
     view.caught_up = set(&[4]);
-    assert_eq!(step(&view), Some(Step::SetVoters(set(&[1, 2, 4]))));
+    assert_eq!(
+        step(&view),
+        Some(MembershipChange::SetVoters(set(&[1, 2, 4])))
+    );
 }
 
 #[test]
@@ -88,9 +96,9 @@ fn removed_voter_loses_its_vote_and_the_number_stays_odd() {
 
     assert_eq!(
         step(&with_replacement),
-        Some(Step::SetVoters(set(&[1, 2, 4])))
+        Some(MembershipChange::SetVoters(set(&[1, 2, 4])))
     );
-    assert_eq!(step(&without), Some(Step::SetVoters(set(&[1]))));
+    assert_eq!(step(&without), Some(MembershipChange::SetVoters(set(&[1]))));
 }
 
 #[test]
@@ -98,8 +106,11 @@ fn removed_leader_transfers_leadership_or_hands_over_the_only_vote() {
     let with_heirs = view(&[1, 2, 3], &[4], &[1, 2, 3, 4], &[2, 3, 4]);
     let alone = view(&[1], &[2], &[1, 2], &[2]);
 
-    assert_eq!(step(&with_heirs), Some(Step::TransferLeadership));
-    assert_eq!(step(&alone), Some(Step::SetVoters(set(&[2]))));
+    assert_eq!(
+        step(&with_heirs),
+        Some(MembershipChange::TransferLeadership)
+    );
+    assert_eq!(step(&alone), Some(MembershipChange::SetVoters(set(&[2]))));
 }
 
 #[test]
@@ -122,14 +133,17 @@ fn joint_configuration_is_completed() {
     let mut view = view(&[1, 2, 3], &[], &[1, 2, 3], &[1, 2, 3]);
     view.joint = true;
 
-    assert_eq!(step(&view), Some(Step::SetVoters(set(&[1, 2, 3]))));
+    assert_eq!(
+        step(&view),
+        Some(MembershipChange::SetVoters(set(&[1, 2, 3])))
+    );
 }
 
 #[test]
 fn unneeded_learner_is_removed() {
     let view = view(&[1, 2, 3], &[9], &[1, 2, 3], &[1, 2, 3]);
 
-    assert_eq!(step(&view), Some(Step::Forget(set(&[9]))));
+    assert_eq!(step(&view), Some(MembershipChange::Forget(set(&[9]))));
 }
 
 #[test]
@@ -145,7 +159,10 @@ fn node_becomes_voter_only_after_the_minimum_uptime() {
         (early.step, early.wait),
         (None, VotersWait::Settled(NodeId(3)))
     );
-    assert_eq!(later.step, Some(Step::SetVoters(set(&[1, 2, 3]))));
+    assert_eq!(
+        later.step,
+        Some(MembershipChange::SetVoters(set(&[1, 2, 3])))
+    );
 }
 
 #[test]
@@ -154,7 +171,7 @@ fn node_with_the_minimum_uptime_is_preferred() {
     view.gone = set(&[3]);
     view.stable = set(&[1, 2, 5]);
 
-    assert_eq!(step(&view), Some(Step::AddLearner(5)));
+    assert_eq!(step(&view), Some(MembershipChange::AddLearner(5)));
 }
 
 #[test]
@@ -165,7 +182,7 @@ fn replacement_comes_from_the_zone_with_fewest_voters() {
     );
     view.gone = set(&[3]);
 
-    assert_eq!(step(&view), Some(Step::AddLearner(5)));
+    assert_eq!(step(&view), Some(MembershipChange::AddLearner(5)));
 }
 
 #[test]
@@ -180,8 +197,11 @@ fn vote_moves_to_another_zone_only_if_that_improves_the_spread() {
     let crowded = zoned(view(&[1, 2, 3], &[4], &[1, 2, 3, 4], &[1, 2, 3, 4]), "aaab");
     let spread = zoned(view(&[1, 2, 4], &[3], &[1, 2, 3, 4], &[1, 2, 3, 4]), "aaab");
 
-    assert_eq!(step(&crowded), Some(Step::SetVoters(set(&[1, 2, 4]))));
-    assert_eq!(step(&spread), Some(Step::Forget(set(&[3]))));
+    assert_eq!(
+        step(&crowded),
+        Some(MembershipChange::SetVoters(set(&[1, 2, 4])))
+    );
+    assert_eq!(step(&spread), Some(MembershipChange::Forget(set(&[3]))));
 }
 
 #[test]
@@ -262,7 +282,7 @@ proptest! {
 }
 
 /// Applies an event to a node between two decisions. The leader stays up.
-fn disturb(world: &mut View, node: u64, event: u8) {
+fn disturb(world: &mut DecisionInput, node: u64, event: u8) {
     if node == world.us {
         return;
     }
@@ -294,19 +314,21 @@ fn disturb(world: &mut View, node: u64, event: u8) {
 }
 
 /// Executes the next change, and checks that it is safe.
-fn take(world: &mut View) -> Result<(), TestCaseError> {
+fn take(world: &mut DecisionInput) -> Result<(), TestCaseError> {
     match decide(world).step {
         None => {}
-        Some(Step::TransferLeadership) => prop_assert!(false, "the leader was not removed"),
-        Some(Step::AddLearner(id)) => {
+        Some(MembershipChange::TransferLeadership) => {
+            prop_assert!(false, "the leader was not removed");
+        }
+        Some(MembershipChange::AddLearner(id)) => {
             prop_assert!(!world.voters.contains(&id) && world.learners.insert(id));
             world.caught_up.remove(&id);
         }
-        Some(Step::Forget(ids)) => {
+        Some(MembershipChange::Forget(ids)) => {
             prop_assert!(ids.is_disjoint(&world.voters));
             world.learners.retain(|id| !ids.contains(id));
         }
-        Some(Step::SetVoters(voters)) => {
+        Some(MembershipChange::SetVoters(voters)) => {
             let is_up = |id: &&u64| world.members.alive.contains(id);
             for old_or_new in [&world.voters, &voters] {
                 let up = old_or_new.iter().filter(is_up).count();
@@ -326,7 +348,7 @@ fn take(world: &mut View) -> Result<(), TestCaseError> {
 }
 
 /// Assigns the first zone to node 1, the second to node 2, and so on.
-fn zoned(mut view: View, zones: &str) -> View {
+fn zoned(mut view: DecisionInput, zones: &str) -> DecisionInput {
     let zones = zones.chars().map(String::from);
     view.members.zones = (1..).zip(zones).collect();
     view

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::{
     super::{
-        log_store::{COMMITTED, LOG, LogStore, PURGED, STATE, create_tables, log_state},
+        log_store::{COMMITTED, LOG, PURGED, RaftLogStore, STATE, create_tables, log_state},
         peer_logs::PeerLogs,
         state_machine::{AllocatorMachine, AppliedState},
         types::{LogId, SnapshotMeta, Vote},
@@ -88,7 +88,7 @@ async fn power_failure_loses_no_acknowledged_vote_or_entry() {
 async fn work(store: &Store) -> (StateOnDisk, Option<StateOnDisk>) {
     let (mut machine, _shared) = AllocatorMachine::load(store, disk(store)).unwrap();
     let snapshot_end = machine.snapshot_end();
-    let mut log = LogStore::new(9, disk(store), snapshot_end, &PeerLogs::default());
+    let mut log = RaftLogStore::new(9, disk(store), snapshot_end, &PeerLogs::default());
     let mut now = StateOnDisk::default();
     macro_rules! then {
         ($work:expr, $change:expr) => {{
@@ -129,7 +129,7 @@ async fn crash_during_the_installation_of_a_snapshot_keeps_the_log() {
     let store = disk_file.store(directory.path()).unwrap();
     let (mut machine, _shared) = AllocatorMachine::load(&store, disk(&store)).unwrap();
     let snapshot_end = machine.snapshot_end();
-    let mut log = LogStore::new(9, disk(&store), snapshot_end, &PeerLogs::default());
+    let mut log = RaftLogStore::new(9, disk(&store), snapshot_end, &PeerLogs::default());
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(1, 0, 20)),
         ..SnapshotMeta::default()
@@ -156,7 +156,7 @@ async fn log_is_kept_if_the_installation_of_a_snapshot_fails() {
     let store = disk_file.store(directory.path()).unwrap();
     let (machine, _shared) = AllocatorMachine::load(&store, disk(&store)).unwrap();
     let snapshot_end = machine.snapshot_end();
-    let mut log = LogStore::new(9, disk(&store), snapshot_end, &PeerLogs::default());
+    let mut log = RaftLogStore::new(9, disk(&store), snapshot_end, &PeerLogs::default());
 
     // openraft drops the state machine after an error.
     drop(machine);

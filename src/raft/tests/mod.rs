@@ -22,14 +22,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     disk::RaftDisk,
-    log_store::{LOG, LogStore, create_tables},
+    log_store::{LOG, RaftLogStore, create_tables},
     peer_logs::PeerLogs,
     state_machine::AllocatorMachine,
     types::{Entry, RaftTypes, StorageError},
 };
 use crate::{
     core::{
-        allocator::{Action, Command, TokenSecret},
+        allocator::{Action, Proposal, TokenSecret},
         model::Hlc,
     },
     store::{FILE_NAME, Store, StoreError},
@@ -110,9 +110,9 @@ async fn entry_of_a_newer_version_is_distinguished_from_damage() {
 }
 
 /// Returns a log store of node 9 that deletes entries without a snapshot, as openraft's test suite requires.
-fn log_store(store: &Store) -> LogStore {
+fn log_store(store: &Store) -> RaftLogStore {
     let (_, snapshot_end) = watch::channel(Some(log_id(u64::MAX, 0, u64::MAX)));
-    LogStore::new(9, disk(store), snapshot_end, &PeerLogs::default())
+    RaftLogStore::new(9, disk(store), snapshot_end, &PeerLogs::default())
 }
 
 /// Returns a disk whose errors are returned: a node that stops does not repeat failed operations.
@@ -123,7 +123,7 @@ fn disk(store: &Store) -> RaftDisk {
 }
 
 fn entry(index: u64) -> Entry {
-    let command = Command {
+    let command = Proposal {
         at: Hlc(index),
         request: index.into(),
         action: Action::RotateToken {
@@ -138,8 +138,8 @@ fn entry(index: u64) -> Entry {
 
 struct TestStoreBuilder;
 
-impl StoreBuilder<RaftTypes, LogStore, AllocatorMachine, TempDir> for TestStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, AllocatorMachine), StorageError> {
+impl StoreBuilder<RaftTypes, RaftLogStore, AllocatorMachine, TempDir> for TestStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, RaftLogStore, AllocatorMachine), StorageError> {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path()).unwrap();
         create_tables(&store).unwrap();

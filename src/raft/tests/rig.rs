@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     Raft, RaftConfig, RaftService, RaftTimings, RaftTransport, Role, TransportError, VotersWait,
     core::{
-        allocator::{Action, NetworkSpec, Outcome, Secret, TokenSecret},
+        allocator::{Action, ActionResult, NetworkSpec, Secret, TokenSecret},
         model::{ClusterId, Name, NetworkId, NodeId, UnixMillis},
         wire::keyring::{ClusterKey, KeyId, Keyring},
     },
@@ -277,7 +277,7 @@ impl RaftRig {
     pub(super) async fn create(&self, through: u64, called: &str) -> NetworkId {
         let made = self.raft(through).propose(network(called)).await;
         match made {
-            Ok(Outcome::Network(record)) => record.id,
+            Ok(ActionResult::Network(record)) => record.id,
             other => panic!("{called}: {other:?}"),
         }
     }

@@ -7,7 +7,7 @@ use zeroize::Zeroize;
 
 use crate::core::{
     model::{ClusterId, Name, NodeId},
-    wire::{codec, keyring::AgreedRing},
+    wire::{codec, keyring::CommittedKeyring},
 };
 
 /// The protocol version of the request and the reply.
@@ -79,11 +79,11 @@ impl Drop for JoinRequest {
 }
 
 /// The cluster's response to a joining node.
-pub type JoinReply = Result<Joined, JoinRefusal>;
+pub type JoinReply = Result<JoinGrant, JoinRefusal>;
 
 /// The data that a new member needs.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct Joined {
+pub struct JoinGrant {
     /// The cluster.
     pub cluster: ClusterId,
     /// The certificate of the active certificate authority (CA).
@@ -91,7 +91,7 @@ pub struct Joined {
     /// The certificate of the new member.
     pub cert_der: Vec<u8>,
     /// The key ring that encrypts datagrams.
-    pub ring: AgreedRing,
+    pub ring: CommittedKeyring,
     /// The members, in the encoding of the membership module.
     pub members: Vec<u8>,
     /// The current leader.

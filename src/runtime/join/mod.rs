@@ -20,14 +20,14 @@ use zeroize::Zeroizing;
 use super::{
     RetryLog,
     streams::{Connection, Counters, Service, StreamError, Tls, pinned},
-    trust::{Credentials, NodeKey, Token, TrustError, digest},
+    trust::{Credentials, JoinToken, NodeKey, TrustError, digest},
 };
 use crate::core::{
     model::{ClusterId, Name, NodeId},
-    wire::{codec, keyring::AgreedRing},
+    wire::{codec, keyring::CommittedKeyring},
 };
 
-pub use message::{JoinRefusal, JoinReply, JoinRequest, Joined, REPLACE_VERSION, VERSION};
+pub use message::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, REPLACE_VERSION, VERSION};
 
 /// Time limit for one seed, including connection and response. Long enough for the election of a leader.
 const SEED_WITHIN: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ const ANY_NODE: &str = "any.node.weft";
 
 /// A node that wants to join.
 #[derive(Clone, Debug)]
-pub struct Newcomer {
+pub struct JoiningNode {
     /// Its id.
     pub node: NodeId,
     /// Its name.
@@ -67,7 +67,7 @@ pub struct Admission {
     /// The key and certificates of the node.
     pub credentials: Credentials,
     /// The key ring that encrypts datagrams.
-    pub ring: AgreedRing,
+    pub ring: CommittedKeyring,
     /// The members, in the encoding of the membership module.
     pub members: Vec<u8>,
     /// The current leader.
@@ -169,8 +169,8 @@ fn list(tried: &[(SocketAddr, String)]) -> String {
 }
 
 /// The result of one attempt with one seed.
-enum Attempt {
-    Admitted(Box<Joined>),
+enum AttemptResult {
+    Admitted(Box<JoinGrant>),
     /// No retry or other seed can change the result.
     Final(JoinError),
     /// This seed belongs to another cluster. Another seed may be right.
@@ -186,8 +186,8 @@ enum Attempt {
 /// Joins through one of the seeds. The first final response counts; without one, the seeds are asked until the deadline.
 pub async fn join(
     seeds: &[SocketAddr],
-    token: &Token,
-    newcomer: &Newcomer,
+    token: &JoinToken,
+    newcomer: &JoiningNode,
     deadline: Duration,
     rng: &mut impl Rng,
 ) -> Result<Admission, JoinError> {
@@ -203,7 +203,7 @@ pub async fn join(
 /// Repeated requests of the same node are harmless.
 pub async fn join_logged(
     seeds: &[SocketAddr],
-    (newcomer, token): (&Newcomer, &Token),
+    (newcomer, token): (&JoiningNode, &JoinToken),
     deadline: Duration,
     rng: &mut impl Rng,
     log: &RetryLog,
@@ -252,28 +252,28 @@ pub async fn join_logged(
             return Err(tried.into_error(seeds, deadline));
         };
         match attempt {
-            Attempt::Admitted(joined) => return admitted(seed, (newcomer, token), *joined),
-            Attempt::Final(JoinError::Refused(JoinRefusal::Version { ours }))
+            AttemptResult::Admitted(joined) => return admitted(seed, (newcomer, token), *joined),
+            AttemptResult::Final(JoinError::Refused(JoinRefusal::Version { ours }))
                 if newcomer.replaces && ours == VERSION =>
             {
                 let name = newcomer.name.clone();
                 return Err(JoinError::CannotReplace { seed, name });
             }
-            Attempt::Final(error) => return Err(error),
-            Attempt::Foreign => {
+            AttemptResult::Final(error) => return Err(error),
+            AttemptResult::Foreign => {
                 tried.foreign.push(seed);
                 let why = "it does not belong to the cluster of the token";
                 tried.note(seed, why.to_owned());
                 continue;
             }
-            Attempt::Unreachable(why) => {
+            AttemptResult::Unreachable(why) => {
                 if log.is_new(&why) {
                     tracing::warn!(error = why, "cannot join through this member yet; retrying");
                 }
                 tried.note(seed, why);
             }
-            Attempt::Passing(why) => tried.note(seed, why),
-            Attempt::Late => tried.note_silence(seed),
+            AttemptResult::Passing(why) => tried.note(seed, why),
+            AttemptResult::Late => tried.note_silence(seed),
         }
         if Instant::now() < until {
             let pause = (paused * 2).clamp(PAUSE_MIN, PAUSE_MAX);
@@ -287,7 +287,7 @@ async fn attempt(
     connector: &TlsConnector,
     request: &[u8],
     until: Instant,
-) -> Attempt {
+) -> AttemptResult {
     let call = async {
         let name = ANY_NODE.try_into().expect("it is a DNS name");
         let counters = Arc::new(Counters::default());
@@ -298,18 +298,18 @@ async fn attempt(
     let until = until.min(Instant::now() + SEED_WITHIN);
     let answer = match timeout_at(until, call).await {
         Ok(Ok(answer)) => answer,
-        Ok(Err(StreamError::ForeignCluster { .. })) => return Attempt::Foreign,
+        Ok(Err(StreamError::ForeignCluster { .. })) => return AttemptResult::Foreign,
         Ok(Err(error @ StreamError::Unreachable { .. })) => {
-            return Attempt::Unreachable(error.to_string());
+            return AttemptResult::Unreachable(error.to_string());
         }
-        Ok(Err(error)) => return Attempt::Passing(error.to_string()),
-        Err(_elapsed) => return Attempt::Late,
+        Ok(Err(error)) => return AttemptResult::Passing(error.to_string()),
+        Err(_elapsed) => return AttemptResult::Late,
     };
     match codec::decode::<JoinReply>(&answer) {
-        Ok(Ok(joined)) => Attempt::Admitted(Box::new(joined)),
-        Ok(Err(refusal)) if refusal.is_final() => Attempt::Final(JoinError::Refused(refusal)),
-        Ok(Err(refusal)) => Attempt::Passing(refusal.to_string()),
-        Err(error) => Attempt::Final(JoinError::BadAdmission {
+        Ok(Ok(joined)) => AttemptResult::Admitted(Box::new(joined)),
+        Ok(Err(refusal)) if refusal.is_final() => AttemptResult::Final(JoinError::Refused(refusal)),
+        Ok(Err(refusal)) => AttemptResult::Passing(refusal.to_string()),
+        Err(error) => AttemptResult::Final(JoinError::BadAdmission {
             seed,
             reason: error.to_string(),
         }),
@@ -319,8 +319,8 @@ async fn attempt(
 /// Validates the response of the cluster against the token and the key of the joining node.
 fn admitted(
     seed: SocketAddr,
-    (newcomer, token): (&Newcomer, &Token),
-    joined: Joined,
+    (newcomer, token): (&JoiningNode, &JoinToken),
+    joined: JoinGrant,
 ) -> Result<Admission, JoinError> {
     let bad = |reason: String| JoinError::BadAdmission { seed, reason };
     if digest(&joined.ca_cert_der) != token.ca_digest {

@@ -18,8 +18,8 @@ use crate::{
         wire::keyring::{ClusterKey, KeyId, Keyring},
     },
     streams::{
-        Caller, Dialer, Handler, Limits, Refusal,
-        testing::{Answer, Cluster, Listening, TIME_LIMIT, now},
+        CallRejection, Caller, Dialer, Handler, Limits,
+        testing::{Cluster, FnHandler, Listening, TIME_LIMIT, now},
     },
     trust::{CertifiedName, NodeKey, VALID_FOR, secrets_match},
 };
@@ -61,7 +61,7 @@ async fn join_with_valid_token_returns_credentials_that_other_members_accept() {
 async fn wrong_token_is_rejected_with_instructions() {
     let cluster = Cluster::new(7);
     let leader = leader(&cluster, &token(&cluster), |_| Ok(())).await;
-    let rotated = Token {
+    let rotated = JoinToken {
         secret: [0; 16],
         ca_digest: cluster.ca.digest(),
     };
@@ -245,7 +245,7 @@ async fn join_response_for_another_node_key_or_ca_is_rejected() {
         no_certificate,
     ] {
         let reply: JoinReply = Ok(joined);
-        let answer = Answer(move |_, _, _| Ok(codec::encode(&reply).into()));
+        let answer = FnHandler(move |_, _, _| Ok(codec::encode(&reply).into()));
         let seed = Listening::start(cluster.tls(1), answer, Limits::default()).await;
 
         let refused = refusal(&[seed.addr], &token).await;
@@ -285,7 +285,7 @@ async fn joins_above_the_rate_limit_get_busy() {
 async fn rate_limit_applies_only_to_joins_without_the_secret() {
     let cluster = Cluster::new(7);
     let token = token(&cluster);
-    let wrong = Token {
+    let wrong = JoinToken {
         secret: [0; 16],
         ca_digest: cluster.ca.digest(),
     };
@@ -319,7 +319,7 @@ async fn older_member_that_cannot_replace_a_node_is_reported() {
         false => Ok(()),
     })
     .await;
-    let replacing = Newcomer {
+    let replacing = JoiningNode {
         replaces: true,
         ..newcomer()
     };
@@ -380,19 +380,19 @@ fn rng() -> StdRng {
     StdRng::seed_from_u64(1)
 }
 
-fn token(cluster: &Cluster) -> Token {
-    Token::random(cluster.ca.digest(), &mut rng())
+fn token(cluster: &Cluster) -> JoinToken {
+    JoinToken::random(cluster.ca.digest(), &mut rng())
 }
 
-fn ring() -> AgreedRing {
-    AgreedRing {
+fn ring() -> CommittedKeyring {
+    CommittedKeyring {
         version: 7,
         keys: Keyring::new(KeyId(0), ClusterKey::random(&mut rng())),
     }
 }
 
-fn newcomer() -> Newcomer {
-    Newcomer {
+fn newcomer() -> JoiningNode {
+    JoiningNode {
         member_of: None,
         replaces: false,
         node: NodeId(5),
@@ -414,8 +414,8 @@ fn request() -> JoinRequest {
     }
 }
 
-fn joined(cluster: &Cluster, cert_der: Vec<u8>) -> Joined {
-    Joined {
+fn joined(cluster: &Cluster, cert_der: Vec<u8>) -> JoinGrant {
+    JoinGrant {
         cluster: cluster.id,
         ca_cert_der: cluster.ca.cert_der.clone(),
         cert_der,
@@ -426,7 +426,7 @@ fn joined(cluster: &Cluster, cert_der: Vec<u8>) -> Joined {
 }
 
 /// Joins and returns the expected error.
-async fn refusal(seeds: &[SocketAddr], token: &Token) -> JoinError {
+async fn refusal(seeds: &[SocketAddr], token: &JoinToken) -> JoinError {
     join(seeds, token, &newcomer(), TIME_LIMIT, &mut rng())
         .await
         .unwrap_err()
@@ -442,7 +442,7 @@ async fn closed_port() -> SocketAddr {
 /// members.
 async fn leader(
     cluster: &Cluster,
-    token: &Token,
+    token: &JoinToken,
     decide: impl Fn(&JoinRequest) -> Result<(), JoinRefusal> + Send + Sync + 'static,
 ) -> Listening {
     leader_within(Limits::default(), (cluster, token), decide).await
@@ -450,7 +450,7 @@ async fn leader(
 
 async fn leader_within(
     limits: Limits,
-    (cluster, token): (&Cluster, &Token),
+    (cluster, token): (&Cluster, &JoinToken),
     decide: impl Fn(&JoinRequest) -> Result<(), JoinRefusal> + Send + Sync + 'static,
 ) -> Listening {
     let (ca, id, secret) = (cluster.ca.clone(), cluster.id, token.secret);
@@ -467,7 +467,7 @@ async fn leader_within(
         };
         let signed = ca.sign(&request.csr_der, name, (now(), VALID_FOR));
         let cert_der = signed.unwrap();
-        Ok(Joined {
+        Ok(JoinGrant {
             cert_der,
             ..template.clone()
         })
@@ -475,12 +475,12 @@ async fn leader_within(
     let answer = move |caller: Caller, service, request: Bytes| match (caller.node, service) {
         (_, Service::Join) => Ok(codec::encode(&admit(&request)).into()),
         (Some(node), _) => Ok(format!("node {node}").into()),
-        (None, _) => Err(Refusal(
+        (None, _) => Err(CallRejection(
             "unauthenticated call reached the handler".to_owned(),
         )),
     };
     let unix_server = SecretHandler {
-        answer: Answer(answer),
+        answer: FnHandler(answer),
         secret,
     };
     Listening::start(cluster.tls(1), unix_server, limits).await
@@ -498,7 +498,7 @@ impl<H: Handler> Handler for SecretHandler<H> {
         caller: Caller,
         service: Service,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
         self.answer.call(caller, service, request)
     }
 

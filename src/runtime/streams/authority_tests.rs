@@ -10,7 +10,7 @@ use super::{
 use crate::{
     core::{
         model::NodeId,
-        wire::ca_rotation::{AgreedAuthorities, OtherAuthority},
+        wire::ca_rotation::{CommittedAuthorities, OtherAuthority},
     },
     trust::{Ca, CertifiedName, Credentials, NodeKey, VALID_FOR},
 };
@@ -33,13 +33,13 @@ impl Promoted {
         }
     }
 
-    fn agreed(&self, keeps_former: bool) -> AgreedAuthorities {
+    fn agreed(&self, keeps_former: bool) -> CommittedAuthorities {
         let former = OtherAuthority::Former {
             cert_der: self.cluster.ca.cert_der.clone(),
             cross_der: self.cross_der.clone(),
             since: now(),
         };
-        AgreedAuthorities {
+        CommittedAuthorities {
             version: if keeps_former { 2 } else { 3 },
             signs: self.next.cert_der.clone(),
             other: keeps_former.then_some(former),

@@ -9,9 +9,9 @@ use tokio::{io::AsyncReadExt, net::TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    BODY_MAX, Counters, Refusal, Service, StreamError,
-    counters::Counted,
-    frame::{self, Frame, FrameError, FrameReader, Status},
+    BODY_MAX, CallRejection, Counters, Service, StreamError,
+    counters::CountingStream,
+    frame::{self, Frame, FrameError, FrameReader, FrameStatus},
     tls::{call_error, tls_error, version},
 };
 
@@ -20,7 +20,7 @@ use super::{
 pub(crate) struct Connection {
     addr: SocketAddr,
     epoch: u64,
-    stream: TlsStream<Counted<TcpStream>>,
+    stream: TlsStream<CountingStream<TcpStream>>,
     reader: FrameReader,
 }
 
@@ -35,7 +35,7 @@ impl Connection {
         let unreachable = |source| StreamError::Unreachable { addr, source };
         let stream = TcpStream::connect(addr).await.map_err(unreachable)?;
         stream.set_nodelay(true).map_err(unreachable)?;
-        let stream = Counted::new(stream, Arc::clone(counters));
+        let stream = CountingStream::new(stream, Arc::clone(counters));
         let stream = connector
             .connect(name, stream)
             .await
@@ -95,27 +95,31 @@ impl Connection {
 
 fn read_answer(addr: SocketAddr, service: Service, frame: Frame) -> Result<Bytes, StreamError> {
     let not_offered = |why| StreamError::NotOffered { addr, service, why };
-    let Some(status) = Status::from_code(frame.code) else {
+    let Some(status) = FrameStatus::from_code(frame.code) else {
         return Err(StreamError::BadAnswer {
             addr,
             reason: format!("unknown status {}", frame.code),
         });
     };
     match status {
-        Status::Done => Ok(frame.body),
-        Status::Refused => {
+        FrameStatus::Done => Ok(frame.body),
+        FrameStatus::Refused => {
             let text = String::from_utf8_lossy(&frame.body).into_owned();
-            Err(StreamError::Refused(Refusal(text)))
+            Err(StreamError::Refused(CallRejection(text)))
         }
-        Status::UnknownService => Err(not_offered("it does not support this service, upgrade it")),
-        Status::CertificateNeeded => Err(not_offered("the service is available to members only")),
-        Status::Busy => Err(StreamError::Busy { addr }),
-        Status::TooLarge => Err(not_offered("the request is too long")),
-        Status::Version => Err(StreamError::Version {
+        FrameStatus::UnknownService => {
+            Err(not_offered("it does not support this service, upgrade it"))
+        }
+        FrameStatus::CertificateNeeded => {
+            Err(not_offered("the service is available to members only"))
+        }
+        FrameStatus::Busy => Err(StreamError::Busy { addr }),
+        FrameStatus::TooLarge => Err(not_offered("the request is too long")),
+        FrameStatus::Version => Err(StreamError::Version {
             addr,
             theirs: frame.body.first().copied().unwrap_or_default(),
         }),
-        Status::SlowHandler => Err(StreamError::Overdue { addr }),
+        FrameStatus::SlowHandler => Err(StreamError::Overdue { addr }),
     }
 }
 

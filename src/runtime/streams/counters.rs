@@ -19,7 +19,7 @@ use tokio::{
 
 /// Reason for closing a connection or rejecting a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Reason {
+pub enum CloseReason {
     /// The limit of connections was reached.
     TooManyConnections,
     /// The limit of connections without a client certificate was reached.
@@ -56,7 +56,7 @@ pub enum Reason {
     Panicked,
 }
 
-impl Reason {
+impl CloseReason {
     /// All reasons.
     pub const ALL: [Self; 17] = [
         Self::TooManyConnections,
@@ -102,7 +102,7 @@ impl Reason {
     }
 }
 
-impl Reason {
+impl CloseReason {
     /// Returns a recommendation for the operator, if the reason needs one.
     pub(super) fn advice(self) -> Option<&'static str> {
         match self {
@@ -153,7 +153,7 @@ pub struct StreamStats {
     /// Calls that this node has responded to.
     pub answered: u64,
     /// Closed connections and rejected requests by reason. Reasons with the count zero are omitted.
-    pub refused: BTreeMap<Reason, u64>,
+    pub refused: BTreeMap<CloseReason, u64>,
     /// Whether this node and another one recently disagreed whether a certificate has expired: a clock is wrong.
     pub is_time_disputed: bool,
 }
@@ -171,15 +171,15 @@ pub(crate) struct Counters {
     dialed: AtomicU64,
     reused: AtomicU64,
     answered: AtomicU64,
-    refused: [AtomicU64; Reason::ALL.len()],
+    refused: [AtomicU64; CloseReason::ALL.len()],
     /// When a certificate was last rejected because of its validity period.
     expired: Mutex<Option<Instant>>,
 }
 
 impl Counters {
-    pub(super) fn refuse(&self, reason: Reason) {
+    pub(super) fn refuse(&self, reason: CloseReason) {
         self.refused[reason as usize].fetch_add(1, Relaxed);
-        if reason == Reason::CertificateNotValidNow {
+        if reason == CloseReason::CertificateNotValidNow {
             self.record_expired();
         }
     }
@@ -207,15 +207,15 @@ impl Counters {
     }
 
     /// Counts a connection as open until the returned guard is dropped.
-    pub(super) fn open(self: &Arc<Self>) -> Open {
+    pub(super) fn open(self: &Arc<Self>) -> OpenGuard {
         self.accepted.fetch_add(1, Relaxed);
-        Open(Arc::clone(self))
+        OpenGuard(Arc::clone(self))
     }
 
     pub(super) fn stats(&self) -> StreamStats {
         let closed = self.closed.load(Relaxed);
         let accepted = self.accepted.load(Relaxed);
-        let refused = Reason::ALL
+        let refused = CloseReason::ALL
             .into_iter()
             .map(|reason| (reason, self.refused[reason as usize].load(Relaxed)))
             .filter(|(_, count)| *count > 0)
@@ -236,9 +236,9 @@ impl Counters {
 
 /// Guard that counts a connection as open.
 #[derive(Debug)]
-pub(super) struct Open(Arc<Counters>);
+pub(super) struct OpenGuard(Arc<Counters>);
 
-impl Drop for Open {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
         self.0.closed.fetch_add(1, Relaxed);
     }
@@ -246,12 +246,12 @@ impl Drop for Open {
 
 /// A byte stream that counts the transferred bytes.
 #[derive(Debug)]
-pub(super) struct Counted<S> {
+pub(super) struct CountingStream<S> {
     stream: S,
     counters: Arc<Counters>,
 }
 
-impl<S> Counted<S> {
+impl<S> CountingStream<S> {
     pub(super) fn new(stream: S, counters: Arc<Counters>) -> Self {
         Self { stream, counters }
     }
@@ -261,7 +261,7 @@ impl<S> Counted<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CountingStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -275,7 +275,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CountingStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -23,13 +23,13 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// Calls other nodes. Cheap to clone; all clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Dialer {
-    shared: Arc<Shared>,
+    shared: Arc<DialerState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct DialerState {
     tls: Tls,
-    pool: Arc<Mutex<Pool>>,
+    pool: Arc<Mutex<ConnectionPool>>,
     /// When a rejected certificate was last logged.
     logged_at: Mutex<Option<Instant>>,
     /// One semaphore for each service, so that slow proposals cannot block the leader's heartbeats.
@@ -41,7 +41,7 @@ struct Shared {
 impl Dialer {
     /// Creates a dialer. Must be called within a tokio runtime, because it starts a task that closes idle connections.
     pub fn new(tls: Tls, limits: &Limits) -> Self {
-        let pool = Arc::new(Mutex::new(Pool {
+        let pool = Arc::new(Mutex::new(ConnectionPool {
             per_node: limits.idle_per_node,
             in_all: limits.idle_in_all,
             idle_for: limits.idle_for,
@@ -50,7 +50,7 @@ impl Dialer {
         let mut reaper = JoinSet::new();
         reaper.spawn(reap(Arc::clone(&pool), limits.idle_for));
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(DialerState {
                 tls,
                 pool,
                 logged_at: Mutex::default(),
@@ -195,20 +195,20 @@ type PeerAddress = (NodeId, SocketAddr);
 
 /// The idle connections. Those of one node are sorted by the time of their last use, oldest first.
 #[derive(Debug)]
-struct Pool {
+struct ConnectionPool {
     per_node: usize,
     in_all: usize,
     idle_for: Duration,
-    idle: BTreeMap<PeerAddress, Vec<Idle>>,
+    idle: BTreeMap<PeerAddress, Vec<IdleConnection>>,
 }
 
 #[derive(Debug)]
-struct Idle {
+struct IdleConnection {
     connection: Connection,
     since: Instant,
 }
 
-impl Pool {
+impl ConnectionPool {
     fn len(&self) -> usize {
         self.idle.values().map(Vec::len).sum()
     }
@@ -229,7 +229,7 @@ impl Pool {
         if self.len() >= self.in_all {
             self.close_oldest();
         }
-        self.idle.entry(peer).or_default().push(Idle {
+        self.idle.entry(peer).or_default().push(IdleConnection {
             connection,
             since: now,
         });
@@ -262,7 +262,7 @@ fn with<P, T>(shared: &Mutex<P>, work: impl FnOnce(&mut P) -> T) -> T {
     work(&mut shared.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-async fn reap(pool: Arc<Mutex<Pool>>, idle_for: Duration) {
+async fn reap(pool: Arc<Mutex<ConnectionPool>>, idle_for: Duration) {
     loop {
         tokio::time::sleep(idle_for / 6).await;
         with(&pool, |pool| pool.expire(Instant::now()));

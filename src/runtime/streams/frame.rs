@@ -30,7 +30,7 @@ const BODY_CAPACITY: usize = 32 * 1024;
 /// Status of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub(super) enum Status {
+pub(super) enum FrameStatus {
     /// The body is the response.
     Done = 0,
     /// The request was rejected. The body contains the reason.
@@ -49,7 +49,7 @@ pub(super) enum Status {
     SlowHandler = 7,
 }
 
-impl Status {
+impl FrameStatus {
     const ALL: [Self; 8] = [
         Self::Done,
         Self::Refused,

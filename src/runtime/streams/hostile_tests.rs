@@ -12,10 +12,10 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 
 use super::{
-    ANONYMOUS_BODY_MAX, BODY_MAX, Dialer, Limits, Reason, Service,
-    frame::{HEADER, Status},
+    ANONYMOUS_BODY_MAX, BODY_MAX, CloseReason, Dialer, Limits, Service,
+    frame::{FrameStatus, HEADER},
     pinned,
-    testing::{Answer, Cluster, Listening, TIME_LIMIT, raw, until},
+    testing::{Cluster, FnHandler, Listening, TIME_LIMIT, raw, until},
 };
 use crate::core::wire::versions::{NEWEST, OLDEST};
 
@@ -32,9 +32,9 @@ async fn frame_with_excessive_length_is_rejected_after_its_header() {
 
     assert_eq!(
         answer,
-        [&header(Status::TooLarge as u8, 1)[..], &[NEWEST]].concat()
+        [&header(FrameStatus::TooLarge as u8, 1)[..], &[NEWEST]].concat()
     );
-    ends_with(&cluster, &server, Reason::TooLarge).await;
+    ends_with(&cluster, &server, CloseReason::TooLarge).await;
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn callers_without_certificate_have_a_smaller_size_limit() {
     stream.write_all(&too_long).await.unwrap();
     read_to_end(&mut stream).await;
 
-    ends_with(&cluster, &server, Reason::TooLarge).await;
+    ends_with(&cluster, &server, CloseReason::TooLarge).await;
 }
 
 #[tokio::test]
@@ -62,8 +62,8 @@ async fn truncated_frame_is_rejected() {
         read_to_end(&mut stream).await;
     }
 
-    until(|| refused(&server, Reason::Truncated) == 2).await;
-    ends_with(&cluster, &server, Reason::Truncated).await;
+    until(|| refused(&server, CloseReason::Truncated) == 2).await;
+    ends_with(&cluster, &server, CloseReason::Truncated).await;
 }
 
 #[tokio::test]
@@ -76,9 +76,9 @@ async fn malformed_request_gets_the_supported_version() {
 
     assert_eq!(
         answer,
-        [&header(Status::Version as u8, 1)[..], &[NEWEST]].concat()
+        [&header(FrameStatus::Version as u8, 1)[..], &[NEWEST]].concat()
     );
-    ends_with(&cluster, &server, Reason::Version).await;
+    ends_with(&cluster, &server, CloseReason::Version).await;
 }
 
 #[tokio::test]
@@ -96,9 +96,9 @@ async fn unknown_service_is_rejected_and_the_connection_stays_open() {
     let mut answer = [0; HEADER];
     stream.read_exact(&mut answer).await.unwrap();
 
-    assert_eq!(refusal, header(Status::UnknownService as u8, 0));
-    assert_eq!(answer, header(Status::Done as u8, 0));
-    ends_with(&cluster, &server, Reason::UnknownService).await;
+    assert_eq!(refusal, header(FrameStatus::UnknownService as u8, 0));
+    assert_eq!(answer, header(FrameStatus::Done as u8, 0));
+    ends_with(&cluster, &server, CloseReason::UnknownService).await;
 }
 
 #[tokio::test]
@@ -119,8 +119,8 @@ async fn random_bytes_instead_of_tls_are_rejected() {
         read_to_end(&mut stream).await;
     }
 
-    until(|| refused(&server, Reason::Handshake) == 200).await;
-    ends_with(&cluster, &server, Reason::Handshake).await;
+    until(|| refused(&server, CloseReason::Handshake) == 200).await;
+    ends_with(&cluster, &server, CloseReason::Handshake).await;
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn connection_without_handshake_times_out() {
 
     read_to_end(&mut silent).await;
 
-    ends_with(&cluster, &server, Reason::SlowHandshake).await;
+    ends_with(&cluster, &server, CloseReason::SlowHandshake).await;
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn slow_request_times_out() {
     let cut: std::io::Result<()> = tokio::time::timeout(TIME_LIMIT, drip).await.unwrap();
 
     assert!(cut.is_err());
-    ends_with(&cluster, &server, Reason::SlowFrame).await;
+    ends_with(&cluster, &server, CloseReason::SlowFrame).await;
 }
 
 #[tokio::test]
@@ -172,7 +172,7 @@ async fn caller_without_certificate_and_request_times_out() {
 
     read_to_end(&mut stream).await;
 
-    ends_with(&cluster, &server, Reason::SlowFrame).await;
+    ends_with(&cluster, &server, CloseReason::SlowFrame).await;
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn caller_that_does_not_read_the_response_times_out() {
         ..Limits::default()
     };
     let cluster = Cluster::new(1);
-    let long = Answer(|_, _, request: Bytes| match request.len() {
+    let long = FnHandler(|_, _, request: Bytes| match request.len() {
         0 => Ok(vec![0; BODY_MAX].into()),
         _ => Ok(request),
     });
@@ -195,7 +195,7 @@ async fn caller_that_does_not_read_the_response_times_out() {
         .unwrap();
     stream.flush().await.unwrap();
 
-    ends_with(&cluster, &server, Reason::SlowFrame).await;
+    ends_with(&cluster, &server, CloseReason::SlowFrame).await;
 }
 
 #[tokio::test]
@@ -225,11 +225,11 @@ async fn connections_above_the_limit_are_closed_until_others_end() {
 
     let mut third = TcpStream::connect(server.addr).await.unwrap();
     read_to_end(&mut third).await;
-    until(|| refused(&server, Reason::TooManyConnections) == 1).await;
+    until(|| refused(&server, CloseReason::TooManyConnections) == 1).await;
     drop((first, second));
     until(|| server.tls.stats().open == 0).await;
 
-    ends_with(&cluster, &server, Reason::TooManyConnections).await;
+    ends_with(&cluster, &server, CloseReason::TooManyConnections).await;
 }
 
 #[tokio::test]
@@ -253,7 +253,7 @@ async fn callers_without_certificate_do_not_use_up_the_connections_of_members() 
     drop(anonymous);
     until(|| server.tls.stats().open == 2).await;
 
-    ends_with(&cluster, &server, Reason::TooManyAnonymous).await;
+    ends_with(&cluster, &server, CloseReason::TooManyAnonymous).await;
 }
 
 async fn served(limits: Limits) -> (Cluster, Listening) {
@@ -294,13 +294,13 @@ async fn read_to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     bytes
 }
 
-fn refused(server: &Listening, reason: Reason) -> u64 {
+fn refused(server: &Listening, reason: CloseReason) -> u64 {
     let stats = server.tls.stats();
     stats.refused.get(&reason).copied().unwrap_or_default()
 }
 
 /// Waits until the reason is counted, and checks that a correct member is still served.
-async fn ends_with(cluster: &Cluster, server: &Listening, reason: Reason) {
+async fn ends_with(cluster: &Cluster, server: &Listening, reason: CloseReason) {
     until(|| refused(server, reason) > 0).await;
     assert!(is_served(&cluster.dialer(9), server).await);
     let others = server.tls.stats().refused.into_keys();

@@ -20,9 +20,10 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ANONYMOUS_BODY_MAX, BODY_MAX, Caller, Handler, Limits, Reason, Refusal, Service, Tls,
-    counters::Counted,
-    frame::{self, Frame, FrameError, FrameReader, Status},
+    ANONYMOUS_BODY_MAX, BODY_MAX, CallRejection, Caller, CloseReason, Handler, Limits, Service,
+    Tls,
+    counters::CountingStream,
+    frame::{self, Frame, FrameError, FrameReader, FrameStatus},
     tls::{handshake_reason, tls_error, version},
 };
 use crate::core::model::NodeId;
@@ -60,7 +61,7 @@ pub async fn serve_within(
         handler,
         connections: Arc::new(Semaphore::new(limits.connections)),
         anonymous_clients: Arc::new(Semaphore::new(limits.anonymous_clients)),
-        joins: Mutex::new(Bucket::full(&limits, Instant::now())),
+        joins: Mutex::new(TokenBucket::full(&limits, Instant::now())),
         logged_at: Mutex::default(),
         tls,
         limits,
@@ -92,13 +93,13 @@ struct ListenerState {
     shutdown: CancellationToken,
     connections: Arc<Semaphore>,
     anonymous_clients: Arc<Semaphore>,
-    joins: Mutex<Bucket>,
+    joins: Mutex<TokenBucket>,
     /// When each reason was last logged.
-    logged_at: Mutex<BTreeMap<Reason, Instant>>,
+    logged_at: Mutex<BTreeMap<CloseReason, Instant>>,
 }
 
 /// What to do with the connection after a request.
-enum Next {
+enum NextAction {
     Request,
     HangUp,
 }
@@ -122,10 +123,10 @@ impl ListenerState {
             }
         };
         let Ok(connection) = Arc::clone(&self.connections).try_acquire_owned() else {
-            return self.refuse(addr, Reason::TooManyConnections);
+            return self.refuse(addr, CloseReason::TooManyConnections);
         };
         let Ok(anonymous) = Arc::clone(&self.anonymous_clients).try_acquire_owned() else {
-            return self.refuse(addr, Reason::TooManyAnonymous);
+            return self.refuse(addr, CloseReason::TooManyAnonymous);
         };
         let listener_state = Arc::clone(self);
         connections.spawn(async move {
@@ -136,7 +137,7 @@ impl ListenerState {
         });
     }
 
-    fn refuse(&self, addr: SocketAddr, reason: Reason) {
+    fn refuse(&self, addr: SocketAddr, reason: CloseReason) {
         self.tls.counters().refuse(reason);
         match reason.advice().filter(|_| self.may_log(reason)) {
             Some(advice) => {
@@ -149,7 +150,7 @@ impl ListenerState {
     }
 
     /// Returns whether to log a reason. Any host can cause rejections, so the log lines are limited.
-    fn may_log(&self, reason: Reason) -> bool {
+    fn may_log(&self, reason: CloseReason) -> bool {
         let mut logged_at = self
             .logged_at
             .lock()
@@ -169,7 +170,7 @@ impl ListenerState {
             && error.is_panic()
         {
             tracing::error!(%error, "a stream handler panicked");
-            self.tls.counters().refuse(Reason::Panicked);
+            self.tls.counters().refuse(CloseReason::Panicked);
         }
     }
 
@@ -179,16 +180,16 @@ impl ListenerState {
         stream: TcpStream,
         addr: SocketAddr,
         anonymous: OwnedSemaphorePermit,
-    ) -> Result<(), Reason> {
+    ) -> Result<(), CloseReason> {
         let _open = self.tls.counters().open();
         let trusted = self.tls.drops();
         // This fails only if the connection is already closed, and then the handshake fails too.
         let _gone = stream.set_nodelay(true);
-        let stream = Counted::new(stream, Arc::clone(self.tls.counters()));
+        let stream = CountingStream::new(stream, Arc::clone(self.tls.counters()));
         let handshake = self.tls.acceptor().accept(stream);
         let mut stream = timeout(self.limits.handshake_within, handshake)
             .await
-            .map_err(|_elapsed| Reason::SlowHandshake)?
+            .map_err(|_elapsed| CloseReason::SlowHandshake)?
             .map_err(|error| handshake_reason(&error))?;
         match self.caller(&stream)? {
             Some(node) => {
@@ -203,7 +204,10 @@ impl ListenerState {
         }
     }
 
-    fn caller(&self, stream: &TlsStream<Counted<TcpStream>>) -> Result<Option<NodeId>, Reason> {
+    fn caller(
+        &self,
+        stream: &TlsStream<CountingStream<TcpStream>>,
+    ) -> Result<Option<NodeId>, CloseReason> {
         let Some([cert, ..]) = stream.get_ref().1.peer_certificates() else {
             return Ok(None);
         };
@@ -217,7 +221,7 @@ impl ListenerState {
         stream: &mut Stream,
         caller: Caller,
         trusted: u64,
-    ) -> Result<(), Reason> {
+    ) -> Result<(), CloseReason> {
         let mut reader = FrameReader::new(negotiated(stream));
         loop {
             let begun = tokio::select! {
@@ -232,16 +236,20 @@ impl ListenerState {
             }
             let frame = timeout(self.limits.frame_within, reader.read(stream, BODY_MAX))
                 .await
-                .map_err(|_elapsed| Reason::SlowFrame)?;
+                .map_err(|_elapsed| CloseReason::SlowFrame)?;
             match self.respond(stream, caller, frame).await? {
-                Next::Request => {}
-                Next::HangUp => return Ok(()),
+                NextAction::Request => {}
+                NextAction::HangUp => return Ok(()),
             }
         }
     }
 
     /// Serves one request of a caller without a certificate.
-    async fn serve_anonymous(&self, stream: &mut Stream, addr: SocketAddr) -> Result<(), Reason> {
+    async fn serve_anonymous(
+        &self,
+        stream: &mut Stream,
+        addr: SocketAddr,
+    ) -> Result<(), CloseReason> {
         let mut reader = FrameReader::new(negotiated(stream));
         let read = async {
             reader.begin(stream).await?;
@@ -249,7 +257,7 @@ impl ListenerState {
         };
         let read = timeout(self.limits.anonymous_within, read)
             .await
-            .map_err(|_elapsed| Reason::SlowFrame)?;
+            .map_err(|_elapsed| CloseReason::SlowFrame)?;
         let frame = match read {
             Ok(frame) => frame,
             Err(error) => return idle_close_reason(&error),
@@ -264,34 +272,40 @@ impl ListenerState {
         stream: &mut Stream,
         caller: Caller,
         frame: Result<Frame, FrameError>,
-    ) -> Result<Next, Reason> {
+    ) -> Result<NextAction, CloseReason> {
         let frame = match frame {
             Ok(frame) => frame,
-            Err(FrameError::Closed) => return Ok(Next::HangUp),
-            Err(FrameError::Truncated | FrameError::Io(_)) => return Err(Reason::Truncated),
+            Err(FrameError::Closed) => return Ok(NextAction::HangUp),
+            Err(FrameError::Truncated | FrameError::Io(_)) => return Err(CloseReason::Truncated),
             Err(FrameError::Version(_)) => {
-                return self.hang_up(stream, Status::Version, Reason::Version).await;
+                return self
+                    .hang_up(stream, FrameStatus::Version, CloseReason::Version)
+                    .await;
             }
             Err(FrameError::TooLarge(_)) => {
                 return self
-                    .hang_up(stream, Status::TooLarge, Reason::TooLarge)
+                    .hang_up(stream, FrameStatus::TooLarge, CloseReason::TooLarge)
                     .await;
             }
         };
         let Some(service) = Service::from_code(frame.code) else {
             // A member with a newer version may request a service that this version lacks. The connection stays open.
-            self.refuse(caller.addr, Reason::UnknownService);
-            return self.answer(stream, Status::UnknownService, &[]).await;
+            self.refuse(caller.addr, CloseReason::UnknownService);
+            return self.answer(stream, FrameStatus::UnknownService, &[]).await;
         };
         if caller.node.is_none() {
             if !service.allows_anonymous() {
                 return self
-                    .hang_up(stream, Status::CertificateNeeded, Reason::CertificateNeeded)
+                    .hang_up(
+                        stream,
+                        FrameStatus::CertificateNeeded,
+                        CloseReason::CertificateNeeded,
+                    )
                     .await;
             }
             if !self.handler.is_entitled(&frame.body) && !self.may_join() {
                 return self
-                    .hang_up(stream, Status::Busy, Reason::TooManyJoins)
+                    .hang_up(stream, FrameStatus::Busy, CloseReason::TooManyJoins)
                     .await;
             }
         }
@@ -302,7 +316,7 @@ impl ListenerState {
                 self.answer(stream, status, &body).await
             }
             Err(_elapsed) => {
-                self.hang_up(stream, Status::SlowHandler, Reason::SlowHandler)
+                self.hang_up(stream, FrameStatus::SlowHandler, CloseReason::SlowHandler)
                     .await
             }
         }
@@ -311,27 +325,27 @@ impl ListenerState {
     async fn answer(
         &self,
         stream: &mut Stream,
-        status: Status,
+        status: FrameStatus,
         body: &[u8],
-    ) -> Result<Next, Reason> {
+    ) -> Result<NextAction, CloseReason> {
         let code = (negotiated(stream), status as u8);
         let written = frame::write(stream, code, body);
         match timeout(self.limits.frame_within, written).await {
             Ok(Ok(())) => {
                 self.tls.counters().answered();
-                Ok(Next::Request)
+                Ok(NextAction::Request)
             }
-            Ok(Err(_)) => Ok(Next::HangUp), // The caller has closed the connection.
-            Err(_elapsed) => Err(Reason::SlowFrame),
+            Ok(Err(_)) => Ok(NextAction::HangUp), // The caller has closed the connection.
+            Err(_elapsed) => Err(CloseReason::SlowFrame),
         }
     }
 
     async fn hang_up(
         &self,
         stream: &mut Stream,
-        status: Status,
-        reason: Reason,
-    ) -> Result<Next, Reason> {
+        status: FrameStatus,
+        reason: CloseReason,
+    ) -> Result<NextAction, CloseReason> {
         let ours = negotiated(stream);
         self.answer(stream, status, &[ours]).await?;
         Err(reason)
@@ -343,7 +357,7 @@ impl ListenerState {
     }
 }
 
-type Stream = TlsStream<Counted<TcpStream>>;
+type Stream = TlsStream<CountingStream<TcpStream>>;
 
 /// Returns the negotiated version.
 fn negotiated(stream: &Stream) -> u8 {
@@ -351,10 +365,10 @@ fn negotiated(stream: &Stream) -> u8 {
 }
 
 /// Returns the status and body for the result of a handler.
-fn encode_result(answer: Result<Bytes, Refusal>) -> (Status, Bytes) {
+fn encode_result(answer: Result<Bytes, CallRejection>) -> (FrameStatus, Bytes) {
     let refusal = match answer {
-        Ok(body) if body.len() <= BODY_MAX => return (Status::Done, body),
-        Ok(body) => Refusal(format!(
+        Ok(body) if body.len() <= BODY_MAX => return (FrameStatus::Done, body),
+        Ok(body) => CallRejection(format!(
             "the response of {} bytes is too long: the limit is {BODY_MAX}",
             body.len()
         )),
@@ -362,13 +376,13 @@ fn encode_result(answer: Result<Bytes, Refusal>) -> (Status, Bytes) {
     };
     let mut line = refusal.0;
     line.truncate(line.floor_char_boundary(REFUSAL_MAX));
-    (Status::Refused, line.into())
+    (FrameStatus::Refused, line.into())
 }
 
 /// Returns the reason to count when a connection ends between two requests: none, unless TLS failed.
-fn idle_close_reason(error: &FrameError) -> Result<(), Reason> {
+fn idle_close_reason(error: &FrameError) -> Result<(), CloseReason> {
     match error {
-        FrameError::Io(error) if tls_error(error).is_some() => Err(Reason::Truncated),
+        FrameError::Io(error) if tls_error(error).is_some() => Err(CloseReason::Truncated),
         FrameError::Closed
         | FrameError::Truncated
         | FrameError::Version(_)
@@ -378,14 +392,14 @@ fn idle_close_reason(error: &FrameError) -> Result<(), Reason> {
 }
 
 /// A token bucket that limits the rate of joins.
-struct Bucket {
+struct TokenBucket {
     left: f64,
     burst: f64,
     a_second: f64,
     at: Instant,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn full(limits: &Limits, now: Instant) -> Self {
         Self {
             left: f64::from(limits.join_burst),
@@ -419,7 +433,7 @@ mod tests {
             ..Limits::default()
         };
         let start = Instant::now();
-        let mut bucket = Bucket::full(&limits, start);
+        let mut bucket = TokenBucket::full(&limits, start);
 
         let at_once: Vec<bool> = (0..3).map(|_| bucket.take(start)).collect();
         let later = bucket.take(start + Duration::from_millis(250));
@@ -432,9 +446,9 @@ mod tests {
 
     #[test]
     fn long_refusal_is_truncated_between_characters() {
-        let (status, body) = encode_result(Err(Refusal("é".repeat(2 * REFUSAL_MAX))));
+        let (status, body) = encode_result(Err(CallRejection("é".repeat(2 * REFUSAL_MAX))));
 
-        assert_eq!(status, Status::Refused);
+        assert_eq!(status, FrameStatus::Refused);
         assert!(body.len() <= REFUSAL_MAX && std::str::from_utf8(&body).is_ok());
     }
 
@@ -442,6 +456,6 @@ mod tests {
     fn response_above_the_size_limit_becomes_a_refusal() {
         let (status, _) = encode_result(Ok(vec![0; BODY_MAX + 1].into()));
 
-        assert_eq!(status, Status::Refused);
+        assert_eq!(status, FrameStatus::Refused);
     }
 }

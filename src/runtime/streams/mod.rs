@@ -11,7 +11,7 @@
 //!
 //! **Invariants:** memory is allocated for received bytes, not for a claimed length. Every wait has a deadline. The
 //! numbers of connections, calls and idle connections are limited. Closed connections and rejected requests are counted
-//! by reason ([`Reason`]).
+//! by reason ([`CloseReason`]).
 
 mod any_node;
 mod cluster_time;
@@ -47,7 +47,7 @@ use crate::core::{
 
 pub use cluster_time::ClusterTime;
 pub(crate) use connection::Connection;
-pub use counters::{Reason, StreamStats};
+pub use counters::{CloseReason, StreamStats};
 pub use dialer::Dialer;
 pub use frame::{ANONYMOUS_BODY_MAX, BODY_MAX};
 pub use listener::{serve, serve_within};
@@ -121,7 +121,7 @@ pub struct Caller {
 /// The reason why the called node rejects a request. The caller receives the text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refusal(pub String);
+pub struct CallRejection(pub String);
 
 /// Handles calls. Used by many connections concurrently.
 pub trait Handler: Send + Sync + 'static {
@@ -133,7 +133,7 @@ pub trait Handler: Send + Sync + 'static {
         caller: Caller,
         service: Service,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, Refusal>>;
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>>;
 
     /// Returns whether a request to [`Service::Join`] without a client certificate is authorised, so that it does not
     /// count against [`Limits::joins_per_second`]. Called for each such request, so it must be cheap.
@@ -313,7 +313,7 @@ pub enum StreamError {
     },
     /// The handler of the called node rejected the request.
     #[error("{0}")]
-    Refused(Refusal),
+    Refused(CallRejection),
     /// The request is too long. The caller must split it.
     #[error("a request of {len} bytes is too long: the limit is {limit}")]
     TooLarge {

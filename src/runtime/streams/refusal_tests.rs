@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{
-    Dialer, Limits, Reason, Service, Tls,
+    CloseReason, Dialer, Limits, Service, Tls,
     testing::{Cluster, Listening, TIME_LIMIT, until},
 };
 use crate::{
@@ -17,7 +17,7 @@ struct Case {
     caller: Credentials,
     asked_for: u64,
     caller_reads: &'static str,
-    called_counts: Reason,
+    called_counts: CloseReason,
 }
 
 #[tokio::test]
@@ -34,35 +34,35 @@ async fn rejected_certificate_is_reported_on_both_sides_in_one_line() {
             caller: ours.credentials(5),
             asked_for: 2,
             caller_reads: "is not valid now: check the clocks",
-            called_counts: Reason::RefusedByCaller,
+            called_counts: CloseReason::RefusedByCaller,
         },
         Case {
             called: ours.credentials(2),
             caller: run_out(5),
             asked_for: 2,
             caller_reads: "rejects this node's certificate",
-            called_counts: Reason::CertificateNotValidNow,
+            called_counts: CloseReason::CertificateNotValidNow,
         },
         Case {
             called: other.credentials(2),
             caller: ours.credentials(5),
             asked_for: 2,
             caller_reads: "belongs to another cluster",
-            called_counts: Reason::RefusedByCaller,
+            called_counts: CloseReason::RefusedByCaller,
         },
         Case {
             called: ours.credentials(2),
             caller: foreign_caller,
             asked_for: 2,
             caller_reads: "rejects this node's certificate",
-            called_counts: Reason::ForeignCertificate,
+            called_counts: CloseReason::ForeignCertificate,
         },
         Case {
             called: ours.credentials(2),
             caller: ours.credentials(5),
             asked_for: 3,
             caller_reads: "belongs to another node now: the address of the called node is out of date",
-            called_counts: Reason::RefusedByCaller,
+            called_counts: CloseReason::RefusedByCaller,
         },
     ];
 

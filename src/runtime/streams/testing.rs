@@ -12,7 +12,7 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::{Caller, Dialer, Handler, Limits, Refusal, Service, Tls, serve_within};
+use super::{CallRejection, Caller, Dialer, Handler, Limits, Service, Tls, serve_within};
 use crate::{
     core::model::{ClusterId, NodeId, UnixMillis},
     trust::{Ca, CertifiedName, Credentials, NodeKey, VALID_FOR},
@@ -64,18 +64,18 @@ impl Cluster {
 }
 
 /// A handler that calls a function.
-pub(crate) struct Answer<F>(pub(crate) F);
+pub(crate) struct FnHandler<F>(pub(crate) F);
 
-impl<F> Handler for Answer<F>
+impl<F> Handler for FnHandler<F>
 where
-    F: Fn(Caller, Service, Bytes) -> Result<Bytes, Refusal> + Send + Sync + 'static,
+    F: Fn(Caller, Service, Bytes) -> Result<Bytes, CallRejection> + Send + Sync + 'static,
 {
     fn call(
         &self,
         caller: Caller,
         service: Service,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
         std::future::ready((self.0)(caller, service, request)).boxed()
     }
 }
@@ -120,7 +120,7 @@ impl Listening {
 
     /// Starts a node that returns each request as the response.
     pub(crate) async fn echo(tls: Tls, limits: Limits) -> Self {
-        Self::start(tls, Answer(|_, _, request| Ok(request)), limits).await
+        Self::start(tls, FnHandler(|_, _, request| Ok(request)), limits).await
     }
 
     /// Stops the server and waits for its connections to end.

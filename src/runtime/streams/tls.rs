@@ -33,7 +33,7 @@ use rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{
-    ClusterTime, Counters, Reason, StreamError, StreamStats,
+    CloseReason, ClusterTime, Counters, StreamError, StreamStats,
     cluster_time::{CalledVerifier, CallerVerifier, not_before_start},
 };
 use crate::{
@@ -194,9 +194,9 @@ impl Tls {
 
     /// Verifies the certificate chain of a caller like a handshake at the time `at`. The chain starts with the caller's
     /// certificate. Returns the node in it.
-    pub fn check_caller(&self, shown: &[&[u8]], at: UnixMillis) -> Result<NodeId, Reason> {
+    pub fn check_caller(&self, shown: &[&[u8]], at: UnixMillis) -> Result<NodeId, CloseReason> {
         let chain = chain(shown);
-        let (cert, others) = chain.split_first().ok_or(Reason::Certificate)?;
+        let (cert, others) = chain.split_first().ok_or(CloseReason::Certificate)?;
         let verified = self
             .sides()
             .callers
@@ -217,19 +217,19 @@ impl Tls {
     }
 
     /// Returns the node in a verified certificate, unless the certificate has expired since.
-    pub(super) fn caller(&self, cert: &CertificateDer<'_>) -> Result<NodeId, Reason> {
+    pub(super) fn caller(&self, cert: &CertificateDer<'_>) -> Result<NodeId, CloseReason> {
         // TLS does not verify the certificate again when a session is resumed.
         self.named_by(cert, self.time.now())
     }
 
-    fn named_by(&self, cert: &CertificateDer<'_>, at: UnixMillis) -> Result<NodeId, Reason> {
-        let name = CertifiedName::of(cert).map_err(|_names_no_node| Reason::Certificate)?;
+    fn named_by(&self, cert: &CertificateDer<'_>, at: UnixMillis) -> Result<NodeId, CloseReason> {
+        let name = CertifiedName::of(cert).map_err(|_names_no_node| CloseReason::Certificate)?;
         if name.cluster != self.cluster {
-            return Err(Reason::ForeignCertificate);
+            return Err(CloseReason::ForeignCertificate);
         }
-        let valid = validity(cert).map_err(|_unreadable| Reason::Certificate)?;
+        let valid = validity(cert).map_err(|_unreadable| CloseReason::Certificate)?;
         match valid.status(at) {
-            CertificateStatus::Expired => Err(Reason::CertificateNotValidNow),
+            CertificateStatus::Expired => Err(CloseReason::CertificateNotValidNow),
             CertificateStatus::Valid | CertificateStatus::NotYetValid => Ok(name.node),
         }
     }
@@ -480,24 +480,24 @@ pub(super) fn tls_error(error: &std::io::Error) -> Option<&rustls::Error> {
 }
 
 /// Returns the reason for a failed handshake with a caller.
-pub(super) fn handshake_reason(error: &std::io::Error) -> Reason {
+pub(super) fn handshake_reason(error: &std::io::Error) -> CloseReason {
     refusal(tls_error(error))
 }
 
-fn refusal(error: Option<&rustls::Error>) -> Reason {
+fn refusal(error: Option<&rustls::Error>) -> CloseReason {
     use CertificateError as E;
     match error {
         Some(rustls::Error::InvalidCertificate(invalid)) if is_about_time(invalid) => {
-            Reason::CertificateNotValidNow
+            CloseReason::CertificateNotValidNow
         }
         Some(rustls::Error::InvalidCertificate(E::UnknownIssuer | E::BadSignature)) => {
-            Reason::ForeignCertificate
+            CloseReason::ForeignCertificate
         }
-        Some(rustls::Error::InvalidCertificate(_)) => Reason::Certificate,
+        Some(rustls::Error::InvalidCertificate(_)) => CloseReason::Certificate,
         Some(rustls::Error::AlertReceived(alert)) if is_about_certificate(*alert) => {
-            Reason::RefusedByCaller
+            CloseReason::RefusedByCaller
         }
-        Some(_) | None => Reason::Handshake,
+        Some(_) | None => CloseReason::Handshake,
     }
 }
 

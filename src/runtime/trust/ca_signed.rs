@@ -10,7 +10,7 @@ use rcgen::{KeyPair, SigningKey};
 use super::{Ca, TrustError, ca::has_signed};
 use crate::core::{
     model::ClusterId,
-    wire::{codec, keyring::AgreedRing},
+    wire::{codec, keyring::CommittedKeyring},
 };
 
 /// Data that voters sign.
@@ -19,7 +19,7 @@ pub trait Statement: Encode {
     const WHAT: &'static str;
 }
 
-impl Statement for AgreedRing {
+impl Statement for CommittedKeyring {
     const WHAT: &'static str = "ring of datagram keys";
 }
 
@@ -71,7 +71,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(1);
 
-    struct Other(AgreedRing);
+    struct Other(CommittedKeyring);
 
     impl Encode for Other {
         fn encode<E: bincode::enc::Encoder>(
@@ -86,9 +86,9 @@ mod tests {
         const WHAT: &'static str = "something else";
     }
 
-    fn ring(version: u64) -> AgreedRing {
+    fn ring(version: u64) -> CommittedKeyring {
         let mut rng: rand::rngs::StdRng = rand::SeedableRng::seed_from_u64(7);
-        AgreedRing {
+        CommittedKeyring {
             version,
             keys: Keyring::new(KeyId(1), ClusterKey::random(&mut rng)),
         }
@@ -100,7 +100,7 @@ mod tests {
         let (next, _) = ca.successor(CLUSTER).unwrap();
         let ca_signed = CaSigned::sign(&next, CLUSTER, ring(3)).unwrap();
 
-        let back: CaSigned<AgreedRing> = codec::decode(&codec::encode(&ca_signed)).unwrap();
+        let back: CaSigned<CommittedKeyring> = codec::decode(&codec::encode(&ca_signed)).unwrap();
 
         assert_eq!(back.claimed(), &ring(3));
         let trusted = [&*ca.cert_der, &*next.cert_der];

@@ -10,7 +10,7 @@ use super::{CertifiedName, TrustError, ca::is_cross_signed, digest};
 use crate::core::{
     model::{ClusterId, NodeId},
     wire::{
-        ca_rotation::{AgreedAuthorities, OtherAuthority},
+        ca_rotation::{CommittedAuthorities, OtherAuthority},
         codec::{self, CodecError},
     },
 };
@@ -130,7 +130,7 @@ pub struct Credentials {
 pub struct Anchors {
     /// The trusted CAs, as committed by Raft. `None` if the CA was never replaced: then the CA that signed the node's
     /// certificate is trusted.
-    pub agreed: Option<AgreedAuthorities>,
+    pub agreed: Option<CommittedAuthorities>,
     /// The digests of formerly trusted CAs, to recognise join tokens that pin them.
     pub former: Vec<[u8; 32]>,
 }
@@ -159,7 +159,7 @@ impl Credentials {
     ///
     /// A former CA that this node never trusted has no such certificate and is left out. This node joined after the
     /// replacement, so it hardly needs the former CA.
-    pub fn trusting(&self, mut agreed: AgreedAuthorities) -> Result<Self, TrustError> {
+    pub fn trusting(&self, mut agreed: CommittedAuthorities) -> Result<Self, TrustError> {
         let is_known = |cert_der: &[u8]| self.trusted().contains(&cert_der);
         let sign_statement = |cert_der: &[u8], cross_der: &[u8]| {
             let ca_signed = is_cross_signed(&self.trusted(), cert_der, cross_der);
@@ -316,7 +316,7 @@ mod tests {
     fn removed_ca_is_remembered_and_its_certificates_are_superseded() {
         let before = credentials();
         let (next, cross_der) = authority().successor(ClusterId(1)).unwrap();
-        let agreed = |version, other| AgreedAuthorities {
+        let agreed = |version, other| CommittedAuthorities {
             version,
             signs: next.cert_der.clone(),
             other,
@@ -347,7 +347,7 @@ mod tests {
         let (next, cross_der) = ours.successor(ClusterId(1)).unwrap();
         let foreign = Ca::create(ClusterId(1)).unwrap();
         let (of_foreign, foreign_cross) = foreign.successor(ClusterId(1)).unwrap();
-        let agreed = |signs: &Ca, other| AgreedAuthorities {
+        let agreed = |signs: &Ca, other| CommittedAuthorities {
             version: 1,
             signs: signs.cert_der.clone(),
             other,

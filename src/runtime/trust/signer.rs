@@ -25,11 +25,11 @@ use crate::core::{
 
 /// Signs for one node with its current credentials.
 pub struct NodeSigner {
-    keys: RwLock<Arc<Keys>>,
+    keys: RwLock<Arc<SigningKeys>>,
 }
 
 #[derive(Clone)]
-struct Keys {
+struct SigningKeys {
     ours: Arc<EcdsaKeyPair>,
     certificate: Arc<[u8]>,
     name: CertifiedName,
@@ -43,14 +43,14 @@ impl NodeSigner {
     /// Creates the signer of a node.
     pub fn new(credentials: &Credentials) -> Result<Self, TrustError> {
         Ok(Self {
-            keys: RwLock::new(Arc::new(Keys::of(credentials, None)?)),
+            keys: RwLock::new(Arc::new(SigningKeys::of(credentials, None)?)),
         })
     }
 
     /// Uses other credentials and trusted CAs from now on.
     pub fn replace(&self, credentials: &Credentials) -> Result<(), TrustError> {
         let authority = self.keys().authority.clone();
-        self.set(Keys::of(credentials, authority)?);
+        self.set(SigningKeys::of(credentials, authority)?);
         Ok(())
     }
 
@@ -62,7 +62,7 @@ impl NodeSigner {
             return Ok(());
         }
         let authority = authority.map(|ca| Ok((ca.cert_der.clone(), key_pair(&ca.key_der)?)));
-        self.set(Keys {
+        self.set(SigningKeys {
             authority: authority.transpose()?,
             ..(*keys).clone()
         });
@@ -70,17 +70,17 @@ impl NodeSigner {
     }
 
     /// No code panics while it holds this lock, so a poisoned lock is valid.
-    fn keys(&self) -> Arc<Keys> {
+    fn keys(&self) -> Arc<SigningKeys> {
         let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(&keys)
     }
 
-    fn set(&self, keys: Keys) {
+    fn set(&self, keys: SigningKeys) {
         *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
     }
 }
 
-impl Keys {
+impl SigningKeys {
     fn of(
         credentials: &Credentials,
         authority: Option<(Vec<u8>, Arc<EcdsaKeyPair>)>,

@@ -12,7 +12,7 @@ const PREFIX: &str = "weft-1-";
 ///
 /// Its text form is `weft-1-<64 hex>-<32 hex>`. `Display` prints the secret, `Debug` does not.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token {
+pub struct JoinToken {
     /// The SHA-256 of the cluster's CA certificate.
     pub ca_digest: [u8; 32],
     /// The secret that the cluster compares with its own.
@@ -58,7 +58,7 @@ pub enum TokenError {
     },
 }
 
-impl Token {
+impl JoinToken {
     /// Creates a token with a random secret for the cluster whose CA certificate has this digest.
     pub fn random(ca_digest: [u8; 32], rng: &mut impl CryptoRng) -> Self {
         Self {
@@ -73,13 +73,13 @@ pub fn secrets_match(ours: &[u8; 16], theirs: &[u8; 16]) -> bool {
     aws_lc_rs::constant_time::verify_slices_are_equal(ours, theirs).is_ok()
 }
 
-impl Drop for Token {
+impl Drop for JoinToken {
     fn drop(&mut self) {
         self.secret.zeroize();
     }
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(PREFIX)?;
         write_hex(f, &self.ca_digest)?;
@@ -88,7 +88,7 @@ impl fmt::Display for Token {
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(")?;
         write_hex(f, &self.ca_digest)?;
@@ -96,7 +96,7 @@ impl fmt::Debug for Token {
     }
 }
 
-impl FromStr for Token {
+impl FromStr for JoinToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn token_can_be_formatted_and_parsed() {
-        let token = Token::random([0xab; 32], &mut StdRng::seed_from_u64(1));
+        let token = JoinToken::random([0xab; 32], &mut StdRng::seed_from_u64(1));
 
         let text = token.to_string();
 
@@ -197,18 +197,18 @@ mod tests {
             ),
         ];
         for (text, expected) in cases {
-            assert_eq!(text.parse::<Token>(), Err(expected), "{text}");
+            assert_eq!(text.parse::<JoinToken>(), Err(expected), "{text}");
         }
     }
 
     #[test]
     fn debug_output_and_errors_do_not_contain_the_secret() {
         let secret = "cd".repeat(16);
-        let token: Token = format!("weft-1-{}-{secret}", "ab".repeat(32))
+        let token: JoinToken = format!("weft-1-{}-{secret}", "ab".repeat(32))
             .parse()
             .unwrap();
         let error = format!("weft-1-{}-{secret}0", "ab".repeat(32))
-            .parse::<Token>()
+            .parse::<JoinToken>()
             .unwrap_err();
 
         assert!(!format!("{token:?}").contains("cdcd"));

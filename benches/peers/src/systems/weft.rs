@@ -17,8 +17,8 @@ use weft::{
         wire::keyring::{ClusterKey, KeyId, Keyring},
     },
     runtime::{
-        self, Handle, Sockets, WatchEvent, Watcher, clock,
-        streams::{self, Caller, Dialer, Handler, Limits, Refusal, Service, Tls},
+        self, Handle, Sockets, WatcherEvent, Watcher, clock,
+        streams::{self, Caller, Dialer, Handler, Limits, CallRejection, Service, Tls},
         trust::{Ca, CertifiedName, NodeKey, VALID_FOR},
     },
 };
@@ -150,7 +150,7 @@ impl WeftCluster {
             membership: MembershipConfig::lan(),
             signer: tls.signer().clone(),
             newest: weft::core::wire::versions::NEWEST,
-            netdb: netdb::Config::default(),
+            netdb: netdb::NetDbConfig::default(),
             seed: clock::seed(),
         };
         let dialer = Dialer::new(tls.clone(), &Limits::default());
@@ -175,16 +175,16 @@ impl Handler for SyncHandler {
         caller: Caller,
         service: Service,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
         async move {
             if service != Service::Sync {
-                return Err(Refusal(format!("{service} is not offered here")));
+                return Err(CallRejection(format!("{service} is not offered here")));
             }
             let Some(from) = caller.node else {
-                return Err(Refusal(format!("{service} is for members")));
+                return Err(CallRejection(format!("{service} is for members")));
             };
             let answer = async { anyhow::Ok(self.0.answer(from, request).await??) };
-            let answer = answer.await.map_err(|error| Refusal(error.to_string()))?;
+            let answer = answer.await.map_err(|error| CallRejection(error.to_string()))?;
             Ok(answer.into())
         }
         .boxed()
@@ -193,7 +193,7 @@ impl Handler for SyncHandler {
 
 async fn record_arrivals(mut watcher: Watcher, node: usize, arrivals: Arc<Arrivals>) {
     while let Ok(event) = watcher.next().await {
-        if let WatchEvent::Change(revised) = event
+        if let WatcherEvent::Change(revised) = event
             && let Some(value) = revised.change.value
             && let Some(round) = payload::round(value.as_bytes())
         {

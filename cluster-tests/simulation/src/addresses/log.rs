@@ -3,15 +3,15 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_core::{
-    allocator::{Action, Allocator, AllocatorError, Command, Outcome},
+    allocator::{Action, ActionResult, Allocator, AllocatorError, Proposal},
     model::{BlockRecord, Hlc, NetworkId, NodeId, Prefix},
 };
 
 /// The result of an applied command.
-pub(super) type Applied = Result<Outcome, AllocatorError>;
+pub(super) type Applied = Result<ActionResult, AllocatorError>;
 
 /// An applied command: proposer, command, result, and the block that was leased during its cool-down.
-pub(super) type Committed = (NodeId, Command, Applied, Option<(NetworkId, Prefix)>);
+pub(super) type Committed = (NodeId, Proposal, Applied, Option<(NetworkId, Prefix)>);
 
 /// The committed state, and the uncommitted commands of the leader.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) struct Log {
     /// The nodes that must report their leases after a recovery, with the time of that recovery.
     pub(super) asked: BTreeMap<NodeId, Hlc>,
     /// Proposed, not yet committed.
-    open: Vec<(NodeId, Command)>,
+    open: Vec<(NodeId, Proposal)>,
 }
 
 impl Log {
@@ -38,7 +38,7 @@ impl Log {
     }
 
     /// Appends a command to the leader's log.
-    pub(super) fn propose(&mut self, from: NodeId, command: Command) {
+    pub(super) fn propose(&mut self, from: NodeId, command: Proposal) {
         self.open.push((from, command));
     }
 
@@ -46,12 +46,12 @@ impl Log {
     /// was leased during its cool-down, which is allowed only if no other address was free.
     pub(super) fn commit(&mut self) -> Vec<Committed> {
         let open = std::mem::take(&mut self.open).into_iter();
-        let apply = |(from, command): (NodeId, Command)| {
+        let apply = |(from, command): (NodeId, Proposal)| {
             let before = Before::of(&self.state, &command);
             let applied = self.state.apply(&command);
             let is_new = !self.state.take_new_entries().is_empty();
             let cut_short = match &applied {
-                Ok(Outcome::Leased(block, _)) if is_new => {
+                Ok(ActionResult::Leased(block, _)) if is_new => {
                     before.and_then(|before| before.cut_short(&self.state, block))
                 }
                 Ok(_) | Err(_) => None,
@@ -109,7 +109,7 @@ struct Before {
 }
 
 impl Before {
-    fn of(state: &Allocator, command: &Command) -> Option<Self> {
+    fn of(state: &Allocator, command: &Proposal) -> Option<Self> {
         let Action::LeaseIdleBlock { network, .. } = command.action else {
             return None;
         };

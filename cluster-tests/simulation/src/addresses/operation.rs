@@ -1,7 +1,9 @@
 //! Requests of a node to the leader about the addresses of a network, and their responses.
 
 use weft_core::{
-    allocator::{Action, AllocatorError, Command, LeaseAnswer, LeaseRequest, LeaseStep, Outcome},
+    allocator::{
+        Action, ActionResult, AllocatorError, LeaseReply, LeaseRequest, LeaseStep, Proposal,
+    },
     model::{BlockRecord, Instant, NetworkId, NetworkRecord, NodeId, Prefix},
 };
 
@@ -11,7 +13,7 @@ use super::{Defect, log::Applied, node::Node};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Operation {
     pub(super) requested: LeaseRequest,
-    pub(super) command: Command,
+    pub(super) command: Proposal,
     /// In milliseconds.
     pub(super) deadline: u64,
 }
@@ -37,15 +39,17 @@ impl Node {
         applied: &Applied,
         (now, defect): (Instant, Option<Defect>),
     ) -> LeaseStep {
-        if let (Some(Defect::ForgetRest), Ok(Outcome::Leases { blocks, .. })) = (defect, applied) {
+        if let (Some(Defect::ForgetRest), Ok(ActionResult::Leases { blocks, .. })) =
+            (defect, applied)
+        {
             for (prefix, number) in blocks {
                 self.take_for_new(network, (*prefix, *number), now);
             }
         }
         let answer = match applied {
-            Ok(outcome) => LeaseAnswer::Applied(outcome.clone()),
-            Err(AllocatorError::NoFreeAddress(_)) => LeaseAnswer::NothingFree,
-            Err(_) => LeaseAnswer::Rejected,
+            Ok(outcome) => LeaseReply::Applied(outcome.clone()),
+            Err(AllocatorError::NoFreeAddress(_)) => LeaseReply::NothingFree,
+            Err(_) => LeaseReply::Rejected,
         };
         self.receive(network, requested, answer, now)
     }
@@ -54,7 +58,7 @@ impl Node {
         &mut self,
         network: &NetworkRecord,
         requested: LeaseRequest,
-        answer: LeaseAnswer,
+        answer: LeaseReply,
         now: Instant,
     ) -> LeaseStep {
         let (used, node) = (self.used(network.id), self.id);
@@ -76,7 +80,7 @@ impl Node {
             prefix,
             node: self.id,
         };
-        let leased = LeaseAnswer::Applied(Outcome::Leased(block, number));
+        let leased = LeaseReply::Applied(ActionResult::Leased(block, number));
         self.receive(network, LeaseRequest::Confirm, leased, now);
     }
 

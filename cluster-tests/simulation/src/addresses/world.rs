@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_core::{
     allocator::{
-        Action, Allocator, AllocatorError, Command, LeaseRequest, LeaseStep, NetworkSpec, Outcome,
-        Secret, SubnetRequest, SubnetSpec, TokenSecret, Transfer, TransferReply, WantedAddress,
+        Action, ActionResult, Allocator, AllocatorError, LeaseRequest, LeaseStep, NetworkSpec,
+        Proposal, RequestedSubnet, Secret, SubnetSpec, TokenSecret, Transfer, TransferReply,
+        WantedAddress,
     },
     model::{ClusterId, Family, Hlc, Instant, Name, NetworkId, NodeId, Prefix},
     wire::keyring::{ClusterKey, KeyId, Keyring},
@@ -60,7 +61,7 @@ pub(super) enum Event {
     },
     Arrive {
         from: NodeId,
-        command: Command,
+        command: Proposal,
     },
     Commit,
     Answer {
@@ -456,7 +457,7 @@ impl World {
         );
     }
 
-    fn arrive(&mut self, from: NodeId, mut command: Command) {
+    fn arrive(&mut self, from: NodeId, mut command: Proposal) {
         let Some(leader) = self.log.leader else {
             return;
         };
@@ -592,7 +593,7 @@ impl World {
             false => 24,
         };
         let size = format!("0.0.0.0/{length}").parse().map(Prefix).ok();
-        let subnet = SubnetRequest {
+        let subnet = RequestedSubnet {
             prefix: size,
             gateway: None,
         };
@@ -622,9 +623,9 @@ impl World {
         }
     }
 
-    pub(super) fn command(&mut self, action: Action) -> Command {
+    pub(super) fn command(&mut self, action: Action) -> Proposal {
         self.requests += 1;
-        Command {
+        Proposal {
             at: Hlc::default(),
             request: self.requests,
             action,
@@ -648,7 +649,7 @@ impl World {
 
 fn founded(rng: &mut StdRng) -> Allocator {
     let mut state = Allocator::default();
-    let founded = state.apply(&Command {
+    let founded = state.apply(&Proposal {
         at: Hlc(1),
         request: 1,
         action: Action::Genesis {
@@ -661,7 +662,7 @@ fn founded(rng: &mut StdRng) -> Allocator {
             name: Name::new("founder").expect("a short name"),
         },
     });
-    assert_eq!(founded, Ok(Outcome::Done));
+    assert_eq!(founded, Ok(ActionResult::Done));
     state.take_new_entries();
     state
 }

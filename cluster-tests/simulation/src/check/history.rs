@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_core::{
-    membership::{Identity, MemberStatus, Transition, TransitionCause, TransitionKind},
+    membership::{Identity, MemberStatus, MemberTransition, TransitionCause, TransitionKind},
     model::{Instant, NodeId},
     node::Node,
 };
@@ -68,7 +68,7 @@ impl Histories {
             .insert(at, (membership.history().revision(), replay));
     }
 
-    fn replay(&mut self, at: usize, replay: &mut Shown, transition: &Transition) {
+    fn replay(&mut self, at: usize, replay: &mut Shown, transition: &MemberTransition) {
         let identity = transition.identity;
         let before = match transition.state {
             Some(state) => replay.insert(identity.node, (identity, state)),

@@ -4,28 +4,28 @@ use super::*;
 use crate::ipam::COOL_DOWN;
 
 /// An initialised cluster of two nodes with one network.
-fn pair() -> (Rig, NetworkId) {
-    let mut rig = Rig::founded();
+fn pair() -> (TestAllocator, NetworkId) {
+    let mut rig = TestAllocator::founded();
     rig.apply(admit(NodeId(2), "n2")).unwrap();
     let network = rig.network(create("a", &[])).id;
     (rig, network)
 }
 
-fn hold(rig: &mut Rig, network: NetworkId, node: NodeId, address: &str) -> (Prefix, u64) {
+fn hold(rig: &mut TestAllocator, network: NetworkId, node: NodeId, address: &str) -> (Prefix, u64) {
     let address = address.parse().unwrap();
     match rig.apply(Action::LeaseAddress {
         network,
         node,
         address,
     }) {
-        Ok(Outcome::Leased(record, lease)) => (record.prefix, lease),
+        Ok(ActionResult::Leased(record, lease)) => (record.prefix, lease),
         other => panic!("no lease: {other:?}"),
     }
 }
 
 #[test]
 fn block_comes_from_a_subnet_of_the_requested_family() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let subnets = [subnet("10.7.0.0/24"), subnet("fd07::/64")];
     let network = rig.network(create("both", &subnets)).id;
     let node = FOUNDER;
@@ -36,7 +36,7 @@ fn block_comes_from_a_subnet_of_the_requested_family() {
             family,
         };
         match rig.apply(action) {
-            Ok(Outcome::Leased(record, _)) => record.prefix.0,
+            Ok(ActionResult::Leased(record, _)) => record.prefix.0,
             other => panic!("no block: {other:?}"),
         }
     };
@@ -68,7 +68,7 @@ fn block_size_depends_on_the_subnet() {
 
 #[test]
 fn returned_block_is_leased_last() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let id = rig.network(create("a", &[])).id;
     let first = rig.lease(id, FOUNDER);
     let second = rig.lease(id, FOUNDER);
@@ -80,7 +80,7 @@ fn returned_block_is_leased_last() {
     });
     let rest: Vec<Prefix> = (0..15).map(|_| rig.lease(id, FOUNDER)).collect();
 
-    assert_eq!(returned, Ok(Outcome::Done));
+    assert_eq!(returned, Ok(ActionResult::Done));
     assert_eq!(
         (first, second),
         (prefix("10.0.0.0/28"), prefix("10.0.0.16/28"))
@@ -92,7 +92,7 @@ fn returned_block_is_leased_last() {
 
 #[test]
 fn small_subnet_is_leased_as_single_usable_addresses() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let id = rig.network(create("a", &[subnet("192.168.1.0/29")])).id;
 
     let leased: Vec<String> = (0..5).map(|_| rig.lease(id, FOUNDER).to_string()).collect();
@@ -110,7 +110,7 @@ fn small_subnet_is_leased_as_single_usable_addresses() {
 
 #[test]
 fn requested_address_is_exclusive_and_blocks_avoid_it() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.apply(admit(NodeId(2), "n2")).unwrap();
     let network = rig.network(create("a", &[])).id;
     let claim = |node, address: &str| Action::LeaseAddress {
@@ -125,7 +125,7 @@ fn requested_address_is_exclusive_and_blocks_avoid_it() {
     let blocks = [rig.lease(network, NodeId(2)), rig.lease(network, NodeId(2))];
     let inside = rig.apply(claim(NodeId(2), "10.0.0.5"));
 
-    let (Ok(Outcome::Leased(claimed, first)), Ok(Outcome::Leased(again, second))) =
+    let (Ok(ActionResult::Leased(claimed, first)), Ok(ActionResult::Leased(again, second))) =
         (claimed, again)
     else {
         panic!("not leased")
@@ -141,7 +141,7 @@ fn requested_address_is_exclusive_and_blocks_avoid_it() {
         })
     );
     assert_eq!(blocks, [prefix("10.0.0.0/28"), prefix("10.0.0.32/28")]);
-    assert!(matches!(inside, Ok(Outcome::Leased(block, _)) if block.prefix == blocks[0]));
+    assert!(matches!(inside, Ok(ActionResult::Leased(block, _)) if block.prefix == blocks[0]));
     for reserved in ["10.0.0.0", "10.0.0.1", "10.0.0.255", "10.0.9.9"] {
         let refused = rig.apply(claim(FOUNDER, reserved));
         assert!(
@@ -153,12 +153,12 @@ fn requested_address_is_exclusive_and_blocks_avoid_it() {
 
 #[test]
 fn gaps_are_leased_as_smaller_blocks() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let network = rig.network(create("a", &[subnet("192.168.1.0/27")])).id;
     hold(&mut rig, network, FOUNDER, "192.168.1.9");
 
     let mut leased = 0;
-    while let Ok(Outcome::Leased(block, _)) = rig.apply(lease(network, FOUNDER)) {
+    while let Ok(ActionResult::Leased(block, _)) = rig.apply(lease(network, FOUNDER)) {
         leased += block.prefix.0.hosts().count();
         assert!(leased < 64);
     }
@@ -175,7 +175,7 @@ fn gaps_are_leased_as_smaller_blocks() {
 
 #[test]
 fn only_members_get_blocks_and_removed_members_lose_them() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let network = rig.network(create("a", &[])).id;
     let node = NodeId(2);
     assert_eq!(
@@ -187,17 +187,17 @@ fn only_members_get_blocks_and_removed_members_lose_them() {
 
     let removed = rig.apply(Action::RemoveMember { node });
 
-    assert_eq!(removed, Ok(Outcome::Done));
+    assert_eq!(removed, Ok(ActionResult::Done));
     assert_eq!(rig.allocator.blocks().count(), 0);
     assert!(rig.allocator.is_removed(node));
     let again = rig.apply(admit(node, "n2"));
     assert_eq!(again, Err(AllocatorError::Removed(node)));
-    assert_eq!(rig.apply(admit(NodeId(3), "n2")), Ok(Outcome::Done));
+    assert_eq!(rig.apply(admit(NodeId(3), "n2")), Ok(ActionResult::Done));
 }
 
 #[test]
 fn block_size_grows_with_leases_and_shrinks_when_space_is_short() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let network = rig.network(create("a", &[subnet("10.7.0.0/16")])).id;
 
     let lengths: Vec<u8> = (0..8)
@@ -209,7 +209,7 @@ fn block_size_grows_with_leases_and_shrinks_when_space_is_short() {
     let mut count = 0;
     loop {
         let node = FOUNDER;
-        let Ok(Outcome::Leased(block, _)) = rig.apply(lease(network, node)) else {
+        let Ok(ActionResult::Leased(block, _)) = rig.apply(lease(network, node)) else {
             break;
         };
         assert!(
@@ -256,7 +256,7 @@ fn late_return_does_not_release_a_renewed_lease_a15() {
             ..
         })
     ));
-    assert_eq!(rig.apply(give(second)), Ok(Outcome::Done));
+    assert_eq!(rig.apply(give(second)), Ok(ActionResult::Done));
     assert!(matches!(
         rig.apply(give(second)),
         Err(AllocatorError::NoSuchBlock { .. })
@@ -279,7 +279,7 @@ fn renewal_gives_new_numbers_to_the_leases_of_one_node() {
     rig.succeed();
 
     let blocks = vec![(mine[0], before + 1), (mine[1], before + 2)];
-    let wanted = Outcome::Leases {
+    let wanted = ActionResult::Leases {
         network,
         node,
         blocks,
@@ -344,14 +344,14 @@ fn addresses_of_a_removed_node_are_not_leased_during_the_cool_down() {
         ),
         "{refused:?}"
     );
-    let later = Command {
+    let later = Proposal {
         at: Hlc((COOL_DOWN.as_millis() as u64 + 60_000) << 16),
         request: 9_999,
         action: claim,
     };
     assert!(matches!(
         rig.allocator.apply(&later),
-        Ok(Outcome::Leased(..))
+        Ok(ActionResult::Leased(..))
     ));
 }
 
@@ -370,7 +370,7 @@ fn repeated_request_to_the_next_leader_is_applied_once() {
         Action::RenewLeases { network, node },
     ];
     for (request, action) in (500..).zip(actions) {
-        let command = Command {
+        let command = Proposal {
             at: Hlc(7_000),
             request,
             action,
@@ -440,7 +440,7 @@ fn endpoint_in_several_networks_gets_and_returns_an_address_in_each_a7() {
 fn part_of_a_block_is_leased_to_another_node() {
     let (mut rig, network) = pair();
     let (prefix, lease) = match rig.apply(lease(network, FOUNDER)) {
-        Ok(Outcome::Leased(record, lease)) => (record.prefix, lease),
+        Ok(ActionResult::Leased(record, lease)) => (record.prefix, lease),
         other => panic!("no block: {other:?}"),
     };
     let split = |lease, kept: &[&str], given: &str| Action::SplitLease {
@@ -468,7 +468,7 @@ fn part_of_a_block_is_leased_to_another_node() {
 
     let kept = self::prefix("10.0.0.0/29");
     assert!(
-        matches!(&outcome, Ok(Outcome::Leases { node: FOUNDER, blocks, .. }) if blocks[0].0 == kept),
+        matches!(&outcome, Ok(ActionResult::Leases { node: FOUNDER, blocks, .. }) if blocks[0].0 == kept),
         "{outcome:?}"
     );
     let owned: Vec<(Prefix, NodeId)> = rig
@@ -497,7 +497,7 @@ fn part_of_a_block_is_leased_to_another_node() {
 fn block_that_was_returned_first_is_leased_first_and_only_after_the_requested_time() {
     let (mut rig, network) = pair();
     let blocks: Vec<Prefix> = (0..16).map(|_| rig.lease(network, FOUNDER)).collect();
-    let at = |seconds: u64, request, action| Command {
+    let at = |seconds: u64, request, action| Proposal {
         at: Hlc((seconds * 1_000) << 16),
         request,
         action,
@@ -512,7 +512,7 @@ fn block_that_was_returned_first_is_leased_first_and_only_after_the_requested_ti
         let returned = rig
             .allocator
             .apply(&at(seconds, 500 + u128::from(seconds), returned));
-        assert_eq!(returned, Ok(Outcome::Done));
+        assert_eq!(returned, Ok(ActionResult::Done));
     }
     let mut request = |number, idle_seconds: u64| {
         let action = Action::LeaseIdleBlock {
@@ -522,7 +522,7 @@ fn block_that_was_returned_first_is_leased_first_and_only_after_the_requested_ti
             idle: idle_seconds * 1_000,
         };
         match rig.allocator.apply(&at(40, number, action)) {
-            Ok(Outcome::Leased(record, _)) => Some(record.prefix),
+            Ok(ActionResult::Leased(record, _)) => Some(record.prefix),
             Err(AllocatorError::NoFreeAddress(_)) => None,
             other => panic!("{other:?}"),
         }

@@ -1,7 +1,7 @@
 //! Tests of the CA rotation.
 
 use super::*;
-use crate::wire::ca_rotation::AgreedAuthorities;
+use crate::wire::ca_rotation::CommittedAuthorities;
 
 fn announce(n: u8, skips_unreachable: bool) -> Action {
     Action::AnnounceAuthority {
@@ -19,13 +19,13 @@ fn promote(version: u64) -> Action {
     }
 }
 
-fn agreed(rig: &Rig) -> AgreedAuthorities {
+fn agreed(rig: &TestAllocator) -> CommittedAuthorities {
     rig.allocator.authorities().unwrap()
 }
 
 #[test]
 fn announced_ca_signs_after_promotion_and_the_former_one_is_trusted_until_retired() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let (former, next) = ([1, 2, 3].as_slice(), [8].as_slice());
     assert_eq!(
         (agreed(&rig).version, agreed(&rig).trusted()),
@@ -50,7 +50,7 @@ fn announced_ca_signs_after_promotion_and_the_former_one_is_trusted_until_retire
 
 #[test]
 fn promotion_replaces_the_token_secret() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.apply(announce(8, false)).unwrap();
     let secret = rig.allocator.token_secret().cloned();
 
@@ -61,7 +61,7 @@ fn promotion_replaces_the_token_secret() {
 
 #[test]
 fn outdated_rotation_step_is_rejected() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let refused = Err(AllocatorError::AuthoritiesChanged);
 
     assert_eq!(rig.apply(promote(0)), refused);
@@ -80,7 +80,7 @@ fn outdated_rotation_step_is_rejected() {
 
 #[test]
 fn forced_rotation_does_not_affect_the_next_one() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.apply(announce(8, false)).unwrap();
 
     rig.apply(Action::ForceCaRotation).unwrap();
@@ -100,7 +100,7 @@ fn forced_rotation_does_not_affect_the_next_one() {
 
 #[test]
 fn cluster_log_has_ca_versions_but_no_keys_and_snapshot_keeps_the_rotation() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.allocator.take_new_entries();
 
     for action in [announce(8, false), promote(1)] {

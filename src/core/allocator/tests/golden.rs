@@ -1,13 +1,13 @@
 //! Compatibility tests: golden files with data of earlier versions, which this version must read.
 
 use super::*;
-use crate::ipam::{Pool, PoolError};
+use crate::ipam::{PoolError, SubnetPool};
 
 #[test]
 fn commands_of_version_2_are_decoded_and_encoded_unchanged() {
     let commands = include_bytes!("golden/commands.v2.bin");
 
-    let read: Vec<Command> = codec::decode(commands).unwrap();
+    let read: Vec<Proposal> = codec::decode(commands).unwrap();
 
     assert_eq!(read, second_version().0);
     assert_eq!(codec::encode(&read), commands);
@@ -19,7 +19,7 @@ fn snapshot_and_commands_of_version_3_give_the_same_state() {
     let commands = include_bytes!("golden/commands.v3.bin");
     let (wanted, allocator) = third_version();
 
-    let read: Vec<Command> = codec::decode(commands).unwrap();
+    let read: Vec<Proposal> = codec::decode(commands).unwrap();
 
     assert_eq!(read, wanted);
     assert_eq!(codec::encode(&read), commands);
@@ -33,7 +33,7 @@ fn snapshot_and_commands_of_version_4_give_the_same_state() {
     let commands = include_bytes!("golden/commands.v4.bin");
     let (wanted, allocator) = fourth_version();
 
-    let read: Vec<Command> = codec::decode(commands).unwrap();
+    let read: Vec<Proposal> = codec::decode(commands).unwrap();
 
     assert_eq!(read, wanted);
     assert_eq!(codec::encode(&read), commands);
@@ -48,7 +48,7 @@ fn commands_of_version_5_give_a_snapshot_of_version_3() {
     let commands = include_bytes!("golden/commands.v5.bin");
     let (wanted, allocator) = fifth_version();
 
-    let read: Vec<Command> = codec::decode(commands).unwrap();
+    let read: Vec<Proposal> = codec::decode(commands).unwrap();
 
     assert_eq!(read, wanted);
     assert_eq!(codec::encode(&read), commands);
@@ -78,7 +78,7 @@ fn snapshot_has_version_4_only_if_it_needs_it() {
 fn replies_of_version_4_are_decoded_and_encoded_unchanged() {
     let bytes = include_bytes!("golden/replies.v4.bin");
 
-    let replies: Vec<Result<Outcome, AllocatorError>> = codec::decode(bytes).unwrap();
+    let replies: Vec<Result<ActionResult, AllocatorError>> = codec::decode(bytes).unwrap();
 
     assert_eq!(replies, replies_v4());
     assert_eq!(codec::encode(&replies), bytes);
@@ -88,7 +88,7 @@ fn replies_of_version_4_are_decoded_and_encoded_unchanged() {
 fn replies_of_version_3_are_decoded_and_encoded_unchanged() {
     let bytes = include_bytes!("golden/replies.v3.bin");
 
-    let replies: Vec<Result<Outcome, AllocatorError>> = codec::decode(bytes).unwrap();
+    let replies: Vec<Result<ActionResult, AllocatorError>> = codec::decode(bytes).unwrap();
 
     assert_eq!(replies, replies_v3());
     assert_eq!(codec::encode(&replies), bytes);
@@ -98,7 +98,7 @@ fn replies_of_version_3_are_decoded_and_encoded_unchanged() {
 fn replies_of_version_2_are_decoded_and_encoded_unchanged() {
     let bytes = include_bytes!("golden/replies.v2.bin");
 
-    let replies: Vec<Result<Outcome, AllocatorError>> = codec::decode(bytes).unwrap();
+    let replies: Vec<Result<ActionResult, AllocatorError>> = codec::decode(bytes).unwrap();
 
     assert_eq!(replies, replies_v2());
     assert_eq!(codec::encode(&replies), bytes);
@@ -108,14 +108,14 @@ fn replies_of_version_2_are_decoded_and_encoded_unchanged() {
 fn replies_of_version_1_are_decoded_and_encoded_unchanged() {
     let bytes = include_bytes!("golden/replies.v1.bin");
 
-    let replies: Vec<Result<Outcome, AllocatorError>> = codec::decode(bytes).unwrap();
+    let replies: Vec<Result<ActionResult, AllocatorError>> = codec::decode(bytes).unwrap();
 
     assert_eq!(replies, replies_v1());
     assert_eq!(codec::encode(&replies), bytes);
 }
 
 /// Every reply of version 1.
-fn replies_v1() -> Vec<Result<Outcome, AllocatorError>> {
+fn replies_v1() -> Vec<Result<ActionResult, AllocatorError>> {
     let (network, node, requested) = (NetworkId(1), NodeId(2), prefix("10.0.0.0/24"));
     let subnet = Subnet {
         prefix: requested,
@@ -130,9 +130,9 @@ fn replies_v1() -> Vec<Result<Outcome, AllocatorError>> {
         subnets: vec![subnet],
     };
     let mut replies = vec![
-        Ok(Outcome::Done),
-        Ok(Outcome::Network(record)),
-        Ok(Outcome::Block(BlockRecord {
+        Ok(ActionResult::Done),
+        Ok(ActionResult::Network(record)),
+        Ok(ActionResult::Block(BlockRecord {
             network,
             prefix: requested,
             node,
@@ -208,7 +208,7 @@ fn specs() -> (NetworkSpec, NetworkSpec) {
         driver: name("overlay"),
         options: BTreeMap::from([(VXLANID_LIST.to_owned(), "7".to_owned())]),
         subnets: vec![SubnetSpec {
-            subnet: SubnetRequest {
+            subnet: RequestedSubnet {
                 prefix: Some(prefix("172.20.0.0/16")),
                 gateway: Some("172.20.0.254".parse().unwrap()),
             },
@@ -229,7 +229,7 @@ fn specs() -> (NetworkSpec, NetworkSpec) {
 }
 
 /// Every action of the first two versions that release 0.1.0 writes, and the resulting state.
-fn second_version() -> (Vec<Command>, Allocator) {
+fn second_version() -> (Vec<Proposal>, Allocator) {
     let (network, node) = (NetworkId(1), NodeId(2));
     let (spec, other) = specs();
     let address = "172.20.1.1".parse().unwrap();
@@ -272,7 +272,7 @@ fn second_version() -> (Vec<Command>, Allocator) {
 }
 
 /// Every action that version 3 added, and the resulting state.
-fn third_version() -> (Vec<Command>, Allocator) {
+fn third_version() -> (Vec<Proposal>, Allocator) {
     let (network, node) = (NetworkId(2), NodeId(2));
     let (spec, other) = specs();
     let mut pools = DefaultPools::default();
@@ -281,7 +281,7 @@ fn third_version() -> (Vec<Command>, Allocator) {
         (AddressSpaceName::Global, prefix("10.30.0.0/16"), 26),
         (AddressSpaceName::Global, prefix("fd00:1::/48"), 64),
     ] {
-        pools.add(space, Pool { base, length });
+        pools.add(space, SubnetPool { base, length });
     }
     let was = spec.options.clone();
     applied([
@@ -312,7 +312,7 @@ fn third_version() -> (Vec<Command>, Allocator) {
 }
 
 /// Every action that version 4 added, and the resulting state after a recovery.
-fn fourth_version() -> (Vec<Command>, Allocator) {
+fn fourth_version() -> (Vec<Proposal>, Allocator) {
     let (spec, other) = specs();
     let announce = |n: u8| Action::AnnounceAuthority {
         cert_der: vec![n],
@@ -355,7 +355,7 @@ fn fourth_version() -> (Vec<Command>, Allocator) {
 }
 
 /// Every action that version 5 added, and the resulting state.
-fn fifth_version() -> (Vec<Command>, Allocator) {
+fn fifth_version() -> (Vec<Proposal>, Allocator) {
     let (network, node) = (NetworkId(1), NodeId(2));
     applied([
         genesis(),
@@ -383,13 +383,13 @@ fn fifth_version() -> (Vec<Command>, Allocator) {
     ])
 }
 
-fn applied<const N: usize>(actions: [Action; N]) -> (Vec<Command>, Allocator) {
-    let command = |(n, action): (u64, Action)| Command {
+fn applied<const N: usize>(actions: [Action; N]) -> (Vec<Proposal>, Allocator) {
+    let command = |(n, action): (u64, Action)| Proposal {
         at: Hlc(n << 16),
         request: n.into(),
         action,
     };
-    let commands: Vec<Command> = (1..).zip(actions).map(command).collect();
+    let commands: Vec<Proposal> = (1..).zip(actions).map(command).collect();
     let mut allocator = Allocator::default();
     for command in &commands {
         let applied = allocator.apply(command);
@@ -400,7 +400,7 @@ fn applied<const N: usize>(actions: [Action; N]) -> (Vec<Command>, Allocator) {
 }
 
 /// Every reply that version 4 added.
-fn replies_v4() -> Vec<Result<Outcome, AllocatorError>> {
+fn replies_v4() -> Vec<Result<ActionResult, AllocatorError>> {
     vec![
         Err(AllocatorError::AuthoritiesChanged),
         Err(AllocatorError::LeasesNotReported(NodeId(2))),
@@ -408,7 +408,7 @@ fn replies_v4() -> Vec<Result<Outcome, AllocatorError>> {
 }
 
 /// Every reply that version 3 added.
-fn replies_v3() -> Vec<Result<Outcome, AllocatorError>> {
+fn replies_v3() -> Vec<Result<ActionResult, AllocatorError>> {
     let refused = [
         PoolError::BadPieces {
             base: prefix("10.0.0.0/16"),
@@ -429,7 +429,7 @@ fn replies_v3() -> Vec<Result<Outcome, AllocatorError>> {
 }
 
 /// Every reply that version 2 added.
-fn replies_v2() -> Vec<Result<Outcome, AllocatorError>> {
+fn replies_v2() -> Vec<Result<ActionResult, AllocatorError>> {
     use PoolError as Refusal;
 
     let (network, node, pool) = (NetworkId(1), NodeId(2), prefix("10.0.0.0/24"));
@@ -462,8 +462,8 @@ fn replies_v2() -> Vec<Result<Outcome, AllocatorError>> {
         Refusal::NoMoreAddresses(pool),
     ];
     let mut replies = vec![
-        Ok(Outcome::Leased(record, 9)),
-        Ok(Outcome::Leases {
+        Ok(ActionResult::Leased(record, 9)),
+        Ok(ActionResult::Leases {
             network,
             node,
             blocks: vec![(pool, 9)],
@@ -477,7 +477,7 @@ fn replies_v2() -> Vec<Result<Outcome, AllocatorError>> {
             prefix: pool,
             lease: 8,
         }),
-        Ok(Outcome::Key(KeyId(2))),
+        Ok(ActionResult::Key(KeyId(2))),
         Err(AllocatorError::NoSuchKey(9)),
     ];
     replies.extend(refusals.map(|refusal| Err(AllocatorError::BadPool(refusal))));

@@ -8,19 +8,19 @@ fn key(n: u64) -> ClusterKey {
     ClusterKey::random(&mut rng)
 }
 
-fn add(rig: &mut Rig, n: u64) -> KeyId {
+fn add(rig: &mut TestAllocator, n: u64) -> KeyId {
     match rig.apply(Action::AddKey { key: key(n) }) {
-        Ok(Outcome::Key(id)) => id,
+        Ok(ActionResult::Key(id)) => id,
         other => panic!("no key: {other:?}"),
     }
 }
 
-fn ring(rig: &Rig) -> Keyring {
+fn ring(rig: &TestAllocator) -> Keyring {
     rig.allocator.ring().unwrap().keys
 }
 
 /// Returns the keyring versions that were published since the last call.
-fn published_versions(rig: &mut Rig) -> Vec<u64> {
+fn published_versions(rig: &mut TestAllocator) -> Vec<u64> {
     let log_entries = rig.allocator.take_new_entries();
     let of_ring = log_entries
         .iter()
@@ -41,7 +41,7 @@ fn published_versions(rig: &mut Rig) -> Vec<u64> {
 
 #[test]
 fn added_key_encrypts_after_promotion_and_the_former_one_decrypts_until_retired() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let former = ring(&rig).primary().0;
 
     let id = add(&mut rig, 2);
@@ -57,7 +57,7 @@ fn added_key_encrypts_after_promotion_and_the_former_one_decrypts_until_retired(
 
 #[test]
 fn cluster_log_has_keyring_versions_but_no_keys() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
 
     add(&mut rig, 2);
 
@@ -70,7 +70,7 @@ fn cluster_log_has_keyring_versions_but_no_keys() {
 
 #[test]
 fn unknown_key_is_not_promoted_and_the_active_key_causes_no_change() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let primary = ring(&rig).primary().0;
 
     let refused = rig.apply(Action::PromoteKey { id: KeyId(99) });
@@ -82,7 +82,7 @@ fn unknown_key_is_not_promoted_and_the_active_key_causes_no_change() {
 
 #[test]
 fn replaced_key_is_not_promoted_again() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let slow = add(&mut rig, 2);
     let fast = add(&mut rig, 3);
     rig.apply(Action::PromoteKey { id: fast }).unwrap();
@@ -95,8 +95,8 @@ fn replaced_key_is_not_promoted_again() {
 
 #[test]
 fn repeated_rotation_request_adds_no_second_key() {
-    let mut rig = Rig::founded();
-    let command = Command {
+    let mut rig = TestAllocator::founded();
+    let command = Proposal {
         at: Hlc(5_000),
         request: 77,
         action: Action::AddKey { key: key(2) },
@@ -113,7 +113,7 @@ fn repeated_rotation_request_adds_no_second_key() {
 
 #[test]
 fn member_is_admitted_again_only_with_its_key() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let admit = |node, key| Action::AdmitNode {
         node,
         name: name("n2"),
@@ -122,7 +122,7 @@ fn member_is_admitted_again_only_with_its_key() {
     rig.apply(admit(NodeId(2), 1)).unwrap();
     rig.succeed();
 
-    assert_eq!(rig.apply(admit(NodeId(2), 1)), Ok(Outcome::Done));
+    assert_eq!(rig.apply(admit(NodeId(2), 1)), Ok(ActionResult::Done));
     let refused = Err(AllocatorError::NotItsKey(NodeId(2)));
     assert_eq!(rig.apply(admit(NodeId(2), 9)), refused);
     let record = |key| Action::RecordKey {
@@ -130,12 +130,12 @@ fn member_is_admitted_again_only_with_its_key() {
         key: [key; 32],
     };
     assert_eq!(rig.apply(record(9)), refused);
-    assert_eq!(rig.apply(record(1)), Ok(Outcome::Done));
+    assert_eq!(rig.apply(record(1)), Ok(ActionResult::Done));
 }
 
 #[test]
 fn member_without_a_stored_key_is_not_admitted_again_until_the_key_is_stored() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let again = Action::AdmitNode {
         node: FOUNDER,
         name: name("n1"),
@@ -146,7 +146,7 @@ fn member_without_a_stored_key_is_not_admitted_again_until_the_key_is_stored() {
 
     let record = |node| Action::RecordKey { node, key: [1; 32] };
     rig.apply(record(FOUNDER)).unwrap();
-    assert_eq!(rig.apply(again), Ok(Outcome::Done));
+    assert_eq!(rig.apply(again), Ok(ActionResult::Done));
     let foreign = NodeId(7);
     let refused = Err(AllocatorError::NotMember(foreign));
     assert_eq!(rig.apply(record(foreign)), refused);
@@ -154,7 +154,7 @@ fn member_without_a_stored_key_is_not_admitted_again_until_the_key_is_stored() {
 
 #[test]
 fn removed_member_is_published() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.apply(admit(NodeId(2), "n2")).unwrap();
     rig.allocator.take_new_entries();
 

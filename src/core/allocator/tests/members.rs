@@ -4,9 +4,9 @@ use super::*;
 
 #[test]
 fn names_and_ids_are_unique_and_repeated_admission_succeeds() {
-    let mut rig = Rig::founded();
-    assert_eq!(rig.apply(admit(NodeId(2), "n2")), Ok(Outcome::Done));
-    assert_eq!(rig.apply(admit(NodeId(2), "n2")), Ok(Outcome::Done));
+    let mut rig = TestAllocator::founded();
+    assert_eq!(rig.apply(admit(NodeId(2), "n2")), Ok(ActionResult::Done));
+    assert_eq!(rig.apply(admit(NodeId(2), "n2")), Ok(ActionResult::Done));
     assert_eq!(
         rig.apply(admit(NodeId(3), "n2")),
         Err(AllocatorError::NameTaken {
@@ -25,7 +25,7 @@ fn names_and_ids_are_unique_and_repeated_admission_succeeds() {
 
 #[test]
 fn batch_admission_skips_nodes_that_cannot_be_admitted() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let admission = |node, text| NodeAdmission {
         node: NodeId(node),
         name: name(text),
@@ -36,6 +36,6 @@ fn batch_admission_skips_nodes_that_cannot_be_admitted() {
     let outcome = rig.apply(Action::AdmitNodes(together.to_vec()));
 
     let is_in = |admission: &NodeAdmission| rig.allocator.has_admitted(admission);
-    assert_eq!(outcome, Ok(Outcome::Done));
+    assert_eq!(outcome, Ok(ActionResult::Done));
     assert_eq!(together.each_ref().map(is_in), [true, false, true]);
 }

@@ -35,21 +35,21 @@ const FOUNDER: NodeId = NodeId(1);
 
 /// An allocator, and a request counter for new request ids.
 #[derive(Default)]
-struct Rig {
+struct TestAllocator {
     allocator: Allocator,
     requests: u128,
 }
 
-impl Rig {
+impl TestAllocator {
     fn founded() -> Self {
         let mut rig = Self::default();
         rig.apply(genesis()).unwrap();
         rig
     }
 
-    fn apply(&mut self, action: Action) -> Result<Outcome, AllocatorError> {
+    fn apply(&mut self, action: Action) -> Result<ActionResult, AllocatorError> {
         self.requests += 1;
-        self.allocator.apply(&Command {
+        self.allocator.apply(&Proposal {
             at: Hlc(1_000 + self.requests as u64),
             request: self.requests,
             action,
@@ -58,7 +58,7 @@ impl Rig {
 
     fn network(&mut self, action: Action) -> NetworkRecord {
         match self.apply(action) {
-            Ok(Outcome::Network(record)) => record,
+            Ok(ActionResult::Network(record)) => record,
             other => panic!("no network: {other:?}"),
         }
     }
@@ -71,14 +71,14 @@ impl Rig {
         self.allocator = successor;
     }
 
-    fn leases(&self, network: NetworkId, node: NodeId) -> Outcome {
+    fn leases(&self, network: NetworkId, node: NodeId) -> ActionResult {
         let number = |key| self.allocator.log.number(log::blocks_table(), key);
         self.allocator.leases.leases(number, (network, node))
     }
 
     fn lease(&mut self, network: NetworkId, node: NodeId) -> Prefix {
         match self.apply(lease(network, node)) {
-            Ok(Outcome::Leased(record, _)) => record.prefix,
+            Ok(ActionResult::Leased(record, _)) => record.prefix,
             other => panic!("no block: {other:?}"),
         }
     }
@@ -105,18 +105,18 @@ fn prefix(text: &str) -> Prefix {
     Prefix(text.parse().unwrap())
 }
 
-fn subnet(text: &str) -> SubnetRequest {
-    SubnetRequest {
+fn subnet(text: &str) -> RequestedSubnet {
+    RequestedSubnet {
         prefix: Some(prefix(text)),
         gateway: None,
     }
 }
 
-fn create(text: &str, subnets: &[SubnetRequest]) -> Action {
+fn create(text: &str, subnets: &[RequestedSubnet]) -> Action {
     create_with(text, subnets, "")
 }
 
-fn create_with(text: &str, subnets: &[SubnetRequest], vnis: &str) -> Action {
+fn create_with(text: &str, subnets: &[RequestedSubnet], vnis: &str) -> Action {
     let mut options = BTreeMap::new();
     if !vnis.is_empty() {
         options.insert(VXLANID_LIST.to_owned(), vnis.to_owned());
@@ -127,7 +127,7 @@ fn create_with(text: &str, subnets: &[SubnetRequest], vnis: &str) -> Action {
     })
 }
 
-fn spec(text: &str, subnets: &[SubnetRequest]) -> NetworkSpec {
+fn spec(text: &str, subnets: &[RequestedSubnet]) -> NetworkSpec {
     NetworkSpec {
         name: name(text),
         driver: name("overlay"),
@@ -170,13 +170,13 @@ fn prefixes(record: &NetworkRecord) -> Vec<String> {
 
 #[test]
 fn cluster_is_initialised_once_and_before_all_other_actions() {
-    let mut rig = Rig::default();
+    let mut rig = TestAllocator::default();
 
     assert_eq!(
         rig.apply(create("app", &[])),
         Err(AllocatorError::NotInitialised)
     );
-    assert_eq!(rig.apply(genesis()), Ok(Outcome::Done));
+    assert_eq!(rig.apply(genesis()), Ok(ActionResult::Done));
     assert_eq!(
         rig.apply(genesis()),
         Err(AllocatorError::AlreadyInitialised)
@@ -187,7 +187,7 @@ fn cluster_is_initialised_once_and_before_all_other_actions() {
 
 #[test]
 fn default_network_gets_a_24_subnet_and_its_first_address_as_gateway_a3() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
 
     let first = rig.network(create("a", &[]));
     let second = rig.network(create("b", &[]));
@@ -204,8 +204,8 @@ fn default_network_gets_a_24_subnet_and_its_first_address_as_gateway_a3() {
 
 #[test]
 fn network_without_vxlan_gets_only_requested_subnets_and_no_vni() {
-    let mut rig = Rig::founded();
-    let plain = |text: &str, subnets: &[SubnetRequest]| {
+    let mut rig = TestAllocator::founded();
+    let plain = |text: &str, subnets: &[RequestedSubnet]| {
         Action::AllocateNetwork(NetworkSpec {
             driver: name("null"),
             vxlan: false,
@@ -214,7 +214,7 @@ fn network_without_vxlan_gets_only_requested_subnets_and_no_vni() {
     };
 
     let none = rig.network(plain("a", &[]));
-    let one = rig.network(plain("b", &[SubnetRequest::default()]));
+    let one = rig.network(plain("b", &[RequestedSubnet::default()]));
 
     assert!(none.subnets.is_empty());
     assert_eq!(prefixes(&one), ["10.0.0.0/24"]);
@@ -223,8 +223,8 @@ fn network_without_vxlan_gets_only_requested_subnets_and_no_vni() {
 
 #[test]
 fn gateway_must_be_in_its_subnet_a4() {
-    let mut rig = Rig::founded();
-    let with = |net: &str, gateway: &str| SubnetRequest {
+    let mut rig = TestAllocator::founded();
+    let with = |net: &str, gateway: &str| RequestedSubnet {
         prefix: Some(prefix(net)),
         gateway: Some(gateway.parse().unwrap()),
     };
@@ -244,7 +244,7 @@ fn gateway_must_be_in_its_subnet_a4() {
 
 #[test]
 fn subnets_keep_their_order_and_each_has_a_gateway_and_a_vni_a5_o1() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
 
     let record = rig.network(create(
         "a",
@@ -263,12 +263,12 @@ fn subnets_keep_their_order_and_each_has_a_gateway_and_a_vni_a5_o1() {
 
 #[test]
 fn subnet_and_vni_of_a_removed_network_can_be_requested_again_a6_o1() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let first = rig.network(create_with("a", &[subnet("172.20.0.0/16")], "7"));
 
     assert_eq!(
         rig.apply(Action::RemoveNetwork { id: first.id }),
-        Ok(Outcome::Done)
+        Ok(ActionResult::Done)
     );
     let again = rig.network(create_with("a", &[subnet("172.20.0.0/16")], "7"));
 
@@ -282,7 +282,7 @@ fn subnet_and_vni_of_a_removed_network_can_be_requested_again_a6_o1() {
 
 #[test]
 fn requested_vnis_are_used_in_order_and_a_conflict_allocates_nothing_o2() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let two = [subnet("192.168.1.0/24"), subnet("192.168.2.0/24")];
     let record = rig.network(create_with("a", &two, "4096,4097,4098"));
     let before = rig.allocator.clone();
@@ -306,7 +306,7 @@ fn requested_vnis_are_used_in_order_and_a_conflict_allocates_nothing_o2() {
 
 #[test]
 fn invalid_vni_list_is_rejected_and_missing_vnis_are_chosen_o3() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let two = [subnet("192.168.1.0/24"), subnet("192.168.2.0/24")];
 
     let refused = rig.apply(create_with("a", &two, "1,abc"));
@@ -319,7 +319,7 @@ fn invalid_vni_list_is_rejected_and_missing_vnis_are_chosen_o3() {
 
 #[test]
 fn duplicate_name_and_removal_of_an_unknown_network_are_rejected_a2_o4() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let id = rig.network(create("a", &[])).id;
 
     let again = rig.apply(create("a", &[]));
@@ -338,7 +338,7 @@ fn duplicate_name_and_removal_of_an_unknown_network_are_rejected_a2_o4() {
 #[test]
 fn restored_state_behaves_like_the_original_o5() {
     let mut rig = busy();
-    let mut again = Rig {
+    let mut again = TestAllocator {
         allocator: Allocator::restore(&rig.allocator.snapshot()).unwrap(),
         requests: rig.requests,
     };
@@ -358,18 +358,18 @@ fn restored_state_behaves_like_the_original_o5() {
 
 #[test]
 fn networks_can_be_recreated_in_any_order_with_the_same_allocation_a3_o5() {
-    let mut first = Rig::founded();
+    let mut first = TestAllocator::founded();
     let made = [
         first.network(create("a", &[])),
-        first.network(create("b", &[SubnetRequest::default(); 2])),
+        first.network(create("b", &[RequestedSubnet::default(); 2])),
     ];
-    let mut again = Rig::founded();
+    let mut again = TestAllocator::founded();
 
     for record in made.iter().rev() {
-        let subnets: Vec<SubnetRequest> = record
+        let subnets: Vec<RequestedSubnet> = record
             .subnets
             .iter()
-            .map(|given| SubnetRequest {
+            .map(|given| RequestedSubnet {
                 prefix: Some(given.prefix),
                 gateway: Some(given.gateway),
             })
@@ -391,7 +391,7 @@ fn networks_can_be_recreated_in_any_order_with_the_same_allocation_a3_o5() {
 
 #[test]
 fn subnets_do_not_overlap() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.network(create("a", &[subnet("10.0.0.0/23")]));
 
     let within = rig.apply(create(
@@ -401,7 +401,7 @@ fn subnets_do_not_overlap() {
     let across = rig.apply(create("b", &[subnet("10.0.1.0/24")]));
     let unnamed = rig.network(create(
         "b",
-        &[SubnetRequest::default(), subnet("10.0.2.0/24")],
+        &[RequestedSubnet::default(), subnet("10.0.2.0/24")],
     ));
 
     assert!(matches!(within, Err(AllocatorError::Overlap { .. })));
@@ -411,7 +411,7 @@ fn subnets_do_not_overlap() {
 
 #[test]
 fn subnet_size_can_be_requested_in_both_families() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
 
     let record = rig.network(create(
         "a",
@@ -432,7 +432,7 @@ fn subnet_size_can_be_requested_in_both_families() {
 
 #[test]
 fn too_large_network_description_is_rejected() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let options = BTreeMap::from([("k".to_owned(), "x".repeat(70_000))]);
     let large = Action::AllocateNetwork(NetworkSpec {
         options,
@@ -443,7 +443,7 @@ fn too_large_network_description_is_rejected() {
         rig.apply(large),
         Err(AllocatorError::TooLarge { .. })
     ));
-    let many = vec![SubnetRequest::default(); SUBNETS_MAX + 1];
+    let many = vec![RequestedSubnet::default(); SUBNETS_MAX + 1];
     assert!(matches!(
         rig.apply(create("a", &many)),
         Err(AllocatorError::TooManySubnets { .. })
@@ -453,8 +453,8 @@ fn too_large_network_description_is_rejected() {
 
 #[test]
 fn repeated_request_is_applied_once_and_gets_the_same_reply() {
-    let mut rig = Rig::founded();
-    let command = |request, action| Command {
+    let mut rig = TestAllocator::founded();
+    let command = |request, action| Proposal {
         at: Hlc(5),
         request,
         action,
@@ -474,7 +474,7 @@ fn repeated_request_is_applied_once_and_gets_the_same_reply() {
 
 #[test]
 fn number_of_stored_replies_is_limited() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
 
     for _ in 0..=REPLIES_MAX {
         rig.apply(Action::RotateToken {
@@ -488,7 +488,7 @@ fn number_of_stored_replies_is_limited() {
 
 #[test]
 fn cluster_log_has_creation_and_removal_of_networks_and_blocks() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let record = rig.network(create("a", &[]));
     let block = rig.lease(record.id, FOUNDER);
     rig.apply(Action::RemoveNetwork { id: record.id }).unwrap();
@@ -549,8 +549,8 @@ fn damaged_snapshot_is_rejected() {
 }
 
 /// A state that contains one of everything.
-fn busy() -> Rig {
-    let mut rig = Rig::founded();
+fn busy() -> TestAllocator {
+    let mut rig = TestAllocator::founded();
     rig.apply(admit(NodeId(2), "n2")).unwrap();
     rig.apply(admit(NodeId(3), "n3")).unwrap();
     let first = rig.network(create("a", &[])).id;

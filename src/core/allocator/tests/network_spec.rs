@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::ipam::{COOL_DOWN, POOLS_MAX, Pool, PoolError};
+use crate::ipam::{COOL_DOWN, POOLS_MAX, PoolError, SubnetPool};
 
 fn spec(text: &str, subnets: Vec<SubnetSpec>) -> NetworkSpec {
     NetworkSpec {
@@ -21,10 +21,10 @@ fn allocate(spec: NetworkSpec) -> Action {
 }
 
 /// Applies an action after the cool-down.
-fn later(rig: &mut Rig, action: Action) -> Result<Outcome, AllocatorError> {
+fn later(rig: &mut TestAllocator, action: Action) -> Result<ActionResult, AllocatorError> {
     rig.requests += 1;
     let millis = COOL_DOWN.as_millis() as u64 + 10_000;
-    rig.allocator.apply(&Command {
+    rig.allocator.apply(&Proposal {
         at: Hlc(millis << 16),
         request: rig.requests,
         action,
@@ -33,7 +33,7 @@ fn later(rig: &mut Rig, action: Action) -> Result<Outcome, AllocatorError> {
 
 #[test]
 fn invalid_prefix_is_rejected_with_its_reason() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let cases = [
         (
             "10.7.1.0/16",
@@ -69,7 +69,7 @@ fn invalid_prefix_is_rejected_with_its_reason() {
 
 #[test]
 fn blocks_come_from_the_range_and_requested_addresses_from_the_complete_subnet() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let ranged = SubnetSpec {
         range: Some(prefix("10.7.3.0/24")),
         ..named("10.7.0.0/16")
@@ -90,14 +90,17 @@ fn blocks_come_from_the_range_and_requested_addresses_from_the_complete_subnet()
             .all(|block| prefix("10.7.3.0/24").0.contains(&block.0))
     );
     assert_eq!(full, Err(AllocatorError::NoFreeAddress(network)));
-    assert!(matches!(outside, Ok(Outcome::Leased(..))), "{outside:?}");
+    assert!(
+        matches!(outside, Ok(ActionResult::Leased(..))),
+        "{outside:?}"
+    );
     let restored = Allocator::restore(&rig.allocator.snapshot()).unwrap();
     assert_eq!(restored.leases.blocks, rig.allocator.leases.blocks);
 }
 
 #[test]
 fn reserved_address_is_never_leased() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let router: IpAddr = "192.168.1.6".parse().unwrap();
     let aside = SubnetSpec {
         reserved: vec![router],
@@ -106,7 +109,7 @@ fn reserved_address_is_never_leased() {
     let network = rig.network(allocate(spec("a", vec![aside]))).id;
 
     let mut leased = Vec::new();
-    while let Ok(Outcome::Leased(block, _)) = rig.apply(lease(network, FOUNDER)) {
+    while let Ok(ActionResult::Leased(block, _)) = rig.apply(lease(network, FOUNDER)) {
         leased.push(block.prefix);
         assert!(leased.len() < 20);
     }
@@ -122,7 +125,7 @@ fn reserved_address_is_never_leased() {
 
 #[test]
 fn range_or_reserved_address_outside_the_subnet_is_rejected_a4() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let gateway: IpAddr = "10.7.0.1".parse().unwrap();
     let pool = prefix("10.7.0.0/16");
     let with = |range: Option<&str>, reserved: &[&str]| SubnetSpec {
@@ -173,7 +176,7 @@ fn range_or_reserved_address_outside_the_subnet_is_rejected_a4() {
 
 #[test]
 fn ipv6_can_be_requested_and_every_subnet_has_a_vni_o1() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let dual = NetworkSpec {
         v6: true,
         ..spec("a", Vec::new())
@@ -199,7 +202,7 @@ fn ipv6_can_be_requested_and_every_subnet_has_a_vni_o1() {
 
 #[test]
 fn only_automatic_subnets_avoid_routed_prefixes() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let routed = ["10.0.0.0/23", "10.0.2.128/25", "10.0.0.0/24"].map(prefix);
     let avoiding = |text, subnets| NetworkSpec {
         avoid: routed.to_vec(),
@@ -229,7 +232,7 @@ fn only_automatic_subnets_avoid_routed_prefixes() {
 
 #[test]
 fn subnet_of_a_removed_network_is_in_cool_down_unless_requested() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let first = rig.network(allocate(spec("a", Vec::new())));
     rig.apply(Action::RemoveNetwork { id: first.id }).unwrap();
 
@@ -240,7 +243,7 @@ fn subnet_of_a_removed_network_is_in_cool_down_unless_requested() {
 
     assert_eq!(prefixes(&next), ["10.0.1.0/24"]);
     assert_eq!(prefixes(&named), ["10.0.0.0/24"]);
-    let Ok(Outcome::Network(cooled_down)) = cooled_down else {
+    let Ok(ActionResult::Network(cooled_down)) = cooled_down else {
         panic!("{cooled_down:?}")
     };
     assert_eq!(prefixes(&cooled_down), ["10.0.0.0/24"]);
@@ -248,7 +251,7 @@ fn subnet_of_a_removed_network_is_in_cool_down_unless_requested() {
 
 #[test]
 fn subnet_in_cool_down_is_used_when_no_other_is_free() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let half = rig.network(allocate(spec("a", vec![named("10.0.0.0/9")])));
     rig.network(allocate(spec("b", vec![named("10.128.0.0/9")])));
     rig.apply(Action::RemoveNetwork { id: half.id }).unwrap();
@@ -262,7 +265,7 @@ fn pools(pools: &[(AddressSpaceName, &str, u8)]) -> Action {
     let mut configured = DefaultPools::default();
     for (space, base, length) in pools {
         let (base, length) = (prefix(base), *length);
-        configured.add(*space, Pool { base, length });
+        configured.add(*space, SubnetPool { base, length });
     }
     Action::SetPools(configured)
 }
@@ -270,7 +273,7 @@ fn pools(pools: &[(AddressSpaceName, &str, u8)]) -> Action {
 /// Local networks use the pools of libnetwork's local space, one after another. They do not conflict with global networks.
 #[test]
 fn local_and_global_networks_use_different_default_pools() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let local = |text: &str| Action::AllocateLocalScope(spec(text, Vec::new()));
 
     let all: Vec<String> = (0..31)
@@ -292,7 +295,7 @@ fn local_and_global_networks_use_different_default_pools() {
 
 #[test]
 fn automatic_subnets_come_from_the_configured_pools_in_order() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let before = rig.network(allocate(spec("before", Vec::new())));
     rig.apply(pools(&[
         (AddressSpaceName::Global, "10.0.0.0/23", 24),
@@ -330,7 +333,7 @@ fn automatic_subnets_come_from_the_configured_pools_in_order() {
 
 #[test]
 fn invalid_pools_change_nothing_and_valid_ones_are_published() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.apply(pools(&[(AddressSpaceName::Global, "10.10.0.0/16", 24)]))
         .unwrap();
     let published = rig.allocator.take_new_entries();
@@ -359,21 +362,21 @@ fn invalid_pools_change_nothing_and_valid_ones_are_published() {
 
 #[test]
 fn maximum_number_of_pools_fits_into_an_entry() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let mut most = DefaultPools::default();
     for n in 0..POOLS_MAX as u8 {
         for space in AddressSpaceName::ALL {
             let base = prefix(&format!("fd00:{n:x}::/32"));
-            most.add(space, Pool { base, length: 64 });
+            most.add(space, SubnetPool { base, length: 64 });
         }
     }
 
-    assert_eq!(rig.apply(Action::SetPools(most)), Ok(Outcome::Done));
+    assert_eq!(rig.apply(Action::SetPools(most)), Ok(ActionResult::Done));
 }
 
 #[test]
 fn every_subnet_of_a_pool_is_allocated_once() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     rig.apply(pools(&[(AddressSpaceName::Global, "10.0.0.0/14", 24)]))
         .unwrap();
 
@@ -388,7 +391,7 @@ fn every_subnet_of_a_pool_is_allocated_once() {
 
 #[test]
 fn options_are_passed_unchanged_a14() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let options = BTreeMap::from([
         (VXLANID_LIST_DOCKER.to_owned(), "77".to_owned()),
         (
@@ -411,7 +414,7 @@ fn options_are_passed_unchanged_a14() {
 /// Of two concurrent changes only the first succeeds. A repeated proposal gets its first reply.
 #[test]
 fn options_are_replaced_only_if_they_are_unchanged() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let network = rig.network(allocate(spec("a", Vec::new())));
     let replace = |was: &[&str], now: &[&str]| Action::ReplaceOptions {
         id: network.id,
@@ -427,7 +430,7 @@ fn options_are_replaced_only_if_they_are_unchanged() {
         options: options(&["lane"]),
         ..network.clone()
     };
-    assert_eq!(first, Outcome::Network(expected.clone()));
+    assert_eq!(first, ActionResult::Network(expected.clone()));
     assert_eq!(second, Err(AllocatorError::NetworkChanged(network.id)));
     assert_eq!(rig.allocator.networks()[&network.id], expected);
     let log_entries = rig.allocator.take_new_entries();
@@ -464,14 +467,14 @@ fn options(names: &[&str]) -> BTreeMap<String, String> {
 
 #[test]
 fn local_scope_networks_have_a_separate_address_space() {
-    let mut rig = Rig::founded();
+    let mut rig = TestAllocator::founded();
     let apart = |text: &str| Action::AllocateLocalScope(spec(text, vec![named("10.0.0.0/8")]));
     rig.network(allocate(spec("global", vec![named("10.0.0.0/8")])));
 
     let local = rig.network(apart("local")).id;
     rig.succeed();
 
-    let refused = |rig: &mut Rig, action| {
+    let refused = |rig: &mut TestAllocator, action| {
         let refused = rig.apply(action);
         assert!(
             matches!(refused, Err(AllocatorError::Overlap { .. })),

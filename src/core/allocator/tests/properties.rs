@@ -6,7 +6,7 @@ use super::*;
 
 fn some_action() -> impl Strategy<Value = Action> {
     let some_subnet = prop_oneof![
-        Just(SubnetRequest::default()),
+        Just(RequestedSubnet::default()),
         (0u8..4, 0u8..8, 20u8..28)
             .prop_map(|(a, b, length)| subnet(&format!("10.{a}.{b}.0/{length}"))),
         (20u8..28).prop_map(|length| subnet(&format!("0.0.0.0/{length}"))),
@@ -32,14 +32,14 @@ fn some_action() -> impl Strategy<Value = Action> {
 }
 
 /// Leases a part of one of the existing blocks to another node.
-fn some_split(rig: &Rig, seed: usize) -> Option<Action> {
+fn some_split(rig: &TestAllocator, seed: usize) -> Option<Action> {
     let blocks: Vec<BlockRecord> = rig.allocator.blocks().collect();
     let BlockRecord {
         network,
         prefix,
         node,
     } = blocks.get(seed % blocks.len().max(1))?.clone();
-    let Outcome::Leases { blocks, .. } = rig.leases(network, node) else {
+    let ActionResult::Leases { blocks, .. } = rig.leases(network, node) else {
         return None;
     };
     let (_, lease) = *blocks.iter().find(|(of, _)| *of == prefix)?;
@@ -64,8 +64,8 @@ proptest! {
     fn allocations_never_overlap_a15(
         actions in prop::collection::vec((some_action(), 0usize..40), 1..60)
     ) {
-        let mut rig = Rig::founded();
-        let mut twin = Rig::founded();
+        let mut rig = TestAllocator::founded();
+        let mut twin = TestAllocator::founded();
         for (action, seed) in actions {
             let split = some_split(&rig, seed).filter(|_| seed % 4 == 0);
             let action = split.unwrap_or(action);

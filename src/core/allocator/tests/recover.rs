@@ -14,10 +14,10 @@ fn announce(n: u8) -> Action {
     }
 }
 
-fn add_key(rig: &mut Rig, seed: u64) {
+fn add_key(rig: &mut TestAllocator, seed: u64) {
     let mut rng: rand::rngs::StdRng = rand::SeedableRng::seed_from_u64(seed);
     let key = ClusterKey::random(&mut rng);
-    let Ok(Outcome::Key(id)) = rig.apply(Action::AddKey { key }) else {
+    let Ok(ActionResult::Key(id)) = rig.apply(Action::AddKey { key }) else {
         panic!("no key")
     };
     rig.apply(Action::PromoteKey { id }).unwrap();
@@ -26,8 +26,8 @@ fn add_key(rig: &mut Rig, seed: u64) {
 /// A node may have fetched newer versions from the lost voters. It would keep them if the recovered state had the same version.
 #[test]
 fn recovered_keyring_and_ca_versions_are_higher_than_those_of_the_lost_voters() {
-    let mut survivor = Rig::founded();
-    let mut lost = Rig {
+    let mut survivor = TestAllocator::founded();
+    let mut lost = TestAllocator {
         allocator: survivor.allocator.clone(),
         requests: survivor.requests,
     };
@@ -76,10 +76,10 @@ fn recovered_keyring_and_ca_versions_are_higher_than_those_of_the_lost_voters() 
 
 #[test]
 fn lost_voters_are_removed_and_their_ids_are_not_reused() {
-    let mut survivor = Rig::founded();
+    let mut survivor = TestAllocator::founded();
     let node = NodeId(2);
     survivor.apply(admit(node, "n2")).unwrap();
-    let mut lost = Rig {
+    let mut lost = TestAllocator {
         allocator: survivor.allocator.clone(),
         requests: survivor.requests,
     };
@@ -96,12 +96,12 @@ fn lost_voters_are_removed_and_their_ids_are_not_reused() {
 #[test]
 fn no_lease_after_a_recovery_until_all_members_have_reported() {
     let (node, dead) = (NodeId(2), NodeId(3));
-    let mut survivor = Rig::founded();
+    let mut survivor = TestAllocator::founded();
     survivor.apply(admit(node, "n2")).unwrap();
     survivor.apply(admit(dead, "n3")).unwrap();
     let app = survivor.network(create("app", &[subnet("10.0.0.0/24")])).id;
     let ours = survivor.lease(app, FOUNDER);
-    let mut lost = Rig {
+    let mut lost = TestAllocator {
         allocator: survivor.allocator.clone(),
         requests: survivor.requests,
     };
@@ -139,12 +139,12 @@ fn no_lease_after_a_recovery_until_all_members_have_reported() {
     survivor.succeed();
 
     let waited = Hlc(((survivor.requests as u64 + 1_000) >> 16) + (300_001 << 16));
-    let leased = survivor.allocator.apply(&Command {
+    let leased = survivor.allocator.apply(&Proposal {
         at: waited,
         request: REQUEST,
         action: lease(app, FOUNDER),
     });
-    let Ok(Outcome::Leased(BlockRecord { prefix, .. }, _)) = leased else {
+    let Ok(ActionResult::Leased(BlockRecord { prefix, .. }, _)) = leased else {
         panic!("no block: {leased:?}")
     };
     assert!(!theirs.0.contains(&prefix.0) && !prefix.0.contains(&one.0));

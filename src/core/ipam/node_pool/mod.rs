@@ -30,7 +30,7 @@ pub struct Lease {
 
 /// The reason why this node has no free address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum NoAddress {
+pub enum NoAddressReason {
     /// Every address of the node's blocks is in use, or it has no block. The leader must lease another one.
     #[error("every address that was leased to this node is in use")]
     AllInUse,
@@ -141,7 +141,7 @@ impl NodeAddressPool {
     }
 
     /// Allocates an address that is free and past its cool-down.
-    pub fn take(&mut self, family: Family, now: Instant) -> Result<IpAddr, NoAddress> {
+    pub fn take(&mut self, family: Family, now: Instant) -> Result<IpAddr, NoAddressReason> {
         let taken = self
             .of(family)
             .find_map(|leased| leased.block.take_free(now).ok());
@@ -149,10 +149,10 @@ impl NodeAddressPool {
     }
 
     /// Returns the reason why [`Self::take`] finds no address.
-    pub fn no_address_reason(&self, family: Family) -> NoAddress {
+    pub fn no_address_reason(&self, family: Family) -> NoAddressReason {
         match self.left(family) {
-            0 => NoAddress::AllInUse,
-            quarantined => NoAddress::Quarantined { quarantined },
+            0 => NoAddressReason::AllInUse,
+            quarantined => NoAddressReason::Quarantined { quarantined },
         }
     }
 

@@ -34,7 +34,7 @@ fn each_family_has_its_own_blocks() {
         vni: None,
     };
 
-    assert_eq!(pool.take(Family::V6, at(0)), Err(NoAddress::AllInUse));
+    assert_eq!(pool.take(Family::V6, at(0)), Err(NoAddressReason::AllInUse));
     assert_eq!(pool.take_quarantined(Family::V6), None);
     pool.adopt(lease("fd00::10/124", 2), &v6, [], LeaseOrigin::New(at(0)));
 
@@ -70,7 +70,7 @@ fn other_blocks_are_used_before_addresses_in_cool_down() {
     assert!(pool.release(first[0], at(0)));
     assert_eq!(
         pool.take(Family::V4, at(1)),
-        Err(NoAddress::Quarantined { quarantined: 1 })
+        Err(NoAddressReason::Quarantined { quarantined: 1 })
     );
 
     pool.adopt(
@@ -86,7 +86,7 @@ fn other_blocks_are_used_before_addresses_in_cool_down() {
     assert!(!second.contains(&first[0]));
     assert!(pool.take(Family::V4, at(1)).is_err());
     assert_eq!(pool.take_quarantined(Family::V4), Some(first[0]));
-    assert_eq!(pool.take(Family::V4, at(1)), Err(NoAddress::AllInUse));
+    assert_eq!(pool.take(Family::V4, at(1)), Err(NoAddressReason::AllInUse));
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn block_that_is_leased_again_has_a_cool_down_since_its_return() {
 
     assert_eq!(
         pool.take(Family::V4, at(309)),
-        Err(NoAddress::Quarantined { quarantined: 1 })
+        Err(NoAddressReason::Quarantined { quarantined: 1 })
     );
     assert_eq!(pool.take(Family::V4, at(310)), Ok(ip("10.0.0.50")));
 }
@@ -204,7 +204,7 @@ fn split_block_keeps_the_state_of_its_addresses() {
         given: prefix("10.0.0.20/30"),
     };
     assert_eq!(split, expected);
-    assert_eq!(during, Err(NoAddress::AllInUse));
+    assert_eq!(during, Err(NoAddressReason::AllInUse));
     let rest: Vec<IpAddr> = (0..9)
         .map(|_| pool.take(Family::V4, at(20)).unwrap())
         .collect();
@@ -291,7 +291,7 @@ fn block_of_an_earlier_run_is_unavailable_during_the_cool_down() {
 
     assert_eq!(
         pool.take(Family::V4, at(299)),
-        Err(NoAddress::Quarantined { quarantined: 8 })
+        Err(NoAddressReason::Quarantined { quarantined: 8 })
     );
     assert_eq!(pool.take(Family::V4, at(300)), Ok(ip("10.0.0.8")));
 }

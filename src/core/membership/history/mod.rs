@@ -12,7 +12,7 @@ use std::{
     net::SocketAddr,
 };
 
-use super::{Identity, Member, MemberStatus, MemberUpdate, table::MemberTable};
+use super::{Identity, MemberStatus, MemberUpdate, SwimMember, table::MemberTable};
 use crate::model::{Boot, Instant, NodeId, RevisedEvents};
 
 /// Maximum number of transitions per member. At the limit, the oldest is dropped and counted.
@@ -78,7 +78,7 @@ pub enum TransitionCause {
 
 /// A change of a member's state or identity, as this node saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Transition {
+pub struct MemberTransition {
     /// Time on this node's monotonic clock.
     pub at: Instant,
     /// Type of the change.
@@ -101,14 +101,14 @@ pub struct RevisedTransition {
     /// Revision: grows by one with each transition of any member. Revisions of different nodes are not comparable.
     pub revision: u64,
     /// The transition.
-    pub transition: Transition,
+    pub transition: MemberTransition,
 }
 
 /// The transitions of one member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberTransitions {
     /// The stored transitions, oldest first.
-    pub transitions: Vec<Transition>,
+    pub transitions: Vec<MemberTransition>,
     /// Number of older transitions that were dropped because of a limit.
     pub dropped: u64,
 }
@@ -143,7 +143,7 @@ pub(super) struct TransitionLog {
     /// Transitions that are not the last of their member, by revision.
     superseded: BTreeSet<(u64, NodeId)>,
     /// Recent transitions of removed members, by revision.
-    expired: BTreeMap<u64, Transition>,
+    expired: BTreeMap<u64, MemberTransition>,
 }
 
 impl TransitionLog {
@@ -158,7 +158,7 @@ impl TransitionLog {
     }
 
     /// Stores a transition. `before` is the former row of the member, if there was one.
-    fn record(&mut self, before: Option<&Member>, transition: Transition) {
+    fn record(&mut self, before: Option<&SwimMember>, transition: MemberTransition) {
         let node = transition.identity.node;
         let revision = self.recent.push(node);
         if self.recent.len() > RECENT_MAX {
@@ -181,7 +181,7 @@ impl TransitionLog {
         self.append(revision, transition);
     }
 
-    fn append(&mut self, revision: u64, transition: Transition) {
+    fn append(&mut self, revision: u64, transition: MemberTransition) {
         let node = transition.identity.node;
         let stored = self.members.entry(node).or_default();
         if let Some(last) = stored.transitions.back() {
@@ -217,7 +217,12 @@ impl TransitionLog {
     }
 
     /// Returns the transition with this revision, which belongs to this member, if it is still stored.
-    fn find(&self, revision: u64, node: NodeId, member: Option<&Member>) -> Option<Transition> {
+    fn find(
+        &self,
+        revision: u64,
+        node: NodeId,
+        member: Option<&SwimMember>,
+    ) -> Option<MemberTransition> {
         if let Some(expired) = self.expired.get(&revision) {
             return Some(*expired);
         }
@@ -237,8 +242,8 @@ impl TransitionLog {
 }
 
 /// Returns the transition of a member that was only added by a list.
-fn listed(member: &Member) -> Transition {
-    Transition {
+fn listed(member: &SwimMember) -> MemberTransition {
+    MemberTransition {
         at: member.since,
         kind: first_kind(member.state),
         cause: TransitionCause::MemberList,
@@ -272,7 +277,7 @@ pub(super) enum UpdateSource {
 }
 
 /// Returns the type of a change; `None` if neither state nor identity changed.
-fn transition_kind(before: Option<&Member>, after: &Member) -> Option<TransitionKind> {
+fn transition_kind(before: Option<&SwimMember>, after: &SwimMember) -> Option<TransitionKind> {
     let same_life = before.is_some_and(|before| before.identity == after.identity);
     let same_state = same_life && before.is_some_and(|before| before.state == after.state);
     let same_boot = before.is_some_and(|before| before.identity.boot == after.identity.boot);
@@ -312,7 +317,7 @@ pub(super) struct ChangeSource {
 }
 
 impl ChangeSource {
-    fn cause(&self, after: &Member) -> TransitionCause {
+    fn cause(&self, after: &SwimMember) -> TransitionCause {
         if after.state == MemberStatus::Left && self.is_removed {
             return TransitionCause::Removed;
         }
@@ -337,7 +342,7 @@ impl TransitionLog {
     pub(super) fn record_change(
         &mut self,
         now: Instant,
-        (before, after): (Option<&Member>, &Member),
+        (before, after): (Option<&SwimMember>, &SwimMember),
         source: &ChangeSource,
     ) {
         let Some(kind) = transition_kind(before, after) else {
@@ -346,7 +351,7 @@ impl TransitionLog {
         let moved_from = before
             .map(|before| before.identity.addr)
             .filter(|addr| *addr != after.identity.addr);
-        let transition = Transition {
+        let transition = MemberTransition {
             at: now,
             kind,
             cause: source.cause(after),
@@ -365,7 +370,7 @@ impl TransitionLog {
         own: MemberUpdate,
         (kind, cause): (TransitionKind, TransitionCause),
     ) {
-        let transition = Transition {
+        let transition = MemberTransition {
             at: now,
             kind,
             cause,
@@ -379,7 +384,7 @@ impl TransitionLog {
 
     /// Stores that a member was removed from the table.
     pub(super) fn record_expired(&mut self, now: Instant, identity: Identity) {
-        let transition = Transition {
+        let transition = MemberTransition {
             at: now,
             kind: TransitionKind::Expired,
             cause: TransitionCause::Expired,
@@ -405,7 +410,7 @@ impl<'a> MemberHistory<'a> {
         Self { log, table }
     }
 
-    fn listed(&self, node: NodeId) -> Option<Transition> {
+    fn listed(&self, node: NodeId) -> Option<MemberTransition> {
         self.table.get(node).map(|row| listed(&row.member))
     }
 
@@ -426,7 +431,7 @@ impl<'a> MemberHistory<'a> {
     }
 
     /// Returns the last transition of a member.
-    pub fn last(&self, node: NodeId) -> Option<Transition> {
+    pub fn last(&self, node: NodeId) -> Option<MemberTransition> {
         match self.log.members.get(&node) {
             Some(kept) => kept.transitions.back().map(|last| last.transition),
             None => self.listed(node),

@@ -12,8 +12,8 @@ fn identity(node: u64, boot: u32, rejoin: u16) -> Identity {
     }
 }
 
-fn member((boot, rejoin): (u32, u16), incarnation: u16, state: MemberStatus) -> Member {
-    Member {
+fn member((boot, rejoin): (u32, u16), incarnation: u16, state: MemberStatus) -> SwimMember {
+    SwimMember {
         identity: identity(7, boot, rejoin),
         state,
         incarnation,
@@ -21,8 +21,8 @@ fn member((boot, rejoin): (u32, u16), incarnation: u16, state: MemberStatus) -> 
     }
 }
 
-fn transition(node: u64, kind: TransitionKind, state: Option<MemberStatus>) -> Transition {
-    Transition {
+fn transition(node: u64, kind: TransitionKind, state: Option<MemberStatus>) -> MemberTransition {
+    MemberTransition {
         at: Instant::default(),
         kind,
         cause: TransitionCause::Update(NodeId(1)),

@@ -19,7 +19,7 @@ use self::{
     send_queues::{Overflow, SendQueues},
 };
 use super::{
-    Config, PUSHES_MAX, PushScheme, RANDOM_MAX,
+    NetDbConfig, PUSHES_MAX, PushScheme, RANDOM_MAX,
     logs::{LogStore, NewEntry, Ring},
     message::{LogId, ProgressReport},
 };
@@ -44,7 +44,7 @@ const BURST: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Gossip {
     me: NodeId,
-    config: Arc<Config>,
+    config: Arc<NetDbConfig>,
     rng: StdRng,
     queues: SendQueues,
     /// Random numbers that select the push targets for one block of log entries.
@@ -62,7 +62,7 @@ pub(crate) struct Gossip {
 }
 
 impl Gossip {
-    pub(crate) fn new(config: Arc<Config>, me: NodeId, seed: u64, now: Instant) -> Self {
+    pub(crate) fn new(config: Arc<NetDbConfig>, me: NodeId, seed: u64, now: Instant) -> Self {
         Self {
             me,
             config,

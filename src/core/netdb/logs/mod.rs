@@ -52,7 +52,7 @@ pub(super) use self::{
 #[cfg(test)]
 pub(super) use self::{merkle::NextHead, signing::LogHead};
 use super::{
-    ATTACH_TABLE, Config, READY_TABLE, RejectReason, RemovalReason, WriteError, WriteId,
+    ATTACH_TABLE, NetDbConfig, READY_TABLE, RejectReason, RemovalReason, WriteError, WriteId,
     attach_keys::attached_network,
     change::ChangeQueue,
     message::{LogEntry, LogId},
@@ -121,7 +121,7 @@ pub(crate) struct LogStats {
 pub(crate) struct LogStore {
     me: NodeId,
     generation: Generation,
-    config: Arc<Config>,
+    config: Arc<NetDbConfig>,
     pub(crate) clock: WriteClock,
     /// Seed of the hash function for keys.
     secret: u64,
@@ -139,7 +139,7 @@ pub(crate) struct LogStore {
 impl LogStore {
     /// Creates the logs of node `me`, which carries only the cluster scope.
     pub(crate) fn new(
-        config: Arc<Config>,
+        config: Arc<NetDbConfig>,
         (me, generation): (NodeId, Generation),
         signer: Arc<dyn Signer>,
         secret: u64,

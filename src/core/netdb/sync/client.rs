@@ -15,7 +15,7 @@ use super::{
         logs::{BucketSet, Log, LogStore, LogUpdateSource},
         message::{Fetch, LogSummary, SyncQuery, SyncRequest, SyncResponse, SyncResult},
     },
-    AntiEntropy, LogId, Parts, RejectReason, SyncState,
+    AntiEntropy, LogId, RejectReason, SyncContext, SyncState,
     pages::{PageResult, PartialLog, RequestedPage},
     server::next_log_id,
 };
@@ -275,7 +275,7 @@ impl AntiEntropy {
     }
 
     /// Compares all shared networks with a member immediately instead of at its next digest.
-    pub(crate) fn sync_with(&mut self, parts: &mut Parts<'_>, now: Instant, node: NodeId) {
+    pub(crate) fn sync_with(&mut self, parts: &mut SyncContext<'_>, now: Instant, node: NodeId) {
         for network in parts.store.networks() {
             if parts.store.owners().is_attached(node, network) {
                 self.schedule_sync(parts.store, node, network);
@@ -287,7 +287,7 @@ impl AntiEntropy {
     /// Fetches one log from a node, because a log entry does not fit into a datagram.
     pub(crate) fn fetch_log(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Instant,
         with: NodeId,
         log: LogId,
@@ -301,7 +301,7 @@ impl AntiEntropy {
     }
 
     /// Cancels requests that timed out, and starts the next ones.
-    pub(super) fn retry_syncs(&mut self, parts: &mut Parts<'_>, now: Instant) {
+    pub(super) fn retry_syncs(&mut self, parts: &mut SyncContext<'_>, now: Instant) {
         let in_flight = self.client.in_flight.iter();
         let late = in_flight.filter(|(_, call)| call.until <= now);
         let id = |(&to, call): (&NodeId, &SyncCall)| CallId {
@@ -317,7 +317,7 @@ impl AntiEntropy {
     }
 
     /// Starts the next scheduled request for every member.
-    fn start_syncs(&mut self, parts: &mut Parts<'_>, now: Instant) {
+    fn start_syncs(&mut self, parts: &mut SyncContext<'_>, now: Instant) {
         let scheduled = self.client.scheduled.keys();
         let nodes: BTreeSet<NodeId> = scheduled.map(|(node, _)| *node).collect();
         for node in nodes {
@@ -327,7 +327,7 @@ impl AntiEntropy {
 
     /// Starts the next scheduled request for a member, unless one is running or other members are being asked for the
     /// same parts.
-    pub(crate) fn start_sync(&mut self, parts: &mut Parts<'_>, now: Instant, with: NodeId) {
+    pub(crate) fn start_sync(&mut self, parts: &mut SyncContext<'_>, now: Instant, with: NodeId) {
         if self.client.in_flight.contains_key(&with) || self.client.retry_at.contains_key(&with) {
             return;
         }
@@ -377,7 +377,7 @@ impl AntiEntropy {
     /// Handles the response to a [`StreamCall`]. A response to a cancelled request is ignored.
     pub(crate) fn handle_reply(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Now,
         id: CallId,
         reply: &[u8],
@@ -406,7 +406,7 @@ impl AntiEntropy {
 
     fn apply_response(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Now,
         call: (NodeId, SyncCall),
         reply: SyncResponse,
@@ -491,7 +491,7 @@ impl AntiEntropy {
     /// sends its neighbours a digest for large ones.
     fn apply_page(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Now,
         from: NodeId,
         page: RequestedPage<'_>,
@@ -519,7 +519,7 @@ impl AntiEntropy {
     }
 
     /// Handles the failure of a [`StreamCall`].
-    pub(crate) fn handle_failed(&mut self, parts: &mut Parts<'_>, now: Instant, id: CallId) {
+    pub(crate) fn handle_failed(&mut self, parts: &mut SyncContext<'_>, now: Instant, id: CallId) {
         let Some(call) = self.client.end_call(id) else {
             return;
         };

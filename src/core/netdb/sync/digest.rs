@@ -11,7 +11,7 @@ use super::{
         logs::BucketSet,
         message::{Digest, NetworkRoot, ProgressQuery},
     },
-    AntiEntropy, Parts,
+    AntiEntropy, SyncContext,
 };
 use crate::model::{Instant, NetworkId, NodeId, Now};
 
@@ -23,7 +23,12 @@ const RECEIVERS: usize = 3;
 
 impl AntiEntropy {
     /// Adds digests that are due soon to a datagram that is sent to this random node anyway.
-    pub(crate) fn piggyback_digests(&mut self, parts: &mut Parts<'_>, now: Now, node: NodeId) {
+    pub(crate) fn piggyback_digests(
+        &mut self,
+        parts: &mut SyncContext<'_>,
+        now: Now,
+        node: NodeId,
+    ) {
         if self.next_digest <= now.instant + self.config.digest_every / 4 {
             self.run_digest_round(parts, now, Some(node));
         }
@@ -32,7 +37,7 @@ impl AntiEntropy {
     /// Sends the digests and runs the other periodic tasks.
     pub(super) fn run_digest_round(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Now,
         beside: Option<NodeId>,
     ) {
@@ -48,7 +53,7 @@ impl AntiEntropy {
 
     /// Sends the root hashes to ring ±1 and one random node of each network, except where enough of its nodes already
     /// receive a digest for another network. `beside` is the random node to prefer.
-    pub(crate) fn send_digests(&self, parts: &mut Parts<'_>, beside: Option<NodeId>) {
+    pub(crate) fn send_digests(&self, parts: &mut SyncContext<'_>, beside: Option<NodeId>) {
         let mut targets = BTreeSet::new();
         // The cluster scope comes first, and its members include those of all other networks.
         for network in parts.store.networks() {
@@ -70,7 +75,12 @@ impl AntiEntropy {
 
     /// Sends a digest to ring ±1 and one random node, because this network has changed here. `but` is the source of
     /// the change.
-    pub(super) fn announce_change(&self, parts: &mut Parts<'_>, network: NetworkId, but: NodeId) {
+    pub(super) fn announce_change(
+        &self,
+        parts: &mut SyncContext<'_>,
+        network: NetworkId,
+        but: NodeId,
+    ) {
         let ring = parts.store.ring(network);
         let mut targets: BTreeSet<NodeId> = ring.at_distance(1).collect();
         targets.extend(parts.gossip.pick_other(ring, Some(but)));
@@ -81,7 +91,7 @@ impl AntiEntropy {
     }
 
     /// Sends a node the root hashes of the networks that both carry.
-    pub(crate) fn send_digest_to(&self, parts: &mut Parts<'_>, to: NodeId, answer: bool) {
+    pub(crate) fn send_digest_to(&self, parts: &mut SyncContext<'_>, to: NodeId, answer: bool) {
         self.send_roots(parts, to, answer, &[]);
     }
 
@@ -90,7 +100,7 @@ impl AntiEntropy {
     /// known.
     fn send_roots(
         &self,
-        Parts { store, gossip, .. }: &mut Parts<'_>,
+        SyncContext { store, gossip, .. }: &mut SyncContext<'_>,
         to: NodeId,
         answer: bool,
         named: &[NetworkRoot],
@@ -118,7 +128,7 @@ impl AntiEntropy {
 
     pub(crate) fn handle_digest(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Instant,
         from: NodeId,
         digest: &Digest,

@@ -10,7 +10,7 @@ use super::{
         gossip::{FEW_ENTRIES, QueuedMessage},
         logs::BURST_TIMEOUT,
     },
-    AntiEntropy, Config, LogId, Parts,
+    AntiEntropy, LogId, NetDbConfig, SyncContext,
 };
 use crate::model::{Instant, NodeId};
 
@@ -64,13 +64,13 @@ impl Gaps {
     /// Sends the pulls whose delay has passed.
     pub(crate) fn send_due_pulls(
         &mut self,
-        Parts {
+        SyncContext {
             store,
             pending,
             gossip,
-        }: &mut Parts<'_>,
+        }: &mut SyncContext<'_>,
         sync: &mut AntiEntropy,
-        config: &Config,
+        config: &NetDbConfig,
         now: Instant,
     ) {
         let due = self.logs.iter().filter(|(_, gap)| gap.at <= now);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     super::logs::{BucketSet, LogStore},
-    AntiEntropy, Parts, SyncState,
+    AntiEntropy, SyncContext, SyncState,
     client::SyncStep,
 };
 use crate::model::{Instant, NetworkId, NodeId};
@@ -63,7 +63,7 @@ impl AntiEntropy {
     /// Starts the initial sync of a network.
     pub(crate) fn begin_initial_sync(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Instant,
         network: NetworkId,
     ) {
@@ -83,7 +83,7 @@ impl AntiEntropy {
     /// Starts the initial sync of a network, and requests a share of it from each ring neighbour.
     pub(crate) fn sync_with_neighbours(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Instant,
         network: NetworkId,
     ) {
@@ -108,7 +108,7 @@ impl AntiEntropy {
     }
 
     /// Returns how long to wait for a response before more members are asked, and how much that round counts.
-    fn hedge_after(&self, parts: &mut Parts<'_>, network: NetworkId) -> (Duration, u32) {
+    fn hedge_after(&self, parts: &mut SyncContext<'_>, network: NetworkId) -> (Duration, u32) {
         if parts.gossip.is_lossy() && parts.store.ring(network).len() <= 2 * NEAREST {
             (self.config.pull_again / ROUND_WEIGHT, 1)
         } else {
@@ -119,7 +119,7 @@ impl AntiEntropy {
     /// Postpones the next round, because a member has answered.
     pub(super) fn postpone_hedge(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Instant,
         network: NetworkId,
     ) {
@@ -131,7 +131,7 @@ impl AntiEntropy {
     }
 
     /// Asks more members for the missing parts of networks that have received no response in time.
-    pub(super) fn hedge(&mut self, parts: &mut Parts<'_>, now: Instant) {
+    pub(super) fn hedge(&mut self, parts: &mut SyncContext<'_>, now: Instant) {
         let joining = self.initial.iter();
         let due = joining.filter(|(_, joining)| joining.is_hedged() && joining.hedge_at <= now);
         let due: Vec<NetworkId> = due.map(|(network, _)| *network).collect();
@@ -140,7 +140,7 @@ impl AntiEntropy {
         }
     }
 
-    fn hedge_one(&mut self, parts: &mut Parts<'_>, now: Instant, network: NetworkId) {
+    fn hedge_one(&mut self, parts: &mut SyncContext<'_>, now: Instant, network: NetworkId) {
         let (after, counts) = self.hedge_after(parts, network);
         let (rounds_per_step, steps, hedge_to) = if parts.gossip.is_lossy() {
             (1, 2, HEDGE_TO_LOSSY)

@@ -25,7 +25,7 @@ pub use self::{
 };
 pub(super) use self::{gaps::Gaps, server::answer};
 use super::{
-    Config, RejectReason, SyncState,
+    NetDbConfig, RejectReason, SyncState,
     gossip::Gossip,
     logs::{LogStore, PendingLogs},
     message::LogId,
@@ -34,7 +34,7 @@ use crate::model::{Instant, NetworkId, Now};
 
 /// The parts of the database that anti-entropy reads and changes.
 #[derive(Debug)]
-pub(crate) struct Parts<'a> {
+pub(crate) struct SyncContext<'a> {
     pub(crate) store: &'a mut LogStore,
     pub(crate) pending: &'a mut PendingLogs,
     pub(crate) gossip: &'a mut Gossip,
@@ -43,7 +43,7 @@ pub(crate) struct Parts<'a> {
 /// Compares the networks of this node with those of other members, and fetches what is missing.
 #[derive(Debug)]
 pub(crate) struct AntiEntropy {
-    config: Arc<Config>,
+    config: Arc<NetDbConfig>,
     states: BTreeMap<NetworkId, SyncState>,
     /// State changes that have not been polled yet.
     changed: VecDeque<(NetworkId, SyncState)>,
@@ -53,7 +53,7 @@ pub(crate) struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    pub(crate) fn new(config: Arc<Config>, now: Instant) -> Self {
+    pub(crate) fn new(config: Arc<NetDbConfig>, now: Instant) -> Self {
         Self {
             states: BTreeMap::new(),
             changed: VecDeque::new(),
@@ -122,7 +122,7 @@ impl AntiEntropy {
     }
 
     /// Cancels requests that timed out, starts the next ones, and sends digests that are due.
-    pub(crate) fn handle_timeout(&mut self, parts: &mut Parts<'_>, now: Now) {
+    pub(crate) fn handle_timeout(&mut self, parts: &mut SyncContext<'_>, now: Now) {
         self.retry_syncs(parts, now.instant);
         if self.next_digest <= now.instant {
             self.run_digest_round(parts, now, None);

@@ -5,7 +5,7 @@ use super::{
         logs::{BucketSet, HashedEntry, LogUpdateSource, SignedUpdate, UpdateResult, read_entries},
         message::{Deltas, LogDelta, are_valid_below, last_entry, ranges_contain},
     },
-    LogId, Parts, RejectReason,
+    LogId, RejectReason, SyncContext,
     client::SyncClient,
 };
 use crate::model::{NetworkId, NodeId, Now};
@@ -53,7 +53,7 @@ impl SyncClient {
     /// Applies a page of the requested logs.
     pub(super) fn apply_page(
         &mut self,
-        parts: &mut Parts<'_>,
+        parts: &mut SyncContext<'_>,
         now: Now,
         source: LogUpdateSource,
         page: RequestedPage<'_>,
@@ -106,7 +106,7 @@ impl SyncClient {
     /// Applies the part of a page for one log.
     fn apply_delta(
         &mut self,
-        Parts { store, pending, .. }: &mut Parts<'_>,
+        SyncContext { store, pending, .. }: &mut SyncContext<'_>,
         now: Now,
         source: LogUpdateSource,
         delta: &LogDelta,

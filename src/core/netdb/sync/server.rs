@@ -13,7 +13,7 @@ use super::{
             SyncResponse, SyncResult,
         },
     },
-    Config, LogId, RejectReason,
+    LogId, NetDbConfig, RejectReason,
 };
 use crate::{
     model::{Mutation, NetworkId},
@@ -25,7 +25,7 @@ const DELTA_HEAD: usize = 128;
 
 /// Answers a request. `synced` states whether the initial sync of the network is complete on this node.
 pub(crate) fn answer(
-    config: &Config,
+    config: &NetDbConfig,
     store: &mut LogStore,
     request: SyncRequest,
     synced: bool,
@@ -89,7 +89,7 @@ fn differing_parts(
 }
 
 fn deltas(
-    config: &Config,
+    config: &NetDbConfig,
     replica: &Replica,
     fetch: &Fetch,
     synced: bool,
@@ -141,7 +141,7 @@ fn deltas(
 
 /// Collects the log entries that the client lacks, within `room` bytes.
 fn missing_entries(
-    config: &Config,
+    config: &NetDbConfig,
     (replica, log, signed_head): (&Replica, &Log, &SignedHead),
     theirs: Option<&LogSummary>,
     room: &mut usize,

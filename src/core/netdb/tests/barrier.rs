@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::net::{APP, Net};
+use super::net::{APP, TestNetwork};
 use crate::{
     model::NodeId,
     netdb::{BarrierId, BarrierResult, PutMode, WriteId},
 };
 
-fn wait(net: &mut Net, node: u64, version: WriteId, limit: Duration) -> BarrierId {
+fn wait(net: &mut TestNetwork, node: u64, version: WriteId, limit: Duration) -> BarrierId {
     let now = net.now;
     net.dbs
         .get_mut(&node)
@@ -16,13 +16,13 @@ fn wait(net: &mut Net, node: u64, version: WriteId, limit: Duration) -> BarrierI
         .applied(now, version, now.instant + limit)
 }
 
-fn ended(net: &mut Net, node: u64) -> Option<(BarrierId, BarrierResult)> {
+fn ended(net: &mut TestNetwork, node: u64) -> Option<(BarrierId, BarrierResult)> {
     let db = net.dbs.get_mut(&node)?;
     db.poll_barrier()
 }
 
-fn with_members(nodes: u64) -> Net {
-    let mut net = Net::new(nodes);
+fn with_members(nodes: u64) -> TestNetwork {
+    let mut net = TestNetwork::new(nodes);
     for node in 1..=nodes {
         net.attach([node], APP);
     }

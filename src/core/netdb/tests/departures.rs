@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn n32_n33_entries_of_a_down_node_are_hidden_until_it_returns() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(3, "k", "v");
     net.changes(1);
@@ -23,7 +23,7 @@ fn n32_n33_entries_of_a_down_node_are_hidden_until_it_returns() {
 
 #[test]
 fn n34_entries_of_a_node_that_leaves_are_removed() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
 
@@ -42,7 +42,7 @@ fn n34_entries_of_a_node_that_leaves_are_removed() {
 
 #[test]
 fn leave_with_an_unknown_boot_id_removes_all_logs() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
     net.deliver_all();
@@ -55,7 +55,7 @@ fn leave_with_an_unknown_boot_id_removes_all_logs() {
 
 #[test]
 fn leave_of_a_former_boot_keeps_entries_of_the_current_one() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.restart(2, 3);
     net.attach([2], APP);
@@ -72,7 +72,7 @@ fn leave_of_a_former_boot_keeps_entries_of_the_current_one() {
 
 #[test]
 fn log_of_an_ended_attachment_is_rejected_after_its_tombstone_was_collected() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(1, "k", "v");
     let former = net.dbs[&1].written(APP).unwrap().log;
@@ -106,7 +106,7 @@ fn log_of_an_ended_attachment_is_rejected_after_its_tombstone_was_collected() {
 
 #[test]
 fn late_leave_keeps_entries_of_a_newer_boot() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.restart_unnoticed(2, 3);
     net.attach([2], APP);

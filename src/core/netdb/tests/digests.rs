@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::net::Net;
+use super::net::TestNetwork;
 use crate::{
     model::{NetworkId, NodeId},
     netdb::message::Digest,
@@ -14,7 +14,7 @@ use crate::{
 
 /// Runs for ten seconds without delivering messages, so that there are no responses. Returns the sender, the receiver
 /// and the networks of each digest.
-fn sent_digests(net: &mut Net) -> Vec<(u64, NodeId, Vec<NetworkId>)> {
+fn sent_digests(net: &mut TestNetwork) -> Vec<(u64, NodeId, Vec<NetworkId>)> {
     net.run(Duration::from_secs(5));
     net.hold = true;
     net.run(Duration::from_secs(10));
@@ -33,7 +33,7 @@ fn sent_digests(net: &mut Net) -> Vec<(u64, NodeId, Vec<NetworkId>)> {
 #[test]
 fn digests_per_second_do_not_grow_with_the_number_of_networks() {
     for networks in [1, 2, 9] {
-        let mut net = Net::new(12);
+        let mut net = TestNetwork::new(12);
         for number in 1..=networks {
             net.attach([1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12], NetworkId(number));
         }
@@ -52,7 +52,7 @@ fn digests_per_second_do_not_grow_with_the_number_of_networks() {
 
 #[test]
 fn digests_of_a_network_go_only_to_its_members() {
-    let mut net = Net::new(12);
+    let mut net = TestNetwork::new(12);
     let few = NetworkId(7);
     net.attach([2, 5, 6, 9, 11], few);
 

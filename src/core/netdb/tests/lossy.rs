@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::net::{APP, Net};
+use super::net::{APP, TestNetwork};
 use crate::{
     model::NodeId,
     netdb::{PutMode, SyncState, message::Ihave},
@@ -12,8 +12,8 @@ use crate::{
 const SOON: Duration = Duration::from_millis(60);
 
 /// Creates nodes in one network with `entries` entries. `is_lossy` is what membership reports about packet loss.
-fn net(nodes: u64, entries: usize, is_lossy: bool) -> Net {
-    let mut net = Net::new(nodes + 1);
+fn net(nodes: u64, entries: usize, is_lossy: bool) -> TestNetwork {
+    let mut net = TestNetwork::new(nodes + 1);
     for node in 1..=nodes {
         net.attach([node], APP);
     }

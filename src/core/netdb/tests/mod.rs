@@ -14,14 +14,14 @@ mod sync;
 
 use std::time::Duration;
 
-use net::{APP, Net, key, table};
+use net::{APP, TestNetwork, key, table};
 
 use super::*;
 use crate::model::{Boot, Key, OwnedLogEntry, Value};
 
 #[test]
 fn put_is_visible_only_on_attached_nodes() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
 
     net.put(1, "k", "v");
@@ -32,7 +32,7 @@ fn put_is_visible_only_on_attached_nodes() {
 
 #[test]
 fn n2_create_of_a_visible_key_is_rejected() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
 
@@ -44,7 +44,7 @@ fn n2_create_of_a_visible_key_is_rejected() {
 
 #[test]
 fn n4_deleted_key_can_be_created_again() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v1");
     net.delete(1, "k").unwrap();
@@ -57,7 +57,7 @@ fn n4_deleted_key_can_be_created_again() {
 
 #[test]
 fn n5_deleted_key_cannot_be_updated_or_deleted() {
-    let mut net = Net::new(1);
+    let mut net = TestNetwork::new(1);
     net.attach([1], APP);
     net.put(1, "k", "v1");
     net.delete(1, "k").unwrap();
@@ -71,7 +71,7 @@ fn n5_deleted_key_cannot_be_updated_or_deleted() {
 
 #[test]
 fn only_the_owner_can_change_an_entry() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
 
@@ -85,7 +85,7 @@ fn only_the_owner_can_change_an_entry() {
 
 #[test]
 fn write_without_attachment_is_rejected() {
-    let mut net = Net::new(1);
+    let mut net = TestNetwork::new(1);
 
     assert_eq!(
         net.try_put(1, "k", "v", PutMode::Upsert),
@@ -95,7 +95,7 @@ fn write_without_attachment_is_rejected() {
 
 #[test]
 fn n13_node_that_attaches_later_gets_existing_entries() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
     for n in 0..1_000 {
         net.put(1, &format!("k{n}"), "v");
@@ -109,7 +109,7 @@ fn n13_node_that_attaches_later_gets_existing_entries() {
 
 #[test]
 fn late_write_does_not_undo_delete() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
     net.hold = true;
@@ -128,7 +128,7 @@ fn late_write_does_not_undo_delete() {
 
 #[test]
 fn n22_change_events_contain_previous_and_new_value() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.changes(2);
 
@@ -159,7 +159,7 @@ fn n22_change_events_contain_previous_and_new_value() {
 
 #[test]
 fn w1_simultaneous_writes_converge() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.hold = true;
     net.put(1, "k", "one");
@@ -181,7 +181,7 @@ fn w1_simultaneous_writes_converge() {
 
 #[test]
 fn deleting_the_winning_entry_reveals_the_other() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.hold = true;
     net.put(1, "k", "one");
@@ -197,7 +197,7 @@ fn deleting_the_winning_entry_reveals_the_other() {
 
 #[test]
 fn w8_empty_value_is_valid() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.changes(2);
 
@@ -209,7 +209,7 @@ fn w8_empty_value_is_valid() {
 
 #[test]
 fn detach_removes_own_entries_everywhere_and_all_entries_locally() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "one", "v");
     net.put(2, "two", "v");
@@ -225,7 +225,7 @@ fn detach_removes_own_entries_everywhere_and_all_entries_locally() {
 
 #[test]
 fn n16_late_write_from_before_a_reattach_is_ignored() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.hold = true;
     net.put(2, "old", "v");
@@ -245,7 +245,7 @@ fn n16_late_write_from_before_a_reattach_is_ignored() {
 
 #[test]
 fn w5_write_that_arrives_before_its_attach_is_applied() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1], APP);
     net.hold = true;
     net.attach([2], APP);
@@ -262,7 +262,7 @@ fn w5_write_that_arrives_before_its_attach_is_applied() {
 
 #[test]
 fn rewriting_equal_entries_after_a_restart_causes_no_event() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "kept", "v");
     net.put(2, "lost", "v");
@@ -290,7 +290,7 @@ fn rewriting_equal_entries_after_a_restart_causes_no_event() {
 
 #[test]
 fn former_generation_is_hidden_after_the_grace_period() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "lost", "v");
     net.restart(2, 2);
@@ -308,7 +308,7 @@ fn former_generation_is_hidden_after_the_grace_period() {
 
 #[test]
 fn tombstones_are_removed_when_every_member_has_them() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     for n in 0..50 {
         net.put(1, &format!("k{n}"), "v");
@@ -330,7 +330,7 @@ fn tombstones_are_removed_when_every_member_has_them() {
 
 #[test]
 fn n19_snapshot_restores_no_deleted_entries() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(1, "gone", "v");
     net.put(1, "stays", "v");
@@ -349,7 +349,7 @@ fn n19_snapshot_restores_no_deleted_entries() {
 
 #[test]
 fn w6_entry_larger_than_a_datagram_is_replicated() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     let large = "x".repeat(60_000);
 
@@ -362,7 +362,7 @@ fn w6_entry_larger_than_a_datagram_is_replicated() {
 
 #[test]
 fn lost_push_is_recovered_by_digest() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.hold = true;
     net.put(1, "k", "v");
@@ -376,7 +376,7 @@ fn lost_push_is_recovered_by_digest() {
 
 #[test]
 fn gap_is_pulled_immediately() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.hold = true;
     net.put(1, "lost", "v");
@@ -391,7 +391,7 @@ fn gap_is_pulled_immediately() {
 
 #[test]
 fn cluster_log_is_equal_from_all_voters() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     let now = net.now;
     let log = [
         entry(1, "a", Some("1")),
@@ -417,7 +417,7 @@ fn cluster_log_is_equal_from_all_voters() {
 
 #[test]
 fn invalid_records_are_rejected_and_counted() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     let now = net.now;
     let forged = LogId {
@@ -448,7 +448,7 @@ fn invalid_records_are_rejected_and_counted() {
 proptest::proptest! {
     #[test]
     fn random_bytes_cause_no_panic(kind in 0u8..8, body in proptest::collection::vec(0u8.., 0..200)) {
-        let mut net = Net::new(2);
+        let mut net = TestNetwork::new(2);
         net.attach([1, 2], APP);
         let now = net.now;
         let db = net.dbs.get_mut(&1).unwrap();

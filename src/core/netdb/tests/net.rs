@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use crate::{
     model::{Boot, Generation, Instant, Key, NetworkId, NodeId, Now, TableName, UnixMillis, Value},
     netdb::{
-        Config, EntryChange, LogId, NetDb, NetDbRecord, PutMode, SyncState, WriteError, WriteId,
-        logs::BucketSet, sync::SyncStep,
+        EntryChange, LogId, NetDb, NetDbConfig, NetDbRecord, PutMode, SyncState, WriteError,
+        WriteId, logs::BucketSet, sync::SyncStep,
     },
     wire::signature::{Signer, Unsigned},
 };
@@ -26,7 +26,7 @@ pub(super) fn key(text: &str) -> Key {
 
 fn new_db(node: u64, generation: u32, signer: Arc<dyn Signer>, now: Now) -> NetDb {
     let life = (NodeId(node), Generation(generation));
-    NetDb::new(Config::default(), life, signer, node, now)
+    NetDb::new(NetDbConfig::default(), life, signer, node, now)
 }
 
 impl NetDb {
@@ -50,7 +50,7 @@ impl NetDb {
 }
 
 /// Nodes whose messages arrive immediately unless a test holds or drops them.
-pub(super) struct Net {
+pub(super) struct TestNetwork {
     pub(super) now: Now,
     pub(super) dbs: BTreeMap<u64, NetDb>,
     pub(super) hold: bool,
@@ -65,7 +65,7 @@ pub(super) struct Net {
     signer: fn(NodeId) -> Arc<dyn Signer>,
 }
 
-impl Net {
+impl TestNetwork {
     pub(super) fn new(nodes: u64) -> Self {
         Self::signed(nodes, |_| Arc::new(Unsigned))
     }

@@ -12,7 +12,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    net::{APP, Net, key, table},
+    net::{APP, TestNetwork, key, table},
     *,
 };
 use crate::model::{Boot, Key, Value};
@@ -20,7 +20,7 @@ use crate::model::{Boot, Key, Value};
 /// A network whose id has the same first digit as [`APP`].
 const OTHER: NetworkId = NetworkId(10);
 
-impl Net {
+impl TestNetwork {
     fn db(&mut self, node: u64) -> &mut NetDb {
         self.dbs.get_mut(&node).unwrap()
     }
@@ -74,7 +74,7 @@ fn log_of_another() -> LogId {
 
 #[test]
 fn n1_n3_entry_is_readable_until_deleted() {
-    let mut net = Net::new(1);
+    let mut net = TestNetwork::new(1);
     net.attach([1], APP);
 
     net.put(1, "k", "v1");
@@ -86,7 +86,7 @@ fn n1_n3_entry_is_readable_until_deleted() {
 
 #[test]
 fn n8_second_attach_has_no_effect_and_reattach_starts_a_new_log() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
     let log = net.dbs[&1].written(APP).unwrap().log;
@@ -103,7 +103,7 @@ fn n8_second_attach_has_no_effect_and_reattach_starts_a_new_log() {
 #[test]
 fn n9_random_push_targets_are_distinct_and_cover_all_nodes() {
     for nodes in [2, 3, 5, 9] {
-        let mut net = Net::new(nodes);
+        let mut net = TestNetwork::new(nodes);
         for node in 1..=nodes {
             net.attach([node], APP);
         }
@@ -134,7 +134,7 @@ fn n9_random_push_targets_are_distinct_and_cover_all_nodes() {
 
 #[test]
 fn n10_writes_reach_only_members_of_the_network() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
 
     net.put(1, "k", "v");
@@ -149,12 +149,12 @@ fn n10_writes_reach_only_members_of_the_network() {
 
 #[test]
 fn n11_attachments_to_twenty_networks_are_replicated() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     for n in 0..10 {
         net.attach([1], NetworkId(100 + n));
         net.attach([2], NetworkId(200 + n));
     }
-    let attached = |net: &Net, node: u64, by: u64, from: u32| {
+    let attached = |net: &TestNetwork, node: u64, by: u64, from: u32| {
         (from..from + 10).all(|n| net.members(node, NetworkId(n)) == BTreeSet::from([NodeId(by)]))
     };
     assert!(attached(&net, 1, 2, 200));
@@ -172,7 +172,7 @@ fn n11_attachments_to_twenty_networks_are_replicated() {
 
 #[test]
 fn n12_writes_and_deletes_of_two_nodes_reach_both() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     for (node, n) in (1..=2).flat_map(|node| (0..10).map(move |n| (node, n))) {
         net.put(node, &format!("{node}/{n}"), "v");
@@ -189,7 +189,7 @@ fn n12_writes_and_deletes_of_two_nodes_reach_both() {
 
 #[test]
 fn n14_repeated_leave_causes_one_event() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
     net.changes(2);
@@ -205,7 +205,7 @@ fn n14_repeated_leave_causes_one_event() {
 
 #[test]
 fn n15_four_nodes_can_sync_from_one_member_at_once() {
-    let mut net = Net::new(5);
+    let mut net = TestNetwork::new(5);
     net.attach([1], APP);
     for n in 0..50 {
         net.put(1, &format!("k{n}"), "v");
@@ -225,7 +225,7 @@ fn n15_four_nodes_can_sync_from_one_member_at_once() {
 
 #[test]
 fn n23_n24_repeated_delete_causes_no_event_and_next_write_creates() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "a");
     let deleted = net.holding(|net| {
@@ -246,7 +246,7 @@ fn n23_n24_repeated_delete_causes_no_event_and_next_write_creates() {
 
 #[test]
 fn n25_update_that_arrives_before_its_create_is_reported_as_created() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     let created = net.holding(|net| net.put(1, "k", "a"));
     let updated = net.holding(|net| {
@@ -264,7 +264,7 @@ fn n25_update_that_arrives_before_its_create_is_reported_as_created() {
 
 #[test]
 fn n26_update_after_a_lost_create_is_reported_as_created() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     drop(net.holding(|net| net.put(1, "k", "a")));
 
@@ -279,7 +279,7 @@ fn n26_update_after_a_lost_create_is_reported_as_created() {
 
 #[test]
 fn n27_delete_that_arrives_before_its_create_causes_no_event() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     let created = net.holding(|net| net.put(1, "k", "a"));
     let deleted = net.holding(|net| {
@@ -295,7 +295,7 @@ fn n27_delete_that_arrives_before_its_create_causes_no_event() {
 
 #[test]
 fn n28_n39_list_contains_only_visible_entries() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(1, "deleted", "v");
     net.delete(1, "deleted").unwrap();
@@ -312,7 +312,7 @@ fn n28_n39_list_contains_only_visible_entries() {
 
 #[test]
 fn n30_entry_rewritten_after_quick_reattach_is_visible() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
     let left = net.holding(|net| {
@@ -329,7 +329,7 @@ fn n30_entry_rewritten_after_quick_reattach_is_visible() {
 
 #[test]
 fn n35_relayed_writes_of_a_down_node_appear_when_it_returns() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     let sent = net.holding(|net| {
         net.put(3, "k", "a");
@@ -351,7 +351,7 @@ fn n35_relayed_writes_of_a_down_node_appear_when_it_returns() {
 
 #[test]
 fn n36_entry_deleted_while_owner_seemed_down_stays_deleted() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(3, "k", "v");
     net.changes(1);
@@ -369,7 +369,7 @@ fn n36_entry_deleted_while_owner_seemed_down_stays_deleted() {
 
 #[test]
 fn n37_leave_after_down_causes_no_second_event() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
     net.changes(1);
@@ -386,7 +386,7 @@ fn n37_leave_after_down_causes_no_second_event() {
 
 #[test]
 fn entries_return_if_a_node_was_wrongly_reported_as_left() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
     net.db(1).handle_member_left(NodeId(2), Boot(1));
@@ -400,7 +400,7 @@ fn entries_return_if_a_node_was_wrongly_reported_as_left() {
 
 #[test]
 fn attachment_ends_even_if_its_tombstone_was_collected_first() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 3], APP);
     net.ready(1);
     let late = net.holding(|net| net.put(1, "k", "v"));
@@ -426,13 +426,13 @@ fn attachment_ends_even_if_its_tombstone_was_collected_first() {
 
 #[test]
 fn n38_n42_logs_are_removed_after_retention_and_resent_by_their_owner() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
     net.cut(2);
 
-    net.run(Config::default().retention + Duration::from_secs(1));
-    let of_node = |net: &Net| {
+    net.run(NetDbConfig::default().retention + Duration::from_secs(1));
+    let of_node = |net: &TestNetwork| {
         net.dbs[&1]
             .logs()
             .filter(|(log, ..)| log.owner == NodeId(2))
@@ -448,7 +448,7 @@ fn n38_n42_logs_are_removed_after_retention_and_resent_by_their_owner() {
 
 #[test]
 fn n40_entries_forwarded_by_a_suspected_node_are_applied() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     let lost = net.holding(|net| net.put(3, "k", "v"));
     net.deliver(
@@ -465,7 +465,7 @@ fn n40_entries_forwarded_by_a_suspected_node_are_applied() {
 
 #[test]
 fn n41_hidden_key_can_be_created_and_the_later_write_wins() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(3, "k", "theirs");
     net.down(3);
@@ -488,7 +488,7 @@ fn n41_hidden_key_can_be_created_and_the_later_write_wins() {
 
 #[test]
 fn w2_network_ids_are_not_matched_by_prefix() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.attach([1, 2], OTHER);
     net.put_in(1, APP, b"k", "v");
@@ -503,7 +503,7 @@ fn w2_network_ids_are_not_matched_by_prefix() {
 #[test]
 fn w3_keys_are_arbitrary_bytes_and_not_matched_by_prefix() {
     let keys: [&[u8]; 6] = [b"a", b"a/", b"a/b", b"/", &[0], &[0, 255, 0]];
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1], APP);
     for (at, key) in keys.iter().enumerate() {
         net.put_in(1, APP, key, &at.to_string());
@@ -522,7 +522,7 @@ fn w3_keys_are_arbitrary_bytes_and_not_matched_by_prefix() {
 
 #[test]
 fn w4_unanswered_sync_is_degraded() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1], APP);
     net.put(1, "k", "v");
     net.cut.push(1);
@@ -536,7 +536,7 @@ fn w4_unanswered_sync_is_degraded() {
 
 #[test]
 fn w9_detach_reports_each_visible_entry_as_deleted() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "ours", "v");
     net.put(2, "theirs", "v");

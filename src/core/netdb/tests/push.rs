@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::net::{APP, Net};
+use super::net::{APP, TestNetwork};
 use crate::netdb::ACCEPT_UNSYNCED_AFTER;
 
 /// Writes an entry on one of eight nodes. Returns how many duplicates all nodes received.
 fn duplicates(is_lossy: bool) -> u64 {
-    let mut net = Net::new(8);
+    let mut net = TestNetwork::new(8);
     net.attach([1, 2, 3, 4, 5, 6, 7, 8], APP);
     net.run(2 * ACCEPT_UNSYNCED_AFTER);
     net.dbs.values_mut().for_each(|db| db.set_lossy(is_lossy));
-    let duplicates = |net: &Net| {
+    let duplicates = |net: &TestNetwork| {
         net.dbs
             .values()
             .map(|db| db.stats().duplicates)
@@ -37,13 +37,13 @@ fn nodes_forward_pushes_in_a_lossy_network() {
 
 #[test]
 fn pulled_entry_indicates_packet_loss_for_a_short_time() {
-    let mut net = Net::new(8);
+    let mut net = TestNetwork::new(8);
     net.attach([1, 2, 3, 4, 5, 6, 7, 8], APP);
     net.run(2 * ACCEPT_UNSYNCED_AFTER);
     net.cut.push(5);
     net.put(1, "web", "v");
     net.cut.clear();
-    let lossy = |net: &Net| {
+    let lossy = |net: &TestNetwork| {
         let reported = net.dbs.iter().filter(|(_, db)| db.gossip.is_lossy());
         reported.map(|(node, _)| *node).collect::<Vec<_>>()
     };

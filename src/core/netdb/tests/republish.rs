@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::net::{APP, Net, key, table};
+use super::net::{APP, TestNetwork, key, table};
 use crate::{
     model::{NetworkId, Now, Value},
     netdb::PutMode,
@@ -63,8 +63,8 @@ fn known_offset_corrects_timestamps_while_the_clock_is_wrong() {
 }
 
 /// Returns two nodes. The clock of node 2 was an hour ahead when it attached and wrote its entries.
-fn with_fast_clock() -> Net {
-    let mut net = Net::new(2);
+fn with_fast_clock() -> TestNetwork {
+    let mut net = TestNetwork::new(2);
     net.attach([1], APP);
     let now = fast(net.now);
     let db = net.dbs.get_mut(&2).unwrap();

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::net::{APP, Net};
+use super::net::{APP, TestNetwork};
 use crate::{
     model::{NetworkId, NodeId},
     netdb::logs::IDENTITY_TABLE,
@@ -38,8 +38,8 @@ impl Signer for Certified {
     }
 }
 
-fn net(nodes: u64) -> Net {
-    Net::signed(nodes, |node| Arc::new(Certified(node)))
+fn net(nodes: u64) -> TestNetwork {
+    TestNetwork::signed(nodes, |node| Arc::new(Certified(node)))
 }
 
 #[test]

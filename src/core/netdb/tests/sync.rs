@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::net::{APP, Net, key, table};
+use super::net::{APP, TestNetwork, key, table};
 use crate::{
     model::{Boot, Generation, Hlc, NetworkId, NodeId, Now, Value},
     netdb::{
-        Config, LogId, NetDb, PutMode, SyncState,
+        LogId, NetDb, NetDbConfig, PutMode, SyncState,
         gossip::QUEUE_MAX,
         logs::{HashedEntry, LogUpdate},
         message::LogEntry,
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Adds a log with `seqs` entries for each owner to the network of one node.
-fn fill(db: &mut NetDb, net: &Net, owners: std::ops::Range<u64>, seqs: u64) {
+fn fill(db: &mut NetDb, net: &TestNetwork, owners: std::ops::Range<u64>, seqs: u64) {
     for owner in owners {
         let log = log_of(owner);
         db.store.record_owner(net.now.instant, &log).unwrap();
@@ -37,7 +37,7 @@ fn fill(db: &mut NetDb, net: &Net, owners: std::ops::Range<u64>, seqs: u64) {
 }
 
 /// Adds a log to node 2 that node 1 lacks.
-fn fill_one_more(net: &mut Net) {
+fn fill_one_more(net: &mut TestNetwork) {
     let mut db = net.dbs.remove(&2).unwrap();
     fill(&mut db, net, 90..91, 1);
     net.dbs.insert(2, db);
@@ -64,7 +64,7 @@ fn log_of(owner: u64) -> LogId {
 }
 
 /// Syncs node 1 from node 2. Returns the bytes of the requests and of the responses.
-fn reconcile(net: &mut Net) -> (usize, usize) {
+fn reconcile(net: &mut TestNetwork) -> (usize, usize) {
     let now = net.now;
     let (mut asked, mut answered) = (0, 0);
     let mut requester = net.dbs.remove(&1).unwrap();
@@ -84,8 +84,8 @@ fn reconcile(net: &mut Net) -> (usize, usize) {
     (asked, answered)
 }
 
-fn pair_with_logs(logs: u64, seqs: u64) -> Net {
-    let mut net = Net::new(2);
+fn pair_with_logs(logs: u64, seqs: u64) -> TestNetwork {
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     for owner in 10..10 + logs {
         for db in net.dbs.values_mut() {
@@ -128,7 +128,7 @@ fn sync_after_a_partition_sends_few_duplicates() {
     const ENTRIES: usize = 400;
     let value = "v".repeat(100);
     for pages in [1, 10] {
-        let mut net = Net::new(5);
+        let mut net = TestNetwork::new(5);
         net.attach([1, 2, 3, 4, 5], APP);
         net.run(Duration::from_secs(5));
         for db in net.dbs.values_mut() {
@@ -156,7 +156,7 @@ fn sync_after_a_partition_sends_few_duplicates() {
 
 #[test]
 fn queue_overflow_starts_a_sync() {
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.run(Duration::from_secs(3));
     let now = net.now;
@@ -221,7 +221,7 @@ fn request_is_repeated_if_a_log_was_removed_meanwhile() {
     let mut requester = net.dbs.remove(&1).unwrap();
     requester.handle_member_down(start.instant, owner);
     let forgotten = Now {
-        instant: start.instant + Config::default().retention,
+        instant: start.instant + NetDbConfig::default().retention,
         ..start
     };
     requester.sync_network(forgotten.instant, NodeId(2), APP);
@@ -248,7 +248,7 @@ fn request_is_repeated_if_a_log_was_removed_meanwhile() {
 }
 
 /// Adds a log of owner 10 to node 2 in which every other entry is superseded, and syncs node 1.
-fn fetch_log_with_gaps(entries: u64, value: &[u8]) -> Net {
+fn fetch_log_with_gaps(entries: u64, value: &[u8]) -> TestNetwork {
     let mut net = pair_with_logs(1, 1);
     let mut other = net.dbs.remove(&2).unwrap();
     for seq in 2..=entries {
@@ -290,7 +290,7 @@ fn log_with_many_gaps_is_synced_in_several_pages() {
 
 #[test]
 fn network_with_rejected_entries_is_not_synced() {
-    let mut net = Net::signed(2, |node| match node {
+    let mut net = TestNetwork::signed(2, |node| match node {
         NodeId(2) => Arc::new(RejectsApp),
         _ => Arc::new(Unsigned),
     });
@@ -374,7 +374,7 @@ fn state_of_several_pages_is_synced() {
 
 #[test]
 fn joining_node_requests_a_share_from_each_neighbour() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
     net.run(Duration::from_secs(4));
     for n in 0..50 {
@@ -394,7 +394,7 @@ fn joining_node_requests_a_share_from_each_neighbour() {
 
 #[test]
 fn new_members_do_not_accept_each_other_as_complete() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1], APP);
     net.run(Duration::from_secs(4));
     net.put(1, "k", "v");
@@ -410,7 +410,7 @@ fn new_members_do_not_accept_each_other_as_complete() {
 
 #[test]
 fn failed_member_is_replaced_by_another_one() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
     net.run(Duration::from_secs(4));
     net.put(2, "k", "v");
@@ -428,7 +428,7 @@ fn failed_member_is_replaced_by_another_one() {
 #[test]
 fn failed_member_degrades_all_its_scheduled_networks() {
     const OTHER: NetworkId = NetworkId(2);
-    let mut net = Net::new(2);
+    let mut net = TestNetwork::new(2);
     net.attach([1], APP);
     net.attach([1], OTHER);
     net.run(Duration::from_secs(4));
@@ -444,7 +444,7 @@ fn failed_member_degrades_all_its_scheduled_networks() {
 
 #[test]
 fn node_without_member_list_is_not_synced() {
-    let mut net = Net::new(3);
+    let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
     net.run(Duration::from_secs(4));
     net.put(2, "k", "v");
@@ -463,7 +463,7 @@ fn node_without_member_list_is_not_synced() {
 
 #[test]
 fn first_node_of_a_cluster_becomes_synced() {
-    let mut net = Net::new(1);
+    let mut net = TestNetwork::new(1);
 
     assert_eq!(net.state_of(1, NetworkId::CLUSTER), SyncState::Syncing);
     net.run(Duration::from_secs(5));

@@ -11,7 +11,7 @@
 //! accepted, and the other members present a certificate of the next CA that the former one has signed.
 //!
 //! **Invariants:** the next CA signs no certificate before every live member trusts it. The former CA is not removed
-//! while a member may have no other certificate. [`AgreedAuthorities::skips_unreachable`] disables both.
+//! while a member may have no other certificate. [`CommittedAuthorities::skips_unreachable`] disables both.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +30,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The trusted CAs, as committed by Raft. Contains no secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct AgreedAuthorities {
+pub struct CommittedAuthorities {
     /// Number of changes.
     pub version: u64,
     /// The certificate of the active CA.
@@ -62,7 +62,7 @@ pub enum OtherAuthority {
     },
 }
 
-impl AgreedAuthorities {
+impl CommittedAuthorities {
     /// Returns the certificates of all trusted CAs, starting with the active one.
     pub fn trusted(&self) -> Vec<&[u8]> {
         let other = self.other.as_ref().map(|other| match other {
@@ -145,7 +145,7 @@ impl CaRotationPlanner {
     /// Returns the next step.
     pub fn step(
         &mut self,
-        agreed: &AgreedAuthorities,
+        agreed: &CommittedAuthorities,
         present: &MembersByState,
         now: Now,
     ) -> CaRotationStep {
@@ -187,7 +187,7 @@ impl CaRotationPlanner {
         (since, distribute_at)
     }
 
-    fn lacking(&self, agreed: &AgreedAuthorities, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    fn lacking(&self, agreed: &CommittedAuthorities, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let lacks = |node: &&NodeId| {
             let has = self.has.get(node).copied().unwrap_or_default();
             has.version < agreed.version || !has.certified

@@ -20,7 +20,7 @@ struct Member {
 
 /// The committed CA list, and the state of each member.
 struct Cluster {
-    agreed: AgreedAuthorities,
+    agreed: CommittedAuthorities,
     members: BTreeMap<NodeId, Member>,
     now: Now,
 }
@@ -35,7 +35,7 @@ impl Cluster {
             live: true,
         };
         Self {
-            agreed: AgreedAuthorities {
+            agreed: CommittedAuthorities {
                 version: 1,
                 signs: FORMER.to_vec(),
                 other: Some(OtherAuthority::Next {

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use super::keyring::{AgreedRing, KeyId};
+use super::keyring::{CommittedKeyring, KeyId};
 use crate::model::{Instant, NodeId, UnixMillis};
 
 /// How long all members together have to fetch a ring. Afterwards the rotation continues without the missing ones.
@@ -112,7 +112,7 @@ impl KeyRotationPlanner {
     /// Returns the next step for the committed ring. `members` are the live members except this node.
     pub fn step(
         &mut self,
-        ring: &AgreedRing,
+        ring: &CommittedKeyring,
         members: &BTreeSet<NodeId>,
         now: Instant,
     ) -> KeyRotationStep {
@@ -190,7 +190,12 @@ impl KeyRotationPlanner {
 /// interrupted.
 ///
 /// `added` is when the last key was added. Setting the wall clock back delays the rotation by the same time.
-pub fn is_due(ring: &AgreedRing, added: UnixMillis, now: UnixMillis, every: Duration) -> bool {
+pub fn is_due(
+    ring: &CommittedKeyring,
+    added: UnixMillis,
+    now: UnixMillis,
+    every: Duration,
+) -> bool {
     let passed = Duration::from_millis(now.0.saturating_sub(added.0));
     let is_cut_off = ring.keys.newest() != ring.keys.primary().0;
     passed >= every || (is_cut_off && passed >= RESUME_AFTER)

@@ -8,7 +8,7 @@ use crate::wire::keyring::{ClusterKey, Keyring};
 
 /// The committed key ring, and the version that each member has.
 struct Cluster {
-    ring: AgreedRing,
+    ring: CommittedKeyring,
     /// The ring version of each live member except the one that rotates.
     members: BTreeMap<NodeId, u64>,
     now: Instant,
@@ -21,7 +21,7 @@ impl Cluster {
         let mut rng = StdRng::seed_from_u64(seed);
         let first = KeyId(rng.random());
         Self {
-            ring: AgreedRing {
+            ring: CommittedKeyring {
                 version: 0,
                 keys: Keyring::new(first, ClusterKey::random(&mut rng)),
             },

@@ -16,8 +16,8 @@ use super::{Node, eventually, name, named};
 use crate::{
     api::http::types::{CreateNetwork, CreateSubnet},
     config::Layer,
-    daemon::Ended,
-    plugin::{Address, CallError, Client},
+    daemon::ExitReason,
+    plugin::{CallError, Client, PluginAddress},
 };
 
 /// A network of the engine.
@@ -98,7 +98,7 @@ async fn replay(captured: &str, subnets: &[(&str, &str)]) {
 
     let left = served.node.client.endpoints(Some("app")).await.unwrap();
     assert_eq!(left, []);
-    served.node.daemon.stop(Ended::Signal).await.unwrap();
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,7 +121,7 @@ async fn engine_is_told_which_gateways_need_no_address() {
     for answer in unknown {
         assert_eq!(answer, json!({"SkipIPv4": false, "SkipIPv6": false}));
     }
-    served.node.daemon.stop(Ended::Signal).await.unwrap();
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,7 +193,7 @@ async fn unsupported_requests_are_rejected_with_both_error_fields() {
     }
     let unknown = served.call("NetworkDriver.Twinkle", &json!({})).await;
     assert!(matches!(unknown, Err(CallError::NotImplemented { .. })));
-    served.node.daemon.stop(Ended::Signal).await.unwrap();
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -209,7 +209,7 @@ async fn address_stays_reserved_across_a_restart_until_it_is_released() {
     let Served {
         node, directory, ..
     } = served;
-    node.daemon.stop(Ended::Signal).await.unwrap();
+    node.daemon.stop(ExitReason::Signal).await.unwrap();
     let served = Served::in_directory(directory).await;
     served.node.until_led().await;
 
@@ -232,7 +232,7 @@ async fn address_stays_reserved_across_a_restart_until_it_is_released() {
     assert_ne!(other, first);
     assert!(still.is_err());
     assert_eq!(free.unwrap(), first);
-    served.node.daemon.stop(Ended::Signal).await.unwrap();
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,7 +261,7 @@ async fn endpoint_needs_an_allocated_address_and_response_has_only_missing_value
     assert!(changed.is_err());
     let mac = chosen["Interface"]["MacAddress"].as_str().unwrap();
     assert!(mac.parse::<crate::core::model::Mac>().is_ok(), "{chosen}");
-    served.node.daemon.stop(Ended::Signal).await.unwrap();
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -329,7 +329,7 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     client.network_remove("app").await.unwrap();
     eventually(async || engine.networks("weft").is_empty()).await;
     assert_eq!(engine.networks("bridge"), ["db"]);
-    served.node.daemon.stop(Ended::Signal).await.unwrap();
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
 /// A node with a Docker plugin socket. The engine is optional.
@@ -376,7 +376,7 @@ impl Served {
         };
         let node = Node::start(&directory, layer).await.unwrap();
         node.until_led().await;
-        let client = Client::new(Address::Unix(socket), Duration::from_secs(30));
+        let client = Client::new(PluginAddress::Unix(socket), Duration::from_secs(30));
         Self {
             node,
             directory,

@@ -69,16 +69,19 @@ fn new_filters_and_members_are_written_without_replacing_or_reading_the_table() 
         set(1, first.clone()).await;
         // A replacement of the table would delete this chain, and the check below would fail.
         let table = nftables::Attributes::default().text(nftables::TABLE, "weft");
-        nftables::change(&[(nftables::Kind::NewChain, table.clone().text(3, "marker"))])
-            .await
-            .unwrap();
+        nftables::change(&[(
+            nftables::NftMessageType::NewChain,
+            table.clone().text(3, "marker"),
+        )])
+        .await
+        .unwrap();
         let changed = Arc::<tokio::sync::Notify>::default();
         let _listener = nftables::listen("weft", changed.clone()).unwrap();
 
         set(2, first.clone()).await;
         set(1, second.clone()).await;
 
-        nftables::check(&[(nftables::Kind::NewRule, table.text(2, "marker"))])
+        nftables::check(&[(nftables::NftMessageType::NewRule, table.text(2, "marker"))])
             .await
             .unwrap();
         let notified = tokio::time::timeout(Duration::from_millis(200), changed.notified());

@@ -21,7 +21,7 @@ use rtnetlink::packet_route::{
 };
 use tempfile::TempDir;
 
-use super::{netlink::Change, *};
+use super::{netlink::NetlinkChange, *};
 use crate::{
     core::{
         model::{EndpointId, Mac, Prefix, Vni},
@@ -77,7 +77,7 @@ fn underlay_address_of_a_point_to_point_link_is_found() {
             AddressAttribute::Local(own),
             AddressAttribute::Address(peer),
         ];
-        let added = Change::create(RouteNetlinkMessage::NewAddress(address));
+        let added = NetlinkChange::create(RouteNetlinkMessage::NewAddress(address));
         kernel.host.execute(added).await.unwrap();
 
         let found = kernel.underlay(Vtep(own)).await.unwrap();
@@ -458,7 +458,7 @@ fn routes_of_all_tables_are_listed() {
                 .output_interface(lan)
                 .table_id(table)
                 .build();
-            let added = Change::create(RouteNetlinkMessage::NewRoute(route));
+            let added = NetlinkChange::create(RouteNetlinkMessage::NewRoute(route));
             netlink.execute(added).await.unwrap();
         }
 

@@ -17,7 +17,7 @@ use std::{
 
 use rtnetlink::{LinkUnspec, LinkWireguard, MulticastGroup};
 use tokio::{sync::Notify, task::JoinSet};
-use weft_wireguard::control::{DeviceStatus, Start};
+use weft_wireguard::control::{DeviceStatus, StartConfig};
 
 use super::{
     address, link, namespace, netlink::Netlink, notifications, refused,
@@ -180,7 +180,7 @@ impl WireguardInterface {
                 kernel::configure(&keys.interface, self.port)
             }
             WireguardKind::Userspace => {
-                let start = Start {
+                let start = StartConfig {
                     interface: WIREGUARD_INTERFACE.to_owned(),
                     socket: self.socket(),
                     port: self.port,

@@ -14,7 +14,7 @@ use rtnetlink::{
 
 use crate::{
     core::overlay::WIREGUARD_PREFIX,
-    linux::netlink::{Change, Netlink},
+    linux::netlink::{Netlink, NetlinkChange},
 };
 
 /// The metrics of the two routes.
@@ -23,19 +23,19 @@ const UNREACHABLE: u32 = 4_096;
 
 pub(super) async fn add(host: &Netlink, interface: u32) -> io::Result<()> {
     let route = route(THROUGH_INTERFACE).output_interface(interface).build();
-    host.execute(Change::replace(RouteNetlinkMessage::NewRoute(route)))
+    host.execute(NetlinkChange::replace(RouteNetlinkMessage::NewRoute(route)))
         .await
 }
 
 pub(super) async fn add_unreachable(host: &Netlink) -> io::Result<()> {
-    host.execute(Change::replace(
-        RouteNetlinkMessage::NewRoute(unreachable()),
-    ))
+    host.execute(NetlinkChange::replace(RouteNetlinkMessage::NewRoute(
+        unreachable(),
+    )))
     .await
 }
 
 pub(super) async fn remove_unreachable(host: &Netlink) -> io::Result<()> {
-    let removal = Change::existing(RouteNetlinkMessage::DelRoute(unreachable()));
+    let removal = NetlinkChange::existing(RouteNetlinkMessage::DelRoute(unreachable()));
     host.execute(removal.accept(Errno::ESRCH as i32)).await
 }
 

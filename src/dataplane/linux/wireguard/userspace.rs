@@ -8,12 +8,12 @@ use tokio::{
     process::Command,
     time::timeout,
 };
-use weft_wireguard::control::{DeviceStatus, MESSAGE_MAX, Start, TIMEOUT};
+use weft_wireguard::control::{DeviceStatus, MESSAGE_MAX, StartConfig, TIMEOUT};
 
 use crate::core::overlay::PeerChange;
 
 /// Starts the process, and waits until it has created its interface.
-pub(super) async fn start(start: &Start) -> io::Result<()> {
+pub(super) async fn start(start: &StartConfig) -> io::Result<()> {
     // This path also works after an upgrade has replaced the program's file.
     let mut command = Command::new("/proc/self/exe");
     command

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use super::{Plugin, Reaction};
 use crate::{
-    Kind, Plugins, Registry, SourceError,
+    Plugins, Registry, RegistryKind, SourceError,
     core::model::{Instant, Name},
     plugin::{self, Directories, Getter},
 };
@@ -20,17 +20,20 @@ async fn managed_plugin_has_one_user_for_each_network() {
     assert_eq!(users(&registry).await, Some(0));
 
     for _ in 0..2 {
-        registry.acquire(Kind::Network, &wire).await.unwrap();
+        registry
+            .acquire(RegistryKind::Network, &wire)
+            .await
+            .unwrap();
     }
-    let as_ipam = registry.acquire(Kind::Ipam, &wire).await;
+    let as_ipam = registry.acquire(RegistryKind::Ipam, &wire).await;
     assert_eq!(users(&registry).await, Some(2));
     engine.react("plugins", Reaction::Json(listed(&plugin, false)));
-    let disabled = registry.acquire(Kind::Network, &wire).await;
-    registry.release(Kind::Network, &wire);
+    let disabled = registry.acquire(RegistryKind::Network, &wire).await;
+    registry.release(RegistryKind::Network, &wire);
     let after_one = users(&registry).await;
     engine.react("plugins", Reaction::Status(500, "the engine failed"));
-    registry.release(Kind::Network, &wire);
-    registry.release(Kind::Network, &wire);
+    registry.release(RegistryKind::Network, &wire);
+    registry.release(RegistryKind::Network, &wire);
     engine.react("plugins", Reaction::Json(listed(&plugin, true)));
 
     let broken = |refused: Result<(), SourceError>| match refused {
@@ -54,7 +57,7 @@ async fn users_of_other_drivers_are_not_counted() {
         .unwrap();
 
     registry
-        .acquire(Kind::Network, &Name::new("null").unwrap())
+        .acquire(RegistryKind::Network, &Name::new("null").unwrap())
         .await
         .unwrap();
     let legacy = Name::new("p").unwrap();
@@ -64,8 +67,8 @@ async fn users_of_other_drivers_are_not_counted() {
         specs: Vec::new(),
     };
     let own = registry_of(&engine, directories);
-    own.acquire(Kind::Network, &legacy).await.unwrap();
-    own.release(Kind::Network, &legacy);
+    own.acquire(RegistryKind::Network, &legacy).await.unwrap();
+    own.release(RegistryKind::Network, &legacy);
 
     assert_eq!(own.plugins().await.unwrap()[0].users, None);
 }
@@ -100,10 +103,10 @@ fn registry(engine: &Plugin, plugin: &Plugin) -> Registry {
 }
 
 fn registry_of(engine: &Plugin, directories: Directories) -> Registry {
-    let getter = Getter::new(plugin::Config {
+    let getter = Getter::new(plugin::GetterConfig {
         engine: Some(engine.path()),
         directories,
-        ..plugin::Config::default()
+        ..plugin::GetterConfig::default()
     });
     Registry::new().with_source(Arc::new(Plugins::new(
         getter,

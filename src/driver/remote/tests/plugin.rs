@@ -13,7 +13,7 @@ use std::{
 use crate::{
     DriverError, IpamError, Remote, RemoteIpam,
     core::model::Name,
-    plugin::{Address, Client},
+    plugin::{Client, PluginAddress},
 };
 
 type ReceivedCalls = Arc<Mutex<Vec<(String, serde_json::Value)>>>;
@@ -101,13 +101,13 @@ impl Plugin {
         deadline: Duration,
         has_tables: bool,
     ) -> Result<Remote, DriverError> {
-        let address = Address::Unix(self.path());
+        let address = PluginAddress::Unix(self.path());
         let client = Client::new(address, deadline);
         Remote::connect(&Name::new("wire").unwrap(), client, has_tables).await
     }
 
     pub(super) async fn ipam(&self) -> Result<RemoteIpam, IpamError> {
-        let address = Address::Unix(self.path());
+        let address = PluginAddress::Unix(self.path());
         let client = Client::new(address, Duration::from_secs(5));
         RemoteIpam::connect(&Name::new("pools").unwrap(), client).await
     }

@@ -36,7 +36,7 @@ async fn handler_timeout_is_reported_to_the_caller() {
         matches!(answer, Err(StreamError::Overdue { .. })),
         "{answer:?}"
     );
-    until(|| refused(&server, Reason::SlowHandler) == 1).await;
+    until(|| refused(&server, CloseReason::SlowHandler) == 1).await;
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn call_succeeds_after_a_restart_of_the_server() {
         .await
         .unwrap();
     server.stop().await;
-    let echo = Answer(|_, _, request| Ok(request));
+    let echo = FnHandler(|_, _, request| Ok(request));
     let _restarted = Listening::start_at(addr, cluster.tls(2), echo, Limits::default()).await;
 
     let answer = call(&dialer, 2, addr, Service::Raft, "after").await;
@@ -153,7 +153,7 @@ async fn running_call_is_completed_during_a_shutdown() {
 #[tokio::test]
 async fn handler_panic_closes_only_the_connection_of_its_caller() {
     let cluster = Cluster::new(1);
-    let picky = Answer(|_, _, request: Bytes| {
+    let picky = FnHandler(|_, _, request: Bytes| {
         assert!(!request.is_empty(), "this panic is part of the test");
         Ok(request)
     });
@@ -165,5 +165,5 @@ async fn handler_panic_closes_only_the_connection_of_its_caller() {
 
     assert!(matches!(lost, Err(StreamError::Lost { .. })), "{lost:?}");
     assert_eq!(answer.unwrap(), "fine");
-    until(|| refused(&server, Reason::Panicked) == 1).await;
+    until(|| refused(&server, CloseReason::Panicked) == 1).await;
 }

@@ -10,9 +10,9 @@ use rustls::pki_types::CertificateDer;
 use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
 
 use super::{
-    BODY_MAX, Caller, Connection, Counters, Dialer, Handler, Limits, Reason, Refusal, Service,
-    StreamError, Tls, pinned,
-    testing::{Answer, Cluster, Listening, TIME_LIMIT, now, until},
+    BODY_MAX, CallRejection, Caller, CloseReason, Connection, Counters, Dialer, Handler, Limits,
+    Service, StreamError, Tls, pinned,
+    testing::{Cluster, FnHandler, Listening, TIME_LIMIT, now, until},
 };
 use crate::{
     core::{
@@ -25,7 +25,7 @@ use crate::{
 #[tokio::test]
 async fn member_is_identified_by_its_certificate() {
     let cluster = Cluster::new(1);
-    let identify = Answer(|caller: Caller, service, request: Bytes| {
+    let identify = FnHandler(|caller: Caller, service, request: Bytes| {
         Ok(format!("{:?} {service} {request:?}", caller.node).into())
     });
     let server = Listening::start(cluster.tls(2), identify, Limits::default()).await;
@@ -39,7 +39,7 @@ async fn member_is_identified_by_its_certificate() {
 #[tokio::test]
 async fn caller_without_certificate_may_only_join() {
     let cluster = Cluster::new(1);
-    let identify = Answer(|caller: Caller, _, _| Ok(format!("{:?}", caller.node).into()));
+    let identify = FnHandler(|caller: Caller, _, _| Ok(format!("{:?}", caller.node).into()));
     let server = Listening::start(cluster.tls(2), identify, Limits::default()).await;
 
     let joined = anonymous(&cluster, server.addr, Service::Join).await;
@@ -53,7 +53,7 @@ async fn caller_without_certificate_may_only_join() {
     }
 
     assert_eq!(joined.unwrap(), "None");
-    until(|| refused(&server, Reason::CertificateNeeded) == 3).await;
+    until(|| refused(&server, CloseReason::CertificateNeeded) == 3).await;
 }
 
 #[tokio::test]
@@ -67,7 +67,7 @@ async fn caller_rejects_a_server_of_another_cluster() {
         matches!(answer, Err(StreamError::ForeignCluster { .. })),
         "{answer:?}"
     );
-    until(|| refused(&server, Reason::RefusedByCaller) == 1).await;
+    until(|| refused(&server, CloseReason::RefusedByCaller) == 1).await;
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn server_rejects_a_caller_of_another_cluster() {
         matches!(answer, Err(StreamError::CertificateRefused { .. })),
         "{answer:?}"
     );
-    until(|| refused(&server, Reason::ForeignCertificate) == 1).await;
+    until(|| refused(&server, CloseReason::ForeignCertificate) == 1).await;
 }
 
 #[tokio::test]
@@ -221,14 +221,14 @@ async fn session_is_not_resumed_with_an_expired_certificate() {
     let cert = |at| CertificateDer::from(cluster.credentials_at(5, at).cert_der);
 
     assert_eq!(tls.caller(&cert(now())), Ok(NodeId(5)));
-    let refused = Err(Reason::CertificateNotValidNow);
+    let refused = Err(CloseReason::CertificateNotValidNow);
     assert_eq!(tls.caller(&cert(UnixMillis(0))), refused);
 }
 
 #[tokio::test]
 async fn caller_receives_the_refusal_and_keeps_the_connection() {
     let cluster = Cluster::new(1);
-    let refuse = Answer(|_, _, _| Err(Refusal("not today".to_owned())));
+    let refuse = FnHandler(|_, _, _| Err(CallRejection("not today".to_owned())));
     let server = Listening::start(cluster.tls(2), refuse, Limits::default()).await;
     let dialer = cluster.dialer(5);
 
@@ -393,7 +393,7 @@ async fn debug_output_of_streams_contains_no_key() {
     assert!(text.contains("Tls"), "{text}");
 }
 
-fn refused(server: &Listening, reason: Reason) -> u64 {
+fn refused(server: &Listening, reason: CloseReason) -> u64 {
     let stats = server.tls.stats();
     stats.refused.get(&reason).copied().unwrap_or_default()
 }
@@ -427,7 +427,7 @@ async fn anonymous(
 struct Never;
 
 impl Handler for Never {
-    fn call(&self, _: Caller, _: Service, _: Bytes) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+    fn call(&self, _: Caller, _: Service, _: Bytes) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
         std::future::pending().boxed()
     }
 }
@@ -442,7 +442,12 @@ struct Gate {
 struct Gated(Arc<Gate>);
 
 impl Handler for Gated {
-    fn call(&self, _: Caller, _: Service, request: Bytes) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+    fn call(
+        &self,
+        _: Caller,
+        _: Service,
+        request: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
         async move {
             self.0.called.notify_one();
             self.0.open.notified().await;

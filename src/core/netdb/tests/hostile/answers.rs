@@ -71,7 +71,7 @@ fn inconsistent_snapshots_are_rejected() {
 }
 
 /// Returns the correct response of the victim to node 1, which has missed some of its writes.
-fn honest_answer(net: &mut Net) -> LogDelta {
+fn honest_answer(net: &mut TestNetwork) -> LogDelta {
     net.cut.push(1);
     net.put(VICTIM, "c", "3");
     net.delete(VICTIM, "b").unwrap();

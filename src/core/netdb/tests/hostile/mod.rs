@@ -5,7 +5,7 @@ mod answers;
 
 use std::{sync::Arc, time::Duration};
 
-use super::net::{APP, Net};
+use super::net::{APP, TestNetwork};
 use crate::{
     model::{Generation, Hlc, Mutated, NetworkId, NodeId, UnixMillis},
     netdb::{
@@ -29,7 +29,7 @@ const VICTIM: u64 = 3;
 
 /// Signs only for one node.
 #[derive(Debug)]
-struct Own(NodeId);
+struct SingleNodeSigner(NodeId);
 
 fn signature(of: NodeId, message: &[u8]) -> Signature {
     let mut signature = [0; 64];
@@ -37,7 +37,7 @@ fn signature(of: NodeId, message: &[u8]) -> Signature {
     signature
 }
 
-impl Signer for Own {
+impl Signer for SingleNodeSigner {
     fn identity(&self) -> Option<Arc<[u8]>> {
         None
     }
@@ -56,24 +56,28 @@ impl Signer for Own {
 }
 
 /// Three nodes in one network. The third one has written two entries.
-fn three() -> Net {
-    let mut net = Net::signed(3, |node| Arc::new(Own(node)));
+fn three() -> TestNetwork {
+    let mut net = TestNetwork::signed(3, |node| Arc::new(SingleNodeSigner(node)));
     net.attach([1, 2, 3], APP);
     net.put(VICTIM, "a", "1");
     net.put(VICTIM, "b", "2");
     net
 }
 
-fn victims_log(net: &Net) -> LogId {
+fn victims_log(net: &TestNetwork) -> LogId {
     net.dbs[&VICTIM].store.our_log(APP).unwrap()
 }
 
-fn our_log(net: &Net) -> LogId {
+fn our_log(net: &TestNetwork) -> LogId {
     net.dbs[&1].store.our_log(APP).unwrap()
 }
 
 /// Passes a record from the liar to node 1.
-fn receive_forged(net: &mut Net, kind: RecordKind, body: &[u8]) -> Result<(), RejectReason> {
+fn receive_forged(
+    net: &mut TestNetwork,
+    kind: RecordKind,
+    body: &[u8],
+) -> Result<(), RejectReason> {
     let now = net.now;
     let db = net.dbs.get_mut(&1).unwrap();
     db.handle_record(now, ATTACKER, kind, body)
@@ -102,7 +106,7 @@ fn encoded(entries: &[(u64, Hlc)]) -> Vec<u8> {
 }
 
 /// Lets node 1 request the network only from the liar, and passes this response.
-fn answer(net: &mut Net, answer: SyncResult) -> Result<(), RejectReason> {
+fn answer(net: &mut TestNetwork, answer: SyncResult) -> Result<(), RejectReason> {
     let now = net.now;
     let db = net.dbs.get_mut(&1).unwrap();
     db.sync.client().forget(ATTACKER);
@@ -180,7 +184,7 @@ fn refused(db: &NetDb, refusal: RejectReason) -> u64 {
 }
 
 /// Checks the count for a reason, that the liar is recorded as the sender, and that the victim's entries still exist.
-fn assert_refused(net: &Net, refusal: RejectReason, count: u64) {
+fn assert_refused(net: &TestNetwork, refusal: RejectReason, count: u64) {
     let stats = net.dbs[&1].stats();
     assert_eq!(refused(&net.dbs[&1], refusal), count, "{stats:?}");
     assert_eq!(
@@ -192,7 +196,7 @@ fn assert_refused(net: &Net, refusal: RejectReason, count: u64) {
     assert_unchanged(net);
 }
 
-fn assert_unchanged(net: &Net) {
+fn assert_unchanged(net: &TestNetwork) {
     assert_eq!(net.seen(1, "a").as_deref(), Some("1"));
     assert_eq!(net.seen(1, "b").as_deref(), Some("2"));
 }
@@ -397,7 +401,7 @@ fn lower_floor_is_ignored() {
     net.delete(VICTIM, "c").unwrap();
     net.run(Duration::from_secs(5));
     let log = victims_log(&net);
-    let floor = |net: &Net| {
+    let floor = |net: &TestNetwork| {
         net.dbs[&1]
             .store
             .replica(APP)
