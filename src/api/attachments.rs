@@ -77,7 +77,7 @@ impl Attachments {
     ) -> Result<Endpoint, ClientError> {
         let id = self.id(interface);
         let is_new = match self.create(id, wanted).await {
-            Err(refused) if is(&refused, Code::EndpointExists) => {
+            Err(refused) if has_code(&refused, Code::EndpointExists) => {
                 self.replace_unless_usable(id, wanted).await?
             }
             created => created.map(|_endpoint| true)?,
@@ -208,7 +208,7 @@ fn hash(texts: &[&str]) -> u64 {
     u64::from_be_bytes(first)
 }
 
-pub(super) fn is(refused: &ClientError, code: Code) -> bool {
+pub(super) fn has_code(refused: &ClientError, code: Code) -> bool {
     matches!(refused, ClientError::Refused(failure) if failure.code == code)
 }
 
@@ -220,7 +220,7 @@ fn is_gone(refused: &ClientError) -> bool {
         // An endpoint of another node has the name.
         Code::NotOwner,
     ];
-    codes.into_iter().any(|code| is(refused, code))
+    codes.into_iter().any(|code| has_code(refused, code))
 }
 
 #[cfg(test)]

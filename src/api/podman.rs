@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{
-    attachments::{AttachmentSpec, Attachments, ContainerInterface, is},
+    attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code},
     client::{Client, ClientError},
     http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, Network},
 };
@@ -182,7 +182,7 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
     let name = Name::new(described.network())?;
     let network = match client.network(name.as_str()).await {
         Ok(found) => found.network,
-        Err(refused) if is(&refused, Code::NoSuchNetwork) => {
+        Err(refused) if has_code(&refused, Code::NoSuchNetwork) => {
             client
                 .network_create(&network_request(name, &described))
                 .await?

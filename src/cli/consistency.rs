@@ -12,7 +12,7 @@ use crate::api::{
 };
 
 /// Maximum time for this node to apply all committed changes.
-const WITHIN: Duration = Duration::from_secs(10);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until this node has applied all committed changes. Without `--confirmed`, only warns if there is no leader.
 pub(super) async fn ensure(
@@ -26,7 +26,7 @@ pub(super) async fn ensure(
         }
         return Ok(());
     }
-    let fresh = client.confirm(WITHIN).await?;
+    let fresh = client.confirm(APPLY_TIMEOUT).await?;
     if fresh.is_confirmed() {
         return Ok(());
     }
@@ -38,7 +38,7 @@ pub(super) async fn ensure(
         Some(agreed) => {
             let here = fresh.here;
             let message = format!(
-                "this node has applied {here} of {agreed} changes after {WITHIN:?}; see `weft status`"
+                "this node has applied {here} of {agreed} changes after {APPLY_TIMEOUT:?}; see `weft status`"
             );
             Failure::new(Code::TimedOut, message)
         }

@@ -149,20 +149,20 @@ fn show_last(one: &NetworkDataplane) -> String {
 
 fn show_membership(membership: &MembershipSettings) -> String {
     let mut listing = Listing::new(&["FIGURE", "VALUE", "PROFILE", "LEAST", "MOST", "WHAT"]);
-    for figure in &membership.figures {
-        let tone = match figure.value == figure.default {
+    for setting in &membership.figures {
+        let tone = match setting.value == setting.default {
             true => Tone::Plain,
             false => Tone::Good,
         };
         listing.row(
             tone,
             [
-                &figure.name,
-                &figure.value,
-                &figure.default,
-                &figure.least,
-                &figure.most,
-                &figure.what,
+                &setting.name,
+                &setting.value,
+                &setting.default,
+                &setting.least,
+                &setting.most,
+                &setting.what,
             ]
             .map(String::clone)
             .to_vec(),
@@ -244,17 +244,17 @@ mod tests {
             MembershipConfig::wan(),
             MembershipConfig::local(),
         ];
-        for figure in &TUNABLES {
+        for setting in &TUNABLES {
             let values = profiles
                 .each_ref()
-                .map(|config| figure.value(config).to_string());
+                .map(|config| setting.value(config).to_string());
             let row = format!(
                 "| `{}` | {} | {} to {} | {} |",
-                figure.name,
+                setting.name,
                 values.join(" | "),
-                figure.least,
-                figure.most,
-                figure.description
+                setting.least,
+                setting.most,
+                setting.description
             );
             assert!(guide.contains(&row), "{row}");
         }

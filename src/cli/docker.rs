@@ -138,7 +138,7 @@ fn add(
     let after = Some(after);
     let written = is_confirmed && before != after;
     if written {
-        let former = former(file);
+        let former = backup_path(file);
         if !former.exists() {
             write(&former, &text.unwrap_or_default())?;
         }
@@ -155,7 +155,7 @@ fn add(
 
 /// Restores the DNS servers from before the first change. Later changes of other settings are kept.
 fn restore(file: &Path, is_confirmed: bool) -> Result<DnsChange, CliError> {
-    let former = former(file);
+    let former = backup_path(file);
     if !former.exists() {
         return Err(CliError::Usage(format!(
             "there is no change to revert: {} does not exist",
@@ -185,7 +185,7 @@ fn restore(file: &Path, is_confirmed: bool) -> Result<DnsChange, CliError> {
 }
 
 /// Returns the path of the copy from before the first change.
-fn former(file: &Path) -> PathBuf {
+fn backup_path(file: &Path) -> PathBuf {
     let mut path = file.as_os_str().to_owned();
     path.push(".before-weft");
     path.into()

@@ -25,7 +25,7 @@ pub(super) async fn run(
         }
         DriverCommand::Inspect { driver } => {
             let drivers = client.driver(&driver).await?;
-            output.answer(&drivers, |drivers| show_closely(drivers))?;
+            output.answer(&drivers, |drivers| show_detail(drivers))?;
         }
     }
     Ok(())
@@ -55,7 +55,7 @@ fn show(drivers: &[Driver]) -> String {
                 state.to_owned(),
                 driver.data_scope.map_or("-", Scope::as_str).to_owned(),
                 capability(driver),
-                joined(&networks),
+                comma_separated(&networks),
             ],
         );
     }
@@ -65,11 +65,11 @@ fn show(drivers: &[Driver]) -> String {
 fn capability(driver: &Driver) -> String {
     match driver.connectivity_scope {
         Some(scope) => format!("connects {}", scope.as_str()),
-        None => joined(&driver.needs),
+        None => comma_separated(&driver.needs),
     }
 }
 
-fn joined(words: &[impl AsRef<str>]) -> String {
+fn comma_separated(words: &[impl AsRef<str>]) -> String {
     let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
     match words[..] {
         [] => "-".to_owned(),
@@ -77,7 +77,7 @@ fn joined(words: &[impl AsRef<str>]) -> String {
     }
 }
 
-fn show_closely(drivers: &[Driver]) -> String {
+fn show_detail(drivers: &[Driver]) -> String {
     let mut shown = show(drivers);
     for driver in drivers.iter().filter(|driver| !driver.state.is_null()) {
         let state = serde_json::to_string_pretty(&driver.state)

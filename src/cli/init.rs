@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     api::http::{
-        pools::agreed,
+        pools::to_default_pools,
         types::{Code, Failure},
     },
     config::{Config, HostDefaults, Layer, PORT},
@@ -20,7 +20,7 @@ use crate::{
         ipam::DefaultPools,
         model::{ClusterId, Name, NodeId},
     },
-    daemon::founding::{found, life, offer_or_clear, open},
+    daemon::founding::{certificate_lifetime, init_cluster, open, write_token_or_clear},
 };
 
 /// Result of `weft init`.
@@ -43,7 +43,7 @@ pub(super) async fn run(
         None => Layer::default(),
     };
     let config = Config::resolve(args.place.layer(global).over(file), &HostDefaults::here())?;
-    let pools = agreed(&args.default_address_pool);
+    let pools = to_default_pools(&args.default_address_pool);
     if let Err(refused) = pools.check() {
         return Err(CliError::Usage(refused.to_string()));
     }
@@ -60,12 +60,12 @@ pub(super) async fn run(
         );
         return Err(Failure::new(Code::Founded, message).into());
     }
-    let life = life(&config);
+    let life = certificate_lifetime(&config);
     let pools = (pools != DefaultPools::default()).then_some(Action::SetPools(pools));
     let encryption = args.encrypted.then_some(Action::EncryptByDefault);
     let settings = pools.into_iter().chain(encryption).collect();
-    let (identity, token) = found(&store, config.name, (life, settings)).await?;
-    offer_or_clear(&store, config.token_file.as_deref(), &token)?;
+    let (identity, token) = init_cluster(&store, config.name, (life, settings)).await?;
+    write_token_or_clear(&store, config.token_file.as_deref(), &token)?;
     let founded = InitReport {
         cluster: identity.cluster,
         node: identity.node,

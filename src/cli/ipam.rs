@@ -15,7 +15,7 @@ use crate::api::{
 };
 
 /// Percentage of addresses in use from which a subnet is shown as full.
-const FULL_FROM: u8 = 100;
+const FULL_PERCENT: u8 = 100;
 
 pub(super) async fn run(
     client: &Client,
@@ -81,7 +81,7 @@ fn show(pools: &[Pool]) -> String {
     let mut listing = Listing::new(&columns);
     for pool in pools {
         let (tone, state) = match pool.percent {
-            FULL_FROM.. => (Tone::Bad, "full"),
+            FULL_PERCENT.. => (Tone::Bad, "full"),
             _ if pool.low => (Tone::Warning, "low"),
             _ => (Tone::Plain, "ok"),
         };

@@ -172,13 +172,13 @@ mod tests {
         ");
 
         members[0].state = MemberState::Down;
-        members[0].last = Some(down_by(Name::new("n2").ok()));
+        members[0].last = Some(down_transition(Name::new("n2").ok()));
         assert!(show_members(&members, UnixMillis(0)).contains(" down by n2 "));
-        members[0].last = Some(down_by(None));
+        members[0].last = Some(down_transition(None));
         assert!(show_members(&members, UnixMillis(0)).contains(" down by 0000000000000002 "));
     }
 
-    fn down_by(by_name: Option<Name>) -> Transition {
+    fn down_transition(by_name: Option<Name>) -> Transition {
         Transition {
             revision: None,
             at_ms: 1_000,

@@ -79,7 +79,7 @@ pub(super) async fn run(
         } => {
             let detail = client.network_until_synced(&network, timeout).await?;
             output.answer(&detail, show_detail)?;
-            return usable(&detail, timeout);
+            return check_usable(&detail, timeout);
         }
         NetworkCommand::Applied { network, timeout } => {
             let applied = client.applied(&network, timeout).await?;
@@ -139,7 +139,7 @@ pub(super) fn check_replicated(applied: Option<&Applied>, limit: Duration) -> Re
 }
 
 /// Returns an error if the network is not set up on this node, or not synced.
-fn usable(detail: &NetworkDetail, limit: Duration) -> Result<(), CliError> {
+fn check_usable(detail: &NetworkDetail, limit: Duration) -> Result<(), CliError> {
     let sync = detail.sync.map_or("not attached", SyncState::as_str);
     if detail.setup == Setup::Ready && detail.sync == Some(SyncState::Synced) {
         return Ok(());

@@ -238,10 +238,10 @@ pub(super) fn show_docker(docker: &DockerEngine) -> String {
 
 /// Shows the voters as the leader reports them; without a leader, as this node knows them.
 fn show_voters(raft: &RaftSummary, names: &NodeNames, voters: Option<&Voters>) -> String {
-    let votes = |voter: &&Voter| matches!(voter.role, VoterRole::Leader | VoterRole::Voter);
+    let is_voter = |voter: &&Voter| matches!(voter.role, VoterRole::Leader | VoterRole::Voter);
     let nodes: Vec<String> = match voters {
         Some(voters) => {
-            let voting = voters.nodes.iter().filter(votes);
+            let voting = voters.nodes.iter().filter(is_voter);
             voting.map(|voter| names.show(voter.node)).collect()
         }
         None => raft.voters.iter().map(|node| names.show(*node)).collect(),

@@ -56,7 +56,7 @@ impl DockerSockets {
 }
 
 /// Returns whether a Docker engine is installed. It may start after this daemon.
-pub(super) fn is_here() -> bool {
+pub(super) fn is_installed() -> bool {
     let programs = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/bin"];
     let mut programs = programs.iter().map(|place| format!("{place}/dockerd"));
     PathBuf::from(ENGINE).exists() || programs.any(|program| PathBuf::from(program).exists())

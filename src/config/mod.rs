@@ -72,7 +72,7 @@ pub enum ConfigError {
     Labels(#[from] LabelError),
     /// A membership setting is invalid in combination with another one.
     #[error("membership: {0}")]
-    Figure(#[from] TunableError),
+    Tunable(#[from] TunableError),
     /// The host name is not a valid node name.
     #[error("the host name {host:?} is not a valid node name ({source}): set one with --name")]
     HostName {
@@ -420,7 +420,7 @@ impl HostDefaults {
                 .map(|uname| uname.nodename().to_string_lossy().into_owned())
                 .unwrap_or_default(),
             is_root: nix::unistd::geteuid().is_root(),
-            has_docker: docker::is_here(),
+            has_docker: docker::is_installed(),
             runtime_dir: directory("XDG_RUNTIME_DIR"),
             state_dir: directory("XDG_STATE_HOME").or_else(in_home),
         }

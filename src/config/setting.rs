@@ -253,7 +253,7 @@ pub struct KeyRotation(pub Duration);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DnsTtl(pub Duration);
 
-const LIFE_MIN: (&str, u64) = ("5s", 5);
+const LIFETIME_MIN: (&str, u64) = ("5s", 5);
 const DNS_TTL_MIN: (&str, u64) = ("0s", 0);
 const DNS_TTL_MAX: (&str, u64) = ("1h", 3600);
 const CERTIFICATE_LIFE_MAX: (&str, u64) = ("3650d", 3650 * DAY);
@@ -264,7 +264,7 @@ impl FromStr for CertificateLife {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
-        time(text, LIFE_MIN, CERTIFICATE_LIFE_MAX).map(Self)
+        time(text, LIFETIME_MIN, CERTIFICATE_LIFE_MAX).map(Self)
     }
 }
 
@@ -272,7 +272,7 @@ impl FromStr for KeyRotation {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
-        time(text, LIFE_MIN, KEY_ROTATION_MAX).map(Self)
+        time(text, LIFETIME_MIN, KEY_ROTATION_MAX).map(Self)
     }
 }
 

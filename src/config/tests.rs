@@ -74,11 +74,11 @@ fn error_in_a_file_names_the_line_and_the_cause() {
     assert!(refused("join = [\"a:b\"]").contains("expected HOST or HOST:PORT"));
     assert!(refused("label = [\"zone\"]").contains("is not KEY=VALUE"));
     assert!(refused("name = ").starts_with("weft.toml:1: "));
-    let figure = refused("\n[membership]\ncopies = 9\n");
-    assert!(figure.starts_with("weft.toml:"), "{figure}");
+    let tunable = refused("\n[membership]\ncopies = 9\n");
+    assert!(tunable.starts_with("weft.toml:"), "{tunable}");
     assert!(
-        figure.ends_with("copies=9 is out of range: 1 to 4"),
-        "{figure}"
+        tunable.ends_with("copies=9 is out of range: 1 to 4"),
+        "{tunable}"
     );
     assert!(
         refused("[membership]\nperiod = \"1s\"").contains("unknown membership setting \"period\"")

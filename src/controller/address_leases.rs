@@ -156,7 +156,7 @@ impl AddressLeases {
             if let (LeaseStep::Done, Some(refused)) = (&step, refused) {
                 let is_alone = matches!(refused, ControllerError::NoLeader);
                 return Err(if is_alone {
-                    alone(leases, network, requested)
+                    no_leader_error(leases, network, requested)
                 } else {
                     refused
                 });
@@ -344,7 +344,7 @@ impl AddressLeases {
 fn lease_answer(error: &ControllerError) -> LeaseReply {
     if let ControllerError::Refused(AllocatorError::NoFreeAddress(_)) = error {
         LeaseReply::NothingFree
-    } else if changes_nothing(error) {
+    } else if is_definite_failure(error) {
         LeaseReply::Rejected
     } else {
         LeaseReply::Unknown
@@ -363,7 +363,7 @@ pub(super) fn needs_leader(error: &ControllerError) -> bool {
 }
 
 /// Returns the error for a request that needs a leader.
-fn alone(
+fn no_leader_error(
     leases: &LeaseClient,
     network: &NetworkRecord,
     requested: LeaseRequest,
@@ -400,7 +400,7 @@ fn address_error(network: &NetworkRecord, refused: AddressError) -> ControllerEr
 }
 
 /// Returns whether a failed proposal has certainly not changed the state, and will not do so later.
-fn changes_nothing(error: &ControllerError) -> bool {
+fn is_definite_failure(error: &ControllerError) -> bool {
     matches!(
         error,
         ControllerError::NoLeader

@@ -23,8 +23,8 @@ use crate::{
 };
 
 const STAGE: &str = "weft.allocation";
-const WANTED: &str = "wanted";
-const MADE: &str = "made";
+const STAGE_PENDING: &str = "wanted";
+const STAGE_ALLOCATED: &str = "made";
 const REASON: &str = "weft.allocation.reason";
 
 /// Time limit for an allocation before the creation of the network fails. Longer than the limit of an allocator call.
@@ -40,17 +40,23 @@ pub(super) fn is_own(name: &str) -> bool {
 }
 
 /// Marks a network as waiting for its allocator.
-pub(super) fn want(options: &mut BTreeMap<String, String>) {
-    options.insert(STAGE.to_owned(), WANTED.to_owned());
+pub(super) fn mark_awaiting_allocator(options: &mut BTreeMap<String, String>) {
+    options.insert(STAGE.to_owned(), STAGE_PENDING.to_owned());
 }
 
 /// Returns whether a network waits for its allocator.
-pub(super) fn is_wanted(network: &NetworkRecord) -> bool {
-    network.options.get(STAGE).is_some_and(|at| at == WANTED)
+pub(super) fn awaits_allocator(network: &NetworkRecord) -> bool {
+    network
+        .options
+        .get(STAGE)
+        .is_some_and(|at| at == STAGE_PENDING)
 }
 
-fn is_made(network: &NetworkRecord) -> bool {
-    network.options.get(STAGE).is_some_and(|at| at == MADE)
+fn is_allocated(network: &NetworkRecord) -> bool {
+    network
+        .options
+        .get(STAGE)
+        .is_some_and(|at| at == STAGE_ALLOCATED)
 }
 
 fn reason(network: &NetworkRecord) -> Option<&String> {
@@ -74,7 +80,7 @@ impl NetworkAllocators {
             loop {
                 revision.borrow_and_update();
                 match self.context.network_by_id(network.id).await {
-                    Ok(now) if is_made(&now) => return Ok(now),
+                    Ok(now) if is_allocated(&now) => return Ok(now),
                     Ok(now) => {
                         if let Some(reason) = reason(&now) {
                             return Err(not_allocated(&network, reason.clone()));
@@ -114,7 +120,7 @@ impl NetworkAllocators {
         loop {
             tokio::select! {
                 () = changed.cancelled() => return,
-                () = self.until_leading() => {}
+                () = self.until_leader() => {}
             }
             {
                 // The release of the allocation waits for the same lock.
@@ -143,7 +149,7 @@ impl NetworkAllocators {
         }
     }
 
-    async fn until_leading(&self) {
+    async fn until_leader(&self) {
         let mut leadership = self.context.parts.raft.leadership();
         let us = Some(self.context.parts.node);
         if leadership.wait_for(|now| now.leader == us).await.is_err() {
@@ -162,7 +168,7 @@ impl NetworkAllocators {
         };
         let mut options = network.options.clone();
         options.extend(answered);
-        options.insert(STAGE.to_owned(), MADE.to_owned());
+        options.insert(STAGE.to_owned(), STAGE_ALLOCATED.to_owned());
         options.remove(REASON);
         self.replace_options(network, options).await
     }
@@ -175,22 +181,25 @@ impl NetworkAllocators {
         let raft = &self.context.parts.raft;
         let others: Vec<NetworkRecord> = raft.read(|state| {
             let all = state.networks().values();
-            let of_it = all.filter(|other| other.driver == network.driver && is_made(other));
+            let of_it = all.filter(|other| other.driver == network.driver && is_allocated(other));
             of_it.cloned().collect()
         });
         for other in others
             .into_iter()
             .filter(|other| !allocator.holds(other.id))
         {
-            self.intend_allocation(&other).await?;
+            self.store_allocation_intent(&other).await?;
             allocator.restore(&for_driver(other)).await?;
         }
-        self.intend_allocation(network).await?;
+        self.store_allocation_intent(network).await?;
         let answered = allocator.allocate(&for_driver(network.clone())).await;
         Ok(answered?)
     }
 
-    async fn intend_allocation(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
+    async fn store_allocation_intent(
+        &self,
+        network: &NetworkRecord,
+    ) -> Result<(), ControllerError> {
         let (id, driver) = (network.id, network.driver.clone());
         self.context
             .disk(move |store| store.put_network_intent((NetworkIntent::Allocate, id), &driver))
@@ -248,7 +257,9 @@ impl NetworkAllocators {
 
     /// Releases what this node's allocator has allocated for a network, if it was called.
     pub(super) async fn free_allocation(&self, network: NetworkId) -> Result<(), ControllerError> {
-        let asked = self.asked(NetworkIntent::Allocate, network).await?;
+        let asked = self
+            .intended_driver(NetworkIntent::Allocate, network)
+            .await?;
         let Some(driver) = asked else {
             return Ok(());
         };
@@ -264,7 +275,7 @@ impl NetworkAllocators {
     }
 
     /// Returns the driver that this node called with an intent for a network.
-    pub(super) async fn asked(
+    pub(super) async fn intended_driver(
         &self,
         asked: NetworkIntent,
         network: NetworkId,

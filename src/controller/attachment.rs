@@ -59,7 +59,7 @@ impl NetworkAttachments {
         }
         self.context.show(id, Setup::Removing);
         // Steps that end are boxed: otherwise the task of each network keeps their memory.
-        Box::pin(self.take_down_with_retries(&network)).await;
+        Box::pin(self.tear_down_with_retries(&network)).await;
         used.release(&self.context.parts.registry);
         self.context.setups.send_modify(|setups| {
             setups.remove(&id);
@@ -236,7 +236,10 @@ impl NetworkAttachments {
                 return false;
             }
         };
-        let mut all = match self.forget_intended(Some(driver), network).await {
+        let mut all = match self
+            .delete_unfinished_endpoints(Some(driver), network)
+            .await
+        {
             Ok(()) => true,
             Err(error) => {
                 if log.is_new(&error) {
@@ -276,7 +279,7 @@ impl NetworkAttachments {
     }
 
     /// Deletes endpoints that an earlier daemon created in the driver but did not store.
-    async fn forget_intended(
+    async fn delete_unfinished_endpoints(
         &self,
         driver: Option<&dyn Driver>,
         network: &NetworkRecord,
@@ -318,10 +321,10 @@ impl NetworkAttachments {
         }
     }
 
-    async fn take_down_with_retries(&self, network: &NetworkRecord) {
+    async fn tear_down_with_retries(&self, network: &NetworkRecord) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
-        while let Err(error) = self.take_down(network).await {
+        while let Err(error) = self.tear_down(network).await {
             if matches!(error, ControllerError::Stopped) {
                 return;
             }
@@ -336,13 +339,13 @@ impl NetworkAttachments {
     ///
     /// The endpoints are withdrawn from other nodes even if the driver fails. An endpoint that the driver cannot delete does not
     /// affect the others.
-    async fn take_down(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
+    async fn tear_down(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
         let leases = self.context.locks.lock(network.id).await;
         for endpoint in self.context.own_endpoints(network.id).await? {
             self.publisher.unpublish(endpoint).await?;
         }
         self.forget_entries(network.id).await?;
-        let driver = self.context.driver_if_there(network).await?;
+        let driver = self.context.installed_driver(network).await?;
         let mut failed = None;
         for StoredEndpoint { record, .. } in self.context.own_endpoints(network.id).await? {
             if let Some(driver) = &driver
@@ -363,7 +366,9 @@ impl NetworkAttachments {
                 .disk(move |store| store.remove_endpoint(record.id))
                 .await?;
         }
-        let intended = self.forget_intended(driver.as_deref(), network).await;
+        let intended = self
+            .delete_unfinished_endpoints(driver.as_deref(), network)
+            .await;
         if let Some(error) = failed {
             return Err(error.into());
         }

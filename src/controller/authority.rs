@@ -54,19 +54,22 @@ const TIME_LIMIT: Duration = Duration::from_secs(20);
 pub(super) struct AuthoritiesReply {
     agreed: CommittedAuthorities,
     /// Nodes that the rotation waits for. Only the leader knows them.
-    lacking: Vec<NodeId>,
+    pending_members: Vec<NodeId>,
 }
 
 #[cfg(test)]
 impl AuthoritiesReply {
     pub(super) fn new(agreed: CommittedAuthorities) -> Self {
-        let lacking = Vec::new();
-        Self { agreed, lacking }
+        let pending_members = Vec::new();
+        Self {
+            agreed,
+            pending_members,
+        }
     }
 }
 
 impl Statement for AuthoritiesReply {
-    const WHAT: &'static str = "list of authorities";
+    const TYPE_NAME: &'static str = "list of authorities";
 }
 
 /// Answer of the leader to a request to replace the authority.
@@ -107,7 +110,7 @@ pub struct AuthorityRotation {
     pub(super) trust: TrustClient,
     pub(super) certificates: Certificates,
     /// Members that the rotation waits for, while this node leads.
-    pub(super) lacking: watch::Sender<BTreeSet<NodeId>>,
+    pub(super) pending_members: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl AuthorityRotation {
@@ -126,7 +129,7 @@ impl AuthorityRotation {
         loop {
             let newest = self.newest_authorities().await?;
             if newest.agreed.other.is_none() || Instant::now() >= until {
-                return self.show_change(newest).await;
+                return self.rotation_status(newest).await;
             }
             sleep(ASK_AGAIN).await;
         }
@@ -135,12 +138,21 @@ impl AuthorityRotation {
     /// Returns the authority that signs, and the state of a rotation.
     pub async fn change(&self) -> Result<Authority, ControllerError> {
         let newest = self.newest_authorities().await?;
-        self.show_change(newest).await
+        self.rotation_status(newest).await
     }
 
-    async fn show_change(&self, newest: AuthoritiesReply) -> Result<Authority, ControllerError> {
-        let AuthoritiesReply { agreed, lacking } = newest;
-        let names = self.trust.names_of(lacking.into_iter().collect()).await?;
+    async fn rotation_status(
+        &self,
+        newest: AuthoritiesReply,
+    ) -> Result<Authority, ControllerError> {
+        let AuthoritiesReply {
+            agreed,
+            pending_members,
+        } = newest;
+        let names = self
+            .trust
+            .names_of(pending_members.into_iter().collect())
+            .await?;
         let fingerprint = |cert_der: &[u8]| hex(&digest(cert_der));
         let mut change = Authority {
             signs: fingerprint(&agreed.signs),
@@ -196,7 +208,7 @@ impl AuthorityRotation {
 
     /// Creates and announces the next authority, unless a rotation is in progress.
     pub(super) async fn begin_ca_rotation(&self, skips_unreachable: bool) -> CaRotationReply {
-        let Some(present) = self.certificates.authority().filter(|_| self.leads()) else {
+        let Some(present) = self.certificates.authority().filter(|_| self.is_leader()) else {
             return CaRotationReply::NotLeader;
         };
         let (next, cross_der) = match present.successor(self.context.parts.cluster) {
@@ -216,9 +228,9 @@ impl AuthorityRotation {
             Err(ControllerError::Refused(AllocatorError::AuthoritiesChanged))
                 if skips_unreachable =>
             {
-                unless_changed(self.context.propose(Action::ForceCaRotation).await)
+                ignore_conflict(self.context.propose(Action::ForceCaRotation).await)
             }
-            announced => unless_changed(announced),
+            announced => ignore_conflict(announced),
         };
         match begun {
             Ok(()) => CaRotationReply::Begun,
@@ -228,7 +240,7 @@ impl AuthorityRotation {
         }
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.context.parts.raft.leader() == Some(self.context.parts.node)
     }
 
@@ -236,17 +248,17 @@ impl AuthorityRotation {
     pub(super) async fn lead_ca_rotation(self) -> Result<(), Stopped> {
         let mut change: Option<CaRotationPlanner> = None;
         loop {
-            let agreed = self.agreed_authorities().filter(|_| self.leads());
+            let agreed = self.committed_authorities().filter(|_| self.is_leader());
             let under_way = agreed.filter(|agreed| agreed.other.is_some() || change.is_some());
             let Some(agreed) = under_way else {
                 change = None;
-                self.lacking.send_replace(BTreeSet::new());
+                self.pending_members.send_replace(BTreeSet::new());
                 clock::next_tick(CHECK_INTERVAL).await;
                 continue;
             };
             let life = self.context.parts.lifetimes.certificate;
             let machine = change.get_or_insert_with(|| CaRotationPlanner::new(life));
-            match self.take_step(machine, &agreed).await {
+            match self.execute_step(machine, &agreed).await {
                 Ok(true) => {}
                 Ok(false) => change = None,
                 Err(error) => {
@@ -258,17 +270,17 @@ impl AuthorityRotation {
     }
 
     /// Executes one step. Returns whether more follow.
-    async fn take_step(
+    async fn execute_step(
         &self,
         change: &mut CaRotationPlanner,
         agreed: &CommittedAuthorities,
     ) -> Result<bool, ControllerError> {
         let others = self.trust.live_others().await?;
-        let present = self.present(&others);
+        let present = self.members_by_state(&others);
         let version = agreed.version;
         match change.step(agreed, &present, self.context.parts.clock.now()) {
             CaRotationStep::Distribute(members) => {
-                self.lacking.send_replace(members.clone());
+                self.pending_members.send_replace(members.clone());
                 for (node, has) in self.distribute_authorities(members, &others, version).await {
                     change.handle_trust(node, has);
                 }
@@ -276,7 +288,7 @@ impl AuthorityRotation {
             CaRotationStep::Promote => {
                 let token = JoinToken::random([0; 32], &mut entropy());
                 let secret = TokenSecret(token.secret);
-                unless_changed(
+                ignore_conflict(
                     self.context
                         .propose(Action::PromoteAuthority { version, secret })
                         .await,
@@ -286,7 +298,7 @@ impl AuthorityRotation {
                 );
             }
             CaRotationStep::Retire => {
-                unless_changed(
+                ignore_conflict(
                     self.context
                         .propose(Action::RetireAuthority { version })
                         .await,
@@ -294,7 +306,7 @@ impl AuthorityRotation {
                 tracing::info!("previous certificate authority removed");
             }
             CaRotationStep::Wait(pause, members) => {
-                self.lacking.send_replace(members);
+                self.pending_members.send_replace(members);
                 sleep(pause).await;
             }
             CaRotationStep::Done => return Ok(false),
@@ -302,7 +314,7 @@ impl AuthorityRotation {
         Ok(true)
     }
 
-    fn present(&self, others: &BTreeMap<NodeId, SocketAddr>) -> MembersByState {
+    fn members_by_state(&self, others: &BTreeMap<NodeId, SocketAddr>) -> MembersByState {
         let members = self.context.parts.raft.read(|state| {
             let members = state.members().keys();
             members.copied().collect::<BTreeSet<_>>()
@@ -415,15 +427,18 @@ impl AuthorityRotation {
 
     /// The committed authorities, and the nodes that this node waits for; `None` if it is no voter.
     pub(super) fn own_authorities(&self) -> Option<AuthoritiesReply> {
-        let agreed = self.agreed_authorities()?;
-        let lacking = self.lacking.borrow().iter().copied().collect();
-        Some(AuthoritiesReply { agreed, lacking })
+        let agreed = self.committed_authorities()?;
+        let pending_members = self.pending_members.borrow().iter().copied().collect();
+        Some(AuthoritiesReply {
+            agreed,
+            pending_members,
+        })
     }
 
-    fn agreed_authorities(&self) -> Option<CommittedAuthorities> {
+    fn committed_authorities(&self) -> Option<CommittedAuthorities> {
         let raft = &self.context.parts.raft;
-        let votes = raft.status().voters.contains(&self.context.parts.node);
-        votes.then(|| raft.read(|state| state.authorities()))?
+        let is_voter = raft.status().voters.contains(&self.context.parts.node);
+        is_voter.then(|| raft.read(|state| state.authorities()))?
     }
 
     /// Repeats the request until a confirmed leader answers: a restarted voter may have an older state.
@@ -487,7 +502,7 @@ impl AuthorityRotation {
 }
 
 /// Ignores a conflict: another node has executed the step, and the next iteration reads its result.
-fn unless_changed<T>(proposed: Result<T, ControllerError>) -> Result<(), ControllerError> {
+fn ignore_conflict<T>(proposed: Result<T, ControllerError>) -> Result<(), ControllerError> {
     match proposed {
         Ok(_) | Err(ControllerError::Refused(AllocatorError::AuthoritiesChanged)) => Ok(()),
         Err(error) => Err(error),

@@ -125,7 +125,7 @@ impl Context {
         let reached = async {
             loop {
                 revision.borrow_and_update();
-                let here = handle.agreed().await?;
+                let here = handle.cluster_log_position().await?;
                 if agreed.is_none_or(|agreed| here >= agreed) || revision.changed().await.is_err() {
                     return Ok::<u64, ControllerError>(here);
                 }
@@ -133,7 +133,7 @@ impl Context {
         };
         let here = match tokio::time::timeout(limit, reached).await {
             Ok(here) => here?,
-            Err(_late) => handle.agreed().await?,
+            Err(_late) => handle.cluster_log_position().await?,
         };
         Ok(Freshness {
             leader: confirmed.map(|confirmed| confirmed.leader),

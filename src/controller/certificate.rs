@@ -135,7 +135,7 @@ impl Certificates {
     }
 
     /// Renews the certificate when it is due.
-    pub(super) async fn renew_in_time(self) -> Result<(), Stopped> {
+    pub(super) async fn renew_when_due(self) -> Result<(), Stopped> {
         let mut rng = entropy();
         let mut renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng);
         let mut superseded = self.trust.superseded.subscribe();

@@ -174,7 +174,9 @@ impl Endpoints {
                     mac = mac.or_else(|| Some(Mac::random(&mut entropy())));
                 }
                 let requested = (wanted, (id, mac));
-                self.ipam.ask_addresses(&ipam, network, requested).await?
+                self.ipam
+                    .request_addresses(&ipam, network, requested)
+                    .await?
             }
             None => {
                 self.addresses
@@ -194,7 +196,7 @@ impl Endpoints {
         let named = with_aliases(record, request.aliases, same_name.is_some());
         let outcome = self.create_on_driver(network, named).await;
         if outcome.is_err() {
-            self.give_back(&mut leases, network, taken).await?;
+            self.release_addresses(&mut leases, network, taken).await?;
         }
         outcome
     }
@@ -389,7 +391,7 @@ impl Endpoints {
         let stored = self.context.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
         self.release_tap(stored.record.id).await?;
-        if let Some(driver) = self.context.driver_if_there(network).await? {
+        if let Some(driver) = self.context.installed_driver(network).await? {
             driver.leave(network.id, stored.record.id).await?;
         }
         tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint left");
@@ -427,7 +429,7 @@ impl Endpoints {
             Some(_) => {}
         }
         self.release_tap(id).await?;
-        if let Some(driver) = self.context.driver_if_there(network).await? {
+        if let Some(driver) = self.context.installed_driver(network).await? {
             driver.leave(network.id, left.record.id).await?;
         }
         tracing::info!(network = %network.name, endpoint = %left.record.name, "endpoint left");
@@ -442,7 +444,7 @@ impl Endpoints {
         let mut leases = self.context.locks.lock(network.id).await;
         let stored = self.context.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
-        let driver = self.context.driver_if_there(network).await?;
+        let driver = self.context.installed_driver(network).await?;
         let mut leaving = Vec::new();
         for address in stored.record.addresses() {
             if !self
@@ -461,7 +463,8 @@ impl Endpoints {
         }
         self.erase(driver.as_deref(), network, &stored.record)
             .await?;
-        self.give_back(&mut leases, network, leaving).await?;
+        self.release_addresses(&mut leases, network, leaving)
+            .await?;
         tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint removed");
         Ok(())
     }
@@ -492,7 +495,7 @@ impl Endpoints {
     }
 
     /// Releases addresses without an endpoint. An external IPAM driver gets back all addresses that were requested from it.
-    async fn give_back(
+    async fn release_addresses(
         &self,
         leases: &mut LeaseClient,
         network: &NetworkRecord,

@@ -4,7 +4,7 @@ use std::{ops::ControlFlow, time::Duration, vec};
 
 use super::{
     Context, ControllerError, DriverInfo, DriverKind, EndpointDetailView, Endpoints, EntryDetail,
-    Networks, ipam::NetworkIpam, publish::places,
+    Networks, ipam::NetworkIpam, publish::entry_keys,
 };
 use crate::{
     core::{
@@ -245,5 +245,5 @@ async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<crate::driver
 
 fn is_of(stored: &StoredEndpoint, entry: &EntryView) -> bool {
     let place = (entry.network, entry.table.clone(), entry.key.clone());
-    entry.ours && places(stored).contains(&place)
+    entry.ours && entry_keys(stored).contains(&place)
 }

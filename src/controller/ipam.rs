@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Prefix of these options.
-const OWN: &str = "weft.ipam.";
+const OPTION_PREFIX: &str = "weft.ipam.";
 const DRIVER: &str = "weft.ipam.driver";
 const SPACE: &str = "weft.ipam.space";
 const POOL: &str = "weft.ipam.pool.";
@@ -155,14 +155,14 @@ impl NetworkIpam {
 
 /// Returns the network record without Weft's own options, for the network's driver.
 pub(super) fn for_driver(mut network: NetworkRecord) -> NetworkRecord {
-    let is_own = |name: &str| name.starts_with(OWN) || allocation::is_own(name);
+    let is_own = |name: &str| name.starts_with(OPTION_PREFIX) || allocation::is_own(name);
     network.options.retain(|name, _| !is_own(name));
     network
 }
 
 /// Rejects options that only Weft may set.
 pub(super) fn check_options(options: &BTreeMap<String, String>) -> Result<(), DriverError> {
-    let is_own = |name: &str| name.starts_with(OWN) || allocation::is_own(name);
+    let is_own = |name: &str| name.starts_with(OPTION_PREFIX) || allocation::is_own(name);
     match options.iter().find(|(name, _)| is_own(name)) {
         Some((option, value)) => Err(DriverError::Option {
             option: option.clone(),
@@ -183,7 +183,7 @@ pub(super) struct IpamDrivers {
 
 impl IpamDrivers {
     /// Requests the pools of a new network from an IPAM driver. On failure, releases all of them.
-    pub(super) async fn take_pools(
+    pub(super) async fn request_pools(
         &self,
         requested: CreateIpam,
         capability: Capability,
@@ -246,7 +246,7 @@ impl IpamDrivers {
 
     /// Requests the addresses of a new endpoint: one for each family of the network, including the addresses in `wanted`. On
     /// failure, releases all of them.
-    pub(super) async fn ask_addresses(
+    pub(super) async fn request_addresses(
         &self,
         ipam: &NetworkIpam,
         network: &NetworkRecord,
@@ -298,7 +298,9 @@ impl IpamDrivers {
                 .await
             {
                 Ok(address) => {
-                    let checked = self.check_given(network, (subnet, acquired), address).await;
+                    let checked = self
+                        .check_assigned(network, (subnet, acquired), address)
+                        .await;
                     if checked.is_err() {
                         // The address belongs to another endpoint: it must not be released.
                         self.remove_intent(asked).await?;
@@ -326,7 +328,7 @@ impl IpamDrivers {
     }
 
     /// Rejects an address that is the gateway, reserved, or in use by a local endpoint, even if the driver allocated it.
-    async fn check_given(
+    async fn check_assigned(
         &self,
         network: &NetworkRecord,
         (subnet, pool): (&Subnet, &ReservedPool),

@@ -52,7 +52,7 @@ impl IpamDrivers {
                 Ok(given)
             }
             Err(error) => {
-                if is_clear(&error) {
+                if needs_no_release(&error) {
                     self.remove_intent(asked).await?;
                 }
                 Err(error.into())
@@ -87,7 +87,7 @@ impl IpamDrivers {
         let mut all = self.context.disk(|store| store.address_intents()).await?;
         all.retain(|asked| asked.network == network.id && which.has(asked));
         for asked in all {
-            match self.return_one(network, &asked).await {
+            match self.release_intent(network, &asked).await {
                 Ok(()) => self.remove_intent(asked).await?,
                 Err(error) => {
                     let address = asked.given.or(asked.wanted);
@@ -116,7 +116,7 @@ impl IpamDrivers {
         Ok(())
     }
 
-    async fn return_one(
+    async fn release_intent(
         &self,
         network: &NetworkRecord,
         asked: &AddressIntent,
@@ -136,7 +136,7 @@ impl IpamDrivers {
         self.replay(&*driver, &ipam, network).await?;
         let given = match asked.given {
             Some(given) => given,
-            None => match self.ask_again(&*driver, &pool, network, asked).await? {
+            None => match self.repeat_request(&*driver, &pool, network, asked).await? {
                 Some(given) => given,
                 None => return Ok(()),
             },
@@ -148,7 +148,7 @@ impl IpamDrivers {
 
     /// Repeats a request without a stored answer: a driver that allocates by MAC address returns the same address. Returns `None`
     /// if there is no address to release.
-    async fn ask_again(
+    async fn repeat_request(
         &self,
         driver: &dyn IpamDriver,
         pool: &Pool,
@@ -165,7 +165,7 @@ impl IpamDrivers {
         match driver.request_address(pool, request(asked)).await {
             Ok(given) if self.is_ours(network.id, given).await? => Ok(None),
             Ok(given) => Ok(Some(given)),
-            Err(error) if is_clear(&error) => Ok(None),
+            Err(error) if needs_no_release(&error) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -198,7 +198,7 @@ fn request(asked: &AddressIntent) -> AddressRequest {
 }
 
 /// Returns whether no address has to be released: the driver allocated none, or its answer is invalid and would be again.
-fn is_clear(error: &IpamError) -> bool {
+fn needs_no_release(error: &IpamError) -> bool {
     match error {
         IpamError::NoAddress { .. } | IpamError::Overlap { .. } => true,
         IpamError::Driver(error) => matches!(

@@ -10,7 +10,7 @@ use super::{ControllerError, JoinService};
 use crate::core::allocator::{Action, NodeAdmission};
 
 /// Maximum number of nodes in one Raft entry.
-const TOGETHER_MAX: usize = 256;
+const BATCH_MAX: usize = 256;
 
 /// Joining nodes that wait for admission. The channel of each is notified after its batch was proposed.
 #[derive(Default)]
@@ -55,7 +55,7 @@ impl JoinService {
     async fn propose_waiting(&self) -> Result<(), ControllerError> {
         let waiting = {
             let mut waiting = self.admissions.waiting();
-            let together = waiting.len().min(TOGETHER_MAX);
+            let together = waiting.len().min(BATCH_MAX);
             waiting.drain(..together).collect::<Vec<_>>()
         };
         let (mut newcomers, received): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();

@@ -33,21 +33,21 @@ use crate::{
 const LEADER_DEADLINE: Duration = Duration::from_secs(8);
 
 /// Time limit for a sign of life of a node that is to be replaced.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limit for the removal of a replaced node. Its keys are replaced in the background if that takes longer.
 const REMOVED_WITHIN: Duration = Duration::from_secs(4);
 
 /// Request of a member for the join token. Join requests never start with this byte: their versions start at 1.
-const TOKEN_QUESTION: &[u8] = &[0];
+const TOKEN_REQUEST: &[u8] = &[0];
 
-/// The leader's answer to [`TOKEN_QUESTION`]: the secret, or `None` if the node is not the leader.
+/// The leader's answer to [`TOKEN_REQUEST`]: the secret, or `None` if the node is not the leader.
 pub(super) type TokenAnswer = Option<[u8; 16]>;
 
-/// As [`TOKEN_QUESTION`], but also asks for the digest of the certificate authority that the token pins.
-const WHOLE_TOKEN_QUESTION: &[u8] = &[0, 1];
+/// As [`TOKEN_REQUEST`], but also asks for the digest of the certificate authority that the token pins.
+const FULL_TOKEN_REQUEST: &[u8] = &[0, 1];
 
-/// The leader's answer to [`WHOLE_TOKEN_QUESTION`]: secret and digest, or `None` if the node is not the leader.
+/// The leader's answer to [`FULL_TOKEN_REQUEST`]: secret and digest, or `None` if the node is not the leader.
 pub(super) type WholeTokenAnswer = Option<([u8; 16], [u8; 32])>;
 
 /// Admits joining nodes.
@@ -66,11 +66,11 @@ impl JoinService {
     /// Answers a call of the join service: from a joining node, from a member that forwards a join, or from a member that needs the
     /// token.
     pub async fn answer_join(&self, caller: Caller, request: &[u8]) -> Bytes {
-        if caller.node.is_some() && request == TOKEN_QUESTION {
+        if caller.node.is_some() && request == TOKEN_REQUEST {
             let answer: TokenAnswer = self.own_secret();
             return codec::encode(&answer).into();
         }
-        if caller.node.is_some() && request == WHOLE_TOKEN_QUESTION {
+        if caller.node.is_some() && request == FULL_TOKEN_REQUEST {
             return codec::encode(&self.own_token()).into();
         }
         let reply: JoinReply = match JoinRequest::decode(request) {
@@ -160,7 +160,7 @@ impl JoinService {
             .context
             .parts
             .tls
-            .node_at(member.addr, SIGN_OF_LIFE)
+            .node_at(member.addr, LIVENESS_TIMEOUT)
             .await;
         Ok(there.is_ok_and(|there| there == node))
     }
@@ -224,8 +224,8 @@ impl JoinService {
     /// Returns the join token. The leader's answer is preferred: another voter may not have applied the latest rotation yet.
     /// Without a leader, this node's own copy is used; no node can join until there is a leader.
     pub(super) async fn ask_token(&self) -> Result<JoinToken, ControllerError> {
-        let leads = self.context.parts.raft.leader() == Some(self.context.parts.node);
-        let asked = match leads {
+        let is_leader = self.context.parts.raft.leader() == Some(self.context.parts.node);
+        let asked = match is_leader {
             true => None,
             false => self.ask_leader_for_token().await,
         };
@@ -236,12 +236,12 @@ impl JoinService {
 
     async fn ask_leader_for_token(&self) -> WholeTokenAnswer {
         let leader = self.context.parts.raft.leader()?;
-        let answer = self.ask_leader(leader, Bytes::from_static(WHOLE_TOKEN_QUESTION));
+        let answer = self.ask_leader(leader, Bytes::from_static(FULL_TOKEN_REQUEST));
         if let Ok(known) = codec::decode::<WholeTokenAnswer>(&answer.await?) {
             return known;
         }
         // The leader runs a version without rotation of the certificate authority.
-        let answer = self.ask_leader(leader, Bytes::from_static(TOKEN_QUESTION));
+        let answer = self.ask_leader(leader, Bytes::from_static(TOKEN_REQUEST));
         let secret = codec::decode::<TokenAnswer>(&answer.await?).ok()??;
         Some((secret, self.context.parts.tls.ca_digest()))
     }

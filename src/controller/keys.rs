@@ -46,7 +46,7 @@ pub(super) const NEWEST_WITHIN: Duration = Duration::from_secs(10);
 pub(super) const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Interval of the check for missing keys, its maximum after checks without a result, the maximum for a node without live peers,
 /// and the number of peers to ask. These limits apply because any host can send datagrams that cause such a check.
-const LACK_EVERY: Duration = Duration::from_secs(1);
+const MISSING_KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MISSING_KEY_INTERVAL: Duration = Duration::from_mins(1);
 const MISSING_KEY_INTERVAL_ALONE: Duration = Duration::from_secs(5);
 const ASKED_MAX: usize = 8;
@@ -287,16 +287,16 @@ impl DatagramKeys {
     }
 
     /// The keyring that this node has applied; `None` if it is no voter.
-    pub(super) fn agreed_ring(&self) -> Option<CommittedKeyring> {
+    pub(super) fn committed_ring(&self) -> Option<CommittedKeyring> {
         let raft = &self.context.parts.raft;
-        let votes = raft.status().voters.contains(&self.context.parts.node);
-        votes.then(|| raft.read(|state| state.ring()))?
+        let is_voter = raft.status().voters.contains(&self.context.parts.node);
+        is_voter.then(|| raft.read(|state| state.ring()))?
     }
 
     /// Fetches and adopts the keyring of a node. Returns whether the node had one.
     pub(super) async fn fetch_from_node(&self, node: NodeId) -> Result<bool, ControllerError> {
         if node == self.context.parts.node {
-            return match self.agreed_ring() {
+            return match self.committed_ring() {
                 Some(ring) => self.adopt_ring(ring).await.map(|()| true),
                 None => Ok(false),
             };
@@ -316,12 +316,12 @@ impl DatagramKeys {
         let Some(ring) = asked.await else {
             return Ok(false);
         };
-        if let Ok(ring) = self.proven_ring(&ring).await? {
+        if let Ok(ring) = self.verify_ring(&ring).await? {
             return self.adopt_ring(ring).await.map(|()| true);
         }
         // After a long absence, this node must first learn which authority signs now.
         self.authorities.fetch_authorities_from(peer).await?;
-        match self.proven_ring(&ring).await? {
+        match self.verify_ring(&ring).await? {
             Ok(ring) => self.adopt_ring(ring).await.map(|()| true),
             Err(error) => {
                 tracing::warn!(node = %peer.0, %error, "rejected a keyring without a valid signature of a voter");
@@ -330,7 +330,7 @@ impl DatagramKeys {
         }
     }
 
-    async fn proven_ring(
+    async fn verify_ring(
         &self,
         ring: &CaSigned<CommittedKeyring>,
     ) -> Result<Result<CommittedKeyring, TrustError>, ControllerError> {
@@ -406,7 +406,7 @@ impl DatagramKeys {
 
     /// Requests the keyring if peers use an unknown key, an unknown authority has signed data, or no peer is alive.
     pub(super) async fn ask_for_keys(self) -> Result<(), Stopped> {
-        let (mut seen, mut pause) = (0, LACK_EVERY);
+        let (mut seen, mut pause) = (0, MISSING_KEY_CHECK_INTERVAL);
         loop {
             clock::next_tick(pause).await;
             let status = self.context.parts.handle.status().await?;
@@ -419,7 +419,7 @@ impl DatagramKeys {
             let members = self.context.parts.handle.members().await?;
             let is_alone = status.alive <= 1 && members.len() > 1;
             if unknown == std::mem::replace(&mut seen, unknown) && !is_alone {
-                pause = LACK_EVERY;
+                pause = MISSING_KEY_CHECK_INTERVAL;
                 continue;
             }
             let interval = if is_alone {
@@ -444,7 +444,7 @@ impl DatagramKeys {
     }
 
     /// Rotates the keys when it is due, while this node leads.
-    pub(super) async fn rotate_in_time(self) -> Result<(), Stopped> {
+    pub(super) async fn rotate_when_due(self) -> Result<(), Stopped> {
         let since = clock::wall();
         let life = self.context.parts.lifetimes.datagram_key;
         loop {

@@ -135,7 +135,7 @@ impl Context {
     }
 
     /// Returns the driver of a network. `None` if its plugin was uninstalled: then its state is gone too.
-    pub(super) async fn driver_if_there(
+    pub(super) async fn installed_driver(
         &self,
         network: &NetworkRecord,
     ) -> Result<Option<Arc<dyn Driver>>, ControllerError> {

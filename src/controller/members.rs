@@ -128,8 +128,8 @@ impl MemberDirectory {
                 .map(|record| record.version.clone()),
             labels: labels.remove(&member.node).unwrap_or_default(),
             capabilities: capabilities.remove(&member.node).unwrap_or_default(),
-            leads: leader == Some(member.node),
-            votes: raft.voters.contains(&member.node),
+            is_leader: leader == Some(member.node),
+            is_voter: raft.voters.contains(&member.node),
             last: member.last.map(|last| self.with_name(last, &names)),
             member,
         });
@@ -149,7 +149,12 @@ impl MemberDirectory {
         let rank = |view: &&NamedMember| u8::from(!view.member.state.is_alive());
         let found = members.iter().filter(|view| is_it(view)).min_by_key(rank);
         let member = found.cloned().ok_or_else(unknown)?;
-        let trail = self.context.parts.handle.trail(member.member.node).await?;
+        let trail = self
+            .context
+            .parts
+            .handle
+            .member_history(member.member.node)
+            .await?;
         let (transitions, dropped) = trail.ok_or_else(unknown)?;
         Ok(MemberWithHistory {
             member,

@@ -203,7 +203,7 @@ impl TrustServices {
             context: context(),
             trust: trust.clone(),
             certificates: certificates.clone(),
-            lacking: watch::Sender::default(),
+            pending_members: watch::Sender::default(),
         };
         let keys = DatagramKeys {
             context: context(),

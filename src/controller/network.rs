@@ -62,7 +62,11 @@ impl Networks {
         let ipam = match address_source(request.ipam.take())? {
             AddressSource::Driver(spec) => {
                 let capability = driver.capability();
-                Some(self.ipam.take_pools(spec, capability, &mut request).await?)
+                Some(
+                    self.ipam
+                        .request_pools(spec, capability, &mut request)
+                        .await?,
+                )
             }
             AddressSource::Disabled => {
                 check_no_subnets(&request, allocation)?;
@@ -72,7 +76,7 @@ impl Networks {
             AddressSource::Leader => None,
         };
         if allocator.is_some_and(|allocator| allocator.is_asked()) {
-            allocation::want(&mut request.options);
+            allocation::mark_awaiting_allocator(&mut request.options);
         }
         let name = request.name.clone();
         let spec = spec(request, allocation, avoid);
@@ -98,7 +102,7 @@ impl Networks {
                 "unexpected answer of the leader to the creation of a network",
             ));
         };
-        let record = match allocation::is_wanted(&record) {
+        let record = match allocation::awaits_allocator(&record) {
             true => self.allocated_or_gone(record, ipam.as_ref()).await?,
             false => record,
         };

@@ -121,7 +121,7 @@ impl NetworkTasks {
             None => {}
         }
         let known = NetworkTask {
-            waits: allocation::is_wanted(&record),
+            waits: allocation::awaits_allocator(&record),
             over: CancellationToken::new(),
             record: watch::Sender::new(record.clone()),
         };

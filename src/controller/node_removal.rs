@@ -154,7 +154,7 @@ impl NodeRemoval {
     }
 
     /// Waits until this node does not try to leave. Returns `None` if it has left.
-    pub async fn no_leave(&self) -> Option<OwnedMutexGuard<()>> {
+    pub async fn until_not_leaving(&self) -> Option<OwnedMutexGuard<()>> {
         let guard = self.begin_leave().await;
         (!self.leaving.is_cancelled()).then_some(guard)
     }
@@ -193,7 +193,7 @@ impl NodeRemoval {
 
     /// Handles a rejection by another node because of this node's removal. A node that was offline may learn of it only in this
     /// way.
-    pub async fn follow_refusals(self, refused: CancellationToken) {
+    pub async fn follow_rejections(self, refused: CancellationToken) {
         refused.cancelled().await;
         self.own_removal.cancel();
     }
@@ -211,7 +211,7 @@ impl NodeRemoval {
     }
 
     /// Waits until another node has removed this one.
-    pub async fn expelled(&self) {
+    pub async fn until_removed(&self) {
         self.own_removal.cancelled().await;
         if self.leaving.is_cancelled() {
             pending::<()>().await;

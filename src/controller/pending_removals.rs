@@ -40,7 +40,7 @@ impl PendingRemovals {
     }
 
     /// Returns whether the removal of an entry is pending.
-    pub(super) fn holds(&self, place: &Place) -> bool {
+    pub(super) fn contains(&self, place: &Place) -> bool {
         self.places.borrow().contains(place)
     }
 
@@ -55,7 +55,7 @@ impl PendingRemovals {
     }
 
     /// Waits until a removal is pending.
-    pub(super) async fn some(&self) {
+    pub(super) async fn until_pending(&self) {
         self.until(|places| !places.is_empty()).await;
     }
 

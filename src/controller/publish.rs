@@ -67,8 +67,8 @@ impl EntryPublisher {
 
     /// Removes the outdated entries of an endpoint from the database.
     async fn remove_stale(&self, before: &StoredEndpoint, now: &StoredEndpoint) {
-        let wanted = places(now);
-        let stale = places(before)
+        let wanted = entry_keys(now);
+        let stale = entry_keys(before)
             .into_iter()
             .filter(|place| !wanted.contains(place));
         self.remove_all(stale.collect()).await;
@@ -110,7 +110,7 @@ impl EntryPublisher {
 
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.
     pub(super) async fn retract(&self, endpoint: &StoredEndpoint) {
-        self.remove_all(places(endpoint)).await;
+        self.remove_all(entry_keys(endpoint)).await;
     }
 
     /// Removes each of these entries. A failure does not affect the others.
@@ -151,14 +151,14 @@ impl EntryPublisher {
     pub(super) async fn retry_removals(self) -> Result<(), Stopped> {
         let removals = &self.context.removals;
         loop {
-            removals.some().await;
+            removals.until_pending().await;
             let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));
             while removals.len() > 0 {
                 backoff.wait().await;
                 for place in removals.pending() {
                     let _lock = self.context.locks.lock(place.0).await;
                     // A join may have written the entry again while this task waited for the lock.
-                    if removals.holds(&place) && self.remove(&place).await {
+                    if removals.contains(&place) && self.remove(&place).await {
                         removals.cancel(&place);
                     }
                 }
@@ -195,7 +195,7 @@ fn entries(endpoint: &StoredEndpoint) -> Vec<TableEntry> {
 }
 
 /// Returns the keys of an endpoint's entries in the order of their removal: the record with the name first.
-pub(super) fn places(endpoint: &StoredEndpoint) -> Vec<Place> {
+pub(super) fn entry_keys(endpoint: &StoredEndpoint) -> Vec<Place> {
     let network = endpoint.record.network;
     let entries = entries(endpoint).into_iter().rev();
     entries

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Interval of the check. It is long enough for existing networks to be synced before.
-const EVERY: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// Time limit for this node's database to reach the state that the leader confirms.
 const CONFIRM_MAX: Duration = Duration::from_secs(5);
 /// Time limit for drivers to delete the networks of a node that has left the cluster.
@@ -21,7 +21,7 @@ impl NetworkAttachments {
     /// Searches for such endpoints periodically, and deletes them from disk.
     pub(super) async fn sweep(self) -> Result<(), Stopped> {
         loop {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(SWEEP_INTERVAL).await;
             let swept = async {
                 self.sweep_now().await?;
                 self.ipam.release_all_intents().await
@@ -93,7 +93,7 @@ impl NetworkAttachments {
         for (network, _) in set_up.await? {
             let _lock = self.context.locks.lock(network).await;
             let endpoints = self.known_to_drivers(network).await?;
-            self.forget_set_up(network, &endpoints).await?;
+            self.delete_from_driver(network, &endpoints).await?;
         }
         Ok(())
     }
@@ -110,12 +110,16 @@ impl NetworkAttachments {
     }
 
     /// Deletes a network from a driver that may have known it before this daemon started. The driver's name is stored on disk.
-    async fn forget_set_up(
+    async fn delete_from_driver(
         &self,
         network: NetworkId,
         endpoints: &[EndpointId],
     ) -> Result<(), ControllerError> {
-        if let Some(name) = self.allocators.asked(NetworkIntent::SetUp, network).await? {
+        if let Some(name) = self
+            .allocators
+            .intended_driver(NetworkIntent::SetUp, network)
+            .await?
+        {
             let driver = self
                 .context
                 .parts
@@ -148,7 +152,7 @@ impl NetworkAttachments {
         network: NetworkId,
         endpoints: &[EndpointId],
     ) -> Result<(), ControllerError> {
-        self.forget_set_up(network, endpoints).await?;
+        self.delete_from_driver(network, endpoints).await?;
         self.allocators.free_allocation(network).await?;
         let mut drivers = Vec::new();
         self.context.parts.registry.walk(|_, driver| {

@@ -54,7 +54,7 @@ impl Controller {
         shutdown: CancellationToken,
     ) -> Result<(), ControllerError> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.clone().pass_cluster_log(updates).boxed());
+        tasks.spawn(self.clone().forward_cluster_log(updates).boxed());
         match self.restore_entries().await {
             // Stopped during the start. The cause of the stop is logged elsewhere.
             Err(ControllerError::Stopped) => return Ok(()),
@@ -71,8 +71,8 @@ impl Controller {
             self.trust.keys.clone().follow_keys().boxed(),
             self.trust.authorities.clone().lead_ca_rotation().boxed(),
             self.trust.keys.clone().ask_for_keys().boxed(),
-            self.trust.keys.clone().rotate_in_time().boxed(),
-            self.trust.certificates.clone().renew_in_time().boxed(),
+            self.trust.keys.clone().rotate_when_due().boxed(),
+            self.trust.certificates.clone().renew_when_due().boxed(),
             self.addresses.clone().return_leases().boxed(),
             self.addresses.clone().follow_claims().boxed(),
             self.networks.clone().publish_routes().boxed(),
@@ -100,7 +100,7 @@ impl Controller {
         outcome
     }
 
-    async fn pass_cluster_log(
+    async fn forward_cluster_log(
         self,
         mut updates: mpsc::Receiver<ClusterLogUpdate>,
     ) -> Result<(), Stopped> {
@@ -159,7 +159,7 @@ impl Controller {
 
     async fn write_until_done(&self, endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
         while let Err(error) = self.publisher.write(endpoint).await {
-            if !passes(error)? {
+            if !is_transient(error)? {
                 break;
             }
             tokio::time::sleep(FIRST_RETRY).await;
@@ -182,7 +182,7 @@ impl Controller {
             let Err(error) = put.await else {
                 return Ok(());
             };
-            if !passes(error.into())? {
+            if !is_transient(error.into())? {
                 return Ok(());
             }
             tokio::time::sleep(FIRST_RETRY).await;
@@ -205,12 +205,12 @@ impl Controller {
                 WatcherEvent::Snapshot { entries, .. } => {
                     let read = entries
                         .iter()
-                        .map(|entry| (entry.owner, leads(&entry.value)));
+                        .map(|entry| (entry.owner, decode_leader(&entry.value)));
                     published = read.collect();
                 }
                 WatcherEvent::Change(RevisedChange { change, .. }) => {
                     match &change.value {
-                        Some(value) => published.insert(change.owner, leads(value)),
+                        Some(value) => published.insert(change.owner, decode_leader(value)),
                         None => published.remove(&change.owner),
                     };
                     if change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
@@ -220,10 +220,10 @@ impl Controller {
                 // Missing entries arrive as changes. After a lag, a snapshot follows.
                 WatcherEvent::State { .. } | WatcherEvent::Lagged => continue,
             }
-            let leader = published.iter().max_by_key(|(_, leads)| leads.term);
+            let leader = published.iter().max_by_key(|(_, record)| record.term);
             // Keep the last known voters while there is no leader.
-            if let Some((_, leads)) = leader.filter(|(_, leads)| leads.term >= newest.term) {
-                newest.clone_from(leads);
+            if let Some((_, record)) = leader.filter(|(_, record)| record.term >= newest.term) {
+                newest.clone_from(record);
             }
             self.context.parts.raft.hint(RaftHint {
                 leader: leader.map(|(node, _)| *node),
@@ -239,19 +239,19 @@ impl Controller {
         let mut announced = None;
         loop {
             let Leadership { leader, term } = *leadership.borrow_and_update();
-            let leads = (leader == Some(self.context.parts.node)).then(|| LeaderRecord {
+            let record = (leader == Some(self.context.parts.node)).then(|| LeaderRecord {
                 term,
                 voters: raft.status().voters,
             });
-            if leads != announced && self.announce(leads.as_ref()).await? {
-                let before = announced.as_ref().map(|leads: &LeaderRecord| leads.term);
-                if let Some(leads) = leads.as_ref().filter(|leads| Some(leads.term) != before) {
-                    tracing::info!(term = leads.term, "this node leads");
+            if record != announced && self.announce(record.as_ref()).await? {
+                let before = announced.as_ref().map(|record: &LeaderRecord| record.term);
+                if let Some(record) = record.as_ref().filter(|record| Some(record.term) != before) {
+                    tracing::info!(term = record.term, "this node leads");
                 }
-                announced.clone_from(&leads);
+                announced.clone_from(&record);
             }
             // The voters may change during a term.
-            let pause = match leads == announced {
+            let pause = match record == announced {
                 true => MEMBERS_EVERY,
                 false => FIRST_RETRY,
             };
@@ -265,15 +265,15 @@ impl Controller {
     }
 
     /// Writes or removes the `leader` entry. Returns whether it succeeded.
-    async fn announce(&self, leads: Option<&LeaderRecord>) -> Result<bool, Stopped> {
+    async fn announce(&self, record: Option<&LeaderRecord>) -> Result<bool, Stopped> {
         let (table, key) = (leader_table(), node_key(self.context.parts.node));
-        let Some(leads) = leads else {
+        let Some(record) = record else {
             return Ok(self
                 .publisher
                 .remove(&(NetworkId::CLUSTER, table, key))
                 .await);
         };
-        let value = Value::new(codec::encode(leads)).expect("a number and seven ids are short");
+        let value = Value::new(codec::encode(record)).expect("a number and seven ids are short");
         let entry = (table, key, value);
         let put = self
             .context
@@ -338,7 +338,7 @@ async fn until_panic(tasks: &mut JoinSet<Result<(), Stopped>>) -> ControllerErro
 }
 
 /// Returns whether to retry a write. Permanent errors are logged, and the entry is skipped.
-fn passes(error: ControllerError) -> Result<bool, ControllerError> {
+fn is_transient(error: ControllerError) -> Result<bool, ControllerError> {
     if matches!(error, ControllerError::Stopped) {
         return Err(error);
     }
@@ -353,7 +353,7 @@ fn passes(error: ControllerError) -> Result<bool, ControllerError> {
 }
 
 /// Decodes a leader entry. An invalid one gets the lowest term.
-fn leads(value: &Value) -> LeaderRecord {
+fn decode_leader(value: &Value) -> LeaderRecord {
     codec::decode(value.as_bytes()).unwrap_or_default()
 }
 

@@ -69,7 +69,7 @@ impl Controller {
                 let answer = self
                     .trust
                     .keys
-                    .voter_answer(self.trust.keys.ca_signed(self.trust.keys.agreed_ring()))
+                    .voter_answer(self.trust.keys.ca_signed(self.trust.keys.committed_ring()))
                     .await;
                 Ok(codec::encode(&answer).into())
             }
@@ -128,10 +128,10 @@ impl Controller {
     /// Returns whether a removed node must be rejected. While it is a voter, it may still send Raft messages to transfer its vote.
     fn is_rejected(&self, node: NodeId, service: Service) -> bool {
         let raft = &self.context.parts.raft;
-        let votes = || raft.status().voters.contains(&node);
+        let is_voter = || raft.status().voters.contains(&node);
         let is_removed =
             raft.read(|state| state.is_removed(node)) || self.trust.removal.is_removed(node);
-        is_removed && !(service == Service::Raft && votes())
+        is_removed && !(service == Service::Raft && is_voter())
     }
 
     async fn answer_member(

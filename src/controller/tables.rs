@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use super::{
     Context, ControllerError, TableSummary,
-    publish::{is_names_table, places},
+    publish::{entry_keys, is_names_table},
     table_names::endpoints_table,
 };
 use crate::{
@@ -176,7 +176,9 @@ impl NetworkTables {
     ) -> Result<(), ControllerError> {
         let place = (network, table.clone(), key.clone());
         let own = self.context.own_endpoints(network).await?;
-        let kept = own.iter().any(|endpoint| places(endpoint).contains(&place));
+        let kept = own
+            .iter()
+            .any(|endpoint| entry_keys(endpoint).contains(&place));
         let of_driver = {
             let tables = self.driver_tables.borrow();
             tables

@@ -310,9 +310,9 @@ pub struct NamedMember {
     /// Its optional features.
     pub capabilities: Vec<Name>,
     /// Whether it is the leader.
-    pub leads: bool,
+    pub is_leader: bool,
     /// Whether it is a voter, as far as this node knows.
-    pub votes: bool,
+    pub is_voter: bool,
     /// Its last state change.
     pub last: Option<super::NamedTransition>,
 }

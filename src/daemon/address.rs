@@ -50,7 +50,7 @@ const ASK_EVERY: Duration = Duration::from_secs(5);
 /// the network service removes addresses for some seconds.
 const MISSING_MAX: Duration = Duration::from_secs(30);
 /// How long no other member responds before `weft status` advises to name one.
-const ALONE_MAX: Duration = Duration::from_secs(10);
+const ISOLATED_WARNING_AFTER: Duration = Duration::from_secs(10);
 
 /// The advertised address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +65,7 @@ pub(super) struct Advertised {
 
 impl Advertised {
     /// Returns whether a connection to `address` reaches this daemon.
-    pub(super) fn is_here(&self, address: SocketAddr) -> bool {
+    pub(super) fn reaches_this_daemon(&self, address: SocketAddr) -> bool {
         let ip = self.listening.ip();
         let listens = ip == address.ip() || (ip.is_unspecified() && is_own(address.ip()));
         address == self.address || (listens && address.port() == self.listening.port())
@@ -339,7 +339,7 @@ impl AddressMonitor {
         }
         let lost = self.handle.members().await?;
         let is_lost = lost.iter().any(|member| member.state == MemberStatus::Down);
-        if !is_lost || evidence.last_datagram.elapsed() < ALONE_MAX {
+        if !is_lost || evidence.last_datagram.elapsed() < ISOLATED_WARNING_AFTER {
             return Ok(AddressFinding::Good);
         }
         let warning = "no other member responds at its last known address; if the addresses have changed, restart this node with --join ADDRESS, the current address of another member";

@@ -79,7 +79,7 @@ pub(crate) enum ExitReason {
 
 impl ExitReason {
     /// Returns whether the node is no longer a member.
-    fn is_for_good(self) -> bool {
+    fn is_permanent(self) -> bool {
         match self {
             Self::Signal | Self::Moved(_) => false,
             Self::Left | Self::Removed => true,
@@ -269,7 +269,7 @@ impl Daemon {
         self.tasks.spawn(async move {
             // A restart would interrupt a leave, and the node could neither complete it nor return.
             if let Some(Ok(next)) = stop.run_until_cancelled(follower.run()).await
-                && let Some(_guard) = removal.no_leave().await
+                && let Some(_guard) = removal.until_not_leaving().await
             {
                 // The receiver is dropped only when the daemon stops.
                 let _ = moves.send(next);
@@ -298,7 +298,7 @@ impl Daemon {
             .trust
             .removal
             .clone()
-            .follow_refusals(removed);
+            .follow_rejections(removed);
         self.spawn(refusals);
         let overlay = self.overlay.clone();
         self.spawn(async move { overlay.keep().await });
@@ -369,7 +369,7 @@ impl Daemon {
                 tracing::info!("this node has left the cluster");
                 Ok(ExitReason::Left)
             }
-            () = self.controller.trust.removal.expelled() => {
+            () = self.controller.trust.removal.until_removed() => {
                 tracing::info!("no longer a member: removing the networks of the cluster from this host");
                 Ok(ExitReason::Removed)
             }
@@ -403,7 +403,7 @@ impl Daemon {
     }
 
     async fn stop_in_order(mut self, ended: ExitReason) {
-        if ended.is_for_good() {
+        if ended.is_permanent() {
             self.leave_engine().await;
         }
         self.stop_services.cancel();
@@ -419,7 +419,7 @@ impl Daemon {
                 self.overlay.clear().await;
             }
         }
-        if ended.is_for_good() && self.overlay.carries() {
+        if ended.is_permanent() && self.overlay.carries() {
             Kernel::disconnect_stale_taps().await;
         }
         self.raft.shutdown().await;
@@ -442,7 +442,7 @@ fn lifetimes(config: &Config) -> Lifetimes {
     let lifetimes = Lifetimes::default();
     let rotation = config.key_rotation.map(|rotation| rotation.0);
     Lifetimes {
-        certificate: founding::life(config),
+        certificate: founding::certificate_lifetime(config),
         datagram_key: rotation.unwrap_or(lifetimes.datagram_key),
     }
 }

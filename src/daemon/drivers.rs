@@ -44,7 +44,9 @@ pub(super) async fn overlay(
         Ok(kernel) => kernel,
         Err(missing) => {
             let nothing = Arc::new(Memory::default());
-            return Ok(Overlay::new(Underlay::assumed(vtep), nothing).lacking(missing));
+            return Ok(
+                Overlay::new(Underlay::assumed(vtep), nothing).with_missing_features(missing)
+            );
         }
     };
     let endpoints = store.endpoints()?;

@@ -26,26 +26,26 @@ pub enum DaemonError {
 impl From<StoreError> for DaemonError {
     fn from(error: StoreError) -> Self {
         let in_use = matches!(error, StoreError::InUse { .. });
-        place_error(in_use, anyhow::Error::from(error))
+        resource_error(in_use, anyhow::Error::from(error))
     }
 }
 
 impl From<UnixServerError> for DaemonError {
     fn from(error: UnixServerError) -> Self {
         let in_use = matches!(error, UnixServerError::InUse { .. });
-        place_error(in_use, anyhow::Error::from(error))
+        resource_error(in_use, anyhow::Error::from(error))
     }
 }
 
 impl From<BindError> for DaemonError {
     fn from(error: BindError) -> Self {
         let in_use = matches!(error, BindError::InUse { .. });
-        place_error(in_use, anyhow::Error::from(error))
+        resource_error(in_use, anyhow::Error::from(error))
     }
 }
 
 /// Returns a conflict if another process uses the file, socket or port, else a general failure.
-fn place_error(in_use: bool, error: anyhow::Error) -> DaemonError {
+fn resource_error(in_use: bool, error: anyhow::Error) -> DaemonError {
     if in_use {
         Failure::new(Code::InUse, error.to_string()).into()
     } else {

@@ -27,7 +27,7 @@ use crate::{
 pub(crate) const VOTERS: usize = 3;
 
 /// Returns the lifetime of certificates that this node issues.
-pub(crate) fn life(config: &Config) -> Duration {
+pub(crate) fn certificate_lifetime(config: &Config) -> Duration {
     config.certificate_life.map_or(VALID_FOR, |life| life.0)
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn open(directory: &Path) -> Result<Store, DaemonError> {
 
 /// Initialises a cluster with this node as its only member. The identity is written last, so an interrupted initialisation
 /// can be repeated.
-pub(crate) async fn found(
+pub(crate) async fn init_cluster(
     store: &Store,
     name: Name,
     (life, settings): (Duration, Vec<Action>),
@@ -66,7 +66,7 @@ pub(crate) async fn found(
         founder: node,
         name: name.clone(),
     };
-    agree(store, node, genesis, settings).await?;
+    commit_genesis(store, node, genesis, settings).await?;
     let credentials = key.certified(ca.cert_der, cert).map_err(failed)?;
     let identity = NodeIdentity {
         node,
@@ -83,7 +83,7 @@ pub(crate) async fn found(
 }
 
 /// Commits the genesis and the settings of the cluster, with this node as the only voter.
-async fn agree(
+async fn commit_genesis(
     store: &Store,
     node: NodeId,
     genesis: Action,
@@ -128,7 +128,7 @@ impl RaftTransport for NoPeersTransport {
 }
 
 /// Writes the join token of a new cluster. If that fails, the cluster is removed again.
-pub(crate) fn offer_or_clear(
+pub(crate) fn write_token_or_clear(
     store: &Store,
     path: Option<&Path>,
     token: &JoinToken,
@@ -165,16 +165,17 @@ pub(crate) fn write_token(path: &Path, token: &JoinToken) -> Result<(), DaemonEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{api::http::pools::agreed, raft::Recovery, runtime::trust::Credentials};
+    use crate::{api::http::pools::to_default_pools, raft::Recovery, runtime::trust::Credentials};
 
     #[tokio::test]
     async fn initialised_node_has_an_identity_that_matches_the_token() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path()).await.unwrap();
 
-        let (identity, token) = found(&store, Name::new("n1").unwrap(), (VALID_FOR, Vec::new()))
-            .await
-            .unwrap();
+        let (identity, token) =
+            init_cluster(&store, Name::new("n1").unwrap(), (VALID_FOR, Vec::new()))
+                .await
+                .unwrap();
 
         assert_eq!(store.identity().unwrap(), Some(identity.clone()));
         let credentials = Credentials::from_bytes(&identity.credentials).unwrap();
@@ -190,9 +191,9 @@ mod tests {
     async fn cluster_is_initialised_with_the_requested_default_pools() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path()).await.unwrap();
-        let pools = agreed(&["base=10.10.0.0/16,size=24".parse().unwrap()]);
+        let pools = to_default_pools(&["base=10.10.0.0/16,size=24".parse().unwrap()]);
 
-        let (identity, _token) = found(
+        let (identity, _token) = init_cluster(
             &store,
             Name::new("n1").unwrap(),
             (VALID_FOR, vec![Action::SetPools(pools.clone())]),
@@ -209,10 +210,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path()).await.unwrap();
         let terms = (VALID_FOR, Vec::new());
-        let founded = found(&store, Name::new("n1").unwrap(), terms).await;
+        let founded = init_cluster(&store, Name::new("n1").unwrap(), terms).await;
         let path = directory.path().join("no/such/directory");
 
-        let refused = offer_or_clear(&store, Some(&path), &founded.unwrap().1);
+        let refused = write_token_or_clear(&store, Some(&path), &founded.unwrap().1);
 
         assert!(refused.is_err());
         assert_eq!(store.identity().unwrap(), None);

@@ -43,7 +43,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of members that are asked for this node's address.
 const ASKED_MAX: usize = 8;
 /// Maximum number of remembered addresses that are contacted at a time.
-const ASKED_AT_ONCE: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// Interval at which the seeds are asked while no other member is alive.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// Interval at which the seeds are asked while other members are alive.
@@ -104,7 +104,7 @@ pub(super) async fn reject_duplicate_id(
         answer.is_ok().then_some(addr)
     };
     let before: BTreeSet<SocketAddr> = before.iter().map(|it| it.addr).collect();
-    let elsewhere = |addr: &SocketAddr| !advertised.is_here(*addr);
+    let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_daemon(*addr);
     let at_former = join_all(before.iter().copied().filter(elsewhere).map(answer));
     let (reported, at_former) = tokio::join!(join_all(asked), at_former);
     let reported: Result<Vec<Option<SocketAddr>>, DaemonError> = reported.into_iter().collect();
@@ -173,7 +173,7 @@ impl MemberSearch {
                 addresses.extend(self.remembered(&members, turn));
                 turn += 1;
             }
-            addresses.retain(|address| !self.advertised.is_here(*address));
+            addresses.retain(|address| !self.advertised.reaches_this_daemon(*address));
             let answers = addresses
                 .into_iter()
                 .map(|addr| self.members_at(&alive, addr));
@@ -195,10 +195,10 @@ impl MemberSearch {
             .map(|member| member.addr)
             .chain(self.advertised.former)
             .collect();
-        let rounds = known.chunks(ASKED_AT_ONCE);
+        let rounds = known.chunks(CONCURRENT_REQUESTS_MAX);
         let round = turn.checked_rem(rounds.len()).unwrap_or(0);
         known
-            .chunks(ASKED_AT_ONCE)
+            .chunks(CONCURRENT_REQUESTS_MAX)
             .nth(round)
             .unwrap_or_default()
             .to_vec()

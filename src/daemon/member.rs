@@ -58,7 +58,7 @@ impl LocalMember {
     ) -> Result<Self, DaemonError> {
         let identity = match store.identity()? {
             Some(identity) => {
-                note_name(config, &identity);
+                log_ignored_name(config, &identity);
                 let node = StoredIdentity {
                     credentials: credentials(&identity)?,
                     identity,
@@ -69,10 +69,11 @@ impl LocalMember {
                 }
             }
             None if may_found => {
-                let terms = (founding::life(config), Vec::new());
-                let (identity, token) = founding::found(store, config.name.clone(), terms).await?;
+                let terms = (founding::certificate_lifetime(config), Vec::new());
+                let (identity, token) =
+                    founding::init_cluster(store, config.name.clone(), terms).await?;
                 tracing::info!(cluster = %identity.cluster, "initialised a new cluster");
-                founding::offer_or_clear(store, config.token_file.as_deref(), &token)?;
+                founding::write_token_or_clear(store, config.token_file.as_deref(), &token)?;
                 identity
             }
             None if config.join.is_empty() => return Err(no_cluster_error(config)),
@@ -115,7 +116,7 @@ fn credentials(identity: &NodeIdentity) -> Result<Credentials, DaemonError> {
     })
 }
 
-fn note_name(config: &Config, identity: &NodeIdentity) {
+fn log_ignored_name(config: &Config, identity: &NodeIdentity) {
     if config.is_name_chosen && identity.name != config.name {
         tracing::warn!(
             name = %identity.name, asked = %config.name,
@@ -137,7 +138,7 @@ impl StoredIdentity {
     }
 
     /// Returns whether the token contains the fingerprint of a CA that this node trusts, or that issued its certificate.
-    fn knows(&self, token: &JoinToken) -> bool {
+    fn trusts_token_ca(&self, token: &JoinToken) -> bool {
         let mut trusted = self.credentials.trusted().into_iter();
         let own = trust::digest(&self.credentials.ca_cert_der);
         token.ca_digest == own || trusted.any(|cert| trust::digest(cert) == token.ca_digest)
@@ -174,7 +175,7 @@ impl StoredIdentity {
                 joined_as(store, newcomer, admission)
             }
             // Neither this node nor the members at the seeds know the CA of the token.
-            Err(JoinError::ForeignSeed { .. }) if !self.knows(&token) => {
+            Err(JoinError::ForeignSeed { .. }) if !self.trusts_token_ca(&token) => {
                 Err(foreign_token(config, &self.identity))
             }
             // All nodes may have been down until their certificates expired: voters then renew their own.
@@ -208,7 +209,7 @@ fn token_to_join_again(
         );
         return Ok(None);
     }
-    let is_known = node.knows(&token);
+    let is_known = node.trusts_token_ca(&token);
     if !is_known && config.join.is_empty() {
         return Err(foreign_token(config, &node.identity));
     }

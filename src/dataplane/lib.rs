@@ -248,7 +248,7 @@ pub trait Dataplane: Send + Sync {
 
 /// Returns whether the sandbox of an endpoint exists. If it cannot be checked, it is assumed to exist, except for a
 /// sandbox that a container engine creates.
-pub fn is_there(dataplane: &dyn Dataplane, placed: &SandboxAttachment) -> bool {
+pub fn sandbox_exists(dataplane: &dyn Dataplane, placed: &SandboxAttachment) -> bool {
     let found = dataplane.sandbox(&placed.path);
     match placed.sandbox {
         Some(sandbox) => found.map_or(true, |found| found == Some(sandbox)),
@@ -266,11 +266,11 @@ pub async fn reconcile(
     network: NetworkId,
     desired: &DataplaneState,
 ) -> Result<usize, DataplaneError> {
-    reconcile_seen(dataplane, network, |_| desired).await
+    reconcile_with(dataplane, network, |_| desired).await
 }
 
 /// Like [`reconcile`], but calls `desired` with the actual state to compute the desired one.
-pub async fn reconcile_seen<P: Borrow<DataplaneState>>(
+pub async fn reconcile_with<P: Borrow<DataplaneState>>(
     dataplane: &dyn Dataplane,
     network: NetworkId,
     mut desired: impl FnMut(&DataplaneState) -> P,

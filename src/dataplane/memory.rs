@@ -36,7 +36,7 @@ impl Memory {
         self.planes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn take_now(
+    pub(super) fn apply_now(
         &self,
         network: NetworkId,
         steps: Vec<Step>,
@@ -62,7 +62,7 @@ impl Dataplane for Memory {
         network: NetworkId,
         steps: Vec<Step>,
     ) -> BoxFuture<'_, Result<(), DataplaneError>> {
-        Box::pin(future::ready(self.take_now(network, steps)))
+        Box::pin(future::ready(self.apply_now(network, steps)))
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
         let memory = Memory::default();
         reconcile(&memory, NetworkId(1), &desired(3)).await.unwrap();
         memory
-            .take_now(NetworkId(1), vec![Step::RemoveLink(LinkId::Vxlan(vni()))])
+            .apply_now(NetworkId(1), vec![Step::RemoveLink(LinkId::Vxlan(vni()))])
             .unwrap();
 
         reconcile(&memory, NetworkId(1), &desired(3)).await.unwrap();
@@ -180,9 +180,9 @@ mod tests {
             vtep: Vtep(IpAddr::from([192, 0, 2, 1])),
         };
 
-        assert_eq!(memory.take_now(NetworkId(1), vec![step]), Ok(()));
+        assert_eq!(memory.apply_now(NetworkId(1), vec![step]), Ok(()));
         assert_eq!(
-            memory.take_now(NetworkId(1), vec![orphan]),
+            memory.apply_now(NetworkId(1), vec![orphan]),
             Err(DataplaneError::LinkGone(NetworkId(1)))
         );
     }

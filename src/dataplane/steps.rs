@@ -74,7 +74,7 @@ pub fn steps(actual: &DataplaneState, desired: &DataplaneState) -> Vec<Step> {
     let set = changed.map(|(&vni, allowlist)| {
         let allowlist = allowlist.clone();
         (
-            stays(vni, actual, desired),
+            is_tunnel_kept(vni, actual, desired),
             Step::SetAllowlist { vni, allowlist },
         )
     });
@@ -116,7 +116,7 @@ fn link_change(id: LinkId, actual: &DataplaneState, desired: &DataplaneState) ->
 }
 
 /// Returns whether a tunnel is kept. Otherwise the kernel deletes its entries together with it.
-fn stays(vni: Vni, actual: &DataplaneState, desired: &DataplaneState) -> bool {
+fn is_tunnel_kept(vni: Vni, actual: &DataplaneState, desired: &DataplaneState) -> bool {
     match link_change(LinkId::Vxlan(vni), actual, desired) {
         LinkChange::Keep | LinkChange::Update => true,
         LinkChange::Absent | LinkChange::Make | LinkChange::Remake | LinkChange::Remove => false,
@@ -154,13 +154,13 @@ fn add_links(actual: &DataplaneState, desired: &DataplaneState, steps: &mut Vec<
 fn remove_entries(actual: &DataplaneState, desired: &DataplaneState, steps: &mut Vec<Step>) {
     for &(vni, address) in actual.neighbours.keys() {
         let wanted = desired.neighbours.contains_key(&(vni, address));
-        if !wanted && stays(vni, actual, desired) {
+        if !wanted && is_tunnel_kept(vni, actual, desired) {
             steps.push(Step::RemoveNeighbour { vni, address });
         }
     }
     for &(vni, mac) in actual.fdb.keys() {
         let wanted = desired.fdb.contains_key(&(vni, mac));
-        if !wanted && stays(vni, actual, desired) {
+        if !wanted && is_tunnel_kept(vni, actual, desired) {
             steps.push(Step::RemoveFdb { vni, mac });
         }
     }
@@ -169,13 +169,13 @@ fn remove_entries(actual: &DataplaneState, desired: &DataplaneState, steps: &mut
 fn add_entries(actual: &DataplaneState, desired: &DataplaneState, steps: &mut Vec<Step>) {
     for (&(vni, mac), &vtep) in &desired.fdb {
         let there = actual.fdb.get(&(vni, mac)) == Some(&vtep);
-        if !there || !stays(vni, actual, desired) {
+        if !there || !is_tunnel_kept(vni, actual, desired) {
             steps.push(Step::SetFdb { vni, mac, vtep });
         }
     }
     for (&(vni, address), &mac) in &desired.neighbours {
         let there = actual.neighbours.get(&(vni, address)) == Some(&mac);
-        if !there || !stays(vni, actual, desired) {
+        if !there || !is_tunnel_kept(vni, actual, desired) {
             steps.push(Step::SetNeighbour { vni, address, mac });
         }
     }

@@ -21,7 +21,7 @@ proptest! {
 
         let taken = steps(&actual, &desired);
         let count = taken.len();
-        let done = memory.take_now(NETWORK, taken);
+        let done = memory.apply_now(NETWORK, taken);
 
         prop_assert_eq!(done, Ok(()));
         let reached = memory.plane(NETWORK);

@@ -26,7 +26,7 @@ const DATAGRAM_MAX: usize = 4096;
 /// The port of DNS.
 const PORT: u16 = 53;
 /// Response codes of a resolver that cannot answer, while the next one may: SERVFAIL, NOTIMP and REFUSED (RFC 1035 §4.1.1).
-const CANNOT_ANSWER: [u8; 3] = [2, 4, 5];
+const RETRYABLE_RCODES: [u8; 3] = [2, 4, 5];
 
 /// The resolvers that may receive a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -104,7 +104,7 @@ impl Upstream {
                 Err(elapsed) => Err(elapsed.into()),
             };
             match answer {
-                Ok(answer) if !CANNOT_ANSWER.contains(&response_code(&answer)) => {
+                Ok(answer) if !RETRYABLE_RCODES.contains(&response_code(&answer)) => {
                     return Some(Ok(answer));
                 }
                 answer => {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn public_resolvers_are_told_from_local_ones() {
+    fn public_resolvers_are_distinguished_from_local_ones() {
         let local = ["127.0.0.53", "192.168.1.1", "100.100.100.100", "fd00::1"];
         for address in local {
             assert!(is_local(address.parse().unwrap()), "{address}");
@@ -251,7 +251,7 @@ mod tests {
     #[tokio::test]
     async fn next_resolver_is_used_when_one_cannot_answer() {
         let mut tasks = JoinSet::new();
-        for failure in CANNOT_ANSWER {
+        for failure in RETRYABLE_RCODES {
             let servers = vec![
                 resolver(failure, &mut tasks).await,
                 resolver(3, &mut tasks).await,

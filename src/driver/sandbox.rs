@@ -63,7 +63,7 @@ fn placement(endpoint: &EndpointRecord, joined: &Joined, sandbox: &SandboxPlace)
     // Routes on the link first, because gateways may be reachable through them.
     routes.sort_by_key(|(_, via)| via.is_some());
     let gateways = joined.gateways.iter();
-    routes.extend(gateways.map(|gateway| (everything(*gateway), Some(*gateway))));
+    routes.extend(gateways.map(|gateway| (default_route(*gateway), Some(*gateway))));
     let prefix = joined.interface.as_ref().map(|name| name.prefix.clone());
     Placement {
         endpoint: endpoint.id,
@@ -76,7 +76,7 @@ fn placement(endpoint: &EndpointRecord, joined: &Joined, sandbox: &SandboxPlace)
 }
 
 /// Returns the prefix of length 0 of the address family.
-fn everything(of: IpAddr) -> Prefix {
+fn default_route(of: IpAddr) -> Prefix {
     Prefix(match of {
         IpAddr::V4(_) => ipnet::Ipv4Net::default().into(),
         IpAddr::V6(_) => ipnet::Ipv6Net::default().into(),

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// Maximum number of consecutive timeouts.
 const LATE_MAX: u32 = 3;
 /// How long calls fail immediately.
-pub(super) const LEFT_ALONE: Duration = Duration::from_secs(5);
+pub(super) const OPEN_DURATION: Duration = Duration::from_secs(5);
 
 /// The recent results of calls to one plugin. Clones share the state.
 #[derive(Clone, Debug, Default)]
@@ -38,18 +38,18 @@ impl Breaker {
         match state.next {
             Some(next) if now < next => Err(next - now),
             Some(_) | None => {
-                state.next = Some(now + LEFT_ALONE);
+                state.next = Some(now + OPEN_DURATION);
                 Ok(())
             }
         }
     }
 
     /// Records the result of a call.
-    pub(super) fn note(&self, now: Instant, was_late: bool) {
+    pub(super) fn record(&self, now: Instant, was_late: bool) {
         let mut state = self.state();
         if was_late {
             state.late = state.late.saturating_add(1);
-            state.next = Some(now + LEFT_ALONE);
+            state.next = Some(now + OPEN_DURATION);
         } else {
             *state = BreakerState::default();
         }
@@ -70,15 +70,15 @@ mod tests {
         let (breaker, now) = (Breaker::default(), Instant::now());
         for _ in 0..LATE_MAX {
             assert_eq!(breaker.admit(now), Ok(()));
-            breaker.note(now, true);
+            breaker.record(now, true);
         }
 
-        assert_eq!(breaker.admit(now), Err(LEFT_ALONE));
-        let later = now + LEFT_ALONE;
+        assert_eq!(breaker.admit(now), Err(OPEN_DURATION));
+        let later = now + OPEN_DURATION;
         assert_eq!(breaker.admit(later), Ok(()));
-        assert_eq!(breaker.admit(later), Err(LEFT_ALONE));
+        assert_eq!(breaker.admit(later), Err(OPEN_DURATION));
 
-        breaker.note(later, false);
+        breaker.record(later, false);
         assert_eq!(breaker.admit(later), Ok(()));
     }
 
@@ -86,7 +86,7 @@ mod tests {
     fn only_consecutive_timeouts_count() {
         let (breaker, now) = (Breaker::default(), Instant::now());
         for was_late in [true, true, false, true, true] {
-            breaker.note(now, was_late);
+            breaker.record(now, was_late);
         }
 
         assert_eq!(breaker.admit(now), Ok(()));

@@ -303,7 +303,7 @@ impl Client {
         }
     }
 
-    pub(super) fn late(&self, method: &str) -> CallError {
+    pub(super) fn timeout_error(&self, method: &str) -> CallError {
         CallError::Deadline {
             address: self.address.clone(),
             method: method.to_owned(),
@@ -360,7 +360,7 @@ impl Client {
             }
         };
         let answered = timeout(deadline, answer).await;
-        self.breaker.note(Instant::now(), answered.is_err());
+        self.breaker.record(Instant::now(), answered.is_err());
         answered.map_err(|_elapsed| CallError::Deadline {
             address: self.address.clone(),
             method: method.to_owned(),

@@ -66,7 +66,7 @@ impl Client {
         };
         timeout(self.deadline(), opened)
             .await
-            .map_err(|_elapsed| self.late(path))?
+            .map_err(|_elapsed| self.timeout_error(path))?
     }
 
     async fn document<T: DeserializeOwned>(

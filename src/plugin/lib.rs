@@ -318,7 +318,7 @@ impl Getter {
             .collect();
         for plugin in &mut found {
             plugin.mark = plugin.client.mark().await;
-            self.note_active(plugin);
+            self.record_active(plugin);
         }
         for name in discovery::scan(&self.config.directories).await {
             if self.config.ignored.contains(&name) || found.iter().any(|plugin| plugin.name == name)
@@ -433,7 +433,7 @@ impl Getter {
         if let (PluginOrigin::Managed(id), LookupMode::Acquire) = (&plugin.origin, mode) {
             self.with_state(|state| *state.users.entry(id.clone()).or_default() += 1);
         }
-        self.note_active(&plugin);
+        self.record_active(&plugin);
         Ok(plugin)
     }
 
@@ -530,12 +530,12 @@ impl Getter {
             capabilities: activation.implements.unwrap_or_default(),
             mark,
         };
-        self.note_active(&plugin);
+        self.record_active(&plugin);
         Ok(plugin)
     }
 
     /// Caches a plugin and notifies subscribers, once for each socket.
-    fn note_active(&self, plugin: &Plugin) {
+    fn record_active(&self, plugin: &Plugin) {
         let number = self.with_state(|state| {
             state.failures.remove(&plugin.name);
             let known = state.active.get(&plugin.name);

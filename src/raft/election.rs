@@ -234,9 +234,9 @@ fn vote_state(vote: Vote) -> VoteState {
 
 /// Returns whether this node is a voter that may start an election: it runs, and is not the leader.
 fn may_be_candidate(metrics: &Metrics) -> bool {
-    let votes = metrics
+    let is_voter = metrics
         .membership_config
         .voter_ids()
         .any(|voter| voter == metrics.id);
-    votes && metrics.state != ServerState::Leader && metrics.running_state.is_ok()
+    is_voter && metrics.state != ServerState::Leader && metrics.running_state.is_ok()
 }

@@ -168,12 +168,12 @@ impl LeadershipTransfer {
 
     /// Handles the leader's request to make `to` the next leader.
     pub(super) async fn handle_message(&self, from: NodeId, term: u64, to: NodeId) -> RaftReply {
-        let leads = {
+        let is_leader = {
             let metrics = self.context.raft.metrics();
             let vote = metrics.borrow().vote;
             vote == Vote::new_committed(term, from.0)
         };
-        if !leads {
+        if !is_leader {
             return RaftReply::Refused("the sender is not the leader of that term".to_owned());
         }
         if to != self.context.node {

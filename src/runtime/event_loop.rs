@@ -40,7 +40,7 @@ const DEFER_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent stream requests. Further ones stay in the node's queue.
 const CALLS_MAX: usize = 32;
 /// Timeout of a stream request.
-const CALL_FOR: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the receive buffer: one byte more than the longest valid datagram, to detect longer ones.
 const READ_MAX: usize = crate::core::wire::DATAGRAM_MAX + 1;
 
@@ -277,7 +277,7 @@ impl EventLoop {
                 (
                     call.id,
                     dialer
-                        .call(call.id.to, addr, service, request, CALL_FOR)
+                        .call(call.id.to, addr, service, request, CALL_TIMEOUT)
                         .await,
                 )
             });

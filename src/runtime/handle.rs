@@ -96,10 +96,10 @@ impl Handle {
         &self,
         f: impl FnOnce(&mut Node, Now) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        self.order(LoopCommand::Do, f).await
+        self.submit(LoopCommand::Do, f).await
     }
 
-    async fn order<T: Send + 'static>(
+    async fn submit<T: Send + 'static>(
         &self,
         command: fn(Task) -> LoopCommand,
         f: impl FnOnce(&mut Node, Now) -> T + Send + 'static,
@@ -142,7 +142,7 @@ impl Handle {
         } else {
             LoopCommand::Write
         };
-        let written = self.order(command, move |node, now| {
+        let written = self.submit(command, move |node, now| {
             entries
                 .iter()
                 .try_for_each(|TableEntry { table, key, value }| {
@@ -211,7 +211,7 @@ impl Handle {
     /// Attaches this node to a network.
     pub async fn attach(&self, network: NetworkId) -> Result<(), PutError> {
         Ok(self
-            .order(LoopCommand::UpdateAttachments, move |node, now| {
+            .submit(LoopCommand::UpdateAttachments, move |node, now| {
                 node.attach(now, network)
             })
             .await??)
@@ -220,7 +220,7 @@ impl Handle {
     /// Detaches this node from a network.
     pub async fn detach(&self, network: NetworkId) -> Result<(), PutError> {
         Ok(self
-            .order(LoopCommand::UpdateAttachments, move |node, now| {
+            .submit(LoopCommand::UpdateAttachments, move |node, now| {
                 node.detach(now, network)
             })
             .await??)
@@ -336,8 +336,9 @@ impl Handle {
     }
 
     /// Returns the position up to which this node has the cluster log without a gap.
-    pub async fn agreed(&self) -> Result<u64, Stopped> {
-        self.ask(|node, _| node.netdb().agreed()).await
+    pub async fn cluster_log_position(&self) -> Result<u64, Stopped> {
+        self.ask(|node, _| node.netdb().cluster_log_position())
+            .await
     }
 
     /// Returns the counters and synchronisation states of the node.

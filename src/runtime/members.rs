@@ -87,10 +87,16 @@ impl Handle {
 
     /// Returns the state transitions of a member, oldest first, and the number of older ones that were dropped. `None`
     /// if the member is not known.
-    pub async fn trail(&self, of: NodeId) -> Result<Option<(Vec<TransitionView>, u64)>, Stopped> {
+    pub async fn member_history(
+        &self,
+        of: NodeId,
+    ) -> Result<Option<(Vec<TransitionView>, u64)>, Stopped> {
         self.ask(move |node, now| {
             let trail = node.membership().history().of(of)?;
-            let transitions = trail.transitions.into_iter().map(|one| dated(one, now));
+            let transitions = trail
+                .transitions
+                .into_iter()
+                .map(|one| with_wall_time(one, now));
             Some((transitions.collect(), trail.dropped))
         })
         .await
@@ -106,7 +112,7 @@ impl Handle {
             let revised = node.membership().history().after(after, limit)?.into_iter();
             let views = revised.map(|revised| TransitionView {
                 revision: Some(revised.revision),
-                ..dated(revised.transition, now)
+                ..with_wall_time(revised.transition, now)
             });
             Ok(views.collect())
         })
@@ -146,12 +152,15 @@ fn view(membership: &Membership, node: NodeId, now: Now) -> Option<MemberView> {
         rejoin: reported.identity.rejoin,
         incarnation: reported.incarnation,
         health: membership.health(node),
-        last: membership.history().last(node).map(|last| dated(last, now)),
+        last: membership
+            .history()
+            .last(node)
+            .map(|last| with_wall_time(last, now)),
         ours,
     })
 }
 
-fn dated(transition: MemberTransition, now: Now) -> TransitionView {
+fn with_wall_time(transition: MemberTransition, now: Now) -> TransitionView {
     TransitionView {
         revision: None,
         transition,

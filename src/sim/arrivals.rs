@@ -82,7 +82,7 @@ impl ArrivalObserver {
     }
 
     /// Drops all expectations, and returns their number.
-    pub fn give_up(&mut self) -> usize {
+    pub fn drop_expectations(&mut self) -> usize {
         std::mem::take(&mut self.pending).len()
     }
 
@@ -108,7 +108,7 @@ impl ArrivalObserver {
     }
 
     /// Records that a machine shows a value at an address, or no entry.
-    fn note(&mut self, at: usize, now: Instant, address: &EntryAddress, shown: Option<&Value>) {
+    fn record(&mut self, at: usize, now: Instant, address: &EntryAddress, shown: Option<&Value>) {
         let Some(pending) = self.pending.get_mut(address) else {
             return;
         };
@@ -146,7 +146,7 @@ impl ArrivalObserver {
         for address in addresses {
             let (network, table, key) = &address;
             let entry = node.netdb().get(*network, table.as_str(), key.as_bytes());
-            self.note(at, now, &address, entry.map(|entry| entry.value).as_ref());
+            self.record(at, now, &address, entry.map(|entry| entry.value).as_ref());
         }
     }
 
@@ -182,7 +182,7 @@ impl Observer for ArrivalObserver {
                 for revised in received.changes {
                     let change = revised.change;
                     let address = (change.network, change.table, change.key);
-                    self.note(at, now, &address, change.value.as_ref());
+                    self.record(at, now, &address, change.value.as_ref());
                 }
             }
             Err(_lagged) => self.look_up(at, now, node),
@@ -265,7 +265,7 @@ mod tests {
 
         assert!(world.observer.awaits(&address));
         assert_eq!(world.observer.each().len(), 3);
-        assert_eq!(world.observer.give_up(), 1);
+        assert_eq!(world.observer.drop_expectations(), 1);
         assert_eq!(world.observer.pending(), 0);
     }
 

@@ -66,7 +66,7 @@ impl<O: Observer> Simulation<O> {
     }
 
     /// Returns whether a machine's disk accepts writes. A refusal is counted.
-    pub(super) fn takes_writes(&mut self, at: usize) -> bool {
+    pub(super) fn accepts_writes(&mut self, at: usize) -> bool {
         let is_full = self.machines[at].disk.is_full;
         self.counts.refused_writes += u64::from(is_full);
         !is_full

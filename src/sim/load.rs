@@ -91,7 +91,7 @@ impl LoadSimulation {
             world.observer.pending() == 0
         });
         let lasted = world.now().saturating_duration_since(began);
-        let missing = world.observer.give_up();
+        let missing = world.observer.drop_expectations();
         LoadReport {
             each: world.observer.each().clone(),
             all: world.observer.all().clone(),

@@ -12,7 +12,7 @@ use weft_core::{
 
 /// Minimum difference in departure time for which an overtaking datagram is counted. Shorter differences are normal
 /// jitter.
-const OVERTAKES_BY: Duration = Duration::from_millis(1);
+const REORDERING_MIN: Duration = Duration::from_millis(1);
 
 /// Entries owned by a node, by address.
 pub type Entries = BTreeMap<(NetworkId, TableName, Key), Value>;
@@ -70,7 +70,7 @@ impl Machine {
     pub(super) fn overtakes(&mut self, to: usize, departs: Instant, arrives: Instant) -> bool {
         let last = self.last_sent.replace((to, departs, arrives));
         last.is_some_and(|(last, departed, arrival)| {
-            last == to && departed + OVERTAKES_BY <= departs && arrives < arrival
+            last == to && departed + REORDERING_MIN <= departs && arrives < arrival
         })
     }
 }

@@ -54,7 +54,7 @@ impl SyncedCluster {
     /// Start and join are not simulated, so that clusters of thousands of machines can be created.
     pub fn world<O: Observer>(&self, seed: u64, observer: O) -> Simulation<O> {
         let settings = self.settings.clone();
-        let mut world = Simulation::bare(seed, self.machines, observer, settings);
+        let mut world = Simulation::unstarted(seed, self.machines, observer, settings);
         world.start_all(self.network);
         for entry in 0..self.entries {
             let at = entry % self.machines;
@@ -113,10 +113,10 @@ impl<O: Observer> Simulation<O> {
         for at in 0..self.machines.len() {
             if at > 0 {
                 let part = self.draw_part(self.phase().0);
-                self.pass_to(SYNCED_AFTER + part);
+                self.set_time(SYNCED_AFTER + part);
             }
             let now = self.now_at(at);
-            let mut node = self.make(at, boot);
+            let mut node = self.create_node(at, boot);
             node.attach(now, network).expect("a new node can attach");
             if at == 0 {
                 let others = 1..self.machines.len();
@@ -126,7 +126,7 @@ impl<O: Observer> Simulation<O> {
             self.observer.started(at, &node);
             self.machines[at].node = Some(Box::new(node));
         }
-        self.pass_to(SYNCED_AFTER + self.phase().0);
+        self.set_time(SYNCED_AFTER + self.phase().0);
     }
 
     /// Returns the periods in which machines are started and then connected. They are spread so that the timers of
@@ -172,7 +172,7 @@ impl<O: Observer> Simulation<O> {
             (0..self.machines.len()).map(|at| self.member(at)).collect();
         for at in 0..self.machines.len() {
             let part = self.draw_part(within);
-            self.pass_to(met.since_start() + part);
+            self.set_time(met.since_start() + part);
             let (now, known) = (self.now_at(at), members.clone());
             let (before, from) = self.machines.split_at_mut(at);
             let node = from[0].node.as_deref_mut().expect("all nodes were created");
@@ -181,14 +181,14 @@ impl<O: Observer> Simulation<O> {
                 Some(first) => node.clone_state_from(now, known, first),
             }
             discard_output(node);
-            self.pass_to(met.since_start() + part + REPEATS_END_AFTER);
+            self.set_time(met.since_start() + part + REPEATS_END_AFTER);
             let now = self.now_at(at);
             if let Some(node) = self.machines[at].node.as_deref_mut() {
                 node.handle_timeout(now);
                 discard_output(node);
             }
         }
-        self.pass_to(met.since_start() + within + REPEATS_END_AFTER);
+        self.set_time(met.since_start() + within + REPEATS_END_AFTER);
     }
 }
 

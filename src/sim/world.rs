@@ -148,7 +148,7 @@ impl<O: Observer> Simulation<O> {
 
     /// As [`Simulation::observed`], with settings.
     pub fn set_up(seed: u64, machines: usize, observer: O, settings: SimulationSettings) -> Self {
-        let mut world = Self::bare(seed, machines, observer, settings);
+        let mut world = Self::unstarted(seed, machines, observer, settings);
         for at in 0..machines {
             world.start(at);
         }
@@ -156,7 +156,12 @@ impl<O: Observer> Simulation<O> {
     }
 
     /// Creates a simulation whose machines are not started.
-    pub fn bare(seed: u64, machines: usize, observer: O, settings: SimulationSettings) -> Self {
+    pub fn unstarted(
+        seed: u64,
+        machines: usize,
+        observer: O,
+        settings: SimulationSettings,
+    ) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let keyring = Keyring::new(KeyId(1), ClusterKey::random(&mut rng));
         let cluster = ClusterId::random(&mut rng);
@@ -207,25 +212,25 @@ impl<O: Observer> Simulation<O> {
     /// disk. On a full disk the new boot number cannot be stored, so the start fails.
     pub fn start(&mut self, at: usize) {
         let known = self.known_members(at);
-        self.start_knowing(at, known);
+        self.start_with_members(at, known);
     }
 
     /// Starts the program of a machine that joins through another one, and gives it the member list of that machine.
     pub fn join(&mut self, at: usize, through: usize) {
         let seed = self.machines[through].node.as_ref();
         let known = seed.map_or_else(Vec::new, |seed| seed.membership().list());
-        self.start_knowing(at, known);
+        self.start_with_members(at, known);
     }
 
-    fn start_knowing(&mut self, at: usize, members: Vec<MemberUpdate>) {
-        if !self.takes_writes(at) {
+    fn start_with_members(&mut self, at: usize, members: Vec<MemberUpdate>) {
+        if !self.accepts_writes(at) {
             return;
         }
         let now = self.now_at(at);
         let machine = &mut self.machines[at];
         machine.disk.boot = Boot::after(machine.disk.boot, now.wall.0 / 1000);
         let boot = machine.disk.boot;
-        let mut node = self.make(at, boot);
+        let mut node = self.create_node(at, boot);
         node.apply_members(now, members);
         self.observer.started(at, &node);
         let disk = self.machines[at].disk.clone();
@@ -250,7 +255,7 @@ impl<O: Observer> Simulation<O> {
     }
 
     /// Creates the program of a machine. It knows no other member.
-    pub(super) fn make(&mut self, at: usize, boot: Boot) -> Node {
+    pub(super) fn create_node(&mut self, at: usize, boot: Boot) -> Node {
         let is_old = self.settings.mixed_versions && (at + boot.0 as usize).is_multiple_of(2);
         let (cluster, keyring) = self.cluster_of(at);
         let config = NodeConfig {
@@ -537,7 +542,7 @@ impl<O: Observer> Simulation<O> {
     }
 
     /// Sets the virtual time. Used during the setup, to start machines at different times.
-    pub(super) fn pass_to(&mut self, since_start: Duration) {
+    pub(super) fn set_time(&mut self, since_start: Duration) {
         self.now = Instant::from_start(since_start);
     }
 

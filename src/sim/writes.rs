@@ -10,7 +10,7 @@ use weft_core::{
 impl<O: Observer> Simulation<O> {
     /// Attaches a machine to a network and stores that on its disk.
     pub fn attach(&mut self, at: usize, network: NetworkId) {
-        if !self.takes_writes(at) {
+        if !self.accepts_writes(at) {
             return;
         }
         if self
@@ -23,7 +23,7 @@ impl<O: Observer> Simulation<O> {
 
     /// Detaches a machine from a network and stores that on its disk.
     pub fn detach(&mut self, at: usize, network: NetworkId) {
-        if !self.takes_writes(at) {
+        if !self.accepts_writes(at) {
             return;
         }
         if self
@@ -43,7 +43,7 @@ impl<O: Observer> Simulation<O> {
         address: (NetworkId, TableName, Key),
         value: Value,
     ) -> Option<WriteId> {
-        if !self.takes_writes(at) {
+        if !self.accepts_writes(at) {
             return None;
         }
         let (network, table, key) = &address;
@@ -59,7 +59,7 @@ impl<O: Observer> Simulation<O> {
 
     /// Deletes an entry owned by a machine, also from its disk.
     pub fn delete(&mut self, at: usize, address: &(NetworkId, TableName, Key)) -> Option<WriteId> {
-        if !self.takes_writes(at) {
+        if !self.accepts_writes(at) {
             return None;
         }
         let (network, table, key) = address;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::Method;
 
-use super::{Client, ClientError, NOTHING, uri::waiting};
+use super::{Client, ClientError, NO_BODY, uri::with_wait};
 use crate::api::http::{
     authority::{Authority, RotateAuthority},
     cluster::{Freshness, Voters},
@@ -12,7 +12,7 @@ use crate::api::http::{
 };
 
 /// Maximum time for the daemon to finish a CA rotation, including the election of a leader.
-const CHANGE: Duration = Duration::from_secs(45);
+const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl Client {
     /// Requests the voters, with the reason for each role.
@@ -22,8 +22,10 @@ impl Client {
 
     /// Waits up to `wait` until the node has applied all changes that are committed now. Later reads include them.
     pub async fn confirm(&self, wait: Duration) -> Result<Freshness, ClientError> {
-        let uri = waiting("/v1/cluster/confirm".to_owned(), wait);
-        self.patient(wait).send(Method::POST, &uri, NOTHING).await
+        let uri = with_wait("/v1/cluster/confirm".to_owned(), wait);
+        self.with_longer_deadline(wait)
+            .send(Method::POST, &uri, NO_BODY)
+            .await
     }
 
     /// Requests the default address pools.
@@ -33,7 +35,7 @@ impl Client {
 
     /// Replaces the default address pools of the cluster.
     pub async fn set_default_pools(&self, requested: &SetPools) -> Result<(), ClientError> {
-        self.done(Method::PUT, "/v1/ipam/pools", Some(requested))
+        self.send_without_reply(Method::PUT, "/v1/ipam/pools", Some(requested))
             .await
     }
 
@@ -45,7 +47,7 @@ impl Client {
     /// Starts or continues a CA rotation. `now` does not wait for unresponsive members.
     pub async fn authority_rotate(&self, now: bool) -> Result<Authority, ClientError> {
         let requested = RotateAuthority { now };
-        self.patient(CHANGE)
+        self.with_longer_deadline(CA_ROTATION_TIMEOUT)
             .send(
                 Method::POST,
                 "/v1/cluster/authority/rotate",

@@ -4,7 +4,7 @@ use hyper::Method;
 
 use super::{
     Client, ClientError, WatchStream,
-    uri::{at_member, at_member_watch},
+    uri::{member_uri, member_watch_uri},
 };
 use crate::{
     api::http::{
@@ -23,7 +23,7 @@ impl Client {
 
     /// Requests a member, by name or id, with its history.
     pub async fn member(&self, member: &str) -> Result<MemberDetail, ClientError> {
-        self.get(&at_member(member)).await
+        self.get(&member_uri(member)).await
     }
 
     /// Watches the members: first sends the list, then each change. With `from`, sends only changes after that revision.
@@ -31,7 +31,7 @@ impl Client {
         &self,
         from: Option<u64>,
     ) -> Result<WatchStream<MemberEvent>, ClientError> {
-        self.follow(&at_member_watch(from)).await
+        self.follow(&member_watch_uri(from)).await
     }
 
     /// Requests the settings of failure detection.

@@ -21,7 +21,8 @@ use tokio::{net::UnixStream, time::timeout};
 pub use watch::WatchStream;
 
 use self::uri::{
-    at_driver, at_endpoint, at_join, at_key, at_network, at_plugin, at_table, at_watch, waiting,
+    driver_uri, endpoint_uri, entry_uri, join_uri, network_uri, plugin_uri, table_uri, watch_uri,
+    with_wait,
 };
 use super::http::types::{
     Applied, Blob, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
@@ -36,7 +37,7 @@ const ANSWER_MAX: usize = 256 * 1024 * 1024;
 /// Default timeout of a call: longer than the election of a leader.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum time for a leave, which can include several elections.
-const LEAVE: Duration = Duration::from_mins(2);
+const LEAVE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Error of a call.
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +146,7 @@ impl Client {
 
     /// Requests one network, by name or id.
     pub async fn network(&self, network: &str) -> Result<NetworkDetail, ClientError> {
-        self.get(&at_network(network, "")).await
+        self.get(&network_uri(network, "")).await
     }
 
     /// Requests one network. Waits up to `wait` until it is set up and synced on this node.
@@ -154,14 +155,16 @@ impl Client {
         network: &str,
         wait: Duration,
     ) -> Result<NetworkDetail, ClientError> {
-        let uri = waiting(at_network(network, ""), wait);
-        self.patient(wait).get(&uri).await
+        let uri = with_wait(network_uri(network, ""), wait);
+        self.with_longer_deadline(wait).get(&uri).await
     }
 
     /// Waits up to `wait` until all live members of a network have applied the changes of this node.
     pub async fn applied(&self, network: &str, wait: Duration) -> Result<Applied, ClientError> {
-        let uri = waiting(at_network(network, "/applied"), wait);
-        self.patient(wait).send(Method::POST, &uri, NOTHING).await
+        let uri = with_wait(network_uri(network, "/applied"), wait);
+        self.with_longer_deadline(wait)
+            .send(Method::POST, &uri, NO_BODY)
+            .await
     }
 
     /// Creates a network through the leader.
@@ -172,20 +175,20 @@ impl Client {
 
     /// Removes a network that has no endpoints.
     pub async fn network_remove(&self, network: &str) -> Result<(), ClientError> {
-        self.done(Method::DELETE, &at_network(network, ""), NOTHING)
+        self.send_without_reply(Method::DELETE, &network_uri(network, ""), NO_BODY)
             .await
     }
 
     /// Turns on the encryption of a network.
     pub async fn network_encrypt(&self, network: &str) -> Result<Network, ClientError> {
-        self.send(Method::POST, &at_network(network, "/encrypt"), NOTHING)
+        self.send(Method::POST, &network_uri(network, "/encrypt"), NO_BODY)
             .await
     }
 
     /// Requests the endpoints of one network, or of all.
     pub async fn endpoints(&self, network: Option<&str>) -> Result<Vec<Endpoint>, ClientError> {
         match network {
-            Some(network) => self.get(&at_network(network, "/endpoints")).await,
+            Some(network) => self.get(&network_uri(network, "/endpoints")).await,
             None => self.get("/v1/endpoints").await,
         }
     }
@@ -196,7 +199,7 @@ impl Client {
         network: &str,
         endpoint: &str,
     ) -> Result<EndpointDetail, ClientError> {
-        self.get(&at_endpoint(network, endpoint, "")).await
+        self.get(&endpoint_uri(network, endpoint, "")).await
     }
 
     /// Requests the desired and the actual kernel state of one network, or of all.
@@ -205,7 +208,7 @@ impl Client {
         network: Option<&str>,
     ) -> Result<Vec<NetworkDataplane>, ClientError> {
         match network {
-            Some(network) => self.get(&at_network(network, "/dataplane")).await,
+            Some(network) => self.get(&network_uri(network, "/dataplane")).await,
             None => self.get("/v1/dataplane").await,
         }
     }
@@ -217,7 +220,7 @@ impl Client {
 
     /// Requests the drivers of a name, one for each kind. Activates the plugin if it is not active yet.
     pub async fn driver(&self, driver: &str) -> Result<Vec<Driver>, ClientError> {
-        self.get(&at_driver(driver)).await
+        self.get(&driver_uri(driver)).await
     }
 
     /// Requests the plugins of the node's host.
@@ -227,7 +230,7 @@ impl Client {
 
     /// Requests one plugin of the node's host.
     pub async fn plugin(&self, plugin: &str) -> Result<PluginInfo, ClientError> {
-        self.get(&at_plugin(plugin)).await
+        self.get(&plugin_uri(plugin)).await
     }
 
     /// Creates an endpoint on this node.
@@ -238,7 +241,7 @@ impl Client {
     ) -> Result<Endpoint, ClientError> {
         self.send(
             Method::POST,
-            &at_network(network, "/endpoints"),
+            &network_uri(network, "/endpoints"),
             Some(requested),
         )
         .await
@@ -252,8 +255,8 @@ impl Client {
     ) -> Result<Endpoint, ClientError> {
         self.send(
             Method::POST,
-            &at_endpoint(network, endpoint, "/join"),
-            NOTHING,
+            &endpoint_uri(network, endpoint, "/join"),
+            NO_BODY,
         )
         .await
     }
@@ -265,8 +268,8 @@ impl Client {
         endpoint: &str,
         sandbox: &JoinQuery,
     ) -> Result<Endpoint, ClientError> {
-        let uri = at_join(network, endpoint, sandbox);
-        self.send(Method::POST, &uri, NOTHING).await
+        let uri = join_uri(network, endpoint, sandbox);
+        self.send(Method::POST, &uri, NO_BODY).await
     }
 
     /// Removes an endpoint of this node from its network.
@@ -277,8 +280,8 @@ impl Client {
     ) -> Result<Endpoint, ClientError> {
         self.send(
             Method::POST,
-            &at_endpoint(network, endpoint, "/leave"),
-            NOTHING,
+            &endpoint_uri(network, endpoint, "/leave"),
+            NO_BODY,
         )
         .await
     }
@@ -291,24 +294,30 @@ impl Client {
         endpoint: &str,
         wait: Duration,
     ) -> Result<LeftEndpoint, ClientError> {
-        let uri = waiting(at_endpoint(network, endpoint, "/leave"), wait);
-        self.patient(wait).send(Method::POST, &uri, NOTHING).await
+        let uri = with_wait(endpoint_uri(network, endpoint, "/leave"), wait);
+        self.with_longer_deadline(wait)
+            .send(Method::POST, &uri, NO_BODY)
+            .await
     }
 
     /// Deletes an endpoint of this node; it leaves its network first.
     pub async fn endpoint_remove(&self, network: &str, endpoint: &str) -> Result<(), ClientError> {
-        self.done(Method::DELETE, &at_endpoint(network, endpoint, ""), NOTHING)
-            .await
+        self.send_without_reply(
+            Method::DELETE,
+            &endpoint_uri(network, endpoint, ""),
+            NO_BODY,
+        )
+        .await
     }
 
     /// Requests the tables of a network.
     pub async fn tables(&self, network: &str) -> Result<Vec<Table>, ClientError> {
-        self.get(&at_network(network, "/tables")).await
+        self.get(&network_uri(network, "/tables")).await
     }
 
     /// Requests the entries of a table.
     pub async fn entries(&self, network: &str, table: &str) -> Result<Vec<Entry>, ClientError> {
-        self.get(&at_table(network, table)).await
+        self.get(&table_uri(network, table)).await
     }
 
     /// Requests one entry.
@@ -318,7 +327,7 @@ impl Client {
         table: &str,
         key: &Blob,
     ) -> Result<Entry, ClientError> {
-        self.get(&at_key(network, table, key)).await
+        self.get(&entry_uri(network, table, key)).await
     }
 
     /// Writes an entry of this node, whether it exists or not.
@@ -342,28 +351,28 @@ impl Client {
         key: &Blob,
         entry: &PutEntry,
     ) -> Result<(), ClientError> {
-        self.done(Method::PUT, &at_key(network, table, key), Some(entry))
+        self.send_without_reply(Method::PUT, &entry_uri(network, table, key), Some(entry))
             .await
     }
 
     /// Removes an entry of this node.
     pub async fn remove(&self, network: &str, table: &str, key: &Blob) -> Result<(), ClientError> {
-        self.done(Method::DELETE, &at_key(network, table, key), NOTHING)
+        self.send_without_reply(Method::DELETE, &entry_uri(network, table, key), NO_BODY)
             .await
     }
 
     /// Watches entries: first sends the existing ones, then each change.
     pub async fn watch(&self, query: &WatchQuery) -> Result<WatchStream, ClientError> {
-        self.follow(&at_watch(query)).await
+        self.follow(&watch_uri(query)).await
     }
 
     async fn follow<E: DeserializeOwned>(&self, uri: &str) -> Result<WatchStream<E>, ClientError> {
-        let opened = self.open(request(Method::GET, uri, NOTHING));
-        let response = self.in_time(opened).await?;
+        let opened = self.open(request(Method::GET, uri, NO_BODY));
+        let response = self.with_timeout(opened).await?;
         if !response.status().is_success() {
             let status = response.status();
-            let body = self.in_time(self.read(response)).await?;
-            return Err(self.refusal(status, &body));
+            let body = self.with_timeout(self.read(response)).await?;
+            return Err(self.error_from_response(status, &body));
         }
         Ok(WatchStream::new(&self.socket, response))
     }
@@ -381,7 +390,7 @@ impl Client {
 
     /// Leaves the cluster. The daemon deletes its state and stops.
     pub async fn leave(&self, force: bool) -> Result<Left, ClientError> {
-        self.patient(LEAVE)
+        self.with_longer_deadline(LEAVE_TIMEOUT)
             .send(Method::POST, "/v1/leave", Some(&Leave { force }))
             .await
     }
@@ -396,23 +405,24 @@ impl Client {
     /// Requests the metrics in the text format of Prometheus.
     pub async fn metrics(&self) -> Result<String, ClientError> {
         let text = self
-            .exchange(request(Method::GET, "/v1/metrics", NOTHING))
+            .exchange(request(Method::GET, "/v1/metrics", NO_BODY))
             .await?;
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
 
     /// Returns an error unless the node is ready.
     pub async fn healthy(&self) -> Result<(), ClientError> {
-        self.done(Method::GET, "/v1/healthz", NOTHING).await
+        self.send_without_reply(Method::GET, "/v1/healthz", NO_BODY)
+            .await
     }
 
     /// Returns a client whose timeout is longer by the time that the daemon may wait.
-    fn patient(&self, wait: Duration) -> Self {
+    fn with_longer_deadline(&self, wait: Duration) -> Self {
         self.clone().with_deadline(self.deadline + wait)
     }
 
     async fn get<T: DeserializeOwned>(&self, uri: &str) -> Result<T, ClientError> {
-        self.send(Method::GET, uri, NOTHING).await
+        self.send(Method::GET, uri, NO_BODY).await
     }
 
     async fn send<T: DeserializeOwned>(
@@ -422,10 +432,10 @@ impl Client {
         body: Option<&impl Serialize>,
     ) -> Result<T, ClientError> {
         let answer = self.exchange(request(method, uri, body)).await?;
-        serde_json::from_slice(&answer).map_err(|error| self.foreign(&error))
+        serde_json::from_slice(&answer).map_err(|error| self.unexpected_response(&error))
     }
 
-    async fn done(
+    async fn send_without_reply(
         &self,
         method: Method,
         uri: &str,
@@ -443,13 +453,13 @@ impl Client {
             if status.is_success() {
                 Ok(body)
             } else {
-                Err(self.refusal(status, &body))
+                Err(self.error_from_response(status, &body))
             }
         };
-        self.in_time(answered).await
+        self.with_timeout(answered).await
     }
 
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
@@ -467,12 +477,12 @@ impl Client {
         let stream = UnixStream::connect(&self.socket).await;
         let stream = stream.map_err(|source| self.unreachable(source))?;
         let response = ResponseStream::request(stream, request).await;
-        response.map_err(|error| broken(&self.socket, error))
+        response.map_err(|error| connection_error(&self.socket, error))
     }
 
     async fn read(&self, response: ResponseStream) -> Result<Bytes, ClientError> {
         let body = response.read(ANSWER_MAX).await;
-        body.map_err(|error| broken(&self.socket, error))
+        body.map_err(|error| connection_error(&self.socket, error))
     }
 
     fn unreachable(&self, source: io::Error) -> ClientError {
@@ -484,7 +494,7 @@ impl Client {
         }
     }
 
-    fn refusal(&self, status: StatusCode, body: &[u8]) -> ClientError {
+    fn error_from_response(&self, status: StatusCode, body: &[u8]) -> ClientError {
         match serde_json::from_slice::<ErrorBody>(body) {
             Ok(body) => ClientError::Refused(body.error),
             Err(_other_shape) => ClientError::Foreign {
@@ -494,7 +504,7 @@ impl Client {
         }
     }
 
-    fn foreign(&self, error: &serde_json::Error) -> ClientError {
+    fn unexpected_response(&self, error: &serde_json::Error) -> ClientError {
         ClientError::Foreign {
             socket: self.socket.clone(),
             what: error.to_string(),
@@ -502,7 +512,7 @@ impl Client {
     }
 }
 
-fn broken(
+fn connection_error(
     socket: &Path,
     error: impl Into<Box<dyn std::error::Error + Send + Sync>>,
 ) -> ClientError {
@@ -513,7 +523,7 @@ fn broken(
 }
 
 /// An empty body.
-const NOTHING: Option<&()> = None;
+const NO_BODY: Option<&()> = None;
 
 fn request(method: Method, uri: &str, body: Option<&impl Serialize>) -> Request<Full<Bytes>> {
     let body = body.map(|body| {

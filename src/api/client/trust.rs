@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use hyper::Method;
 
-use super::{Client, ClientError, NOTHING, uri::at_removal};
+use super::{Client, ClientError, NO_BODY, uri::member_removal_uri};
 use crate::api::http::trust::{KeyRotationReport, Keys, RemovedMember, RotateKeys};
 
 /// Maximum duration of a rotation: each step waits for unresponsive members.
-const ROTATION: Duration = Duration::from_secs(45);
+const KEY_ROTATION_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl Client {
     /// Requests the ids of the datagram keys on this node.
@@ -19,7 +19,7 @@ impl Client {
     /// Rotates the datagram keys. `retire` rejects the previous keys afterwards.
     pub async fn keys_rotate(&self, retire: bool) -> Result<KeyRotationReport, ClientError> {
         let requested = RotateKeys { retire };
-        self.patient(ROTATION)
+        self.with_longer_deadline(KEY_ROTATION_TIMEOUT)
             .send(Method::POST, "/v1/keys/rotate", Some(&requested))
             .await
     }
@@ -30,8 +30,12 @@ impl Client {
         member: &str,
         keep_token: bool,
     ) -> Result<RemovedMember, ClientError> {
-        self.patient(ROTATION)
-            .send(Method::DELETE, &at_removal(member, keep_token), NOTHING)
+        self.with_longer_deadline(KEY_ROTATION_TIMEOUT)
+            .send(
+                Method::DELETE,
+                &member_removal_uri(member, keep_token),
+                NO_BODY,
+            )
             .await
     }
 }

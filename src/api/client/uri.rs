@@ -4,55 +4,55 @@ use std::time::Duration;
 
 use crate::api::http::types::{Blob, Encoding, JoinQuery, KeyQuery, WatchQuery};
 
-pub(super) fn at_network(network: &str, rest: &str) -> String {
+pub(super) fn network_uri(network: &str, rest: &str) -> String {
     let mut uri = String::from("/v1/networks/");
     escape(network, &mut uri);
     uri.push_str(rest);
     uri
 }
 
-pub(super) fn at_driver(driver: &str) -> String {
+pub(super) fn driver_uri(driver: &str) -> String {
     let mut uri = String::from("/v1/drivers/");
     escape(driver, &mut uri);
     uri
 }
 
-pub(super) fn at_plugin(plugin: &str) -> String {
+pub(super) fn plugin_uri(plugin: &str) -> String {
     let mut uri = String::from("/v1/plugins/");
     escape(plugin, &mut uri);
     uri
 }
 
-pub(super) fn at_endpoint(network: &str, endpoint: &str, rest: &str) -> String {
-    let mut uri = at_network(network, "/endpoints/");
+pub(super) fn endpoint_uri(network: &str, endpoint: &str, rest: &str) -> String {
+    let mut uri = network_uri(network, "/endpoints/");
     escape(endpoint, &mut uri);
     uri.push_str(rest);
     uri
 }
 
-pub(super) fn at_member(member: &str) -> String {
+pub(super) fn member_uri(member: &str) -> String {
     let mut uri = String::from("/v1/members/");
     escape(member, &mut uri);
     uri
 }
 
-pub(super) fn at_removal(member: &str, keep_token: bool) -> String {
+pub(super) fn member_removal_uri(member: &str, keep_token: bool) -> String {
     let kept = keep_token.then_some("true");
-    with_query(at_member(member), &[("keep_token", kept)])
+    with_query(member_uri(member), &[("keep_token", kept)])
 }
 
-pub(super) fn at_member_watch(from: Option<u64>) -> String {
+pub(super) fn member_watch_uri(from: Option<u64>) -> String {
     let from = from.map(|revision| revision.to_string());
     with_query("/v1/watch/members".to_owned(), &[("from", from.as_deref())])
 }
 
-pub(super) fn at_table(network: &str, table: &str) -> String {
-    let mut uri = at_network(network, "/tables/");
+pub(super) fn table_uri(network: &str, table: &str) -> String {
+    let mut uri = network_uri(network, "/tables/");
     escape(table, &mut uri);
     uri
 }
 
-pub(super) fn at_key(network: &str, table: &str, key: &Blob) -> String {
+pub(super) fn entry_uri(network: &str, table: &str, key: &Blob) -> String {
     let query = match key.as_text() {
         Some(text) => KeyQuery {
             key: text.to_owned(),
@@ -63,7 +63,7 @@ pub(super) fn at_key(network: &str, table: &str, key: &Blob) -> String {
             encoding: Encoding::Base64,
         },
     };
-    let mut uri = at_table(network, table);
+    let mut uri = table_uri(network, table);
     uri.push_str("/entries?encoding=");
     uri.push_str(encoding_word(query.encoding));
     uri.push_str("&key=");
@@ -72,11 +72,11 @@ pub(super) fn at_key(network: &str, table: &str, key: &Blob) -> String {
 }
 
 /// Adds the maximum time for the daemon to wait.
-pub(super) fn waiting(uri: String, wait: Duration) -> String {
+pub(super) fn with_wait(uri: String, wait: Duration) -> String {
     format!("{uri}?wait_ms={}", wait.as_millis())
 }
 
-pub(super) fn at_watch(query: &WatchQuery) -> String {
+pub(super) fn watch_uri(query: &WatchQuery) -> String {
     let from = query.from.map(|revision| revision.to_string());
     let encoding = query.prefix.as_ref().map(|_| encoding_word(query.encoding));
     let parts = [
@@ -89,14 +89,14 @@ pub(super) fn at_watch(query: &WatchQuery) -> String {
     with_query("/v1/watch".to_owned(), &parts)
 }
 
-pub(super) fn at_join(network: &str, endpoint: &str, query: &JoinQuery) -> String {
+pub(super) fn join_uri(network: &str, endpoint: &str, query: &JoinQuery) -> String {
     let parts = [
         ("netns", query.netns.as_deref()),
         ("interface", query.interface.as_deref()),
         ("tap", query.tap.as_deref()),
         ("no_default_route", query.no_default_route.then_some("true")),
     ];
-    with_query(at_endpoint(network, endpoint, "/join"), &parts)
+    with_query(endpoint_uri(network, endpoint, "/join"), &parts)
 }
 
 /// Adds the query parameters that have a value.

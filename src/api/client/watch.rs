@@ -7,7 +7,7 @@ use std::{
 
 use serde::de::DeserializeOwned;
 
-use super::{ClientError, broken};
+use super::{ClientError, connection_error};
 use crate::{
     api::http::{
         sse::{SseError, SseReader},
@@ -40,11 +40,11 @@ impl<E: DeserializeOwned> WatchStream<E> {
         loop {
             if let Some(event) = self.reader.poll_event() {
                 let parsed = serde_json::from_str(&event.data);
-                return Some(parsed.map_err(|error| self.foreign(&error.to_string())));
+                return Some(parsed.map_err(|error| self.unexpected_response(&error.to_string())));
             }
             let read = match self.response.next().await? {
                 Ok(bytes) => self.handle_bytes(&bytes),
-                Err(error) => Err(broken(&self.socket, error)),
+                Err(error) => Err(connection_error(&self.socket, error)),
             };
             if let Err(error) = read {
                 return Some(Err(error));
@@ -55,10 +55,10 @@ impl<E: DeserializeOwned> WatchStream<E> {
     fn handle_bytes(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
         self.reader
             .handle_bytes(bytes)
-            .map_err(|error: SseError| self.foreign(&error.to_string()))
+            .map_err(|error: SseError| self.unexpected_response(&error.to_string()))
     }
 
-    fn foreign(&self, what: &str) -> ClientError {
+    fn unexpected_response(&self, what: &str) -> ClientError {
         ClientError::Foreign {
             socket: self.socket.clone(),
             what: what.to_owned(),

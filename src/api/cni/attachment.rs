@@ -119,7 +119,7 @@ impl NetworkClient {
         if attachments.remove(&id).await? {
             return Ok(());
         }
-        if let Some(former) = self.former(&attachments, interface).await? {
+        if let Some(former) = self.find_legacy_endpoint(&attachments, interface).await? {
             attachments.remove(&former.id.to_string()).await?;
         }
         Ok(())
@@ -130,7 +130,7 @@ impl NetworkClient {
         let attachments = self.attachments().await?;
         let id = attachments.id(interface);
         let found = match attachments.find(|endpoint| endpoint.id == id).await? {
-            None => self.former(&attachments, interface).await?,
+            None => self.find_legacy_endpoint(&attachments, interface).await?,
             found => found,
         };
         let is_attached = |endpoint: &Endpoint| {
@@ -145,7 +145,7 @@ impl NetworkClient {
     /// Finds the endpoint of a container that version 0.1.0 has attached.
     ///
     /// The name has only a part of the container's id. So the addresses must be those that the runtime received.
-    async fn former(
+    async fn find_legacy_endpoint(
         &self,
         attachments: &Attachments,
         ContainerInterface { container, name }: &ContainerInterface,
@@ -192,7 +192,7 @@ impl NetworkClient {
 }
 
 /// Returns whether a later attempt may succeed (CNI error code 11).
-pub(super) fn passes(error: &ClientError) -> bool {
+pub(super) fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::NoDaemon { .. } | ClientError::TimedOut { .. } => true,
         ClientError::Refused(failure) => failure.code.exit() == Exit::Unavailable,

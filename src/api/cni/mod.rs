@@ -76,7 +76,7 @@ impl CniError {
             Self::TooLong | Self::Configuration(_) => 7,
             Self::Unavailable(_) => 50,
             Self::NotAttached(_) => 101,
-            Self::Daemon(refused) if attachment::passes(refused) => 11,
+            Self::Daemon(refused) if attachment::is_transient(refused) => 11,
             Self::Daemon(_) => 100,
             Self::Uplink(_) => 102,
         }
@@ -123,12 +123,12 @@ pub async fn answer(
     let newest = VERSIONS.last().copied().unwrap_or_default();
     let configuration = match read(input) {
         Ok(configuration) => configuration,
-        Err(refusal) => return refused(newest, &refusal),
+        Err(refusal) => return error_reply(newest, &refusal),
     };
     // The field was added in version 0.2.0; its absence means 0.1.0.
     let requested = configuration.version.clone();
     let requested = requested.unwrap_or_else(|| "0.1.0".to_owned());
-    match decide(&variable, &requested, configuration, socket).await {
+    match execute(&variable, &requested, configuration, socket).await {
         Ok(answer) => CniReply {
             json: answer.map(|answer| answer.to_string()).unwrap_or_default(),
             is_error: false,
@@ -138,7 +138,7 @@ pub async fn answer(
                 .iter()
                 .find(|version| **version == requested)
                 .unwrap_or(&newest);
-            refused(version, &refusal)
+            error_reply(version, &refusal)
         }
     }
 }
@@ -153,7 +153,7 @@ fn read(input: impl Read) -> Result<CniConfig, CniError> {
     Ok(serde_json::from_slice(&text)?)
 }
 
-async fn decide(
+async fn execute(
     variable: &impl Fn(&str) -> Option<String>,
     requested: &str,
     configuration: CniConfig,
@@ -219,7 +219,7 @@ fn command(variable: &impl Fn(&str) -> Option<String>) -> Result<CniOperation, C
     }
 }
 
-fn refused(version: &str, refusal: &CniError) -> CniReply {
+fn error_reply(version: &str, refusal: &CniError) -> CniReply {
     let failure = CniErrorBody {
         cni_version: version,
         code: refusal.code(),

@@ -50,7 +50,7 @@ pub(super) fn result(
         list(&mut result, "ips").push(ip);
     }
     for gateway in gateways {
-        let route = json!({ "dst": everything(*gateway), "gw": gateway });
+        let route = json!({ "dst": default_route(*gateway), "gw": gateway });
         list(&mut result, "routes").push(route);
     }
     for route in sandbox.iter().flat_map(|sandbox| &sandbox.routes) {
@@ -90,7 +90,7 @@ pub(super) fn add_resolver(result: &mut Value, resolver: Option<IpAddr>) {
 }
 
 /// Returns the prefix of length 0 of the address family.
-fn everything(of: IpAddr) -> &'static str {
+fn default_route(of: IpAddr) -> &'static str {
     match of {
         IpAddr::V4(_) => "0.0.0.0/0",
         IpAddr::V6(_) => "::/0",

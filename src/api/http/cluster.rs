@@ -209,11 +209,11 @@ fn voter(report: VoterReport, names: &BTreeMap<NodeId, Name>) -> Voter {
         state_for_ms: report.state_for_ms,
         behind: report.behind,
         zone: report.zone,
-        why: why(report.reason),
+        why: role_reason(report.reason),
     }
 }
 
-fn why(reason: VoterReason) -> RoleReason {
+fn role_reason(reason: VoterReason) -> RoleReason {
     match reason {
         VoterReason::Leads => RoleReason::Leads,
         VoterReason::Votes => RoleReason::Votes,

@@ -192,7 +192,11 @@ pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/members", members, "List members")
         .get("/members/{member}", inspect, "Inspect member")
-        .get("/membership", figures, "Get membership settings")
+        .get(
+            "/membership",
+            membership_settings,
+            "Get membership settings",
+        )
         .get("/labels", labels, "Get labels")
         .patch("/labels", change_labels, "Change labels")
 }
@@ -215,24 +219,24 @@ async fn inspect(
     }))
 }
 
-async fn figures(
+async fn membership_settings(
     State(controller): State<Controller>,
 ) -> Result<Json<MembershipSettings>, Failure> {
     let view = controller.members.settings().await?;
     let profile = MembershipConfig::of(view.config.profile);
-    let figure = |figure: &membership::Tunable| MembershipSetting {
-        name: figure.name.to_owned(),
-        value: figure.value(&view.config).to_string(),
-        default: figure.value(&profile).to_string(),
-        least: figure.least.to_string(),
-        most: figure.most.to_string(),
-        what: figure.description.to_owned(),
+    let setting = |setting: &membership::Tunable| MembershipSetting {
+        name: setting.name.to_owned(),
+        value: setting.value(&view.config).to_string(),
+        default: setting.value(&profile).to_string(),
+        least: setting.least.to_string(),
+        most: setting.most.to_string(),
+        what: setting.description.to_owned(),
     };
     Ok(Json(MembershipSettings {
         profile: profile.profile,
         nodes: view.tuned.nodes as u64,
         rides: view.tuned.retransmissions,
-        figures: TUNABLES.iter().map(figure).collect(),
+        figures: TUNABLES.iter().map(setting).collect(),
     }))
 }
 
@@ -272,8 +276,8 @@ pub(super) fn member(view: NamedMember) -> Member {
         rejoin: view.member.rejoin,
         incarnation: view.member.incarnation,
         version: view.version,
-        leader: view.leads,
-        voter: view.votes,
+        leader: view.is_leader,
+        voter: view.is_voter,
         ours: view.member.ours,
         labels: view.labels,
         capabilities: view.capabilities,

@@ -50,8 +50,12 @@ impl FromStr for DefaultPool {
                 ));
             };
             match field {
-                "base" => base = Some(Prefix(value.parse().map_err(|_bad| bad(field, value))?)),
-                "size" => size = Some(value.parse().map_err(|_bad| bad(field, value))?),
+                "base" => {
+                    base = Some(Prefix(
+                        value.parse().map_err(|_bad| invalid_field(field, value))?,
+                    ))
+                }
+                "size" => size = Some(value.parse().map_err(|_bad| invalid_field(field, value))?),
                 "space" => {
                     space =
                         AddressSpaceName::from_str(value).map_err(|refused| refused.to_string())?;
@@ -73,7 +77,7 @@ impl FromStr for DefaultPool {
     }
 }
 
-fn bad(field: &str, value: &str) -> String {
+fn invalid_field(field: &str, value: &str) -> String {
     match field {
         "base" => format!("invalid base={value}: expected a prefix, for example 10.10.0.0/16"),
         _ => {
@@ -85,7 +89,7 @@ fn bad(field: &str, value: &str) -> String {
 }
 
 /// Converts the pools to the replicated type.
-pub fn agreed(pools: &[DefaultPool]) -> DefaultPools {
+pub fn to_default_pools(pools: &[DefaultPool]) -> DefaultPools {
     let mut agreed = DefaultPools::default();
     for pool in pools {
         let (base, length) = (pool.base, pool.size);
@@ -110,7 +114,7 @@ async fn set(
 ) -> Result<NoContent, Failure> {
     controller
         .networks
-        .set_default_pools(agreed(&requested.pools))
+        .set_default_pools(to_default_pools(&requested.pools))
         .await?;
     Ok(NoContent)
 }

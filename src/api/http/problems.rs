@@ -65,7 +65,7 @@ fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<String
     for (node, error) in clocks.wrong.iter().take(NAMED_MAX) {
         problems.push(format!(
             "the clock of {} is {} {known}: correct the wrong one, for example with NTP",
-            names.one(*node),
+            names.name_of(*node),
             difference(*error)
         ));
     }
@@ -90,14 +90,14 @@ fn difference(ms: i64) -> String {
 struct BorrowedNodeNames<'a>(BTreeMap<NodeId, &'a Name>);
 
 impl BorrowedNodeNames<'_> {
-    fn one(&self, node: NodeId) -> String {
+    fn name_of(&self, node: NodeId) -> String {
         self.0
             .get(&node)
             .map_or_else(|| node.to_string(), ToString::to_string)
     }
 
     fn list(&self, nodes: &[NodeId]) -> String {
-        let named = nodes.iter().take(NAMED_MAX).map(|node| self.one(*node));
+        let named = nodes.iter().take(NAMED_MAX).map(|node| self.name_of(*node));
         let named = named.collect::<Vec<_>>().join(", ");
         match nodes.len().saturating_sub(NAMED_MAX) {
             0 => named,

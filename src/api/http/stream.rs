@@ -45,7 +45,7 @@ pub(super) fn events(
     };
     stream::unfold(following, |mut following| async {
         let event = following.next().await?;
-        Some((Ok(written(&event)), following))
+        Some((Ok(sse_event(&event)), following))
     })
 }
 
@@ -85,7 +85,7 @@ impl EntryWatchState {
 }
 
 /// Converts an event. Its type and revision are also set in the fields of the event stream, for `EventSource` clients.
-fn written(event: &WatchEvent) -> Event {
+fn sse_event(event: &WatchEvent) -> Event {
     let data = serde_json::to_string(event).expect("these types have string keys");
     let named = Event::default().data(data);
     match event {

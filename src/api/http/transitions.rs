@@ -159,8 +159,8 @@ pub(super) fn transition(named: NamedTransition) -> Transition {
         at_ms: view.at.0,
         node: transition.identity.node,
         name,
-        what: what(transition.kind),
-        why: why(transition.cause),
+        what: event_kind(transition.kind),
+        why: event_cause(transition.cause),
         by,
         by_name,
         state: transition.state.map(MemberState::from),
@@ -172,7 +172,7 @@ pub(super) fn transition(named: NamedTransition) -> Transition {
     }
 }
 
-fn what(what: TransitionKind) -> MemberEventKind {
+fn event_kind(what: TransitionKind) -> MemberEventKind {
     match what {
         TransitionKind::Joined => MemberEventKind::Joined,
         TransitionKind::Suspected => MemberEventKind::Suspected,
@@ -185,7 +185,7 @@ fn what(what: TransitionKind) -> MemberEventKind {
     }
 }
 
-fn why(why: TransitionCause) -> MemberEventCause {
+fn event_cause(why: TransitionCause) -> MemberEventCause {
     match why {
         TransitionCause::Started => MemberEventCause::Started,
         TransitionCause::PeerReport(_) => MemberEventCause::SaidOfUs,
@@ -229,7 +229,7 @@ pub(super) fn events(
     };
     stream::unfold(following, |mut following| async {
         let event = following.next().await?;
-        Some((Ok(written(&event)), following))
+        Some((Ok(sse_event(&event)), following))
     })
 }
 
@@ -262,7 +262,7 @@ impl MemberWatchState {
 }
 
 /// Converts an event. Its type and revision are also set in the fields of the event stream, for `EventSource` clients.
-fn written(event: &MemberEvent) -> Event {
+fn sse_event(event: &MemberEvent) -> Event {
     let data = serde_json::to_string(event).expect("these types have string keys");
     let named = Event::default().data(data);
     match event {

@@ -119,12 +119,12 @@ impl UnixServer {
                 option: purpose.option,
             });
         }
-        refuse_if_taken(path, purpose.option).await?;
+        fail_if_in_use(path, purpose.option).await?;
         let in_place = || -> io::Result<UnixListener> {
             if let Some(directory) = path.parent() {
                 std::fs::create_dir_all(directory)?;
             }
-            remove_if_there(&fresh)?;
+            remove_if_exists(&fresh)?;
             let listener = UnixListener::bind(&fresh)?;
             restrict(&fresh, purpose)?;
             std::fs::rename(&fresh, path)?;
@@ -137,7 +137,7 @@ impl UnixServer {
             }),
             Err(source) => {
                 // The first error is reported, not that of the cleanup.
-                let _ = remove_if_there(&fresh);
+                let _ = remove_if_exists(&fresh);
                 let path = path.to_owned();
                 Err(UnixServerError::Io { path, source })
             }
@@ -153,7 +153,7 @@ impl UnixServer {
 impl Drop for UnixServer {
     fn drop(&mut self) {
         // The next start replaces a file that could not be removed.
-        let _ = remove_if_there(&self.path);
+        let _ = remove_if_exists(&self.path);
     }
 }
 
@@ -163,7 +163,7 @@ fn fresh_name(path: &Path) -> PathBuf {
     name.into()
 }
 
-async fn refuse_if_taken(at: &Path, option: &'static str) -> Result<(), UnixServerError> {
+async fn fail_if_in_use(at: &Path, option: &'static str) -> Result<(), UnixServerError> {
     let path = at.to_owned();
     match UnixStream::connect(at).await {
         Ok(_someone_answers) => Err(UnixServerError::InUse { path, option }),
@@ -181,7 +181,7 @@ async fn refuse_if_taken(at: &Path, option: &'static str) -> Result<(), UnixServ
     }
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(refused) if refused.kind() != io::ErrorKind::NotFound => Err(refused),
         Ok(()) | Err(_) => Ok(()),

@@ -148,9 +148,9 @@ fn flags_are_converted_to_settings() {
     assert_eq!(layer.socket, Some("/s".into()));
     assert_eq!(layer.log_format, Some(LogFormat::Json));
     assert_eq!(layer.profile, Some(Profile::Local));
-    let figures = ["probe-period=500ms", "copies=3"].map(|set| set.parse::<TunableOverride>());
-    let figures: Result<MembershipOverrides, _> = figures.into_iter().collect();
-    assert_eq!(layer.membership, figures.ok());
+    let overrides = ["probe-period=500ms", "copies=3"].map(|set| set.parse::<TunableOverride>());
+    let overrides: Result<MembershipOverrides, _> = overrides.into_iter().collect();
+    assert_eq!(layer.membership, overrides.ok());
 }
 
 #[test]

@@ -57,14 +57,14 @@ pub(super) async fn run(
     };
     let config = Config::resolve(layer, &HostDefaults::here())?;
     if !config.data_dir.is_dir() {
-        return Err(nothing(&config));
+        return Err(no_log_error(&config));
     }
     let store = crate::daemon::founding::open(&config.data_dir).await?;
     let Some(identity) = store.identity()? else {
-        return Err(nothing(&config));
+        return Err(no_log_error(&config));
     };
     let found = Recovery::inspect(&store, identity.node).map_err(refused)?;
-    let keep = kept(&found, keep)?;
+    let keep = find_kept_voters(&found, keep)?;
     let mut answer = describe(&found, identity.name, &keep);
     if !found.is_done() && yes {
         perform(found, &store, &keep)?;
@@ -78,7 +78,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn nothing(config: &Config) -> CliError {
+fn no_log_error(config: &Config) -> CliError {
     CliError::Usage(format!(
         "{} is not a data directory of a node; pass the one of a surviving voter with --data-dir",
         config.data_dir.display()
@@ -97,7 +97,7 @@ fn refused(error: RecoverError) -> CliError {
 }
 
 /// Finds the voters that `--keep` names.
-fn kept(found: &Recovery, named: &[String]) -> Result<BTreeSet<NodeId>, CliError> {
+fn find_kept_voters(found: &Recovery, named: &[String]) -> Result<BTreeSet<NodeId>, CliError> {
     let members = found.state().members();
     let find = |text: &String| {
         let id = text.parse::<NodeId>().ok();
@@ -165,17 +165,17 @@ fn show(recovered: &RecoveryReport) -> String {
         return format!(
             "{name} ({node}) is now the only voter; {has}\nremoved from the cluster: {}\n{}\nstart it with `weft up`; other nodes become voters automatically",
             names(&recovered.removed),
-            stays(&recovered.kept)
+            show_kept_voters(&recovered.kept)
         );
     }
     format!(
         "{name} ({node}) would become the only voter; {has}\nwould be removed from the cluster: {}\n{}",
         names(&recovered.removed),
-        stays(&recovered.kept)
+        show_kept_voters(&recovered.kept)
     )
 }
 
-fn stays(kept: &[OtherVoter]) -> String {
+fn show_kept_voters(kept: &[OtherVoter]) -> String {
     if kept.is_empty() {
         return "all other members stay".to_owned();
     }

@@ -12,7 +12,7 @@ use nix::{
 /// `CAP_NET_ADMIN`, `CAP_NET_RAW` and `CAP_SYS_ADMIN` as bits of `CapEff` in `/proc/self/status`.
 const CAPABILITIES: u64 = (1 << 12) | (1 << 13) | (1 << 21);
 /// Settings that forbid user namespaces.
-const FORBIDDING: [(&str, &str); 4] = [
+const USER_NAMESPACE_SYSCTLS: [(&str, &str); 4] = [
     ("user.max_user_namespaces", "0"),
     ("user.max_mnt_namespaces", "0"),
     ("kernel.unprivileged_userns_clone", "0"),
@@ -62,7 +62,7 @@ fn explain(
         );
     }
     let forbids = |(name, value): &&(&str, &str)| setting(name).as_deref() == Some(*value);
-    match FORBIDDING.iter().find(forbids) {
+    match USER_NAMESPACE_SYSCTLS.iter().find(forbids) {
         Some((name, value)) => format!(
             "the setting {name}={value} forbids user namespaces ({error}); \
              change it, or run the demo as root"

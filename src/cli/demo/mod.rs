@@ -128,7 +128,7 @@ async fn fail(
     nodes: &mut DemoCluster,
     reason: &str,
 ) -> Result<(), CliError> {
-    if nodes.are_kept() {
+    if nodes.keeps_running() {
         report.failed(reason, &nodes.log_tails())?;
         nodes.keep();
         output::print_error(&nodes.usage());

@@ -257,7 +257,7 @@ impl DemoCluster {
     }
 
     /// Returns whether the nodes continue to run after the demo.
-    pub(super) fn are_kept(&self) -> bool {
+    pub(super) fn keeps_running(&self) -> bool {
         self.keep
     }
 

@@ -312,9 +312,9 @@ impl<'a> Scenario<'a> {
             let status = client.status().await?;
             let raft = &status.raft;
             let follows = raft.voters.len() == VOTERS && raft.applied == raft.last_log;
-            let votes = raft.voters.contains(&status.node);
+            let is_voter = raft.voters.contains(&status.node);
             Ok(expect(
-                status.leader.is_some() && (follows || !votes),
+                status.leader.is_some() && (follows || !is_voter),
                 || {
                     let (voters, applied, last) = (raft.voters.len(), raft.applied, raft.last_log);
                     format!(

@@ -6,11 +6,11 @@ use crate::sim::DelayHistogram;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 /// Percentile up to which delays are drawn; the few longer ones would compress the rest.
-const DRAWN: f64 = 0.99;
+const PERCENTILE_MAX: f64 = 0.99;
 
 /// Draws the delays from the shortest to the 99th percentile.
 pub(super) fn draw(delays: &DelayHistogram, width: usize) -> String {
-    let (Some(from), Some(to)) = (delays.quantile(0.0), delays.quantile(DRAWN)) else {
+    let (Some(from), Some(to)) = (delays.quantile(0.0), delays.quantile(PERCENTILE_MAX)) else {
         return "no events arrived".to_owned();
     };
     let mut columns = vec![0u64; width];

@@ -74,7 +74,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     if let Ok(ended @ ExitReason::Moved(_)) = ended {
         notify.status("restarting with the new address of this host");
         daemon.stop(ended).await?;
-        return Err(start_again());
+        return Err(reexec());
     }
     notify.stopping();
     daemon.stop(ended?).await?;
@@ -100,7 +100,7 @@ fn print_up(output: Output, up: &StartedNode<'_>) {
 }
 
 /// Replaces this process by a new one with the same arguments and process id. Returns only if that fails.
-fn start_again() -> CliError {
+fn reexec() -> CliError {
     let mut arguments = std::env::args_os();
     let mut program = Command::new("/proc/self/exe");
     if let Some(name) = arguments.next() {

@@ -62,7 +62,7 @@ impl EventOutbox {
 
     /// Returns the next batch. The first one of a stream may be empty.
     pub(super) fn next<'a>(&'a mut self, network: NetworkId) -> Option<EventBatch<'a>> {
-        let first = self.place(self.taken);
+        let first = self.index_after(self.taken);
         let waiting = self.events.make_contiguous().get(first..)?;
         let mut bytes = 0;
         let fits = waiting.iter().take(BATCH_MAX).take_while(|event| {
@@ -84,11 +84,11 @@ impl EventOutbox {
 
     /// Moves to the position that the driver has confirmed. It may be an earlier one that is still in the queue.
     pub(super) fn handle_taken(&mut self, through: u64) -> Result<(), PositionLost> {
-        if through < self.gone || self.place(through) > self.events.len() {
+        if through < self.gone || self.index_after(through) > self.events.len() {
             return Err(PositionLost);
         }
         self.is_begun = true;
-        let (before, now) = (self.place(self.taken), self.place(through));
+        let (before, now) = (self.index_after(self.taken), self.index_after(through));
         let between = self.events.range(before.min(now)..before.max(now));
         let bytes: usize = between.map(size).sum();
         self.kept = if now < before {
@@ -97,7 +97,7 @@ impl EventOutbox {
             self.kept + bytes
         };
         self.taken = through;
-        while self.place(self.taken) > KEPT_MAX.0 || self.kept > KEPT_MAX.1 {
+        while self.index_after(self.taken) > KEPT_MAX.0 || self.kept > KEPT_MAX.1 {
             let Some(oldest) = self.events.pop_front() else {
                 break;
             };
@@ -113,7 +113,7 @@ impl EventOutbox {
     }
 
     /// Returns the index in `events` of the first event after a revision.
-    fn place(&self, revision: u64) -> usize {
+    fn index_after(&self, revision: u64) -> usize {
         usize::try_from(revision.saturating_sub(self.gone)).unwrap_or(usize::MAX)
     }
 }

@@ -22,7 +22,7 @@ use crate::{
 async fn network_has_a_unique_name_and_is_not_removed_while_in_use() {
     let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
 
     let made = a.controller.networks.create(request("app")).await.unwrap();
 
@@ -45,7 +45,7 @@ async fn network_has_a_unique_name_and_is_not_removed_while_in_use() {
 async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
     let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     let network = a.controller.networks.create(request("app")).await.unwrap();
     let subnet = network.subnets[0].prefix.0;
     let wanted = subnet.hosts().nth(99).unwrap();
@@ -81,7 +81,7 @@ async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
 async fn unknown_driver_is_rejected_before_the_network_is_committed() {
     let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     let unknown = CreateNetwork {
         driver: name("nosuch"),
         ..request("app")
@@ -120,7 +120,7 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
 async fn join_needs_the_token_and_a_unique_name_and_id() {
     let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     let admit = |node, called, secret| {
         a.controller
             .trust
@@ -160,7 +160,7 @@ async fn join_needs_the_token_and_a_unique_name_and_id() {
 async fn certificate_is_renewed_only_for_members_and_their_own_key() {
     let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     let node = NodeId(5);
     let member = newcomer(5, "n5", SECRET);
     let other_key = NodeKey::generate().unwrap().csr(node).unwrap();
@@ -209,9 +209,9 @@ async fn failed_authority_rotation_names_the_leader_and_the_reason() {
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
     rig.damage_authority();
-    rig.found(&a).await;
-    b.meet(&a).await;
-    b.until_led().await;
+    rig.init_cluster(&a).await;
+    b.connect(&a).await;
+    b.until_leader().await;
 
     for asked in [&a, &b] {
         let refused = asked.controller.trust.authorities.rotate(false).await;
@@ -230,7 +230,7 @@ async fn failed_authority_rotation_names_the_leader_and_the_reason() {
 async fn rotated_token_replaces_the_previous_one() {
     let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     assert_eq!(
         a.controller.trust.joins.token(false).await.unwrap().secret,
         SECRET
@@ -251,7 +251,7 @@ async fn rotated_token_replaces_the_previous_one() {
 #[tokio::test]
 async fn follower_forwards_joins_and_requests_once() {
     let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = two(&rig, &disks).await;
+    let (a, b) = start_pair(&rig, &disks).await;
 
     let joined = b
         .controller
@@ -283,7 +283,7 @@ async fn follower_forwards_joins_and_requests_once() {
 #[tokio::test]
 async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
     let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = two(&rig, &disks).await;
+    let (a, b) = start_pair(&rig, &disks).await;
     let network = a.controller.networks.create(request("app")).await.unwrap();
     super::join(&a, "web").await;
     b.until(network.id, "endpoints", |entries| entries == 1)
@@ -311,13 +311,13 @@ async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
 #[tokio::test]
 async fn leaving_node_waits_for_a_leader_that_is_restarting() {
     let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = two(&rig, &disks).await;
+    let (a, b) = start_pair(&rig, &disks).await;
     a.stop().await;
 
     let (is_removed, _a) = tokio::join!(b.controller.leave(false), async {
         tokio::time::sleep(TIMINGS.propose + TIMINGS.lease).await;
         let a = rig.start(1, &disks.0, Spy::new().0).await;
-        b.meet(&a).await;
+        b.connect(&a).await;
         a
     });
 
@@ -342,7 +342,7 @@ async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is
         .unwrap();
     assert_eq!(own.len(), 1);
 
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     let before = a.controller.context.parts.raft.status().last_log;
     a.controller.attachments.sweep_now().await.unwrap();
 
@@ -359,9 +359,12 @@ async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is
 }
 
 /// Starts a leader and a second node that has joined.
-async fn two(rig: &TestCluster, disks: &(tempfile::TempDir, tempfile::TempDir)) -> (Node, Node) {
+async fn start_pair(
+    rig: &TestCluster,
+    disks: &(tempfile::TempDir, tempfile::TempDir),
+) -> (Node, Node) {
     let a = rig.start(1, &disks.0, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     let admitted = a
         .controller
         .trust
@@ -369,8 +372,8 @@ async fn two(rig: &TestCluster, disks: &(tempfile::TempDir, tempfile::TempDir)) 
         .admit(newcomer(2, "n2", SECRET), anonymous());
     admitted.await.unwrap();
     let b = rig.start(2, &disks.1, Spy::new().0).await;
-    b.meet(&a).await;
-    b.until_led().await;
+    b.connect(&a).await;
+    b.until_leader().await;
     (a, b)
 }
 
@@ -407,14 +410,14 @@ fn anonymous() -> Caller {
 async fn restarted_node_confirms_its_leases_before_it_allocates() {
     let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
     let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.found(&a).await;
+    rig.init_cluster(&a).await;
     a.controller.networks.create(request("app")).await.unwrap();
     let web = super::join(&a, "web").await;
     let gone = super::join(&a, "gone").await;
     a.controller.endpoints.remove("app", "gone").await.unwrap();
     a.stop().await;
     let a = rig.start(1, &disk, Spy::new().0).await;
-    a.until_led().await;
+    a.until_leader().await;
 
     let db = super::join(&a, "db").await;
 
@@ -432,7 +435,7 @@ async fn restarted_node_confirms_its_leases_before_it_allocates() {
 #[tokio::test]
 async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
     let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = two(&rig, &disks).await;
+    let (a, b) = start_pair(&rig, &disks).await;
     let first = a
         .controller
         .networks

@@ -18,7 +18,7 @@ async fn names_of_a_container_are_published_until_its_endpoint_is_removed() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     let network = rig.network("app", &[&a, &b]).await.id;
     let reserved = a
         .controller

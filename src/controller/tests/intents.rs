@@ -57,8 +57,8 @@ async fn removed_network_is_deleted_from_drivers_and_disk() {
     drop(store);
     let spy = older();
     let a = rig.start(1, &disk, spy.clone()).await;
-    rig.found(&a).await;
-    a.until_led().await;
+    rig.init_cluster(&a).await;
+    a.until_leader().await;
 
     a.controller.attachments.sweep_now().await.unwrap();
 

@@ -62,7 +62,7 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
     let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let voter = rig.start(1, &disks.0, Spy::new().0).await;
     let member = rig.start(2, &disks.1, Spy::new().0).await;
-    rig.found(&voter).await;
+    rig.init_cluster(&voter).await;
     finish_rotation(&rig, &member, 2).await;
     let before = member.controller.trust.keys.own_ring().await.unwrap();
     let own = Ca::create(CLUSTER).unwrap();
@@ -117,7 +117,7 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
     let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
     let voter = rig.start(1, &disks.0, Spy::new().0).await;
     let member = rig.start(2, &disks.1, Spy::new().0).await;
-    rig.found(&voter).await;
+    rig.init_cluster(&voter).await;
     finish_rotation(&rig, &member, 2).await;
     let own = &voter.controller.context.parts;
     let old = own.raft.read(|state| state.ring()).unwrap();

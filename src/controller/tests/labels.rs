@@ -19,7 +19,7 @@ async fn changed_labels_are_published_and_survive_a_restart() {
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     rig.labels = Labels::default();
     let b = rig.start(2, &disks.1, Spy::new().0).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     b.until(NetworkId::CLUSTER, "capabilities", |nodes| nodes == 2)
         .await;
     assert_eq!(seen(&b).await.labels.get("zone"), Some("a"));

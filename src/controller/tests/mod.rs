@@ -36,7 +36,7 @@ async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
     let (ours, mut our_receiver) = spies;
     let a = rig.start(1, &disks.0, ours).await;
     let b = rig.start(2, &disks.1, receivers.0.clone()).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     rig.network("app", &[&a, &b]).await;
     let web = a
         .controller
@@ -70,7 +70,7 @@ async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
     join(&a, "web").await;
     let (spy, mut receiver) = Spy::new();
     let b = rig.start(2, &disks.1, spy).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     rig.publish(&[&b]).await;
     let existing = receiver.next().await;
     assert_eq!((existing.key, existing.previous), (key("web"), None));
@@ -80,7 +80,7 @@ async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
     assert_eq!(receiver.next().await.value, None);
 
     let a = rig.start(1, &disks.0, Spy::new().0).await;
-    a.meet(&b).await;
+    a.connect(&b).await;
     rig.publish(&[&a]).await;
 
     let back = receiver.next().await;
@@ -102,7 +102,7 @@ async fn driver_that_accepts_single_events_receives_each_once() {
     let (spy, mut receiver) = Spy::new();
     let slow = Spy { takes: 1, ..spy };
     let b = rig.start(2, &disks.1, slow).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     rig.publish(&[&b]).await;
 
     let mut received = Vec::new();
@@ -126,14 +126,14 @@ async fn quick_restart_causes_no_events() {
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let (spy, mut receiver) = Spy::new();
     let b = rig.start(2, &disks.1, spy).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     let network = rig.network("app", &[&a, &b]).await;
     join(&a, "web").await;
     receiver.next().await;
 
     a.stop().await;
     let a = rig.start(1, &disks.0, Spy::new().0).await;
-    a.meet(&b).await;
+    a.connect(&b).await;
     rig.lease(&network, &a).await;
     rig.publish(&[&a]).await;
     join(&a, "db").await;
@@ -171,7 +171,7 @@ async fn join_with_a_rejected_entry_publishes_no_entries() {
     let (spy, _receiver) = Spy::new();
     let a = rig.start(1, &disks.0, spy.clone()).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     let network = rig.network("app", &[&a, &b]).await;
     b.controller.context.ready_network("app").await.unwrap();
     let taken = (
@@ -245,7 +245,7 @@ async fn names_and_addresses_are_unique_and_only_the_owner_changes_an_endpoint()
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let a = rig.start(1, &disks.0, Spy::new().0).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     let network = rig.network("app", &[&a, &b]).await;
     let web = join(&a, "web").await;
     let address = web.record.address.unwrap().0.addr();

@@ -106,7 +106,7 @@ impl TestCluster {
     }
 
     /// Bootstraps a real Raft cluster with this node as its only voter.
-    pub(super) async fn found(&self, node: &Node) {
+    pub(super) async fn init_cluster(&self, node: &Node) {
         let genesis = Action::Genesis {
             cluster: self.cluster,
             ca_cert_der: self.ca.cert_der.clone(),
@@ -314,7 +314,7 @@ pub(super) struct Node {
 
 impl Node {
     /// Adds the members that another node knows to this one.
-    pub(super) async fn meet(&self, other: &Self) {
+    pub(super) async fn connect(&self, other: &Self) {
         let states = other
             .controller
             .context
@@ -333,7 +333,7 @@ impl Node {
     }
 
     /// Waits until the node knows a leader.
-    pub(super) async fn until_led(&self) {
+    pub(super) async fn until_leader(&self) {
         self.until(NetworkId::CLUSTER, "leader", |entries| entries == 1)
             .await;
         let raft = &self.controller.context.parts.raft;
@@ -347,7 +347,7 @@ impl Node {
     }
 
     /// Stops the node without a leave message, as a power failure would. Other nodes have to detect it.
-    pub(super) fn fall_silent(&self) {
+    pub(super) fn stop_responding(&self) {
         self.stop.cancel();
     }
 

@@ -25,7 +25,7 @@ const SHORT: Duration = Duration::from_millis(20);
 async fn confirmed_leave_is_visible_on_all_nodes() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (spy, _receiver) = Spy::new();
-    let (a, b, network) = two(&disks, &spy).await;
+    let (a, b, network) = start_pair(&disks, &spy).await;
     super::join(&a, "web").await;
     b.until(network.id, "endpoints", |entries| entries == 1)
         .await;
@@ -45,7 +45,7 @@ async fn confirmed_leave_is_visible_on_all_nodes() {
 #[tokio::test]
 async fn deferred_entries_are_sent_later_even_if_no_write_follows() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let (a, b, network) = two(&disks, &Spy::new().0).await;
+    let (a, b, network) = start_pair(&disks, &Spy::new().0).await;
     let handle = &a.controller.context.parts.handle;
     let sent = async || handle.status().await.unwrap().stats.datagrams_sent;
     let mut deferred = 0;
@@ -72,10 +72,10 @@ async fn deferred_entries_are_sent_later_even_if_no_write_follows() {
 async fn leave_succeeds_and_names_nodes_that_do_not_answer() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (spy, _receiver) = Spy::new();
-    let (a, b, _network) = two(&disks, &spy).await;
+    let (a, b, _network) = start_pair(&disks, &spy).await;
     super::join(&a, "web").await;
     a.controller.context.applied("app", LONG).await.unwrap();
-    b.fall_silent();
+    b.stop_responding();
 
     let leave = a.controller.endpoints.leave_applied("app", "web", SHORT);
     let (left, applied) = leave.await.unwrap();
@@ -91,7 +91,7 @@ async fn leave_succeeds_and_names_nodes_that_do_not_answer() {
 #[tokio::test]
 async fn barrier_fails_while_a_removal_is_pending() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let (a, b, network) = two(&disks, &Spy::new().0).await;
+    let (a, b, network) = start_pair(&disks, &Spy::new().0).await;
     let t = TableName::new("t").unwrap();
     let entry = (t.clone(), key("k"), Value::new(&b"v"[..]).unwrap());
     let handle = &a.controller.context.parts.handle;
@@ -125,10 +125,10 @@ async fn barrier_fails_while_a_removal_is_pending() {
 async fn endpoint_that_joins_again_during_its_leave_stays_joined() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (spy, _receiver) = Spy::new();
-    let (a, b, network) = two(&disks, &spy).await;
+    let (a, b, network) = start_pair(&disks, &spy).await;
     super::join(&a, "web").await;
     a.controller.context.applied("app", LONG).await.unwrap();
-    b.fall_silent();
+    b.stop_responding();
 
     let leave = a.controller.endpoints.leave_applied("app", "web", LONG);
     let join_again = async {
@@ -172,7 +172,7 @@ async fn watch_reports_synced_after_all_entries() {
     );
     assert_eq!(next(&mut watch).await, state(&network, None));
 
-    b.meet(&a).await;
+    b.connect(&a).await;
     rig.publish(&[&b]).await;
 
     let mut reported = 0;
@@ -259,11 +259,11 @@ async fn network_removed_before_the_attachment_is_detached() {
 }
 
 /// Starts two nodes that know each other and have synced the network `app`.
-async fn two(disks: &(TempDir, TempDir), spy: &Spy) -> (Node, Node, NetworkRecord) {
+async fn start_pair(disks: &(TempDir, TempDir), spy: &Spy) -> (Node, Node, NetworkRecord) {
     let mut rig = TestCluster::new();
     let a = rig.start(1, &disks.0, spy.clone()).await;
     let b = rig.start(2, &disks.1, Spy::new().0).await;
-    b.meet(&a).await;
+    b.connect(&a).await;
     let network = rig.network("app", &[&a, &b]).await;
     for node in [&a, &b] {
         let view = node.controller.networks.until_synced("app", LONG).await;

@@ -82,19 +82,21 @@ impl Blocks {
     /// address. Recently returned blocks are used only if there is no other, and never if a removed node may still use them.
     pub(super) fn find(&self, subnets: &[Subnet], growth: u8) -> Option<Prefix> {
         let quarantined = self.quarantine.prefixes();
-        let found = self.find_clear(subnets, growth, &quarantined);
-        found.or_else(|| self.find_clear(subnets, growth, &self.quarantine.fenced_prefixes()))
+        let found = self.find_unquarantined(subnets, growth, &quarantined);
+        found.or_else(|| {
+            self.find_unquarantined(subnets, growth, &self.quarantine.fenced_prefixes())
+        })
     }
 
     /// As [`Self::find`], but uses only blocks that were returned until `latest`, and of these the one that was returned first.
     fn find_idle(&self, subnets: &[Subnet], growth: u8, latest: UnixMillis) -> Option<Prefix> {
-        let found = self.find_clear(subnets, growth, &self.quarantine.prefixes());
+        let found = self.find_unquarantined(subnets, growth, &self.quarantine.prefixes());
         if found.is_some() {
             return found;
         }
         let find_until = |time: &UnixMillis| {
             let newer = self.quarantine.prefixes_after(*time);
-            self.find_clear(subnets, growth, &newer)
+            self.find_unquarantined(subnets, growth, &newer)
         };
         let returned = self.quarantine.iter().map(|(since, ..)| since);
         let mut returned: Vec<UnixMillis> = returned.filter(|since| *since <= latest).collect();
@@ -103,7 +105,7 @@ impl Blocks {
         find_until(returned.get(first)?)
     }
 
-    fn find_clear(
+    fn find_unquarantined(
         &self,
         subnets: &[Subnet],
         growth: u8,
@@ -115,7 +117,7 @@ impl Blocks {
             .max()?;
         (0..=longest).find_map(|shorter_by| {
             subnets.iter().find_map(|subnet| {
-                let whole = self.whole(subnet);
+                let whole = self.allocation_range(subnet);
                 let usual = block_length(whole);
                 let largest = usual.min(whole.0.prefix_len().saturating_add(4));
                 let first = usual.saturating_sub(growth).max(largest);
@@ -125,13 +127,13 @@ impl Blocks {
     }
 
     /// Returns the prefix that the blocks of a subnet come from: its range, or the complete subnet.
-    fn whole(&self, subnet: &Subnet) -> Prefix {
+    fn allocation_range(&self, subnet: &Subnet) -> Prefix {
         let range = self.ranges.get(&subnet.prefix);
         range.copied().unwrap_or(subnet.prefix)
     }
 
     fn find_in(&self, subnet: &Subnet, length: u8, quarantined: &AddressSpace) -> Option<Prefix> {
-        let net = self.whole(subnet).0;
+        let net = self.allocation_range(subnet).0;
         if length > net.max_prefix_len() {
             return None;
         }
@@ -150,7 +152,7 @@ impl Blocks {
         obstacles: &mut AddressSpace,
     ) -> Option<Prefix> {
         loop {
-            let whole = self.whole(subnet);
+            let whole = self.allocation_range(subnet);
             let found = self.space.first_fit(whole, start, length, obstacles)?;
             if has_usable_address(subnet, found) {
                 return Some(found);

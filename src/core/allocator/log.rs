@@ -106,7 +106,7 @@ impl ClusterLog {
     }
 
     /// Returns the log entries since the last call.
-    pub(super) fn take_fresh(&mut self) -> Vec<OwnedLogEntry> {
+    pub(super) fn take_new(&mut self) -> Vec<OwnedLogEntry> {
         std::mem::take(&mut self.fresh)
     }
 
@@ -201,7 +201,7 @@ mod tests {
         log.at(Hlc(4)).delete(table(), key(2));
 
         let fresh: Vec<u64> = log
-            .take_fresh()
+            .take_new()
             .iter()
             .map(|log_entry| log_entry.seq)
             .collect();
@@ -212,7 +212,7 @@ mod tests {
             .collect();
         assert_eq!(fresh, [1, 2, 3, 4]);
         assert_eq!(kept, [(3, true), (4, false)]);
-        assert!(log.take_fresh().is_empty());
+        assert!(log.take_new().is_empty());
     }
 
     #[test]

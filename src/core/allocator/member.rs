@@ -137,7 +137,7 @@ impl MemberRegistry {
 
 /// Publishes the removal of a member, so that other nodes ignore it.
 pub(super) fn publish_removal(log: &mut LogWriter<'_>, node: NodeId) {
-    log.put(removed_table(), member_key(node), nothing());
+    log.put(removed_table(), member_key(node), empty_value());
 }
 
 fn removed_table() -> TableName {
@@ -148,7 +148,7 @@ pub(super) fn member_key(node: NodeId) -> Key {
     Key::new(node.0.to_be_bytes()).expect("eight bytes are within the limits")
 }
 
-fn nothing() -> Value {
+fn empty_value() -> Value {
     Value::new(Vec::new()).expect("an empty value is within the limits")
 }
 

@@ -260,7 +260,7 @@ impl Allocator {
 
     /// Returns the cluster log entries since the last call, with consecutive numbers.
     pub fn take_new_entries(&mut self) -> Vec<OwnedLogEntry> {
-        self.log.take_fresh()
+        self.log.take_new()
     }
 
     /// Returns the complete cluster log: current entries, tombstones, and the floor up to which tombstones were removed.
@@ -343,7 +343,7 @@ impl Allocator {
 
     /// Returns the CAs that every member must trust; `None` before the cluster is initialised.
     pub fn authorities(&self) -> Option<CommittedAuthorities> {
-        self.trust.agreed_authorities()
+        self.trust.committed_authorities()
     }
 
     /// Returns whether a node is a member under that name and with that key.

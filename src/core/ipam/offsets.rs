@@ -21,14 +21,14 @@ impl OffsetSet {
     }
 
     pub(super) fn contains(&self, offset: u128) -> bool {
-        let (chunk, word, bit) = place(offset);
+        let (chunk, word, bit) = bit_position(offset);
         let words = self.chunks.get(&chunk);
         words.is_some_and(|words| words.get(word).is_some_and(|word| word & bit != 0))
     }
 
     /// Adds an offset; returns whether it is new.
     pub(super) fn insert(&mut self, offset: u128) -> bool {
-        let (chunk, word, bit) = place(offset);
+        let (chunk, word, bit) = bit_position(offset);
         let words = self.chunks.entry(chunk).or_default();
         let Some(word) = words.get_mut(word).filter(|word| **word & bit == 0) else {
             return false;
@@ -40,7 +40,7 @@ impl OffsetSet {
 
     /// Removes an offset; returns whether it was in the set.
     pub(super) fn remove(&mut self, offset: u128) -> bool {
-        let (chunk, word, bit) = place(offset);
+        let (chunk, word, bit) = bit_position(offset);
         let Some(words) = self.chunks.get_mut(&chunk) else {
             return false;
         };
@@ -71,7 +71,7 @@ impl OffsetSet {
     pub(super) fn first_absent(&self, first: u128, last: u128) -> Option<u128> {
         let mut candidate = first;
         while candidate <= last {
-            let (chunk, word, bit) = place(candidate);
+            let (chunk, word, bit) = bit_position(candidate);
             let Some(words) = self.chunks.get(&chunk) else {
                 return Some(candidate);
             };
@@ -92,7 +92,7 @@ impl OffsetSet {
 }
 
 /// Returns the chunk of an offset, the word in it, and the bit in that.
-fn place(offset: u128) -> (u128, usize, u64) {
+fn bit_position(offset: u128) -> (u128, usize, u64) {
     let inside = (offset % CHUNK) as usize;
     let bits = u64::BITS as usize;
     (offset / CHUNK, inside / bits, 1 << (inside % bits))

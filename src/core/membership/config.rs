@@ -102,7 +102,7 @@ const PINGS_IN_TIME: u32 = 6;
 /// Time for an answer, direct or indirect, in multiples of `probe_timeout`.
 const TIMEOUTS_TO_ANSWER: u32 = 3;
 /// Maximum number of pings in a probe interval, however short `probe_timeout` is.
-const PINGS_A_PERIOD: u32 = 64;
+const PINGS_PER_PERIOD_MAX: u32 = 64;
 
 impl MembershipConfig {
     /// Returns how long it takes at most until the ring neighbours of a crashed node mark it down.
@@ -123,7 +123,7 @@ impl MembershipConfig {
     /// Returns the interval between pings of one probe.
     pub(super) fn ping_every(&self) -> Duration {
         let in_time = self.probe_timeout / self.pings_in_time();
-        in_time.max(self.probe_period / PINGS_A_PERIOD)
+        in_time.max(self.probe_period / PINGS_PER_PERIOD_MAX)
     }
 
     /// Returns the default values of a profile.

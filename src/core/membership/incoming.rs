@@ -41,7 +41,7 @@ impl Membership {
             let (known, update) = (row.member.identity, row.to_update());
             let cloned = known.boot == src.boot && known.addr != src.addr;
             if cloned || (known.boot, known.rejoin) > (src.boot, src.rejoin) {
-                if self.swim.correct(now, src, update) && cloned {
+                if self.swim.send_correction(now, src, update) && cloned {
                     self.swim
                         .report_duplicate_id(known.node, known.addr, src.addr);
                 }
@@ -54,7 +54,7 @@ impl Membership {
         let dst = packet.header.dst;
         let own = self.swim.own;
         if dst != own.identity && packet.header.message != foca::Message::Announce {
-            self.swim.correct(now, src, own.to_update());
+            self.swim.send_correction(now, src, own.to_update());
             return Ok(false);
         }
         Ok(true)
@@ -95,7 +95,7 @@ impl Membership {
         let (known, update) = (row.member, row.to_update());
         let boot = claim.identity.boot;
         if known.identity.boot == boot && known.identity.addr != claim.identity.addr {
-            if claim.state.is_alive() && self.swim.correct(now, claim.identity, update) {
+            if claim.state.is_alive() && self.swim.send_correction(now, claim.identity, update) {
                 let Identity { node, addr, .. } = known.identity;
                 self.swim
                     .report_duplicate_id(node, addr, claim.identity.addr);
@@ -109,7 +109,7 @@ impl Membership {
         }
         if over && !self.is_unconfirmed(claim.identity.node) && claim.state.is_alive() {
             // Another node still sees the member alive. If it is running, it must rejoin with a new identity.
-            self.swim.correct(now, claim.identity, update);
+            self.swim.send_correction(now, claim.identity, update);
             return false;
         }
         true

@@ -75,7 +75,7 @@ impl MemberProbes {
         });
     }
 
-    fn note(&mut self, outcome: ProbeResult) {
+    fn record(&mut self, outcome: ProbeResult) {
         self.outcomes[self.next] = Some(outcome);
         self.next = (self.next + 1) % PROBES_MAX;
     }
@@ -122,7 +122,7 @@ impl ProbeStats {
             let row = self.rows.entry(probe.0).or_default();
             // After a pause of this node, a late answer is no evidence against the member.
             if now.saturating_duration_since(probe.1.sent) < period * 2 {
-                row.note(ProbeResult::TransitionsDropped);
+                row.record(ProbeResult::TransitionsDropped);
             }
         }
         let row = self.rows.entry(of.node).or_default();
@@ -150,7 +150,7 @@ impl ProbeStats {
             return;
         };
         let row = self.rows.entry(of.node).or_default();
-        row.note(outcome);
+        row.record(outcome);
         if outcome == ProbeResult::Direct && trip < period {
             row.measure(trip);
         }
@@ -167,7 +167,7 @@ impl ProbeStats {
             self.rows
                 .entry(of.node)
                 .or_default()
-                .note(ProbeResult::Stream);
+                .record(ProbeResult::Stream);
         }
     }
 

@@ -105,7 +105,7 @@ impl Membership {
             self.scratch.clear();
             packet.write(&mut self.scratch);
         }
-        let about = packet.about();
+        let about = packet.mentioned_nodes();
         let context = UpdateContext {
             from: Some(from),
             known_elsewhere: packet.header.message == foca::Message::Feed,
@@ -157,7 +157,7 @@ impl Membership {
         {
             // The sender is alive. After this notification it rejoins with a new identity.
             let (sender, update) = (row.member.identity, row.to_update());
-            self.swim.correct(now, sender, update);
+            self.swim.send_correction(now, sender, update);
         }
         self.apply_updates(now, Some(from), updates);
         Ok(())
@@ -207,7 +207,7 @@ impl Membership {
         {
             // The suspect is alive. It is notified so that it refutes: the suspecting node may be unable to reach it,
             // and foca does not end a suspicion that it only received.
-            self.swim.correct(now, update.identity, update);
+            self.swim.send_correction(now, update.identity, update);
         }
     }
 
@@ -420,7 +420,9 @@ impl Membership {
         packet::write_preamble(&mut self.scratch, from, own);
         self.scratch.extend_from_slice(body);
         let packet = Packet::read(&self.scratch)?;
-        let about_us = packet.third().is_some_and(|third| third.node == own.node);
+        let about_us = packet
+            .third_party()
+            .is_some_and(|third| third.node == own.node);
         if from == own.node || about_us {
             return Err(PacketError::Circular);
         }
@@ -431,7 +433,8 @@ impl Membership {
     fn notify_left(&mut self, now: Instant, sender: NodeId) -> bool {
         let has_left = self.swim.own.has_left;
         if let Some(sender) = self.member(sender).filter(|_| has_left) {
-            self.swim.correct(now, sender.identity, self.as_member());
+            self.swim
+                .send_correction(now, sender.identity, self.as_member());
         }
         has_left
     }

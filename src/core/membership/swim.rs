@@ -292,7 +292,8 @@ impl Swim {
         }
         let was_alive = before.is_some_and(|before| before.state.is_alive());
         let is_alive = after.state.is_alive();
-        let moved = is_alive && before.is_some_and(|before| place(&before) != place(&after));
+        let moved = is_alive
+            && before.is_some_and(|before| address_and_boot(&before) != address_and_boot(&after));
         if moved {
             let addr = after.identity.addr;
             self.events.push_back(MembershipEvent::Moved(node, addr));
@@ -490,7 +491,7 @@ impl Swim {
     }
 
     /// Sends a node the current state of a member, unless it got a correction less than a second ago.
-    pub(super) fn correct(
+    pub(super) fn send_correction(
         &mut self,
         now: Instant,
         receiver: Identity,
@@ -537,6 +538,6 @@ impl Swim {
 }
 
 /// Returns the address and boot of a member. If either changes, the member must be contacted differently.
-fn place(member: &SwimMember) -> (SocketAddr, Boot) {
+fn address_and_boot(member: &SwimMember) -> (SocketAddr, Boot) {
     (member.identity.addr, member.identity.boot)
 }

@@ -212,7 +212,7 @@ impl MemberTable {
             self.suspects.insert(node);
         }
         if update.state.is_alive() {
-            self.ring.insert(place(node));
+            self.ring.insert(ring_position(node));
             self.identities_hash ^= hash_of_identity(&update.identity);
         }
         RowChange {
@@ -241,7 +241,7 @@ impl MemberTable {
         {
             let node = member.identity.node;
             self.suspects.remove(&node);
-            self.ring.remove(&place(node));
+            self.ring.remove(&ring_position(node));
             self.identities_hash ^= hash_of_identity(&member.identity);
         }
     }
@@ -288,7 +288,7 @@ impl MemberTable {
 
     /// Returns both neighbours of `us` on the ring; one if they are the same.
     pub(super) fn neighbours(&self, us: NodeId) -> impl Iterator<Item = NodeId> {
-        let here = place(us);
+        let here = ring_position(us);
         let mut after = self.ring.range(here..).chain(&self.ring);
         let mut before = self.ring.range(..here).rev().chain(self.ring.iter().rev());
         let after = after.next().map(|(_, node)| *node);
@@ -339,7 +339,7 @@ impl MemberTable {
     }
 
     fn is_within(&self, steps: usize, us: NodeId, node: NodeId) -> bool {
-        let (here, there) = (place(us), place(node));
+        let (here, there) = (ring_position(us), ring_position(node));
         let (low, high) = (here.min(there), here.max(there));
         let between = self
             .ring
@@ -362,6 +362,6 @@ fn hash_of_identity(identity: &Identity) -> u64 {
 
 /// Position of a node on the ring. It equals the position on the network DB's ring for the cluster scope, so that
 /// ring neighbours receive each other's digests.
-fn place(node: NodeId) -> (u64, NodeId) {
+fn ring_position(node: NodeId) -> (u64, NodeId) {
     model::place(NetworkId::CLUSTER, node)
 }

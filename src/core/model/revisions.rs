@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use super::Boot;
 
 /// Revisions reserved per second of uptime. Boot numbers grow by at least one per second.
-const REVISIONS_A_SECOND: u64 = 1 << 20;
+const REVISIONS_PER_SECOND: u64 = 1 << 20;
 
 // Revisions must also be exact in languages that store all numbers as doubles.
-const _: () = assert!(u32::MAX as u64 * REVISIONS_A_SECOND < 1 << 53);
+const _: () = assert!(u32::MAX as u64 * REVISIONS_PER_SECOND < 1 << 53);
 
 /// The newest events of one program start, each with a revision. The state of a watcher is the revision of the last event that it has
 /// seen, so a slow watcher needs no memory.
@@ -25,7 +25,7 @@ impl<T> RevisedEvents<T> {
     pub(crate) fn of_boot(boot: Boot) -> Self {
         Self {
             events: VecDeque::new(),
-            newest: u64::from(boot.0) * REVISIONS_A_SECOND,
+            newest: u64::from(boot.0) * REVISIONS_PER_SECOND,
         }
     }
 

@@ -39,7 +39,7 @@ struct Barrier {
     log: LogId,
     seq: u64,
     deadline: Instant,
-    lacking: BTreeSet<NodeId>,
+    lagging: BTreeSet<NodeId>,
     ask_at: Instant,
     pause: Duration,
 }
@@ -60,25 +60,25 @@ impl Barriers {
             .min()
     }
 
-    /// Starts a barrier for a write. `lacking` are the members that have not acknowledged it yet.
+    /// Starts a barrier for a write. `lagging` are the members that have not acknowledged it yet.
     pub(super) fn start(
         &mut self,
         now: Instant,
         write: WriteId,
-        lacking: BTreeSet<NodeId>,
+        lagging: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> BarrierId {
         self.last += 1;
         let id = BarrierId(self.last);
         if self.waiting.len() >= BARRIERS_MAX {
-            self.ended.push_back((id, BarrierResult::TimedOut(lacking)));
+            self.ended.push_back((id, BarrierResult::TimedOut(lagging)));
             return id;
         }
         let barrier = Barrier {
             log: write.log,
             seq: write.seq,
             deadline,
-            lacking,
+            lagging,
             ask_at: now + ASK_FIRST,
             pause: ASK_FIRST,
         };
@@ -97,13 +97,13 @@ impl Barriers {
         for (id, barrier) in &mut self.waiting {
             let network = barrier.log.network;
             barrier
-                .lacking
+                .lagging
                 .retain(|node| owners.is_attached(*node, network));
-            if barrier.lacking.is_empty() {
+            if barrier.lagging.is_empty() {
                 ended.push((*id, BarrierResult::Everywhere));
             } else if barrier.deadline <= now {
-                let lacking = std::mem::take(&mut barrier.lacking);
-                ended.push((*id, BarrierResult::TimedOut(lacking)));
+                let lagging = std::mem::take(&mut barrier.lagging);
+                ended.push((*id, BarrierResult::TimedOut(lagging)));
             }
         }
         for (id, result) in ended {
@@ -116,7 +116,7 @@ impl Barriers {
     pub(super) fn record_progress(&mut self, node: NodeId, log: LogId, prefix: u64) {
         for barrier in self.waiting.values_mut() {
             if barrier.log == log && barrier.seq <= prefix {
-                barrier.lacking.remove(&node);
+                barrier.lagging.remove(&node);
             }
         }
     }
@@ -132,7 +132,7 @@ impl Barriers {
                 log: barrier.log,
                 seq: barrier.seq,
             };
-            queries.extend(barrier.lacking.iter().map(|node| (*node, query)));
+            queries.extend(barrier.lagging.iter().map(|node| (*node, query)));
             barrier.pause = (barrier.pause * 2).min(ASK_AGAIN_MAX);
             barrier.ask_at = now + barrier.pause;
         }

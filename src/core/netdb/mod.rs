@@ -104,7 +104,7 @@ pub const PUSHES_MAX: usize = 8;
 /// Limit of randomly selected nodes among them.
 pub const RANDOM_MAX: usize = 4;
 /// Ring distance up to which nodes send a digest to a member that has come up.
-const DIGEST_TO_RETURNED: usize = 2;
+const DIGEST_RING_DISTANCE: usize = 2;
 
 /// Counters since the start of the database.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
@@ -304,7 +304,7 @@ impl NetDb {
     }
 
     /// Returns the number up to which this node has the cluster log without a gap.
-    pub fn agreed(&self) -> u64 {
+    pub fn cluster_log_position(&self) -> u64 {
         self.store.position(&write::CLUSTER_LOG).0
     }
 
@@ -347,8 +347,12 @@ impl NetDb {
         let networks = self.store.networks();
         let (sync, mut parts) = self.sync_parts();
         for &(node, _) in returned {
-            let is_near =
-                |network: &NetworkId| parts.store.ring(*network).is_near(node, DIGEST_TO_RETURNED);
+            let is_near = |network: &NetworkId| {
+                parts
+                    .store
+                    .ring(*network)
+                    .is_near(node, DIGEST_RING_DISTANCE)
+            };
             if networks.iter().any(is_near) {
                 sync.send_digest_to(&mut parts, node, false);
             }
@@ -393,8 +397,8 @@ impl NetDb {
             write.log.owner != me || self.store.progress(network, *node) < write.seq
         };
         let others = self.attached(network).filter(|node| *node != me);
-        let lacking = others.filter(lacks).collect();
-        let id = self.barriers.start(now.instant, write, lacking, deadline);
+        let lagging = others.filter(lacks).collect();
+        let id = self.barriers.start(now.instant, write, lagging, deadline);
         self.barriers.finish(self.store.owners(), now.instant);
         id
     }

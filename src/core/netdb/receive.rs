@@ -143,8 +143,8 @@ impl NetDb {
                 .missing(&self.store, &ihave.log, last, usize::MAX);
             missing.iter().any(|range| range.1 >= first)
         };
-        let lacking = ihave.ranges.iter().filter(|range| lacks(range));
-        match lacking.map(|range| range.1).max() {
+        let not_received = ihave.ranges.iter().filter(|range| lacks(range));
+        match not_received.map(|range| range.1).max() {
             Some(_) if ihave.large => {
                 let (sync, mut parts) = self.sync_parts();
                 sync.fetch_log(&mut parts, now, from, ihave.log);

@@ -105,13 +105,16 @@ impl ClockOffsets {
         let mut all: Vec<i64> = measured.values().copied().chain([0]).collect();
         all.sort_unstable();
         let median = all[(all.len() - 1) / 2];
-        let agreeing = all.iter().filter(|offset| agree(**offset, median)).count();
+        let agreeing = all
+            .iter()
+            .filter(|offset| within_tolerance(**offset, median))
+            .count();
         let offset = (agreeing * 2 > all.len() && all.len() > 1).then_some(median);
         let right = offset.unwrap_or_default();
         let members = measured.len();
         let wrong = measured
             .into_iter()
-            .filter(|(_, offset)| !agree(*offset, right));
+            .filter(|(_, offset)| !within_tolerance(*offset, right));
         ClockComparison {
             offset,
             wrong: wrong.map(|(node, offset)| (node, offset - right)).collect(),
@@ -125,18 +128,22 @@ impl ClockComparison {
     /// majority.
     pub fn correction(&self) -> i64 {
         let offset = self.offset.unwrap_or_default();
-        if agree(offset, 0) { 0 } else { offset }
+        if within_tolerance(offset, 0) {
+            0
+        } else {
+            offset
+        }
     }
 
     /// Returns the difference of this node's clock from the majority if it is too large.
     pub fn own_error(&self) -> Option<i64> {
         self.offset
             .map(i64::wrapping_neg)
-            .filter(|error| !agree(*error, 0))
+            .filter(|error| !within_tolerance(*error, 0))
     }
 }
 
-fn agree(one: i64, other: i64) -> bool {
+fn within_tolerance(one: i64, other: i64) -> bool {
     one.abs_diff(other) <= TOLERANCE
 }
 

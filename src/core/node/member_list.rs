@@ -103,7 +103,7 @@ impl Node {
         if let Some(&to) = usize::try_from(pick).ok().and_then(|pick| alive.get(pick)) {
             self.member_lists.sent += 1;
             self.calls.push_back(StreamCall {
-                id: CallId::foreign(to, now),
+                id: CallId::external(to, now),
                 request: vec![MEMBERS],
             });
         }
@@ -221,7 +221,7 @@ mod tests {
         }
 
         // The answer to a later request is up to date.
-        let call = CallId::foreign(NodeId(2), at(4_000).instant);
+        let call = CallId::external(NodeId(2), at(4_000).instant);
         node.handle_stream_reply(at(4_000), call, &pong).unwrap();
         assert_eq!(node.membership().alive().count(), 1);
     }

@@ -252,7 +252,7 @@ impl Node {
         if call.is_datagrams() {
             return self.handle_datagrams_reply(now.instant, call.to, reply);
         }
-        let taken = match (call.made(), reply.split_first()) {
+        let taken = match (call.started_at(), reply.split_first()) {
             (None, Some((&SYNC, reply))) => self
                 .netdb
                 .handle_stream_reply(now, call, reply)
@@ -397,7 +397,7 @@ impl Node {
         self.netdb.handle_members_up(&up);
         while let Some(to) = self.membership.poll_stream_ping() {
             self.calls.push_back(StreamCall {
-                id: CallId::foreign(to, now.instant),
+                id: CallId::external(to, now.instant),
                 request: vec![PING],
             });
         }

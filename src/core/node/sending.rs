@@ -116,7 +116,7 @@ impl Node {
 
     /// Returns the address for a stream request.
     pub fn address_for(&self, call: CallId) -> Option<SocketAddr> {
-        if call.made().is_some() || call.is_datagrams() {
+        if call.started_at().is_some() || call.is_datagrams() {
             self.membership.stream_address(call.to)
         } else {
             self.membership.address(call.to)

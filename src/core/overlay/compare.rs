@@ -81,7 +81,7 @@ pub fn compare(desired: &DataplaneState, actual: &DataplaneState) -> Vec<Compare
 fn describe(plane: &DataplaneState) -> BTreeMap<(StateItemKind, String), String> {
     let mut all = BTreeMap::new();
     for (id, link) in &plane.links {
-        let mut words = words(link);
+        let mut words = describe_link(link);
         if plane.degraded.contains(id) {
             words.push_str(", down or in no bridge");
         }
@@ -136,7 +136,7 @@ fn named(id: LinkId) -> String {
     }
 }
 
-fn words(link: &Link) -> String {
+fn describe_link(link: &Link) -> String {
     match link {
         Link::Bridge { gateways: _, mtu } => format!("mtu {mtu}"),
         Link::Vxlan {

@@ -27,7 +27,7 @@ pub struct WatchFilter {
 
 impl WatchFilter {
     /// Returns whether an entry matches.
-    pub fn passes(&self, network: NetworkId, table: &TableName, key: &Key) -> bool {
+    pub fn matches(&self, network: NetworkId, table: &TableName, key: &Key) -> bool {
         self.network.is_none_or(|wanted| wanted == network)
             && self.table.as_ref().is_none_or(|wanted| wanted == table)
             && key.as_bytes().starts_with(&self.prefix)
@@ -122,7 +122,7 @@ impl ChangeHistory {
         };
         for (revision, change) in newer.take(limit) {
             batch.next = revision;
-            if filter.passes(change.network, &change.table, &change.key) {
+            if filter.matches(change.network, &change.table, &change.key) {
                 batch.changes.push(RevisedChange {
                     revision,
                     change: change.clone(),

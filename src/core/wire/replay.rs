@@ -23,7 +23,7 @@ impl ReplayWindow {
         if counter > self.newest {
             return true;
         }
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         self.newest - counter < REPLAY_WINDOW && self.seen[word] & bit == 0
     }
 
@@ -33,7 +33,7 @@ impl ReplayWindow {
         if counter > self.newest {
             self.advance(counter);
         }
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         self.seen[word] |= bit;
     }
 
@@ -42,7 +42,7 @@ impl ReplayWindow {
             self.seen = Default::default();
         } else {
             for skipped in self.newest + 1..=newest {
-                let (word, bit) = place(skipped);
+                let (word, bit) = bit_position(skipped);
                 self.seen[word] &= !bit;
             }
         }
@@ -50,7 +50,7 @@ impl ReplayWindow {
     }
 }
 
-fn place(counter: u64) -> (usize, u64) {
+fn bit_position(counter: u64) -> (usize, u64) {
     let position = counter % REPLAY_WINDOW;
     ((position / WORD) as usize, 1 << (position % WORD))
 }

@@ -13,7 +13,7 @@ use crate::{
 async fn subnet_options_of_a_network_are_applied_and_shown() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let requested = CreateNetwork {
         subnets: vec![CreateSubnet {
             prefix: Some(prefix("10.7.0.0/24")),
@@ -65,7 +65,7 @@ async fn subnet_options_of_a_network_are_applied_and_shown() {
 async fn invalid_subnets_are_rejected_with_their_code() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let subnet = |text: &str| CreateSubnet {
         prefix: Some(prefix(text)),
         ..CreateSubnet::default()
@@ -105,7 +105,7 @@ async fn invalid_subnets_are_rejected_with_their_code() {
 async fn default_pools_are_set_through_any_node_and_listed_on_all() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let first = Node::start(&directories[0], named("n1")).await.unwrap();
-    first.until_led().await;
+    first.until_leader().await;
     let invitation = first.invite("n2").await;
     let second = Node::start(&directories[1], invitation).await.unwrap();
     let pool = |text: &str| text.parse::<DefaultPool>().unwrap();
@@ -161,7 +161,7 @@ async fn default_pools_are_set_through_any_node_and_listed_on_all() {
 async fn confirmed_read_shows_all_networks_created_before_it() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let first = Node::start(&directories[0], named("n1")).await.unwrap();
-    first.until_led().await;
+    first.until_leader().await;
     let invitation = first.invite("n2").await;
     let second = Node::start(&directories[1], invitation).await.unwrap();
     let limit = std::time::Duration::from_secs(20);

@@ -81,7 +81,7 @@ impl Node {
         }
     }
 
-    async fn until_led(&self) {
+    async fn until_leader(&self) {
         eventually(async || self.client.status().await.unwrap().leader.is_some()).await;
     }
 }
@@ -140,7 +140,7 @@ async fn eventually(mut is_so: impl AsyncFnMut() -> bool) {
 async fn networks_endpoints_and_entries_are_available_through_the_api() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let client = &node.client;
 
     let network = client
@@ -176,7 +176,7 @@ async fn networks_endpoints_and_entries_are_available_through_the_api() {
 async fn each_invalid_request_has_its_error_code() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let client = &node.client;
     let app = CreateNetwork::overlay(name("app"));
     client.network_create(&app).await.unwrap();
@@ -231,7 +231,7 @@ async fn each_invalid_request_has_its_error_code() {
 async fn watches_are_limited_and_a_closed_one_frees_its_slot() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let app = CreateNetwork::overlay(name("app"));
     node.client.network_create(&app).await.unwrap();
     let query = WatchQuery {
@@ -255,7 +255,7 @@ async fn watches_are_limited_and_a_closed_one_frees_its_slot() {
 async fn second_node_joins_watches_and_leaves() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let first = Node::start(&directories[0], named("n1")).await.unwrap();
-    first.until_led().await;
+    first.until_leader().await;
     let invitation = first.invite("n2").await;
     let mut second = Node::start(&directories[1], invitation).await.unwrap();
     let app = CreateNetwork::overlay(name("app"));
@@ -307,7 +307,7 @@ async fn second_node_joins_watches_and_leaves() {
 async fn restarted_node_restores_its_endpoints_and_entries() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let app = CreateNetwork::overlay(name("app"));
     node.client.network_create(&app).await.unwrap();
     let web = CreateEndpoint::new(name("web"));
@@ -337,7 +337,7 @@ async fn restarted_node_restores_its_endpoints_and_entries() {
 async fn rejected_join_names_the_reason() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let first = Node::start(&directories[0], named("n1")).await.unwrap();
-    first.until_led().await;
+    first.until_leader().await;
     let old = first.invite("n2").await;
     first.client.token_rotate().await.unwrap();
     let no_token = Layer {
@@ -424,7 +424,7 @@ async fn joined_endpoint_resolves_by_name_until_it_leaves() {
         ..named("n1")
     };
     let node = Node::start(&directory, layer).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let dns = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     dns.connect(node.daemon.up().dns.unwrap()).unwrap();
     let app = CreateNetwork::overlay(name("app"));

@@ -23,7 +23,7 @@ use crate::{
 async fn rejected_write_names_the_owner() {
     let directories = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let first = Node::start(&directories.0, named("n1")).await.unwrap();
-    first.until_led().await;
+    first.until_leader().await;
     create(&first.client, "app").await;
     let layer = first.invite("n2").await;
     let second = Node::start(&directories.1, layer).await.unwrap();
@@ -69,7 +69,7 @@ async fn rejected_write_names_the_owner() {
 async fn keys_and_values_may_be_binary_up_to_their_limits() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let client = &node.client;
     create(client, "app").await;
     let entries: [(Blob, Blob); 6] = [
@@ -121,7 +121,7 @@ async fn keys_and_values_may_be_binary_up_to_their_limits() {
 async fn similar_names_are_separate_and_a_prefix_matches_them() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let client = &node.client;
     // A name takes precedence over an id: network `1` is not the one with id 1.
     for network in ["app", "app2", "1"] {
@@ -167,7 +167,7 @@ async fn similar_names_are_separate_and_a_prefix_matches_them() {
 async fn watch_resumes_after_a_revision_or_lists_again() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let client = &node.client;
     create(client, "app").await;
     let query = WatchQuery {
@@ -234,7 +234,7 @@ async fn watch_resumes_after_a_revision_or_lists_again() {
 async fn too_many_watches_and_too_long_timeouts_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let client = &node.client;
     create(client, "app").await;
     let mut watches = Vec::new();
@@ -259,7 +259,7 @@ async fn too_many_watches_and_too_long_timeouts_are_rejected() {
 async fn status_lists_and_watches_show_the_sync_state_of_a_network() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&directory, named("n1")).await.unwrap();
-    node.until_led().await;
+    node.until_leader().await;
     let client = &node.client;
     create(client, "app").await;
 

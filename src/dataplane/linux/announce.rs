@@ -39,12 +39,12 @@ pub(super) struct UnusualMacs(BTreeMap<IpAddr, Mac>);
 
 impl UnusualMacs {
     /// Notes the existing addresses.
-    pub(super) fn note_all(&mut self, plane: &DataplaneState) {
+    pub(super) fn record_all(&mut self, plane: &DataplaneState) {
         let neighbours = plane.neighbours.iter();
         let neighbours = neighbours.map(|((_, address), mac)| (*address, *mac));
         let locals = plane.links.values().flat_map(addresses_of);
         let all: Vec<_> = neighbours.chain(locals).collect();
-        for (address, mac) in without_usual(all) {
+        for (address, mac) in without_derived_macs(all) {
             self.0.insert(address, mac);
         }
     }
@@ -60,7 +60,7 @@ impl UnusualMacs {
                 changed.extend(addresses_of(link));
             }
         }
-        let unusual = without_usual(changed.clone());
+        let unusual = without_derived_macs(changed.clone());
         changed.retain(|(address, mac)| {
             let before = match unusual.contains(&(*address, *mac)) {
                 true => self.0.insert(*address, *mac),
@@ -85,7 +85,7 @@ fn addresses_of(link: &Link) -> Vec<(IpAddr, Mac)> {
 }
 
 /// Removes the addresses with a MAC address that is derived from one of them.
-fn without_usual(mut all: Vec<(IpAddr, Mac)>) -> BTreeSet<(IpAddr, Mac)> {
+fn without_derived_macs(mut all: Vec<(IpAddr, Mac)>) -> BTreeSet<(IpAddr, Mac)> {
     let is_usual = |(address, mac): &&(IpAddr, Mac)| Mac::from_ip(*address) == *mac;
     let usual: BTreeSet<Mac> = all.iter().filter(is_usual).map(|(_, mac)| *mac).collect();
     all.retain(|(_, mac)| !usual.contains(mac));

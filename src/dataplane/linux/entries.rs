@@ -27,7 +27,7 @@ pub(super) fn tunnel_of(step: &Step) -> Option<Vni> {
 }
 
 /// Executes steps for forwarding and neighbour entries.
-pub(super) async fn take_entries(
+pub(super) async fn execute_entry_steps(
     network: NetworkId,
     space: &NetworkNamespace,
     steps: &[Step],

@@ -18,7 +18,7 @@ pub(super) fn raise(settings: &Path) {
     for family in ["ipv4", "ipv6"] {
         for (name, minimum) in NEIGHBOURS {
             let path = settings.join(family).join("neigh/default").join(name);
-            match raise_one(&path, minimum) {
+            match raise_limit(&path, minimum) {
                 // A kernel without IPv6, or a network namespace without these settings.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
@@ -34,7 +34,7 @@ pub(super) fn raise(settings: &Path) {
     }
 }
 
-fn raise_one(path: &Path, minimum: u64) -> io::Result<()> {
+fn raise_limit(path: &Path, minimum: u64) -> io::Result<()> {
     let current = fs::read_to_string(path)?;
     match current.trim().parse::<u64>() {
         Ok(current) if current >= minimum => Ok(()),

@@ -212,7 +212,7 @@ pub(super) async fn isolate(netlink: &Netlink, port: u32) -> io::Result<()> {
 impl LinkFactory<'_> {
     /// Creates a link.
     pub(super) async fn add(&self, id: LinkId, link: &Link) -> Result<(), DataplaneError> {
-        let text = self.give_name(id).await?;
+        let text = self.assign_name(id).await?;
         let made = match (id, link) {
             (_, Link::Bridge { mtu, .. }) => self.add_bridge(&text, *mtu).await,
             (LinkId::Vxlan(vni), Link::Vxlan { .. }) => self.add_vxlan(vni, link).await,
@@ -268,7 +268,9 @@ impl LinkFactory<'_> {
             _ => refused_in(self.network, format!("set up link {text}"))(error),
         })?;
         match link {
-            Link::Bridge { gateways, .. } => self.give_gateways(found.index, gateways).await?,
+            Link::Bridge { gateways, .. } => {
+                self.set_gateway_addresses(found.index, gateways).await?;
+            }
             Link::Vxlan { .. } if self.isolates => {
                 let isolated = isolate(self.inner, found.index).await;
                 isolated.map_err(refused_in(self.network, format!("isolate port {text}")))?;
@@ -291,7 +293,7 @@ impl LinkFactory<'_> {
     }
 
     /// Assigns the addresses of the gateways to a bridge, and removes all others.
-    async fn give_gateways(
+    async fn set_gateway_addresses(
         &self,
         bridge: u32,
         gateways: &BTreeSet<Prefix>,
@@ -322,7 +324,7 @@ impl LinkFactory<'_> {
             let removed = remove(self.inner, found.index).await;
             removed.map_err(refused(format!("remove link {text}")))?;
         }
-        self.names.take_back(self.network, id);
+        self.names.release(self.network, id);
         Ok(())
     }
 
@@ -331,17 +333,17 @@ impl LinkFactory<'_> {
     }
 
     /// Returns the name for a new link. The name of an endpoint's link is also unique in the host's namespace.
-    async fn give_name(&self, id: LinkId) -> Result<String, DataplaneError> {
+    async fn assign_name(&self, id: LinkId) -> Result<String, DataplaneError> {
         let LinkId::Endpoint(endpoint) = id else {
             return Ok(self.name(id));
         };
         let mut foreign_names = BTreeSet::new();
         loop {
-            let name = self.names.give((self.network, endpoint), &foreign_names);
+            let name = self.names.assign((self.network, endpoint), &foreign_names);
             if find(self.host, &name).await?.is_none() {
                 return Ok(name);
             }
-            self.names.take_back(self.network, id);
+            self.names.release(self.network, id);
             foreign_names.insert(name);
         }
     }

@@ -57,7 +57,7 @@ use self::{
     actual_state::{expect, has_no_link, read_links},
     announce::UnusualMacs,
     changed_networks::ChangedNetworks,
-    entries::{take_entries, tunnel_of},
+    entries::{execute_entry_steps, tunnel_of},
     expected::ExpectedObjects,
     link::LinkFactory,
     name::LinkNames,
@@ -143,7 +143,7 @@ impl Kernel {
         Ok(Self {
             probes,
             received_probes: AsyncMutex::new(received_probes),
-            remembered: SandboxRecords::beside(&directory),
+            remembered: SandboxRecords::next_to(&directory),
             directory,
             host,
             features,
@@ -178,7 +178,7 @@ impl Kernel {
                 self.clear(network).await?;
             } else if let Some(space) = self.find(network).await? {
                 // Register the existing names before a link is created, so that no name is used twice.
-                self.note_names(network, &link::list(&space.netlink).await?);
+                self.record_names(network, &link::list(&space.netlink).await?);
             }
         }
         self.remembered.keep_only(networks);
@@ -191,7 +191,7 @@ impl Kernel {
         // Without registered names, links are found by the part of the id in their name.
         self.names.note(network, []);
         if let Some(space) = self.find(network).await? {
-            let ends = self.ends(network, &space);
+            let ends = self.link_factory(network, &space);
             let links = link::list(&space.netlink).await?;
             for id in links.iter().filter_map(|link| name::id_of(&link.name)) {
                 ends.remove(id).await?;
@@ -201,12 +201,12 @@ impl Kernel {
     }
 
     fn remove(&self, network: NetworkId) -> Result<(), DataplaneError> {
-        self.spaces().remove(&network);
+        self.namespaces().remove(&network);
         let place = namespace::place(&self.directory, network);
         namespace::remove(&place).map_err(refused("remove the namespace of a network"))
     }
 
-    fn note_names(&self, network: NetworkId, found: &[link::KernelLink]) {
+    fn record_names(&self, network: NetworkId, found: &[link::KernelLink]) {
         let ours = found.iter().filter_map(|link| {
             let (id, _) = name::read(&link.name, link.alias.as_deref(), link.mtu)?;
             match id {
@@ -224,7 +224,7 @@ impl Kernel {
         };
         if let Some(space) = self.find(network).await? {
             let found = link::list(&space.netlink).await?;
-            self.note_names(network, &found);
+            self.record_names(network, &found);
             let isolates = self.features.isolates;
             let tunnels = read_links(&space.netlink, (&found, isolates), &mut plane).await?;
             if !tunnels.is_empty() {
@@ -232,7 +232,7 @@ impl Kernel {
                 plane.neighbours = neighbour::list(&space.netlink, &tunnels).await?;
             }
             expect(&space.expected, &found, &tunnels, &plane);
-            space.unusual_macs().note_all(&plane);
+            space.unusual_macs().record_all(&plane);
         }
         Ok(plane)
     }
@@ -241,7 +241,7 @@ impl Kernel {
         let adds = |step: &Step| matches!(step, Step::AddLink(..));
         let space = match self.find(network).await? {
             Some(space) => Some(space),
-            None if steps.iter().any(adds) => Some(self.make(network).await?),
+            None if steps.iter().any(adds) => Some(self.create_namespace(network).await?),
             None => None,
         };
         let mut rest = steps.as_slice();
@@ -255,7 +255,7 @@ impl Kernel {
                 (count, space) => {
                     let (entries, others) = rest.split_at(count);
                     let space = space.as_ref().ok_or(DataplaneError::LinkGone(network))?;
-                    take_entries(network, space, entries).await?;
+                    execute_entry_steps(network, space, entries).await?;
                     rest = others;
                 }
             }
@@ -304,7 +304,7 @@ impl Kernel {
         step: &Step,
     ) -> Result<(), DataplaneError> {
         let gone = DataplaneError::LinkGone(network);
-        let ends = space.map(|space| self.ends(network, space));
+        let ends = space.map(|space| self.link_factory(network, space));
         match (step, ends) {
             (Step::SetAllowlist { vni, allowlist }, _) => {
                 let allowlist = Some(allowlist.clone());
@@ -327,7 +327,11 @@ impl Kernel {
         }
     }
 
-    fn ends<'a>(&'a self, network: NetworkId, space: &'a NetworkNamespace) -> LinkFactory<'a> {
+    fn link_factory<'a>(
+        &'a self,
+        network: NetworkId,
+        space: &'a NetworkNamespace,
+    ) -> LinkFactory<'a> {
         LinkFactory {
             network,
             host: &self.host,
@@ -346,7 +350,7 @@ impl Kernel {
     ) -> Result<Option<Arc<NetworkNamespace>>, DataplaneError> {
         let place = namespace::place(&self.directory, network);
         let failed = "open the namespace of a network";
-        let open = self.spaces().get(&network).cloned();
+        let open = self.namespaces().get(&network).cloned();
         if let Some(space) = open {
             namespace::keep(&place, &space.namespace).map_err(refused(failed))?;
             return Ok(Some(space));
@@ -357,9 +361,12 @@ impl Kernel {
         Ok(Some(self.enter(network, found).await?))
     }
 
-    async fn make(&self, network: NetworkId) -> Result<Arc<NetworkNamespace>, DataplaneError> {
+    async fn create_namespace(
+        &self,
+        network: NetworkId,
+    ) -> Result<Arc<NetworkNamespace>, DataplaneError> {
         let place = namespace::place(&self.directory, network);
-        let made = namespace::make(&place).await;
+        let made = namespace::create(&place).await;
         let made = made.map_err(refused("create the namespace of a network"))?;
         self.enter(network, made).await
     }
@@ -395,26 +402,26 @@ impl Kernel {
             unusual_macs: Mutex::default(),
             _listener: listener,
         });
-        self.spaces().insert(network, space.clone());
+        self.namespaces().insert(network, space.clone());
         Ok(space)
     }
 
     /// Waits until another program has probably changed a network.
-    async fn next_touched(&self) -> NetworkId {
+    async fn next_changed(&self) -> NetworkId {
         loop {
             self.changed_networks.wait().await;
             tokio::time::sleep(DEBOUNCE).await;
             let Some((network, is_certain)) = self.changed_networks.take() else {
                 continue;
             };
-            let space = self.spaces().get(&network).cloned();
+            let space = self.namespaces().get(&network).cloned();
             if is_certain || space.is_some_and(|space| space.expected.differs()) {
                 return network;
             }
         }
     }
 
-    fn spaces(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<NetworkNamespace>>> {
+    fn namespaces(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<NetworkNamespace>>> {
         // Each change is a single insert or remove, so the map of a poisoned lock is valid.
         self.spaces.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -461,7 +468,7 @@ impl Dataplane for Kernel {
     }
 
     fn changed(&self) -> BoxFuture<'_, NetworkId> {
-        Box::pin(self.next_touched())
+        Box::pin(self.next_changed())
     }
 
     fn invalidate_cache(&self) -> BoxFuture<'_, ()> {

@@ -66,7 +66,7 @@ impl LinkNames {
     }
 
     /// Assigns a unique name to an endpoint's link that is not in `foreign_names`. An existing name is kept.
-    pub(super) fn give(
+    pub(super) fn assign(
         &self,
         (network, endpoint): (NetworkId, EndpointId),
         foreign_names: &BTreeSet<String>,
@@ -107,7 +107,7 @@ impl LinkNames {
     }
 
     /// Removes the name of a deleted link.
-    pub(super) fn take_back(&self, network: NetworkId, id: LinkId) {
+    pub(super) fn release(&self, network: NetworkId, id: LinkId) {
         if let LinkId::Endpoint(endpoint) = id {
             self.assigned().remove((network, endpoint));
         }
@@ -355,7 +355,7 @@ mod tests {
         ];
         let foreign = BTreeSet::from(["weft00000000001".to_owned()]);
 
-        let given = ids.map(|id| names.give(id, &foreign));
+        let given = ids.map(|id| names.assign(id, &foreign));
 
         let expected = [
             "weftfffffffffff",
@@ -364,10 +364,10 @@ mod tests {
             "weft00000000003",
         ];
         assert_eq!(given, expected);
-        assert_eq!(ids.map(|id| names.give(id, &foreign)), given);
-        names.take_back(network, LinkId::Endpoint(ids[1].1));
+        assert_eq!(ids.map(|id| names.assign(id, &foreign)), given);
+        names.release(network, LinkId::Endpoint(ids[1].1));
         assert_eq!(names.of_endpoint(network, ids[1].1), link_name(ids[1].1));
-        assert_eq!(names.give(ids[1], &foreign), given[1]);
+        assert_eq!(names.assign(ids[1], &foreign), given[1]);
         names.note(network, [(ids[0].1, given[2].clone())]);
         assert_eq!(names.of_endpoint(network, ids[0].1), given[2]);
         assert_eq!(names.of_endpoint(NetworkId(2), ids[3].1), given[3]);

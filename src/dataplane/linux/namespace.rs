@@ -21,7 +21,7 @@ use tokio::{runtime::Handle, sync::oneshot};
 use crate::core::model::NetworkId;
 
 /// The namespace of the calling thread.
-const OWN: &str = "/proc/thread-self/ns/net";
+const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
 
 /// Where `ip netns` and the Docker engine mount named namespaces.
 const NAMED: [&str; 2] = ["/run/netns", "/run/docker/netns"];
@@ -44,7 +44,7 @@ pub async fn inside<T: Send + 'static>(
     namespace: File,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    on_a_thread(move || {
+    run_in_thread(move || {
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         work()
     })
@@ -52,17 +52,17 @@ pub async fn inside<T: Send + 'static>(
 }
 
 /// Runs `work` in a thread inside a new namespace.
-pub(super) async fn inside_a_new_one<T: Send + 'static>(
+pub(super) async fn in_new_namespace<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    on_a_thread(move || {
+    run_in_thread(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         work()
     })
     .await
 }
 
-async fn on_a_thread<T: Send + 'static>(
+async fn run_in_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let runtime = Handle::current();
@@ -79,11 +79,11 @@ async fn on_a_thread<T: Send + 'static>(
 }
 
 /// Creates a namespace that exists until [`remove`] is called, even if this process ends.
-pub(super) async fn make(path: &Path) -> io::Result<File> {
+pub(super) async fn create(path: &Path) -> io::Result<File> {
     let place = path.to_owned();
-    inside_a_new_one(move || {
+    in_new_namespace(move || {
         File::create(&place)?;
-        let mounted = bind(Path::new(OWN), &place);
+        let mounted = bind(Path::new(THREAD_NAMESPACE), &place);
         if mounted.is_err() {
             fs::remove_file(&place)?;
         }
@@ -133,7 +133,9 @@ pub(super) fn number(namespace: &File) -> io::Result<u64> {
 /// Returns the network namespaces of this host that have a name or a process, without duplicates and without the own
 /// one.
 pub(super) fn visible() -> Vec<(PathBuf, File)> {
-    let own = File::open(OWN).and_then(|own| number(&own)).ok();
+    let own = File::open(THREAD_NAMESPACE)
+        .and_then(|own| number(&own))
+        .ok();
     let mut seen: BTreeSet<u64> = own.into_iter().collect();
     let processes = entries("/proc").map(|process| process.join("ns/net"));
     let named = NAMED.iter().flat_map(|place| entries(place));

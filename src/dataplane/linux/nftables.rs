@@ -138,7 +138,7 @@ fn batch(changes: &[(NftMessageType, Attributes)]) -> Vec<u8> {
         let is_last = at + 1 == changes.len();
         let acknowledge = if is_last { ACKNOWLEDGE } else { 0 };
         let flags = REQUEST | creates | acknowledge;
-        write(&mut batch, (about(*kind), flags), attributes);
+        write(&mut batch, (message_type(*kind), flags), attributes);
     }
     batch
 }
@@ -163,7 +163,7 @@ async fn transact(batch: &[u8]) -> io::Result<()> {
 /// Lists the objects of a kind. Returns the attributes of each.
 pub(super) async fn list(kind: NftMessageType, of: &Attributes) -> io::Result<Vec<Vec<u8>>> {
     let mut request = Vec::new();
-    write(&mut request, (about(kind), REQUEST | LIST), of);
+    write(&mut request, (message_type(kind), REQUEST | LIST), of);
     let mut listed = Vec::new();
     let socket = TokioSocket::new(NETLINK_NETFILTER)?;
     ask(socket, &request, |one| listed.push(one.to_vec())).await?;
@@ -218,7 +218,7 @@ fn tables(bytes: &[u8]) -> impl Iterator<Item = &str> {
     foreign.filter_map(|(_, message)| text(message.get(HEADERS.1..)?, TABLE))
 }
 
-fn about(kind: NftMessageType) -> u16 {
+fn message_type(kind: NftMessageType) -> u16 {
     u16::from_be_bytes([SUBSYSTEM, kind as u8])
 }
 
@@ -259,19 +259,19 @@ mod tests {
         let mut notification = Vec::new();
         write(
             &mut notification,
-            (about(NftMessageType::NewRule), 0),
+            (message_type(NftMessageType::NewRule), 0),
             &named("weft"),
         );
         let generation = Attributes::default().number(TABLE, 9);
         write(
             &mut notification,
-            (about(NftMessageType::NewElements), 0),
+            (message_type(NftMessageType::NewElements), 0),
             &generation,
         );
         write(&mut notification, (0x0106, 0), &named("weft"));
         write(
             &mut notification,
-            (about(NftMessageType::NewSet), 0),
+            (message_type(NftMessageType::NewSet), 0),
             &named("filter"),
         );
 

@@ -43,7 +43,7 @@ pub(super) async fn detect(directory: &Path) -> Result<Features, Vec<Missing>> {
             reason: format!("{}: {error}", directory.display()),
         });
     }
-    let opened = namespace::inside_a_new_one(|| {
+    let opened = namespace::in_new_namespace(|| {
         namespace::configure();
         Ok((Netlink::open()?, [false, true].map(namespace::can_route)))
     });

@@ -19,7 +19,7 @@ pub(super) struct SandboxRecords {
 
 impl SandboxRecords {
     /// Uses a directory next to the namespaces. It is created when needed.
-    pub(super) fn beside(namespaces: &Path) -> Self {
+    pub(super) fn next_to(namespaces: &Path) -> Self {
         Self {
             directory: namespaces.join("sandboxes"),
         }
@@ -95,13 +95,13 @@ mod tests {
     #[test]
     fn records_survive_a_restart_and_are_deleted_with_their_endpoint() {
         let place = tempfile::tempdir().unwrap();
-        let before = SandboxRecords::beside(place.path());
+        let before = SandboxRecords::next_to(place.path());
         for n in [1, 2] {
             before.add(NetworkId(7), &placed(n)).unwrap();
             before.add(NetworkId(8), &placed(n)).unwrap();
         }
 
-        let after = SandboxRecords::beside(place.path());
+        let after = SandboxRecords::next_to(place.path());
 
         assert_eq!(after.list(NetworkId(7)).len(), 2);
         after.remove(NetworkId(7), EndpointId(1));
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn invalid_record_files_are_skipped() {
         let place = tempfile::tempdir().unwrap();
-        let remembered = SandboxRecords::beside(place.path());
+        let remembered = SandboxRecords::next_to(place.path());
         remembered.add(NetworkId(7), &placed(1)).unwrap();
         for name in ["7-garbage", "7-begun.new", "README"] {
             fs::write(place.path().join("sandboxes").join(name), "{").unwrap();

@@ -34,7 +34,7 @@ pub struct VirtualHost {
 impl VirtualHost {
     /// Creates a namespace whose only interface is the loopback interface. It exists until its path is unmounted.
     pub async fn create(path: PathBuf) -> Result<Self, DataplaneError> {
-        let file = namespace::make(&path).await;
+        let file = namespace::create(&path).await;
         let file = file.map_err(refused("create a network namespace"))?;
         let host = Self { path, file };
         set_up(&host.netlink().await?, "lo", None).await?;

@@ -93,7 +93,7 @@ impl EngineInfo {
         match self.swarm.local_node_state.as_str() {
             "active" => true,
             "pending" => false,
-            _ => !listed.iter().any(EngineNetwork::is_swarms),
+            _ => !listed.iter().any(EngineNetwork::is_swarm_network),
         }
     }
 
@@ -156,7 +156,7 @@ fn port_of(network: &NetworkRecord) -> Option<u16> {
 
 fn vnis_of_swarm(listed: &[EngineNetwork]) -> BTreeMap<Vni, &str> {
     let mut vnis = BTreeMap::new();
-    for network in listed.iter().filter(|network| network.is_swarms()) {
+    for network in listed.iter().filter(|network| network.is_swarm_network()) {
         let list = network.options.get(SWARM_VNIS).map(String::as_str);
         let numbers = list.unwrap_or_default().split(',');
         let read = numbers.filter_map(|text| text.trim().parse().ok().and_then(Vni::new));

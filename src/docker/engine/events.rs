@@ -33,7 +33,7 @@ pub(super) struct ContainerEndpoints {
 
 impl ContainerEndpoints {
     /// Notes that a container has an endpoint.
-    pub(super) fn note(&self, container: &str, place: Place) {
+    pub(super) fn record(&self, container: &str, place: Place) {
         if !container.starts_with(UNCONNECTED_PREFIX) {
             let mut all = self.lock();
             all.entry(container.to_owned()).or_default().insert(place);

@@ -32,7 +32,7 @@ const EVENTS: &str =
 /// Time between full reconciliations without an event.
 const SLOW: Duration = Duration::from_secs(30);
 /// Time until an incomplete reconciliation is repeated.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Follows one engine.
 pub(super) struct EngineFollower {
@@ -78,7 +78,7 @@ impl EngineFollower {
         self.containers.clear();
         self.places = ContainerEndpoints::default();
         self.named.clear();
-        self.note_version().await?;
+        self.report_version().await?;
         let (sender, messages) = mpsc::channel(WAITING_MAX);
         self.addresses.clear();
         let (controller, addresses) = (self.controller.clone(), self.addresses.clone());
@@ -120,7 +120,7 @@ impl EngineFollower {
                 },
                 container = self.old_names.expired() => ReconcileScope::Container(container),
                 answered = self.dns_probe.next(&client, &self.addresses) => {
-                    self.note_dns(answered);
+                    self.report_dns(answered);
                     ReconcileScope::Networks(BTreeSet::new())
                 }
                 () = sleep_until(next) => {
@@ -137,17 +137,17 @@ impl EngineFollower {
         if extent == ReconcileScope::Networks(BTreeSet::new()) {
             return now + SLOW;
         }
-        match self.pass(extent).await {
+        match self.reconcile(extent).await {
             // Sooner if addresses may be unused, or while the engine joins a swarm.
             Ok(true) => match self.unused.next_release() {
-                Some(due) => due.max(now + AGAIN),
-                None if self.swarm_checked.is_none() => now + 5 * AGAIN,
+                Some(due) => due.max(now + RETRY_DELAY),
+                None if self.swarm_checked.is_none() => now + 5 * RETRY_DELAY,
                 None => now + SLOW,
             },
-            Ok(false) => now + AGAIN,
+            Ok(false) => now + RETRY_DELAY,
             Err(error) => {
                 self.warn("", &error.to_string());
-                now + AGAIN
+                now + RETRY_DELAY
             }
         }
     }
@@ -165,7 +165,7 @@ impl EngineFollower {
     }
 
     /// Reads the engine's version, and logs once if Weft is not tested with it.
-    async fn note_version(&mut self) -> Result<(), ReconcileError> {
+    async fn report_version(&mut self) -> Result<(), ReconcileError> {
         let version: EngineVersion = self.client.get("/version").await?;
         let untested = version.untested();
         if let Some(untested) = &untested
@@ -184,7 +184,7 @@ impl EngineFollower {
     }
 
     /// Reports a firewall that drops the DNS queries of containers, or that they are answered again.
-    fn note_dns(&mut self, is_answered: bool) {
+    fn report_dns(&mut self, is_answered: bool) {
         let problem = match is_answered {
             true => None,
             false => self.dns_probe.problem(),
@@ -201,7 +201,7 @@ impl EngineFollower {
     }
 
     /// Reports that the engine is not running.
-    pub(super) fn note_gone(&mut self) {
+    pub(super) fn report_stopped(&mut self) {
         self.addresses.clear();
         self.swarm_checked = None;
         self.controller.engine.set_state(EngineView {
@@ -216,7 +216,7 @@ impl EngineFollower {
         listed: &[EngineNetwork],
         wanted: &[ListedNetwork],
     ) -> Result<(), ReconcileError> {
-        let theirs = listed.iter().filter(|network| network.is_swarms());
+        let theirs = listed.iter().filter(|network| network.is_swarm_network());
         let ours = wanted.iter().map(|state| state.network.name.to_string());
         let seen: BTreeSet<String> = theirs
             .map(|network| network.id.clone())
@@ -298,7 +298,7 @@ mod tests {
         }
 
         assert_eq!(next, started + SLOW);
-        let soon = Instant::now() + AGAIN;
+        let soon = Instant::now() + RETRY_DELAY;
         assert_eq!(due(started + 2 * SLOW, false, soon), soon);
         assert_eq!(due(soon, true, soon + SLOW), soon + SLOW);
     }

@@ -47,14 +47,14 @@ impl EngineNetwork {
         configured.filter_map(|config| {
             let subnet: IpNet = config.subnet.parse().ok()?;
             // The engine does not list the gateway of its default bridge: it is the first address.
-            let gateway = bare(&config.gateway).parse().ok();
+            let gateway = without_prefix_length(&config.gateway).parse().ok();
             let gateway = gateway.or_else(|| subnet.hosts().next())?;
             Some(Bridge { subnet, gateway })
         })
     }
 
     /// Returns whether it is a network of the engine's swarm.
-    pub(super) fn is_swarms(&self) -> bool {
+    pub(super) fn is_swarm_network(&self) -> bool {
         self.driver == "overlay"
     }
 }
@@ -107,12 +107,12 @@ impl ListedEndpoint {
     /// Returns its addresses.
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let given = [&self.address, &self.second].into_iter();
-        given.filter_map(|text| bare(text).parse().ok())
+        given.filter_map(|text| without_prefix_length(text).parse().ok())
     }
 }
 
 /// Returns an address without its prefix length.
-pub(super) fn bare(address: &str) -> &str {
+pub(super) fn without_prefix_length(address: &str) -> &str {
     address.split('/').next().unwrap_or(address)
 }
 

@@ -141,7 +141,7 @@ pub async fn run(
         let mut is_logged = false;
         loop {
             let followed = follower.follow().await;
-            follower.note_gone();
+            follower.report_stopped();
             match followed {
                 Ok(()) => {
                     tracing::info!(socket, "Docker engine stopped, waiting for its start");

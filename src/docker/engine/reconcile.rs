@@ -11,7 +11,8 @@ use super::{
     ReconcileError, endpoint_id,
     follow::{EngineFollower, ReconcileScope},
     listing::{
-        CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest, NETWORK_OPTION, bare,
+        CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest, NETWORK_OPTION,
+        without_prefix_length,
     },
     unused_addresses::EngineUsage,
 };
@@ -22,10 +23,13 @@ use crate::{
 
 impl EngineFollower {
     /// Reconciles the engine and this node. Returns whether this is complete.
-    pub(super) async fn pass(&mut self, extent: ReconcileScope) -> Result<bool, ReconcileError> {
+    pub(super) async fn reconcile(
+        &mut self,
+        extent: ReconcileScope,
+    ) -> Result<bool, ReconcileError> {
         let known = self.controller.engine.networks().await?;
         let concerned: Vec<(String, NetworkId)> = match extent {
-            ReconcileScope::All => return self.pass_all().await,
+            ReconcileScope::All => return self.reconcile_all().await,
             ReconcileScope::Networks(ids) => {
                 let known = known.into_iter();
                 known.filter(|(id, _)| ids.contains(id)).collect()
@@ -46,7 +50,7 @@ impl EngineFollower {
         Ok(all)
     }
 
-    async fn pass_all(&mut self) -> Result<bool, ReconcileError> {
+    async fn reconcile_all(&mut self) -> Result<bool, ReconcileError> {
         let listed: Vec<EngineNetwork> = self.client.get("/networks").await?;
         let wanted = self.controller.networks.states().await?;
         self.seen
@@ -57,7 +61,7 @@ impl EngineFollower {
         for (engines, network) in &ours {
             if wanted.iter().any(|state| state.network.id == *network) {
                 let detail = self.inspect(engines).await?;
-                note_use(&mut in_use, &detail, *network);
+                record_usage(&mut in_use, &detail, *network);
                 all &= self.name_endpoints(&detail, *network).await;
             } else {
                 all &= self.remove_if_gone(engines, *network, &listed).await;
@@ -215,7 +219,7 @@ impl EngineFollower {
                 continue;
             };
             let place = (network, names.endpoint);
-            self.places.note(container, place);
+            self.places.record(container, place);
             let before = self.named.get(&place);
             if !names.names.is_empty() && before != Some(&names) {
                 // A new container name first: then no name is without an endpoint when two containers exchange theirs.
@@ -277,14 +281,16 @@ fn is_usable(record: &NetworkRecord) -> bool {
     record.families().any(|family| family == Family::V4)
 }
 
-fn note_use(in_use: &mut EngineUsage, listed: &EngineNetwork, network: NetworkId) {
+fn record_usage(in_use: &mut EngineUsage, listed: &EngineNetwork, network: NetworkId) {
     let mut addresses: Vec<IpAddr> = Vec::new();
     for endpoint in listed.containers.values() {
         in_use.endpoints.extend(endpoint_id(&endpoint.id).ok());
         addresses.extend(endpoint.addresses());
     }
     let auxiliary = listed.ipam.auxiliary();
-    addresses.extend(auxiliary.filter_map(|address| bare(address).parse::<IpAddr>().ok()));
+    addresses.extend(
+        auxiliary.filter_map(|address| without_prefix_length(address).parse::<IpAddr>().ok()),
+    );
     let addresses = addresses.into_iter().map(|address| (network, address));
     in_use.addresses.extend(addresses);
 }

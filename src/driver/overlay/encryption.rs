@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Interval at which the interface is reconciled without a notification, and the delay after a failure.
-const EVERY: Duration = Duration::from_secs(60);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The encryption of a node that supports it.
@@ -149,7 +149,7 @@ impl Encryption {
     /// Repairs the interface after changes by other programs. Runs until it is dropped.
     pub(super) async fn repair(&self) {
         loop {
-            let _periodic = timeout(EVERY, self.damaged.notified()).await;
+            let _periodic = timeout(RECONCILE_INTERVAL, self.damaged.notified()).await;
             let has_failed = self.state.lock().await.failure.is_some();
             sleep(if has_failed { RETRY } else { DEBOUNCE }).await;
             self.reconcile(&mut *self.state.lock().await).await;

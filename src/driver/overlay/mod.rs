@@ -83,7 +83,7 @@ impl Overlay {
     }
 
     /// Records the missing kernel features, for [`Driver::dataplane_health`].
-    pub fn lacking(mut self, missing: Vec<String>) -> Self {
+    pub fn with_missing_features(mut self, missing: Vec<String>) -> Self {
         self.missing = missing;
         self
     }

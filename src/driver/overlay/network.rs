@@ -22,7 +22,9 @@ use crate::{
         model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, Subnet},
         overlay::{self, DataplaneState, StateChange},
     },
-    dataplane::{Dataplane, DataplaneError, SandboxAttachment, is_there, reconcile_seen, steps},
+    dataplane::{
+        Dataplane, DataplaneError, SandboxAttachment, reconcile_with, sandbox_exists, steps,
+    },
 };
 
 pub(super) struct OverlayNetwork {
@@ -218,7 +220,7 @@ impl OverlayNetworkState {
 
     async fn compare_all(&mut self) -> Result<usize, DataplaneError> {
         let (dataplane, id) = (self.dataplane.clone(), self.id);
-        reconcile_seen(&*dataplane, id, |actual| {
+        reconcile_with(&*dataplane, id, |actual| {
             self.inspect_actual(actual);
             let desired = self.desired();
             self.share_tunnels(&desired);
@@ -239,7 +241,7 @@ impl OverlayNetworkState {
             self.overlay.adopt(actual.clone());
             self.has_adopted = true;
         }
-        let is_there = |placed: &SandboxAttachment| is_there(&*self.dataplane, placed);
+        let is_there = |placed: &SandboxAttachment| sandbox_exists(&*self.dataplane, placed);
         for endpoint in self.sandboxes.find_lost(actual, is_there) {
             tracing::info!(network = %self.name, %endpoint, "sandbox of the endpoint no longer exists");
             self.sandbox_lost.notify_one();
@@ -256,7 +258,7 @@ impl OverlayNetworkState {
     async fn repair_state(&mut self, why: ReconcileCause) {
         let before = self.problem();
         if self.apply(why).await.is_ok() {
-            self.place_again().await;
+            self.restore_placements().await;
             self.share_failure(self.problem());
         }
         let problem = self.problem();
@@ -269,7 +271,7 @@ impl OverlayNetworkState {
 
     /// Moves recreated interfaces into the sandboxes of their endpoints. After a failure, continues with the next one and retries
     /// later.
-    async fn place_again(&mut self) {
+    async fn restore_placements(&mut self) {
         for SandboxAttachment {
             path, placement, ..
         } in self.sandboxes.lost()

@@ -8,13 +8,13 @@ use crate::{ReconcileCause, core::model::NetworkId};
 /// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
 pub(super) const DEBOUNCE: Duration = Duration::from_millis(50);
 /// Interval of periodic work: networks whose last reconciliation failed are reconciled again, and a part of the others.
-const EVERY: Duration = Duration::from_secs(10);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of intervals in which all networks are reconciled once, even without kernel events.
-pub(super) const ROUND: usize = 30;
+pub(super) const INTERVALS_PER_ROUND: usize = 30;
 
 impl Overlay {
     pub(super) async fn repair(&self) {
-        let mut clock = tokio::time::interval(EVERY);
+        let mut clock = tokio::time::interval(RECONCILE_INTERVAL);
         let mut interval = 0;
         loop {
             tokio::select! {
@@ -29,7 +29,7 @@ impl Overlay {
                 }
                 _ = clock.tick() => {
                     self.follow_underlay().await;
-                    if interval % ROUND == 0 {
+                    if interval % INTERVALS_PER_ROUND == 0 {
                         self.dataplane.invalidate_cache().await;
                     }
                     for network in self.due(interval) {
@@ -45,7 +45,7 @@ impl Overlay {
     pub(super) fn due(&self, interval: usize) -> Vec<NetworkId> {
         let networks = self.networks();
         let due = (0..).zip(networks.iter()).filter(|(number, (_, of))| {
-            number % ROUND == interval % ROUND || of.failure().is_some()
+            number % INTERVALS_PER_ROUND == interval % INTERVALS_PER_ROUND || of.failure().is_some()
         });
         due.map(|(_, (id, _))| *id).collect()
     }

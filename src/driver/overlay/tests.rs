@@ -309,7 +309,7 @@ async fn each_round_reconciles_all_networks_once_and_failed_ones_in_each_interva
         .await;
 
     let mut all = Vec::new();
-    for interval in 0..repair::ROUND {
+    for interval in 0..repair::INTERVALS_PER_ROUND {
         let due = driver.due(interval);
         assert!(due.contains(&NetworkId(50)) && due.len() <= 4, "{due:?}");
         all.extend(due.into_iter().filter(|id| *id != NetworkId(50)));
@@ -325,7 +325,9 @@ fn health_distinguishes_missing_and_disabled_data_plane() {
     let overlay = || Overlay::new(Underlay::assumed(vtep(1)), Arc::new(Memory::default()));
     let missing = vec!["VXLAN links".to_owned()];
 
-    let unavailable = overlay().lacking(missing.clone()).dataplane_health();
+    let unavailable = overlay()
+        .with_missing_features(missing.clone())
+        .dataplane_health();
 
     assert_eq!(unavailable, Some(DataplaneHealth::Unavailable { missing }));
     let disabled = overlay().dataplane_health();

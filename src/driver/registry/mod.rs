@@ -417,7 +417,7 @@ impl Registry {
     ) -> Result<T, RegistryError> {
         let not_found = || RegistryError::NotFound(name.clone());
         let source = self.source.as_deref().ok_or_else(not_found)?;
-        if self.was_missed(kind, name, now) {
+        if self.has_recent_miss(kind, name, now) {
             return Err(not_found());
         }
         let answer = tokio::time::timeout(SOURCE_DEADLINE, question(source)).await;
@@ -484,7 +484,7 @@ impl Registry {
         Ok(driver)
     }
 
-    fn was_missed(&self, kind: RegistryKind, name: &Name, now: Instant) -> bool {
+    fn has_recent_miss(&self, kind: RegistryKind, name: &Name, now: Instant) -> bool {
         let contents = self.contents();
         let missed = contents.misses.get(&(kind, name.clone()));
         missed.is_some_and(|at| now.saturating_duration_since(*at) < NOT_FOUND_FOR)

@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum number of options in a response.
 const OPTIONS_MAX: usize = 256;
 /// The prefix of Weft's own options.
-const OWN: &str = "weft.";
+const OPTION_PREFIX: &str = "weft.";
 
 /// An allocator in another process. Each instance is used until the process ends or restarts.
 pub(super) struct RemoteAllocator {
@@ -142,7 +142,7 @@ fn check(options: &Options) -> Result<(), String> {
             "{count} options: at most {OPTIONS_MAX} are allowed"
         ));
     }
-    match options.keys().find(|name| name.starts_with(OWN)) {
+    match options.keys().find(|name| name.starts_with(OPTION_PREFIX)) {
         Some(own) => Err(format!("option {own:?} is Weft's own")),
         None => Ok(()),
     }

@@ -129,7 +129,7 @@ impl RemoteIpam {
         self.link.protocol_error(method, wrong).into()
     }
 
-    async fn take_pool(&self, request: &PoolRequest) -> Result<Pool, IpamError> {
+    async fn request_pool_now(&self, request: &PoolRequest) -> Result<Pool, IpamError> {
         let text = |prefix: Option<Prefix>| prefix.map_or_else(String::new, |it| it.to_string());
         let asked = RequestPool {
             address_space: &request.space,
@@ -148,7 +148,7 @@ impl RemoteIpam {
                 Ok(pool)
             }
             Err(wrong) => {
-                self.give_back(
+                self.release(
                     "ReleasePool",
                     &PoolCall {
                         pool: &reply.pool_id,
@@ -160,7 +160,7 @@ impl RemoteIpam {
         }
     }
 
-    async fn take_address(
+    async fn request_address_now(
         &self,
         pool: &Pool,
         request: AddressRequest,
@@ -205,12 +205,12 @@ impl RemoteIpam {
             },
         };
         let pool = &pool.id;
-        self.give_back("ReleaseAddress", &ReleaseAddress { pool, address })
+        self.release("ReleaseAddress", &ReleaseAddress { pool, address })
             .await;
         Err(self.protocol_error("RequestAddress", &wrong))
     }
 
-    async fn give_back(&self, method: &str, what: &impl Serialize) {
+    async fn release(&self, method: &str, what: &impl Serialize) {
         if let Err(error) = self.link.call::<EmptyReply>(method, what).await {
             tracing::warn!(driver = self.link.name(), %error, "cannot release an invalid pool or address of an IPAM driver");
         }
@@ -272,7 +272,7 @@ impl IpamDriver for RemoteIpam {
         &'a self,
         request: &'a PoolRequest,
     ) -> BoxFuture<'a, Result<Pool, IpamError>> {
-        Box::pin(self.take_pool(request))
+        Box::pin(self.request_pool_now(request))
     }
 
     fn release_pool<'a>(&'a self, pool: &'a str) -> BoxFuture<'a, Result<(), IpamError>> {
@@ -288,7 +288,7 @@ impl IpamDriver for RemoteIpam {
         pool: &'a Pool,
         request: AddressRequest,
     ) -> BoxFuture<'a, Result<IpAddr, IpamError>> {
-        Box::pin(self.take_address(pool, request))
+        Box::pin(self.request_address_now(pool, request))
     }
 
     fn release_address<'a>(

@@ -77,7 +77,10 @@ impl PluginSession {
         request: &impl Serialize,
     ) -> Result<Result<T, CallError>, DriverError> {
         self.check_session().await?;
-        Ok(self.client.call(&self.full(method), request).await)
+        Ok(self
+            .client
+            .call(&self.qualified_method(method), request)
+            .await)
     }
 
     /// Like [`Self::ask`], with another time limit.
@@ -88,14 +91,14 @@ impl PluginSession {
         deadline: Duration,
     ) -> Result<Result<T, CallError>, DriverError> {
         self.check_session().await?;
-        let method = self.full(method);
+        let method = self.qualified_method(method);
         Ok(self.client.call_within(&method, request, deadline).await)
     }
 
     /// Reverts a call that may have been executed. If the result is not known, it is reverted again before the next
     /// call.
     pub(super) async fn undo(&self, method: &'static str, request: &impl Serialize) {
-        let full = self.full(method);
+        let full = self.qualified_method(method);
         let undone = self
             .client
             .call_within::<EmptyReply>(&full, request, UNDO_DEADLINE)
@@ -149,7 +152,10 @@ impl PluginSession {
         }
         Err(DriverError::Unreachable {
             driver: self.name.clone(),
-            reason: format!("{} has not reverted an earlier call yet", self.full(method)),
+            reason: format!(
+                "{} has not reverted an earlier call yet",
+                self.qualified_method(method)
+            ),
         })
     }
 
@@ -176,7 +182,7 @@ impl PluginSession {
             self.session.cancel();
         }
         let driver = self.name.clone();
-        let reason = brief(error.to_string());
+        let reason = truncate(error.to_string());
         match error {
             CallError::Failed { .. } => DriverError::Refused { driver, reason },
             CallError::NotImplemented { .. }
@@ -194,11 +200,11 @@ impl PluginSession {
     pub(super) fn protocol_error(&self, method: &str, wrong: &str) -> DriverError {
         DriverError::Protocol {
             driver: self.name.clone(),
-            reason: brief(format!("{}: {wrong}", self.full(method))),
+            reason: truncate(format!("{}: {wrong}", self.qualified_method(method))),
         }
     }
 
-    fn full(&self, method: &str) -> String {
+    fn qualified_method(&self, method: &str) -> String {
         format!("{}.{method}", self.protocol)
     }
 
@@ -222,7 +228,7 @@ pub(super) fn means_already_exists(message: &str) -> bool {
 const REASON_MAX: usize = 1000;
 
 /// Truncates a text that is too long for an error message.
-pub(super) fn brief(mut text: String) -> String {
+pub(super) fn truncate(mut text: String) -> String {
     if text.len() > REASON_MAX {
         let fits = (0..=REASON_MAX)
             .rev()

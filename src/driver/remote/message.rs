@@ -208,7 +208,10 @@ pub(super) struct Interface {
 
 impl Interface {
     /// Returns the addresses that a plugin assigns to an endpoint. It must not change existing ones.
-    pub(super) fn given(&self, endpoint: &EndpointRecord) -> Result<Vec<Prefix>, String> {
+    pub(super) fn assigned_addresses(
+        &self,
+        endpoint: &EndpointRecord,
+    ) -> Result<Vec<Prefix>, String> {
         if !self.mac_address.is_empty() {
             return Err("it changed an assigned IP or MAC address".to_owned());
         }

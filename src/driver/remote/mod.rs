@@ -125,7 +125,7 @@ impl Remote {
     }
 
     /// Sets the data plane that moves the plugin's links. Without it, endpoints cannot be moved into sandboxes.
-    pub(super) fn moved_by(self, links: Arc<dyn Dataplane>) -> Self {
+    pub(super) fn with_dataplane(self, links: Arc<dyn Dataplane>) -> Self {
         Self { links, ..self }
     }
 
@@ -142,7 +142,7 @@ impl Remote {
     }
 
     /// Calls a method that creates an object. If it is not known whether the object was created, the call is reverted.
-    async fn make<T: DeserializeOwned>(
+    async fn call_create<T: DeserializeOwned>(
         &self,
         (method, request): (&str, &impl Serialize),
         (undoing, what): (&'static str, &impl Serialize),
@@ -187,7 +187,7 @@ impl Remote {
     }
 
     async fn send_batch(&self, batch: EventBatch<'_>) -> Result<Progress, DriverError> {
-        let notice = tables::notice(&batch);
+        let notice = tables::event_notify_request(&batch);
         let reply: EventReply = self.link.call("EventNotify", &notice).await?;
         tables::read_progress(&reply, &batch)
             .map_err(|wrong| self.link.protocol_error("EventNotify", &wrong))
@@ -198,7 +198,11 @@ impl Remote {
             return Ok(None);
         }
         let method = "DecodeTableEntry";
-        let reply: DecodeReply = match self.link.ask(method, &tables::question(entry)).await? {
+        let reply: DecodeReply = match self
+            .link
+            .ask(method, &tables::decode_request(entry))
+            .await?
+        {
             Ok(reply) => reply,
             Err(CallError::NotImplemented { .. }) => return Ok(None),
             Err(error) => return Err(self.link.failure(&error)),
@@ -223,7 +227,7 @@ impl Driver for Remote {
         &'a self,
         network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<Vec<TableInterest>, DriverError>> {
-        Box::pin(self.make_network(network))
+        Box::pin(self.create_network_now(network))
     }
 
     fn delete_network(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {
@@ -234,7 +238,7 @@ impl Driver for Remote {
         &'a self,
         endpoint: &'a EndpointRecord,
     ) -> BoxFuture<'a, Result<Vec<Prefix>, DriverError>> {
-        Box::pin(self.make_endpoint(endpoint))
+        Box::pin(self.create_endpoint_now(endpoint))
     }
 
     fn delete_endpoint(

@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 
-use super::{Remote, RemoteIpam, link::brief};
+use super::{Remote, RemoteIpam, link::truncate};
 use crate::{
     DriverSource, IpamDriver, RegistryKind, SourceError, SourceLookup,
     core::model::Name,
@@ -46,15 +46,15 @@ impl Plugins {
             .await?;
         let has_tables = plugin.can(plugin::PluginCapability::TABLE_DRIVER);
         let remote = Remote::connect(name, plugin.client, has_tables).await;
-        let remote = remote.map_err(|error| SourceError::Broken(brief(error.to_string())))?;
-        Ok(remote.moved_by(self.links.clone()).found())
+        let remote = remote.map_err(|error| SourceError::Broken(truncate(error.to_string())))?;
+        Ok(remote.with_dataplane(self.links.clone()).found())
     }
 
     async fn find_ipam(&self, name: &Name) -> Result<Arc<dyn IpamDriver>, SourceError> {
         let capability = plugin::PluginCapability::IPAM_DRIVER;
         let plugin = self.plugin(name, capability, LookupMode::Lookup).await?;
         let remote = RemoteIpam::connect(name, plugin.client).await;
-        let remote = remote.map_err(|error| SourceError::Broken(brief(error.to_string())))?;
+        let remote = remote.map_err(|error| SourceError::Broken(truncate(error.to_string())))?;
         Ok(Arc::new(remote))
     }
 
@@ -72,7 +72,7 @@ impl Plugins {
             | GetError::Disabled(_)
             | GetError::Engine(_)
             | GetError::Discovery(_)
-            | GetError::Activation { .. }) => SourceError::Broken(brief(other.to_string())),
+            | GetError::Activation { .. }) => SourceError::Broken(truncate(other.to_string())),
         })
     }
 
@@ -124,7 +124,7 @@ impl DriverSource for Plugins {
     fn list(&self) -> BoxFuture<'_, Result<Vec<plugin::PluginListed>, SourceError>> {
         Box::pin(async {
             let listed = self.getter.list().await;
-            listed.map_err(|error| SourceError::Broken(brief(error.to_string())))
+            listed.map_err(|error| SourceError::Broken(truncate(error.to_string())))
         })
     }
 }

@@ -5,7 +5,7 @@ use super::{CHECK_INTERVAL, Remote};
 use crate::{
     DriverError, Joined, SandboxPlace,
     core::model::{EndpointId, EndpointRecord, NetworkId},
-    dataplane::{SandboxAttachment, is_there},
+    dataplane::{SandboxAttachment, sandbox_exists},
     sandbox,
 };
 
@@ -54,7 +54,9 @@ impl Remote {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let all = self.links.remembered(network);
-            let mut gone = all.iter().filter(|placed| !is_there(&*self.links, placed));
+            let mut gone = all
+                .iter()
+                .filter(|placed| !sandbox_exists(&*self.links, placed));
             if let Some(placed) = gone.next() {
                 let endpoint = placed.placement.endpoint;
                 tracing::info!(%network, %endpoint, "the sandbox of an endpoint was deleted");

@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl Remote {
-    pub(super) async fn make_network(
+    pub(super) async fn create_network_now(
         &self,
         network: &NetworkRecord,
     ) -> Result<Vec<TableInterest>, DriverError> {
@@ -31,7 +31,7 @@ impl Remote {
         let undo = ("DeleteNetwork", &NetworkCall::of(network.id));
         let request = CreateNetwork::of(network, &skipped);
         let reply: NetworkReply = self
-            .make(("CreateNetwork", &request), undo, IfExists::Keep)
+            .call_create(("CreateNetwork", &request), undo, IfExists::Keep)
             .await?;
         let interests = if self.has_tables {
             tables::read_interests(reply)
@@ -70,7 +70,7 @@ impl Remote {
         Ok(())
     }
 
-    pub(super) async fn make_endpoint(
+    pub(super) async fn create_endpoint_now(
         &self,
         endpoint: &EndpointRecord,
     ) -> Result<Vec<Prefix>, DriverError> {
@@ -90,9 +90,13 @@ impl Remote {
             &EndpointCall::of(endpoint.network, endpoint.id),
         );
         let reply: InterfaceReply = self
-            .make(("CreateEndpoint", &request), undo, IfExists::Keep)
+            .call_create(("CreateEndpoint", &request), undo, IfExists::Keep)
             .await?;
-        let given = match reply.interface.unwrap_or_default().given(endpoint) {
+        let given = match reply
+            .interface
+            .unwrap_or_default()
+            .assigned_addresses(endpoint)
+        {
             Ok(given) => given,
             Err(wrong) => {
                 self.link.undo(undo.0, undo.1).await;
@@ -116,7 +120,7 @@ impl Remote {
             true => IfExists::Keep,
             false => IfExists::Recreate,
         };
-        let reply: JoinReply = self.make(("Join", &request), undo, existing).await?;
+        let reply: JoinReply = self.call_create(("Join", &request), undo, existing).await?;
         let joined = match self.read(&reply) {
             Ok(joined) => joined,
             Err(wrong) => {

@@ -97,7 +97,7 @@ fn read_entry(reply: &EntryReply) -> Result<TableEntry, String> {
     Ok(TableEntry { table, key, value })
 }
 
-pub(super) fn notice(batch: &EventBatch<'_>) -> EventNotify {
+pub(super) fn event_notify_request(batch: &EventBatch<'_>) -> EventNotify {
     let numbered = (batch.after.revision + 1..).zip(batch.events);
     EventNotify {
         network: network_id(batch.network),
@@ -145,7 +145,7 @@ pub(super) fn read_progress(
     })
 }
 
-pub(super) fn question(entry: &TableEntry) -> DecodeTableEntry {
+pub(super) fn decode_request(entry: &TableEntry) -> DecodeTableEntry {
     DecodeTableEntry {
         table_name: entry.table.to_string(),
         key: BASE64.encode(entry.key.as_bytes()),

@@ -269,17 +269,17 @@ fn desired_voters(view: &DecisionInput) -> BTreeSet<u64> {
         };
     }
     while voters.len() > wanted {
-        match least(view, &voters) {
+        match first_to_demote(view, &voters) {
             Some(least) => voters.remove(&least),
             None => break,
         };
     }
-    spread(view, voters)
+    balance_zones(view, voters)
 }
 
 /// Returns the voter to remove first: never this node, then one that is down, then one in the zone with the most voters, then
 /// the highest id.
-fn least(view: &DecisionInput, voters: &BTreeSet<u64>) -> Option<u64> {
+fn first_to_demote(view: &DecisionInput, voters: &BTreeSet<u64>) -> Option<u64> {
     let worth = |id: &u64| {
         let voters_in_zone = voters_in_zone(view, voters, id);
         (
@@ -292,13 +292,13 @@ fn least(view: &DecisionInput, voters: &BTreeSet<u64>) -> Option<u64> {
 }
 
 /// Moves one vote to a zone with fewer voters. Only while all voters are up and no other change is necessary.
-fn spread(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
+fn balance_zones(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
     let is_stable = voters == view.voters && voters.iter().all(|id| is_up(view, id));
     if !is_stable {
         return voters;
     }
     let (Some(from), Some(to)) = (
-        least(view, &voters),
+        first_to_demote(view, &voters),
         candidates(view, &voters).first().copied(),
     ) else {
         return voters;

@@ -8,7 +8,7 @@ use crate::{Confirmed, core::model::NodeId};
 #[tokio::test]
 async fn every_node_gets_the_confirmed_log_end_but_not_from_a_partitioned_leader() {
     let mut rig = RaftRig::new(3, Duration::from_millis(600));
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     rig.create(others[0], "before").await;
@@ -24,13 +24,13 @@ async fn every_node_gets_the_confirmed_log_end_but_not_from_a_partitioned_leader
         rig.set_fault(*other, leader, Some(ConnectionFault::Blocked));
     }
     rig.until("another node is the leader", || {
-        let leads = |node: &u64| {
+        let is_leader = |node: &u64| {
             rig.raft(*node)
                 .status()
                 .leader
                 .is_some_and(|of| of.0 != leader)
         };
-        others.iter().all(leads)
+        others.iter().all(is_leader)
     })
     .await;
     rig.create(others[0], "after").await;

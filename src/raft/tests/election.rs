@@ -13,7 +13,7 @@ const LEASE: Duration = Duration::from_millis(600);
 #[tokio::test]
 async fn isolated_voter_does_not_raise_the_term_or_depose_the_leader() {
     let mut rig = RaftRig::new(3, LEASE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let term = rig.raft(leader).status().term;
     let deaf = (1..=3).find(|node| *node != leader).unwrap();
@@ -46,7 +46,7 @@ async fn isolated_voter_does_not_raise_the_term_or_depose_the_leader() {
 #[tokio::test]
 async fn failed_leader_is_replaced() {
     let mut rig = RaftRig::new(3, LEASE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let term = rig.raft(leader).status().term;
 
@@ -62,7 +62,7 @@ async fn failed_leader_is_replaced() {
 #[tokio::test]
 async fn pre_vote_is_refused_with_a_live_leader_or_for_an_old_log() {
     let mut rig = RaftRig::new(3, LEASE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     let ahead = Some(log_id(1 << 20, 9, 1 << 20));
@@ -87,7 +87,7 @@ async fn pre_vote_is_refused_with_a_live_leader_or_for_an_old_log() {
 #[tokio::test]
 async fn only_voter_leads_immediately_after_a_restart() {
     let mut rig = RaftRig::new(1, LEASE);
-    rig.found(1).await;
+    rig.init_cluster(1).await;
     rig.create(1, "before").await;
     rig.kill(1).await;
 
@@ -104,7 +104,7 @@ async fn failed_voter_is_replaced_after_the_timeout_and_stays_a_member() {
     let gone = Duration::from_secs(1);
     let mut rig = RaftRig::new(3, Duration::from_millis(600));
     rig.replace_voters_after(gone);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     rig.add(4).await;
     let leader = rig.leader().unwrap();
     let dead = (1..=3).find(|node| *node != leader).unwrap();

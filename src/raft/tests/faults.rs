@@ -243,7 +243,7 @@ async fn leader_with_a_full_disk_pauses_and_continues_when_there_is_space() {
     let mut rig = RaftRig::new(3, Duration::from_millis(600));
     rig.propose_within(Duration::from_secs(20));
     let disk = add_faulty_disk(&mut rig);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     assert_eq!(rig.leader(), Some(1));
 
     disk.set_free_space(Some(0));
@@ -281,7 +281,7 @@ async fn voter_continues_after_a_failed_sync() {
         let mut rig = RaftRig::new(3, Duration::from_millis(600));
         rig.propose_within(Duration::from_secs(20));
         let disk = add_faulty_disk(&mut rig);
-        rig.found(3).await;
+        rig.init_cluster(3).await;
 
         disk.fail_sync(0, kept);
         rig.create(2, "first").await;
@@ -339,7 +339,7 @@ async fn only_voter_reports_its_full_disk() {
     let mut rig = RaftRig::new(1, Duration::from_millis(600));
     rig.propose_within(Duration::from_secs(1));
     let disk = add_faulty_disk(&mut rig);
-    rig.found(1).await;
+    rig.init_cluster(1).await;
 
     disk.set_free_space(Some(0));
     let unanswered = rig.raft(1).propose(network("first")).await;

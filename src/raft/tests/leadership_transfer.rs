@@ -11,7 +11,7 @@ const NEVER: Duration = Duration::from_secs(600);
 #[tokio::test]
 async fn stopping_leader_transfers_leadership_without_waiting_for_the_lease() {
     let mut rig = RaftRig::new(3, NEVER);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     rig.create(1, "before").await;
     let leader = rig.leader().unwrap();
     let term = rig.raft(leader).status().term;
@@ -35,7 +35,7 @@ async fn stopping_leader_transfers_leadership_without_waiting_for_the_lease() {
 #[tokio::test]
 async fn leadership_is_transferred_with_one_voter_down() {
     let mut rig = RaftRig::new(3, NEVER);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let dead = (1..=3).find(|node| *node != leader).unwrap();
     rig.kill(dead).await;
@@ -51,7 +51,7 @@ async fn leadership_is_transferred_with_one_voter_down() {
 #[tokio::test]
 async fn proposal_during_a_transfer_is_applied_once() {
     let mut rig = RaftRig::new(3, NEVER);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let other = (1..=3).find(|node| *node != leader).unwrap();
 
@@ -69,7 +69,7 @@ async fn proposal_during_a_transfer_is_applied_once() {
 #[tokio::test]
 async fn former_leader_can_become_leader_again() {
     let mut rig = RaftRig::new(3, NEVER);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let other = (1..=3).find(|node| *node != leader).unwrap();
     let term = rig.raft(leader).status().term;
@@ -97,7 +97,7 @@ async fn former_leader_can_become_leader_again() {
 #[tokio::test]
 async fn removed_leader_transfers_leadership_and_loses_its_vote() {
     let mut rig = RaftRig::new(3, Duration::from_millis(600));
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     rig.add(4).await;
     for _ in 0..2 {
         let leader = rig.leader().unwrap();
@@ -132,7 +132,7 @@ async fn removed_leader_transfers_leadership_and_loses_its_vote() {
 #[tokio::test]
 async fn voters_release_their_votes_before_they_leave() {
     let mut rig = RaftRig::new(3, Duration::from_millis(600));
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let stays = (1..=3).find(|node| *node != leader).unwrap();
     let leaving: Vec<u64> = (1..=3).filter(|node| *node != stays).collect();
@@ -156,7 +156,7 @@ async fn voters_release_their_votes_before_they_leave() {
 #[tokio::test]
 async fn vote_is_not_released_without_another_node_and_is_kept() {
     let mut rig = RaftRig::new(1, Duration::from_millis(600));
-    rig.found(1).await;
+    rig.init_cluster(1).await;
     rig.add(2).await;
     rig.kill(2).await;
 

@@ -20,7 +20,7 @@ const PROPOSE: Duration = Duration::from_secs(20);
 async fn partitioned_node_reports_no_leader_before_the_timeout_and_then_immediately() {
     let mut rig = RaftRig::new(3, LEASE);
     rig.propose_within(PROPOSE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let alone = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != alone) {
@@ -51,7 +51,7 @@ async fn partitioned_node_reports_no_leader_before_the_timeout_and_then_immediat
 async fn proposal_with_a_lost_answer_is_applied_once_and_reported_as_timeout() {
     let mut rig = RaftRig::new(3, LEASE);
     rig.propose_within(Duration::from_secs(2));
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let proposer = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != proposer) {
@@ -68,7 +68,7 @@ async fn proposal_with_a_lost_answer_is_applied_once_and_reported_as_timeout() {
 async fn proposal_without_a_reachable_node_is_not_applied() {
     let mut rig = RaftRig::new(3, LEASE);
     rig.propose_within(Duration::from_secs(2));
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let proposer = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != proposer) {
@@ -86,7 +86,7 @@ async fn proposal_without_a_reachable_node_is_not_applied() {
 async fn proposal_to_a_leader_that_stops_has_an_unknown_result() {
     let mut rig = RaftRig::new(3, LEASE);
     rig.propose_within(PROPOSE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     for other in (1..=3).filter(|other| *other != leader) {
         rig.set_fault(leader, other, Some(ConnectionFault::Blocked));
@@ -111,7 +111,7 @@ async fn proposal_to_a_leader_that_stops_has_an_unknown_result() {
 async fn non_voter_reports_no_leader_immediately_when_most_voters_are_down() {
     let mut rig = RaftRig::new(3, LEASE);
     rig.propose_within(PROPOSE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     for spare in [4, 5] {
         rig.add(spare).await;
     }
@@ -151,7 +151,7 @@ async fn non_voter_reports_no_leader_immediately_when_most_voters_are_down() {
 #[tokio::test]
 async fn error_names_a_leader_that_cannot_decode_the_proposal() {
     let mut rig = RaftRig::new(3, LEASE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let proposer = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != proposer) {
@@ -167,7 +167,7 @@ async fn error_names_a_leader_that_cannot_decode_the_proposal() {
 #[tokio::test]
 async fn action_that_a_voter_cannot_decode_is_rejected_and_the_voter_is_named() {
     let mut rig = RaftRig::new(3, LEASE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let old = (1..=3).find(|node| *node != leader).unwrap();
     let proposer = (1..=3).find(|node| ![leader, old].contains(node)).unwrap();

@@ -18,7 +18,7 @@ const NOW: (Hlc, u128) = (Hlc(9), 99);
 #[tokio::test]
 async fn survivor_keeps_the_committed_state_and_ignores_the_lost_voters() {
     let mut rig = RaftRig::new(5, LEASE);
-    rig.found(5).await;
+    rig.init_cluster(5).await;
     let app = rig.create(1, "app").await;
     let lease = Action::LeaseBlock {
         family: Family::V4,
@@ -91,7 +91,7 @@ async fn survivor_keeps_the_committed_state_and_ignores_the_lost_voters() {
 #[tokio::test]
 async fn recovery_works_once_and_only_on_a_node_with_the_log() {
     let mut rig = RaftRig::new(3, LEASE);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     for node in 1..=3 {
         rig.kill(node).await;
     }

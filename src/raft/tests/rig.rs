@@ -156,7 +156,7 @@ impl RaftRig {
     }
 
     /// Initialises a cluster on node 1 and adds nodes until there are that many voters.
-    pub(super) async fn found(&mut self, nodes: u64) {
+    pub(super) async fn init_cluster(&mut self, nodes: u64) {
         let first = self.start(1).await;
         let genesis = Action::Genesis {
             cluster: ClusterId(7),
@@ -232,10 +232,10 @@ impl RaftRig {
     /// Returns the node that is leader according to its own status.
     pub(super) fn leader(&self) -> Option<u64> {
         let rafts = self.rafts();
-        let leads = |raft: &Raft| raft.status().role == Role::Leader;
+        let is_leader = |raft: &Raft| raft.status().role == Role::Leader;
         rafts
             .iter()
-            .find(|(_, raft)| leads(raft))
+            .find(|(_, raft)| is_leader(raft))
             .map(|(node, _)| *node)
     }
 

@@ -24,7 +24,7 @@ use crate::{
 async fn rolled_back_voter_votes_only_for_logs_with_its_acknowledged_entries() {
     let lease = Duration::from_millis(600);
     let mut rig = RaftRig::new(3, lease);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let mut others = (1..=3).filter(|node| *node != leader);
     let (restored, behind) = (others.next().unwrap(), others.next().unwrap());
@@ -71,7 +71,7 @@ async fn rolled_back_voter_votes_only_for_logs_with_its_acknowledged_entries() {
 #[tokio::test]
 async fn rollback_is_detected_before_the_leader_repairs_the_log() {
     let mut rig = RaftRig::new(3, Duration::from_millis(1500));
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let restored = leader % 3 + 1;
     let backup = back_up(&mut rig, restored).await;
@@ -146,7 +146,7 @@ async fn restarted_leader_must_be_elected_again() {
 #[tokio::test]
 async fn leader_that_restarts_after_a_crash_does_not_continue_its_term() {
     let mut rig = RaftRig::new(3, Duration::from_millis(600));
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let term = rig.raft(leader).status().term;
 

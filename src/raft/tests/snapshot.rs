@@ -14,14 +14,14 @@ use crate::{
 };
 
 /// Size of each network record in bytes: together they need a snapshot of several chunks.
-const HEAVY: usize = 60_000;
+const RECORD_LEN: usize = 60_000;
 const NETWORKS: usize = 60;
 
 #[tokio::test]
 async fn snapshot_transfer_continues_after_a_leader_change() {
     let mut rig = RaftRig::new(3, Duration::from_millis(600));
     rig.snapshot_every(16);
-    rig.found(3).await;
+    rig.init_cluster(3).await;
     let leader = rig.leader().unwrap();
     let mut others = (1..=3).filter(|node| *node != leader);
     let (late, other) = (others.next().unwrap(), others.next().unwrap());
@@ -67,7 +67,7 @@ async fn create_heavy(rig: &RaftRig, through: u64, n: usize) {
     let Action::AllocateNetwork(requested) = network(&format!("heavy{n}")) else {
         unreachable!("`network` returns AllocateNetwork")
     };
-    let options = BTreeMap::from([("weight".to_owned(), "x".repeat(HEAVY))]);
+    let options = BTreeMap::from([("weight".to_owned(), "x".repeat(RECORD_LEN))]);
     let heavy = Action::AllocateNetwork(NetworkSpec {
         options,
         ..requested
@@ -78,7 +78,7 @@ async fn create_heavy(rig: &RaftRig, through: u64, n: usize) {
 #[tokio::test]
 async fn too_long_snapshot_is_rejected() {
     let mut rig = RaftRig::new(1, Duration::from_millis(600));
-    rig.found(1).await;
+    rig.init_cluster(1).await;
     let page = RaftMessage::Snapshot {
         vote: WireVote {
             term: 9,

@@ -135,20 +135,20 @@ struct SeedAttempt {
 
 impl SeedAttempt {
     /// Stores the last error of a seed.
-    fn note(&mut self, seed: SocketAddr, why: String) {
+    fn record_error(&mut self, seed: SocketAddr, why: String) {
         tracing::debug!(%seed, why, "join attempt failed");
         self.errors.retain(|(other, _)| *other != seed);
         self.errors.push((seed, why));
     }
 
-    fn note_silence(&mut self, seed: SocketAddr) {
+    fn record_timeout(&mut self, seed: SocketAddr) {
         // An earlier error of this seed is more exact.
         if self.errors.iter().all(|(other, _)| *other != seed) {
             let port = seed.port();
             let why = format!(
                 "no response in time; check the address, and that TCP port {port} is open there"
             );
-            self.note(seed, why);
+            self.record_error(seed, why);
         }
     }
 
@@ -178,7 +178,7 @@ enum AttemptResult {
     /// No connection was made: no process listens there, or a firewall is in between.
     Unreachable(String),
     /// A temporary error. Try again.
-    Passing(String),
+    Transient(String),
     /// No response in time.
     Late,
 }
@@ -263,17 +263,17 @@ pub async fn join_logged(
             AttemptResult::Foreign => {
                 tried.foreign.push(seed);
                 let why = "it does not belong to the cluster of the token";
-                tried.note(seed, why.to_owned());
+                tried.record_error(seed, why.to_owned());
                 continue;
             }
             AttemptResult::Unreachable(why) => {
                 if log.is_new(&why) {
                     tracing::warn!(error = why, "cannot join through this member yet; retrying");
                 }
-                tried.note(seed, why);
+                tried.record_error(seed, why);
             }
-            AttemptResult::Passing(why) => tried.note(seed, why),
-            AttemptResult::Late => tried.note_silence(seed),
+            AttemptResult::Transient(why) => tried.record_error(seed, why),
+            AttemptResult::Late => tried.record_timeout(seed),
         }
         if Instant::now() < until {
             let pause = (paused * 2).clamp(PAUSE_MIN, PAUSE_MAX);
@@ -302,13 +302,13 @@ async fn attempt(
         Ok(Err(error @ StreamError::Unreachable { .. })) => {
             return AttemptResult::Unreachable(error.to_string());
         }
-        Ok(Err(error)) => return AttemptResult::Passing(error.to_string()),
+        Ok(Err(error)) => return AttemptResult::Transient(error.to_string()),
         Err(_elapsed) => return AttemptResult::Late,
     };
     match codec::decode::<JoinReply>(&answer) {
         Ok(Ok(joined)) => AttemptResult::Admitted(Box::new(joined)),
         Ok(Err(refusal)) if refusal.is_final() => AttemptResult::Final(JoinError::Refused(refusal)),
-        Ok(Err(refusal)) => AttemptResult::Passing(refusal.to_string()),
+        Ok(Err(refusal)) => AttemptResult::Transient(refusal.to_string()),
         Err(error) => AttemptResult::Final(JoinError::BadAdmission {
             seed,
             reason: error.to_string(),

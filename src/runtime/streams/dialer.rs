@@ -80,13 +80,13 @@ impl Dialer {
             });
         }
         let sent = AtomicBool::new(false);
-        let call = self.call_in_turn((to, addr), (service, &request), &sent);
+        let call = self.call_with_permit((to, addr), (service, &request), &sent);
         let answer = match tokio::time::timeout(deadline, call).await {
             Ok(answer) => answer,
             Err(_late) if sent.load(Ordering::Relaxed) => Err(StreamError::Late { addr, deadline }),
             Err(_late) => Err(StreamError::NotSent { addr, deadline }),
         };
-        if answer.as_ref().is_err_and(is_about_time) {
+        if answer.as_ref().is_err_and(is_validity_error) {
             self.shared.tls.counters().record_expired();
         }
         if let Err(
@@ -122,7 +122,7 @@ impl Dialer {
         with(&self.shared.pool, |pool| pool.len())
     }
 
-    async fn call_in_turn(
+    async fn call_with_permit(
         &self,
         peer: PeerAddress,
         (service, request): (Service, &[u8]),
@@ -184,7 +184,7 @@ impl Dialer {
 }
 
 /// Returns whether a call failed because one of the nodes considers the other's certificate expired.
-fn is_about_time(error: &StreamError) -> bool {
+fn is_validity_error(error: &StreamError) -> bool {
     if let StreamError::CertificateRefused { alert, .. } = error {
         return *alert == expired_alert();
     }

@@ -182,7 +182,7 @@ impl ListenerState {
         anonymous: OwnedSemaphorePermit,
     ) -> Result<(), CloseReason> {
         let _open = self.tls.counters().open();
-        let trusted = self.tls.drops();
+        let trusted = self.tls.ca_removals();
         // This fails only if the connection is already closed, and then the handshake fails too.
         let _gone = stream.set_nodelay(true);
         let stream = CountingStream::new(stream, Arc::clone(self.tls.counters()));
@@ -229,7 +229,7 @@ impl ListenerState {
                 () = self.shutdown.cancelled() => return Ok(()),
             };
             match begun {
-                Ok(Ok(())) if self.tls.drops() != trusted => return Ok(()),
+                Ok(Ok(())) if self.tls.ca_removals() != trusted => return Ok(()),
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return idle_close_reason(&error),
                 Err(_silent_for_long) => return Ok(()),

@@ -139,7 +139,7 @@ impl Tls {
     }
 
     /// Returns how often a trusted CA was removed. Connections that were accepted before must authenticate again.
-    pub(super) fn drops(&self) -> u64 {
+    pub(super) fn ca_removals(&self) -> u64 {
         self.sides().drops
     }
 
@@ -201,7 +201,7 @@ impl Tls {
             .sides()
             .callers
             .verify_client_cert(cert, others, unix_time(at));
-        verified.map_err(|error| refusal(Some(&error)))?;
+        verified.map_err(|error| close_reason(Some(&error)))?;
         self.named_by(cert, at)
     }
 
@@ -481,27 +481,27 @@ pub(super) fn tls_error(error: &std::io::Error) -> Option<&rustls::Error> {
 
 /// Returns the reason for a failed handshake with a caller.
 pub(super) fn handshake_reason(error: &std::io::Error) -> CloseReason {
-    refusal(tls_error(error))
+    close_reason(tls_error(error))
 }
 
-fn refusal(error: Option<&rustls::Error>) -> CloseReason {
+fn close_reason(error: Option<&rustls::Error>) -> CloseReason {
     use CertificateError as E;
     match error {
-        Some(rustls::Error::InvalidCertificate(invalid)) if is_about_time(invalid) => {
+        Some(rustls::Error::InvalidCertificate(invalid)) if is_validity_error(invalid) => {
             CloseReason::CertificateNotValidNow
         }
         Some(rustls::Error::InvalidCertificate(E::UnknownIssuer | E::BadSignature)) => {
             CloseReason::ForeignCertificate
         }
         Some(rustls::Error::InvalidCertificate(_)) => CloseReason::Certificate,
-        Some(rustls::Error::AlertReceived(alert)) if is_about_certificate(*alert) => {
+        Some(rustls::Error::AlertReceived(alert)) if is_certificate_error(*alert) => {
             CloseReason::RefusedByCaller
         }
         Some(_) | None => CloseReason::Handshake,
     }
 }
 
-fn is_about_time(invalid: &CertificateError) -> bool {
+fn is_validity_error(invalid: &CertificateError) -> bool {
     use CertificateError as E;
     matches!(
         invalid,
@@ -521,7 +521,7 @@ pub(super) fn call_error(addr: SocketAddr, error: &std::io::Error) -> StreamErro
         return certificate_error(addr, invalid);
     }
     if let rustls::Error::AlertReceived(alert) = tls
-        && is_about_certificate(*alert)
+        && is_certificate_error(*alert)
     {
         return StreamError::CertificateRefused {
             addr,
@@ -539,7 +539,7 @@ pub(super) fn expired_alert() -> String {
     format!("{:?}", AlertDescription::CertificateExpired)
 }
 
-fn is_about_certificate(alert: AlertDescription) -> bool {
+fn is_certificate_error(alert: AlertDescription) -> bool {
     use AlertDescription as A;
     matches!(
         alert,
@@ -563,7 +563,7 @@ fn certificate_error(addr: SocketAddr, invalid: &CertificateError) -> StreamErro
     ) {
         return StreamError::WrongNode { addr };
     }
-    if is_about_time(invalid) {
+    if is_validity_error(invalid) {
         return StreamError::NotValidNow { addr };
     }
     if matches!(invalid, E::UnknownIssuer | E::BadSignature) {

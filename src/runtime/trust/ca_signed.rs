@@ -16,11 +16,11 @@ use crate::core::{
 /// Data that voters sign.
 pub trait Statement: Encode {
     /// The type of the statement. It is signed too, so that a signature is not valid for another type.
-    const WHAT: &'static str;
+    const TYPE_NAME: &'static str;
 }
 
 impl Statement for CommittedKeyring {
-    const WHAT: &'static str = "ring of datagram keys";
+    const TYPE_NAME: &'static str = "ring of datagram keys";
 }
 
 /// A statement with the CA's signature.
@@ -53,13 +53,13 @@ impl<T: Statement> CaSigned<T> {
         let signed_by = |authority: &&[u8]| has_signed(authority, &signed, &self.signature);
         match authorities.iter().any(signed_by) {
             true => Ok(self.statement),
-            false => Err(TrustError::NotCaSigned(T::WHAT)),
+            false => Err(TrustError::NotCaSigned(T::TYPE_NAME)),
         }
     }
 }
 
 fn signed<T: Statement>(cluster: ClusterId, statement: &T) -> Vec<u8> {
-    let mut bytes = codec::encode(&("weft", T::WHAT, cluster));
+    let mut bytes = codec::encode(&("weft", T::TYPE_NAME, cluster));
     codec::encode_into(statement, &mut bytes);
     bytes
 }
@@ -83,7 +83,7 @@ mod tests {
     }
 
     impl Statement for Other {
-        const WHAT: &'static str = "something else";
+        const TYPE_NAME: &'static str = "something else";
     }
 
     fn ring(version: u64) -> CommittedKeyring {

@@ -49,7 +49,7 @@ fn sample(world: &mut Watched) -> Sample {
         starved.proceed(world);
         world.observer.pending() == 0
     });
-    let unseen = world.observer.give_up();
+    let unseen = world.observer.drop_expectations();
     let (took, first) = (
         world.observer.all().longest(),
         world.observer.all().quantile(0.0),

@@ -20,7 +20,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
 }
 
 fn sample(cell: &Cell, seed: u64) -> Sample {
-    let mut world = Simulation::bare(
+    let mut world = Simulation::unstarted(
         seed,
         cell.nodes,
         ArrivalObserver::default(),

@@ -62,12 +62,12 @@ pub(super) fn observe(
     change: impl FnOnce(&mut Watched),
 ) -> Observed {
     let idle = rest(world);
-    world.observer.give_up();
+    world.observer.drop_expectations();
     world.observer.forget_delays();
     let (before, began) = (TrafficCounters::of(world), world.now());
     change(world);
     let waited = world.run_until(CHECK_INTERVAL, limit, |world| world.observer.pending() == 0);
-    let unseen = world.observer.give_up();
+    let unseen = world.observer.drop_expectations();
     let took = world.observer.each().longest();
     let count_for = if world.links.loss > 0.0 {
         COUNT_LOSSES_FOR

@@ -137,7 +137,7 @@ fn wait(
         .expect(world.now(), (address.clone(), shown), others);
     act(world);
     world.run_until(CHECK_INTERVAL, LIMIT, |world| world.observer.pending() == 0);
-    let unseen = world.observer.give_up();
+    let unseen = world.observer.drop_expectations();
     // The partitioned node itself correctly marks all others as down.
     let downs = world.observer.take_downs();
     let false_downs = downs

@@ -61,6 +61,6 @@ fn write(world: &mut Watched) -> Option<Duration> {
     world.observer.expect(world.now(), awaited, others);
     world.put(writer, address, value);
     world.run_until(CHECK_INTERVAL, LIMIT, |world| world.observer.pending() == 0);
-    let unseen = world.observer.give_up();
+    let unseen = world.observer.drop_expectations();
     world.observer.all().longest().filter(|_| unseen == 0)
 }

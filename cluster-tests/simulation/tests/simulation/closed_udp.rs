@@ -84,7 +84,7 @@ fn write(world: &mut Simulation<ArrivalObserver>, from: usize, to: usize) -> boo
     world.observer.expect(world.now(), awaited, [to]);
     world.put(from, address, value);
     world.run_for(ARRIVES_WITHIN);
-    world.observer.give_up() == 0
+    world.observer.drop_expectations() == 0
 }
 
 fn blocked(world: &Simulation<ArrivalObserver>, node: usize) -> BlockedUdp {

@@ -19,7 +19,7 @@ fn write(world: &mut Simulation<ArrivalObserver>, one: usize, other: usize) -> u
         world.put(from, address, value);
     }
     world.run_for(LIMIT);
-    2 - world.observer.give_up()
+    2 - world.observer.drop_expectations()
 }
 
 #[test]

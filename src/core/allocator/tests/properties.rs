@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn some_action() -> impl Strategy<Value = Action> {
+fn any_action() -> impl Strategy<Value = Action> {
     let some_subnet = prop_oneof![
         Just(RequestedSubnet::default()),
         (0u8..4, 0u8..8, 20u8..28)
@@ -32,7 +32,7 @@ fn some_action() -> impl Strategy<Value = Action> {
 }
 
 /// Leases a part of one of the existing blocks to another node.
-fn some_split(rig: &TestAllocator, seed: usize) -> Option<Action> {
+fn any_split(rig: &TestAllocator, seed: usize) -> Option<Action> {
     let blocks: Vec<BlockRecord> = rig.allocator.blocks().collect();
     let BlockRecord {
         network,
@@ -62,12 +62,12 @@ fn some_split(rig: &TestAllocator, seed: usize) -> Option<Action> {
 proptest! {
     #[test]
     fn allocations_never_overlap_a15(
-        actions in prop::collection::vec((some_action(), 0usize..40), 1..60)
+        actions in prop::collection::vec((any_action(), 0usize..40), 1..60)
     ) {
         let mut rig = TestAllocator::founded();
         let mut twin = TestAllocator::founded();
         for (action, seed) in actions {
-            let split = some_split(&rig, seed).filter(|_| seed % 4 == 0);
+            let split = any_split(&rig, seed).filter(|_| seed % 4 == 0);
             let action = split.unwrap_or(action);
             let outcome = rig.apply(action.clone());
             prop_assert_eq!(&outcome, &twin.apply(action));

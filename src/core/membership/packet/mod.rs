@@ -110,7 +110,7 @@ impl Packet {
         let header = read_header(&mut bytes)?;
         let mut members = Vec::new();
         if has_members(&header.message) {
-            let count = bytes.try_get_u16().map_err(cut_off)?;
+            let count = bytes.try_get_u16().map_err(truncated)?;
             for _ in 0..count {
                 members.push(read_member(&mut bytes)?);
             }
@@ -167,7 +167,7 @@ impl Packet {
     }
 
     /// Returns the sorted ids of all members that the packet contains information about, its sender included.
-    pub(super) fn about(&self) -> Vec<NodeId> {
+    pub(super) fn mentioned_nodes(&self) -> Vec<NodeId> {
         let update = self.members.iter().map(|update| update.identity.node);
         let mut about: Vec<NodeId> = update.chain([self.header.src.node]).collect();
         about.sort_unstable();
@@ -175,7 +175,7 @@ impl Packet {
     }
 
     /// Returns the third node of an indirect probe.
-    pub(super) fn third(&self) -> Option<Identity> {
+    pub(super) fn third_party(&self) -> Option<Identity> {
         operands(&self.header.message).1
     }
 }
@@ -341,16 +341,16 @@ fn write_header(buf: &mut impl BufMut, header: &Header<Identity>) {
 }
 
 fn read_header(buf: &mut impl Buf) -> Result<Header<Identity>, PacketError> {
-    let src_node = NodeId(buf.try_get_u64().map_err(cut_off)?);
-    let dst_node = NodeId(buf.try_get_u64().map_err(cut_off)?);
+    let src_node = NodeId(buf.try_get_u64().map_err(truncated)?);
+    let dst_node = NodeId(buf.try_get_u64().map_err(truncated)?);
     let dst_addr = read_preamble_addr(buf)?;
 
-    let first = buf.try_get_u8().map_err(cut_off)?;
-    let src_boot = Boot(buf.try_get_u32().map_err(cut_off)?);
+    let first = buf.try_get_u8().map_err(truncated)?;
+    let src_boot = Boot(buf.try_get_u32().map_err(truncated)?);
     let src_rejoin = read_if(buf, first & SRC_REJOIN != 0)?;
     let src_addr = read_addr(buf, first & SRC_V6 != 0)?;
     let src_incarnation = read_if(buf, first & SRC_INCARNATION != 0)?;
-    let dst_boot = Boot(buf.try_get_u32().map_err(cut_off)?);
+    let dst_boot = Boot(buf.try_get_u32().map_err(truncated)?);
     let dst_rejoin = read_if(buf, first & DST_REJOIN != 0)?;
     let message = read_message(buf, first & KIND_BITS)?;
     Ok(Header {
@@ -373,10 +373,10 @@ fn read_header(buf: &mut impl Buf) -> Result<Header<Identity>, PacketError> {
 
 fn read_message(buf: &mut impl Buf, kind: u8) -> Result<Message<Identity>, PacketError> {
     Ok(match kind {
-        0 => Message::Ping(buf.try_get_u8().map_err(cut_off)?),
-        1 => Message::Ack(buf.try_get_u8().map_err(cut_off)?),
+        0 => Message::Ping(buf.try_get_u8().map_err(truncated)?),
+        1 => Message::Ack(buf.try_get_u8().map_err(truncated)?),
         2..=5 => {
-            let probe_number = buf.try_get_u8().map_err(cut_off)?;
+            let probe_number = buf.try_get_u8().map_err(truncated)?;
             let third = read_member(buf)?.identity;
             match kind {
                 2 => Message::PingReq {
@@ -432,7 +432,7 @@ fn write_member(buf: &mut impl BufMut, member: &MemberUpdate) {
 }
 
 fn read_member(buf: &mut impl Buf) -> Result<MemberUpdate, PacketError> {
-    let flags = buf.try_get_u8().map_err(cut_off)?;
+    let flags = buf.try_get_u8().map_err(truncated)?;
     if flags & !(STATE_BITS | V6 | REJOIN | INCARNATION) != 0 {
         return Err(PacketError::Unknown("member flag"));
     }
@@ -442,8 +442,8 @@ fn read_member(buf: &mut impl Buf) -> Result<MemberUpdate, PacketError> {
         2 => MemberStatus::Down,
         _ => MemberStatus::Left,
     };
-    let node = NodeId(buf.try_get_u64().map_err(cut_off)?);
-    let boot = Boot(buf.try_get_u32().map_err(cut_off)?);
+    let node = NodeId(buf.try_get_u64().map_err(truncated)?);
+    let boot = Boot(buf.try_get_u32().map_err(truncated)?);
     let rejoin = read_if(buf, flags & REJOIN != 0)?;
     let addr = read_addr(buf, flags & V6 != 0)?;
     let incarnation = read_if(buf, flags & INCARNATION != 0)?;
@@ -473,14 +473,14 @@ fn read_addr(buf: &mut impl Buf, v6: bool) -> Result<SocketAddr, PacketError> {
     } else {
         read_octets::<4>(buf)?.into()
     };
-    let port = buf.try_get_u16().map_err(cut_off)?;
+    let port = buf.try_get_u16().map_err(truncated)?;
     Ok(SocketAddr::new(ip, port))
 }
 
 fn read_preamble_addr(buf: &mut impl Buf) -> Result<SocketAddr, PacketError> {
-    let family = buf.try_get_u8().map_err(cut_off)?;
+    let family = buf.try_get_u8().map_err(truncated)?;
     let v6 = std::net::Ipv6Addr::from(read_octets::<16>(buf)?);
-    let port = buf.try_get_u16().map_err(cut_off)?;
+    let port = buf.try_get_u16().map_err(truncated)?;
     let ip = match (family, v6.to_ipv4_mapped()) {
         (4, Some(v4)) => IpAddr::V4(v4),
         _ => IpAddr::V6(v6),
@@ -490,7 +490,7 @@ fn read_preamble_addr(buf: &mut impl Buf) -> Result<SocketAddr, PacketError> {
 
 fn read_octets<const N: usize>(buf: &mut impl Buf) -> Result<[u8; N], PacketError> {
     let mut octets = [0; N];
-    buf.try_copy_to_slice(&mut octets).map_err(cut_off)?;
+    buf.try_copy_to_slice(&mut octets).map_err(truncated)?;
     Ok(octets)
 }
 
@@ -502,7 +502,7 @@ fn write_unless_zero(buf: &mut impl BufMut, number: u16) {
 
 fn read_if(buf: &mut impl Buf, present: bool) -> Result<u16, PacketError> {
     if present {
-        buf.try_get_u16().map_err(cut_off)
+        buf.try_get_u16().map_err(truncated)
     } else {
         Ok(0)
     }
@@ -520,7 +520,7 @@ fn put_exact(mut buf: impl BufMut, bytes: &[u8]) -> Result<(), PacketError> {
     Ok(())
 }
 
-fn cut_off(_how_much: bytes::TryGetError) -> PacketError {
+fn truncated(_how_much: bytes::TryGetError) -> PacketError {
     PacketError::CutOff
 }
 

@@ -15,8 +15,8 @@ use super::{Gossip, LogId, LogStore, Ring, SMALL_RING};
 use crate::model::{Instant, NetworkId, NodeId};
 
 /// Delay before a new log entry is announced again, and how long that continues.
-const AFTER: Duration = Duration::from_millis(20);
-const FOR: Duration = Duration::from_millis(70);
+const REANNOUNCE_DELAY: Duration = Duration::from_millis(20);
+const REANNOUNCE_DURATION: Duration = Duration::from_millis(70);
 /// Interval between these announcements. It is shorter in a small ring, where hardly any other node can send the same
 /// announcement.
 const GAP: Duration = Duration::from_millis(15);
@@ -24,7 +24,7 @@ const GAP_IN_SMALL_RING: Duration = Duration::from_millis(7);
 /// Limit of re-announced log entries. At the limit the oldest is dropped; it has been announced most often.
 const ENTRIES_MAX: usize = 4096;
 /// How long packet loss is assumed after a lost push. Membership detects packet loss too, but needs some seconds.
-const LOSS_LASTS: Duration = Duration::from_secs(1);
+const LOSSY_DURATION: Duration = Duration::from_secs(1);
 /// Limit of logs whose entries are announced individually. Above it, a digest is sent.
 const LOGS_MAX: usize = 64;
 /// A network is small if it has at most this many logs, and this many log entries in all of them.
@@ -53,7 +53,7 @@ impl Gossip {
 
     /// Records the loss of a push: a log entry had to be pulled.
     pub(crate) fn record_loss(&mut self) {
-        self.lossy_until = self.queues.now() + LOSS_LASTS;
+        self.lossy_until = self.queues.now() + LOSSY_DURATION;
     }
 
     /// Schedules announcements of a new log entry, if datagrams are being lost.
@@ -69,7 +69,7 @@ impl Gossip {
         let is_small = ring.len() <= SMALL_RING;
         let gap = if is_small { GAP_IN_SMALL_RING } else { GAP };
         let writes = self.recent_writes.get_or_insert_with(|| RecentWrites {
-            at: now + AFTER,
+            at: now + REANNOUNCE_DELAY,
             gap,
             entries: VecDeque::new(),
         });
@@ -93,7 +93,8 @@ impl Gossip {
         let Some(mut writes) = self.recent_writes.take_if(|writes| writes.at <= now) else {
             return true;
         };
-        let is_old = |arrived: Instant| now.saturating_duration_since(arrived) > FOR;
+        let is_old =
+            |arrived: Instant| now.saturating_duration_since(arrived) > REANNOUNCE_DURATION;
         while writes
             .entries
             .pop_front_if(|(arrived, ..)| is_old(*arrived))

@@ -37,7 +37,7 @@ const FLUSH_BYTES: usize = 64 * 1024;
 const FLUSHED_MIN: usize = 64;
 /// Limits of scheduled announcements, and of ranges in one record. Further log entries are left to anti-entropy.
 const IHAVES_MAX: usize = 65_536;
-const RANGES_A_RECORD: usize = 64;
+const RANGES_PER_RECORD: usize = 64;
 
 /// A message in the queue of a node.
 #[derive(Debug)]
@@ -263,7 +263,7 @@ impl SendQueues {
     /// Queues announcements of log entries, which may be unsorted and contain duplicates.
     pub(crate) fn queue_ihave(&mut self, to: NodeId, log: LogId, mut ranges: Vec<(u64, u64)>) {
         join(&mut ranges);
-        for chunk in ranges.chunks(RANGES_A_RECORD) {
+        for chunk in ranges.chunks(RANGES_PER_RECORD) {
             self.send_control(to, QueuedMessage::Ihave(log, chunk.to_vec()));
         }
     }

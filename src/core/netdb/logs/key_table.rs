@@ -78,7 +78,7 @@ impl KeyTable {
     /// Releases unused memory, if no copy shares the index.
     pub(crate) fn pack(&mut self) {
         if let Some(index) = Arc::get_mut(&mut self.index) {
-            index.shrink_to_fit(|(hash, _)| wide(*hash));
+            index.shrink_to_fit(|(hash, _)| widen_hash(*hash));
         }
     }
 
@@ -94,7 +94,9 @@ impl KeyTable {
             versions: KeyVersions::One(version),
         });
         let index = Arc::make_mut(&mut self.index);
-        index.insert_unique(wide(hash), (hash, place), |(hash, _)| wide(*hash));
+        index.insert_unique(widen_hash(hash), (hash, place), |(hash, _)| {
+            widen_hash(*hash)
+        });
         InsertResult::New(place)
     }
 
@@ -104,7 +106,7 @@ impl KeyTable {
 
     fn find(&self, hash: u32, key: (TableId, &[u8])) -> Option<KeySlot> {
         let is_it = |stored: &KeyRecord| (stored.table, stored.key.as_bytes()) == key;
-        let found = self.index.find(wide(hash), |(other, place)| {
+        let found = self.index.find(widen_hash(hash), |(other, place)| {
             *other == hash && is_it(self.at(*place))
         });
         found.map(|(_, place)| *place)
@@ -133,7 +135,7 @@ impl KeyTable {
         if let Some(stored) = self.places.take(place) {
             let hash = self.hash((stored.table, stored.key.as_bytes()));
             let index = Arc::make_mut(&mut self.index);
-            if let Ok(found) = index.find_entry(wide(hash), |(_, other)| *other == place) {
+            if let Ok(found) = index.find_entry(widen_hash(hash), |(_, other)| *other == place) {
                 found.remove();
             }
         }
@@ -144,7 +146,7 @@ impl KeyTable {
 }
 
 /// Copies the hash to the upper half, because the hash table uses the bits at both ends.
-fn wide(hash: u32) -> u64 {
+fn widen_hash(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 

@@ -180,7 +180,7 @@ impl Replica {
             if is_highest {
                 // The former root may now have siblings.
                 let before = places(page_at(depth, 0)..page_at(depth + 1, 0)).next();
-                let before = before.filter(|(place, _)| !names(&level, *place));
+                let before = before.filter(|(place, _)| !contains_number(&level, *place));
                 level.extend(before.map(|(place, hash)| (place, Some(hash))));
                 level.sort_unstable_by_key(|(place, _)| *place);
             }
@@ -208,7 +208,7 @@ impl Replica {
 }
 
 /// Returns whether the changes contain that number.
-fn names(changes: &[(u64, Option<Hash>)], number: u64) -> bool {
+fn contains_number(changes: &[(u64, Option<Hash>)], number: u64) -> bool {
     let found = changes.binary_search_by_key(&number, |(changed, _)| *changed);
     found.is_ok()
 }

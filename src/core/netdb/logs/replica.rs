@@ -227,7 +227,7 @@ impl Replica {
         let (place, former, before) = match self.keys.place(key, version) {
             InsertResult::New(place) => (place, None, None),
             InsertResult::Existing(place, version) => {
-                let before = self.seen(place);
+                let before = self.visible_entry(place);
                 let former = self.keys.at_mut(place).versions.put(version);
                 (place, former, before)
             }
@@ -243,7 +243,7 @@ impl Replica {
         }
         log.entries.insert(seq, place);
         log.pages.touch(seq);
-        self.difference(place, before, self.seen(place))
+        self.visible_change(place, before, self.visible_entry(place))
     }
 
     /// Finishes an update after its log entries have been applied: sets the head and removes deleted entries. Returns
@@ -283,9 +283,9 @@ impl Replica {
         let place = log.entries.remove(&seq)?;
         log.tombstones.remove(&seq);
         log.pages.touch(seq);
-        let before = self.seen(place);
+        let before = self.visible_entry(place);
         let (_, empty) = self.keys.at_mut(place).versions.take(at);
-        let difference = self.difference(place, before, self.seen(place));
+        let difference = self.visible_change(place, before, self.visible_entry(place));
         if empty {
             self.keys.remove(place);
         }
@@ -320,20 +320,25 @@ impl Replica {
             return Vec::new();
         }
         let places: Vec<KeySlot> = self.logs[at].entries.values().copied().collect();
-        let before: Vec<_> = places.iter().map(|place| self.seen(*place)).collect();
+        let before: Vec<_> = places
+            .iter()
+            .map(|place| self.visible_entry(*place))
+            .collect();
         self.touch(at).shown = shown;
         let differences = places.into_iter().zip(before);
         differences
-            .filter_map(|(place, before)| self.difference(place, before, self.seen(place)))
+            .filter_map(|(place, before)| {
+                self.visible_change(place, before, self.visible_entry(place))
+            })
             .collect()
     }
 
-    fn seen(&self, place: KeySlot) -> Option<VisibleEntry> {
+    fn visible_entry(&self, place: KeySlot) -> Option<VisibleEntry> {
         let versions = &self.keys.at(place).versions;
-        seen((&self.logs, self.mutated), versions)
+        visible_entry((&self.logs, self.mutated), versions)
     }
 
-    fn difference(
+    fn visible_change(
         &self,
         place: KeySlot,
         before: Option<VisibleEntry>,
@@ -376,7 +381,7 @@ impl Replica {
 
     /// Returns the visible entry of a stored key, with its table and key.
     fn view(&self, stored: &KeyRecord) -> Option<(TableName, Key, VisibleEntry)> {
-        let seen = seen((&self.logs, self.mutated), &stored.versions)?;
+        let seen = visible_entry((&self.logs, self.mutated), &stored.versions)?;
         let (table, key) = self.name(stored);
         Some((table, key, seen))
     }
@@ -479,7 +484,7 @@ fn winner<'a>(
 }
 
 /// Returns the visible entry of a key.
-fn seen(stored: (&Slots<Log>, Mutated), versions: &KeyVersions) -> Option<VisibleEntry> {
+fn visible_entry(stored: (&Slots<Log>, Mutated), versions: &KeyVersions) -> Option<VisibleEntry> {
     let (version, owner) = winner(stored, versions)?;
     Some(VisibleEntry {
         owner,

@@ -5,12 +5,12 @@
 use std::{borrow::Borrow, collections::BTreeMap, ops::RangeBounds};
 
 /// Limit of entries in the list. With more, the map becomes a tree until it is empty again.
-const FEW: usize = 8;
+const LIST_MAX: usize = 8;
 
 /// A map sorted by key.
 #[derive(Clone, Debug)]
 pub(crate) enum SmallMap<K, V> {
-    /// At most [`FEW`] entries, sorted by key.
+    /// At most [`LIST_MAX`] entries, sorted by key.
     Few(Vec<(K, V)>),
     #[expect(
         clippy::box_collection,
@@ -56,7 +56,7 @@ impl<K: Ord, V> SmallMap<K, V> {
         match self {
             Self::Few(few) => match few.binary_search_by(|(stored, _)| stored.cmp(&key)) {
                 Ok(at) => Some(std::mem::replace(&mut few[at].1, value)),
-                Err(at) if few.len() < FEW => {
+                Err(at) if few.len() < LIST_MAX => {
                     few.reserve_exact(1);
                     few.insert(at, (key, value));
                     None

@@ -55,7 +55,7 @@ enum CallKind {
 
 impl CallId {
     /// Creates an id for a request of another module, from its start time. Its result does not affect any sync.
-    pub fn foreign(to: NodeId, made: Instant) -> Self {
+    pub fn external(to: NodeId, made: Instant) -> Self {
         let name = CallKind::Foreign(made);
         Self { to, name }
     }
@@ -72,7 +72,7 @@ impl CallId {
     }
 
     /// Returns the start time of a request of another module.
-    pub fn made(self) -> Option<Instant> {
+    pub fn started_at(self) -> Option<Instant> {
         match self.name {
             CallKind::Sync(_) | CallKind::Datagrams => None,
             CallKind::Foreign(made) => Some(made),

@@ -16,7 +16,7 @@ use super::{
 use crate::model::{Instant, NetworkId, NodeId, Now};
 
 /// Limit of root hashes in one digest record; each takes at most 16 bytes.
-const ROOTS_A_RECORD: usize = 48;
+const ROOTS_PER_RECORD: usize = 48;
 
 /// Number of members that receive the root hash of a network in each round.
 const RECEIVERS: usize = 3;
@@ -114,7 +114,7 @@ impl AntiEntropy {
                 || named.iter().any(|root| root.network == network)
                 || store.owners().is_attached(to, network)
         });
-        for networks in networks.chunks(ROOTS_A_RECORD) {
+        for networks in networks.chunks(ROOTS_PER_RECORD) {
             let root = |&network: &NetworkId| NetworkRoot {
                 network,
                 hash: store.root(network).unwrap_or_default(),

@@ -83,8 +83,8 @@ impl Gaps {
                 continue;
             }
             let missing = pending.missing(store, &log, up_to, PULL_RANGES);
-            let lacking: u64 = missing.iter().map(|range| range.1 - range.0 + 1).sum();
-            let is_little = lacking <= FEW_ENTRIES as u64;
+            let not_received: u64 = missing.iter().map(|range| range.1 - range.0 + 1).sum();
+            let is_little = not_received <= FEW_ENTRIES as u64;
             if is_little && !missing.is_empty() && sync.is_synced(log.network) {
                 gossip.record_loss();
             }

@@ -53,10 +53,10 @@ fn expired_barrier_returns_members_without_the_write() {
     assert_eq!(ended(&mut net, 1), None);
     net.run(Duration::from_millis(200));
 
-    let lacking = BTreeSet::from([NodeId(3)]);
+    let lagging = BTreeSet::from([NodeId(3)]);
     assert_eq!(
         ended(&mut net, 1),
-        Some((id, BarrierResult::TimedOut(lacking)))
+        Some((id, BarrierResult::TimedOut(lagging)))
     );
 }
 

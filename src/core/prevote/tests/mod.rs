@@ -15,7 +15,7 @@ const SEEDS: u64 = 200;
 #[test]
 fn isolated_voter_does_not_depose_leader() {
     for (seed, voters) in (0..SEEDS).zip([3, 5, 7].into_iter().cycle()) {
-        let (mut group, leader) = VoterGroup::led(voters, seed);
+        let (mut group, leader) = VoterGroup::with_leader(voters, seed);
         let term = group.term(leader);
         let others = group.others(leader);
         let isolated = others[group.draw(others.len())];
@@ -43,7 +43,7 @@ fn isolated_voter_does_not_depose_leader() {
 fn failed_leader_is_replaced_after_lease_and_a_few_turns() {
     let mut took = Vec::new();
     for (seed, voters) in (0..SEEDS * 5).zip([3, 5, 7].into_iter().cycle()) {
-        let (mut group, leader) = VoterGroup::led(voters, seed);
+        let (mut group, leader) = VoterGroup::with_leader(voters, seed);
         let dead = group.draw((voters / 2) as usize) as u32;
         for id in group.others(leader).into_iter().take(dead as usize) {
             group.stop(id);
@@ -75,7 +75,7 @@ fn failed_leader_is_replaced_after_lease_and_a_few_turns() {
 #[test]
 fn known_leader_failure_speeds_up_election() {
     for seed in 0..SEEDS {
-        let (mut group, leader) = VoterGroup::led(3, seed);
+        let (mut group, leader) = VoterGroup::with_leader(3, seed);
         group.stop(leader);
         let begun = group.now;
         group.run(TIMEOUTS.lease / 2);
@@ -97,7 +97,7 @@ fn known_leader_failure_speeds_up_election() {
 #[test]
 fn late_heartbeats_do_not_depose_leader() {
     for seed in 0..20 {
-        let (mut group, leader) = VoterGroup::led(3, seed);
+        let (mut group, leader) = VoterGroup::with_leader(3, seed);
         group.loss = 0.1;
 
         group.run(Duration::from_secs(600));
@@ -111,7 +111,7 @@ fn late_heartbeats_do_not_depose_leader() {
 fn leader_pause_longer_than_lease_causes_election() {
     let mut deposed = 0;
     for seed in 0..SEEDS {
-        let (mut group, leader) = VoterGroup::led(3, seed);
+        let (mut group, leader) = VoterGroup::with_leader(3, seed);
         group.stop(leader);
         group.run(TIMEOUTS.lease * 2 / 3);
         group.resume(leader);
@@ -145,7 +145,7 @@ fn simultaneously_started_voters_elect_leader_at_once() {
 #[test]
 fn restarted_voter_does_not_depose_leader() {
     for seed in 0..SEEDS {
-        let (mut group, leader) = VoterGroup::led(3, seed);
+        let (mut group, leader) = VoterGroup::with_leader(3, seed);
         let others = group.others(leader);
         let next_round = others[group.draw(2)];
         let half_deaf = group
@@ -172,7 +172,7 @@ fn restarted_voter_does_not_depose_leader() {
 #[test]
 fn simultaneously_restarted_voters_get_leader_after_lease() {
     for (seed, voters) in (0..SEEDS).zip([3, 5, 7].into_iter().cycle()) {
-        let (mut group, leader) = VoterGroup::led(voters, seed);
+        let (mut group, leader) = VoterGroup::with_leader(voters, seed);
         for id in group.others(NodeId(0)) {
             group.stop(id);
         }
@@ -225,7 +225,7 @@ fn very_slow_voters_still_elect_leader() {
 fn busy(latest: Duration) -> (Duration, Duration) {
     let mut took = Vec::new();
     for (seed, voters) in (0..SEEDS).zip([3, 5, 7].into_iter().cycle()) {
-        let (mut group, leader) = VoterGroup::led(voters, seed);
+        let (mut group, leader) = VoterGroup::with_leader(voters, seed);
         group.delay = Duration::from_millis(50)..latest;
         group.run(TIMEOUTS.lease);
         group.stop(leader);
@@ -248,7 +248,7 @@ fn busy(latest: Duration) -> (Duration, Duration) {
 #[test]
 fn voter_with_incomplete_log_is_not_elected() {
     for seed in 0..SEEDS {
-        let (mut group, leader) = VoterGroup::led(3, seed);
+        let (mut group, leader) = VoterGroup::with_leader(3, seed);
         let others = group.others(leader);
         let whole = others[group.draw(2)];
         group.set_log(whole, 2);

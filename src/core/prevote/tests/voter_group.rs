@@ -53,7 +53,7 @@ struct Voter {
     vote: VoteState,
     last_message: Option<Instant>,
     candidate_since: Instant,
-    leads: bool,
+    is_leader: bool,
     votes: BTreeSet<NodeId>,
     log: u64,
     round: u64,
@@ -90,7 +90,7 @@ impl VoterGroup {
             vote: initial,
             last_message: None,
             candidate_since: Instant::default(),
-            leads: false,
+            is_leader: false,
             votes: BTreeSet::new(),
             log: 1,
             round: 0,
@@ -116,7 +116,7 @@ impl VoterGroup {
     }
 
     /// Creates voters that have had a leader for a while.
-    pub(super) fn led(voters: u64, seed: u64) -> (Self, NodeId) {
+    pub(super) fn with_leader(voters: u64, seed: u64) -> (Self, NodeId) {
         let mut group = Self::cold(voters, seed);
         let leader = group.wait_for_leader(Duration::from_secs(10)).unwrap();
         // Tests then stop the leader at a random point of its heartbeat interval.
@@ -130,11 +130,11 @@ impl VoterGroup {
 
     /// Returns the running leader with the newest term.
     pub(super) fn leader(&self) -> Option<NodeId> {
-        let leads = self
+        let is_leader = self
             .voters
             .iter()
-            .filter(|(_, voter)| voter.up && voter.leads);
-        let newest = leads.max_by_key(|(_, voter)| voter.vote.term);
+            .filter(|(_, voter)| voter.up && voter.is_leader);
+        let newest = is_leader.max_by_key(|(_, voter)| voter.vote.term);
         newest.map(|(id, _)| *id)
     }
 
@@ -167,7 +167,7 @@ impl VoterGroup {
     /// Resumes a stopped voter with its state.
     pub(super) fn resume(&mut self, id: NodeId) {
         self.voter(id).up = true;
-        if self.voters[&id].leads {
+        if self.voters[&id].is_leader {
             self.send_heartbeats(id);
         }
         self.decide(id);
@@ -181,7 +181,7 @@ impl VoterGroup {
         voter.started = now;
         voter.last_message = None;
         voter.votes.clear();
-        voter.leads = voter.vote.elected && voter.vote.node == id;
+        voter.is_leader = voter.vote.elected && voter.vote.node == id;
         self.resume(id);
     }
 
@@ -233,7 +233,7 @@ impl VoterGroup {
             }
             Event::Heartbeat(id, term) => {
                 let voter = &self.voters[&id];
-                if voter.up && voter.leads && voter.vote.term == term {
+                if voter.up && voter.is_leader && voter.vote.term == term {
                     self.send_heartbeats(id);
                 }
             }
@@ -254,7 +254,7 @@ impl VoterGroup {
         match message {
             Message::Heartbeat(vote) => {
                 if vote.term >= voter.vote.term {
-                    voter.leads = false;
+                    voter.is_leader = false;
                     voter.vote = vote;
                     voter.last_message = Some(now);
                 }
@@ -271,7 +271,7 @@ impl VoterGroup {
             Message::VoteRequest { vote, log } => {
                 let granted = !has_leader && vote.term > voter.vote.term && log >= voter.log;
                 if granted {
-                    voter.leads = false;
+                    voter.is_leader = false;
                     voter.vote = vote;
                     voter.last_message = Some(now);
                 }
@@ -301,7 +301,7 @@ impl VoterGroup {
             }
             let view = RaftView {
                 now,
-                may_be_candidate: !voter.leads,
+                may_be_candidate: !voter.is_leader,
                 can_lead: true,
                 voters: vec![all.iter().copied().collect()],
                 vote: voter.vote,
@@ -323,12 +323,12 @@ impl VoterGroup {
                         self.send(id, other, Message::PreVoteRequest { round, log });
                     }
                 }
-                ElectionStep::StartElection => self.stand(id),
+                ElectionStep::StartElection => self.start_election(id),
             }
         }
     }
 
-    fn stand(&mut self, id: NodeId) {
+    fn start_election(&mut self, id: NodeId) {
         let now = self.now;
         let voter = self.voter(id);
         voter.vote = VoteState {
@@ -352,7 +352,7 @@ impl VoterGroup {
         let voter = self.voter(id);
         if is_majority(&all, |other| voter.votes.contains(other)) {
             voter.vote.elected = true;
-            voter.leads = true;
+            voter.is_leader = true;
             self.send_heartbeats(id);
         }
     }
@@ -371,7 +371,7 @@ impl VoterGroup {
         let silence = voter
             .last_message
             .map(|at| self.now.saturating_duration_since(at));
-        voter.leads || is_leader_alive(voter.vote, silence, TIMEOUTS.lease)
+        voter.is_leader || is_leader_alive(voter.vote, silence, TIMEOUTS.lease)
     }
 
     fn may_have_leader(&self, id: NodeId) -> bool {
@@ -383,7 +383,7 @@ impl VoterGroup {
                 .map(|at| self.now.saturating_duration_since(at)),
             up: self.now.saturating_duration_since(voter.started),
         };
-        voter.leads || last_message.may_have_leader(TIMEOUTS.lease)
+        voter.is_leader || last_message.may_have_leader(TIMEOUTS.lease)
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: Message) {

@@ -150,25 +150,25 @@ impl CaRotationPlanner {
         now: Now,
     ) -> CaRotationStep {
         let (since, distribute_at) = self.distribution(agreed.version, now.instant);
-        let lacking: BTreeSet<NodeId> = self.lacking(agreed, &present.live);
+        let pending_members: BTreeSet<NodeId> = self.without_trust(agreed, &present.live);
         let was_time = now.instant >= since + STEP_TIMEOUT;
         let is_timed_out = was_time && (agreed.skips_unreachable || agreed.other.is_none());
-        if !lacking.is_empty() && !is_timed_out {
+        if !pending_members.is_empty() && !is_timed_out {
             if now.instant < distribute_at {
                 return CaRotationStep::Wait(
                     distribute_at.saturating_duration_since(now.instant),
-                    lacking,
+                    pending_members,
                 );
             }
             self.distribution = Some((agreed.version, since, now.instant + RETRY_AFTER));
-            return CaRotationStep::Distribute(lacking);
+            return CaRotationStep::Distribute(pending_members);
         }
         match &agreed.other {
             None => CaRotationStep::Done,
             Some(OtherAuthority::Next { .. }) => CaRotationStep::Promote,
             Some(OtherAuthority::Former { since, .. }) => {
-                let away = self.lacking(agreed, &present.away);
-                let none_is_valid = passed(*since, now.wall) > self.life;
+                let away = self.without_trust(agreed, &present.away);
+                let none_is_valid = elapsed(*since, now.wall) > self.life;
                 if away.is_empty() || none_is_valid || agreed.skips_unreachable {
                     CaRotationStep::Retire
                 } else {
@@ -187,7 +187,11 @@ impl CaRotationPlanner {
         (since, distribute_at)
     }
 
-    fn lacking(&self, agreed: &CommittedAuthorities, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    fn without_trust(
+        &self,
+        agreed: &CommittedAuthorities,
+        nodes: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
         let lacks = |node: &&NodeId| {
             let has = self.has.get(node).copied().unwrap_or_default();
             has.version < agreed.version || !has.certified
@@ -197,7 +201,7 @@ impl CaRotationPlanner {
 }
 
 /// Returns the elapsed wall-clock time. Setting the clock back only delays the rotation.
-fn passed(since: UnixMillis, now: UnixMillis) -> Duration {
+fn elapsed(since: UnixMillis, now: UnixMillis) -> Duration {
     Duration::from_millis(now.0.saturating_sub(since.0))
 }
 

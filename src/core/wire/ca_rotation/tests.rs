@@ -107,7 +107,7 @@ impl Cluster {
                 });
             }
             CaRotationStep::Retire => {
-                let run_out = |since| passed(since, self.now.wall) > LIFE;
+                let run_out = |since| elapsed(since, self.now.wall) > LIFE;
                 let Some(OtherAuthority::Former { since, .. }) = &self.agreed.other else {
                     panic!("no former CA to remove");
                 };

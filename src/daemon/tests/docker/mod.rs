@@ -102,7 +102,7 @@ async fn replay(captured: &str, subnets: &[(&str, &str)]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn engine_is_told_which_gateways_need_no_address() {
+async fn engine_learns_which_gateways_need_no_address() {
     let served = Served::start(&[("10.0.0.0/24", "10.0.0.1")]).await;
     let of = |network: &str| {
         let generic = json!({"com.docker.network.generic": {"weft.network": network}});
@@ -211,7 +211,7 @@ async fn address_stays_reserved_across_a_restart_until_it_is_released() {
     } = served;
     node.daemon.stop(ExitReason::Signal).await.unwrap();
     let served = Served::in_directory(directory).await;
-    served.node.until_led().await;
+    served.node.until_leader().await;
 
     let taken = served.address(&pool, &first).await;
     let other = served.address(&pool, "").await.unwrap();
@@ -270,7 +270,7 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     let engine = Engine::start(&directory.path().join("engine.sock"));
     engine.add_network("db", "bridge");
     let served = Served::in_directory(directory).await;
-    served.node.until_led().await;
+    served.node.until_leader().await;
     let client = &served.node.client;
     for network in ["app", "db"] {
         let requested = CreateNetwork::overlay(name(network));
@@ -343,7 +343,7 @@ impl Served {
     /// Starts a node with a network of these subnets, and creates the network in the engine with the first one.
     async fn start(subnets: &[(&str, &str)]) -> Self {
         let served = Self::in_directory(tempfile::tempdir().unwrap()).await;
-        served.node.until_led().await;
+        served.node.until_leader().await;
         let subnets = subnets.iter().map(|(subnet, gateway)| CreateSubnet {
             prefix: Some(crate::core::model::Prefix(subnet.parse().unwrap())),
             gateway: Some(gateway.parse().unwrap()),
@@ -375,7 +375,7 @@ impl Served {
             ..named("n1")
         };
         let node = Node::start(&directory, layer).await.unwrap();
-        node.until_led().await;
+        node.until_leader().await;
         let client = Client::new(PluginAddress::Unix(socket), Duration::from_secs(30));
         Self {
             node,

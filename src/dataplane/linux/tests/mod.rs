@@ -157,7 +157,7 @@ fn link_in_a_sandbox_still_belongs_to_the_endpoint() {
         let wanted = plane(1, 1450);
         reconcile(&kernel, NETWORK, &wanted).await.unwrap();
         let sandbox = place.path().join("sandbox");
-        namespace::make(&sandbox).await.unwrap();
+        namespace::create(&sandbox).await.unwrap();
         let placement = Placement {
             endpoint: EndpointId(1),
             mac: mac(1),

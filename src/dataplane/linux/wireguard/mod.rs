@@ -267,7 +267,7 @@ fn listen(damaged: Arc<Notify>) -> io::Result<JoinSet<()>> {
 async fn select(requested: Option<WireguardKind>) -> io::Result<WireguardKind> {
     let mut reasons = Vec::new();
     if requested != Some(WireguardKind::Userspace) {
-        let netlink = namespace::inside_a_new_one(Netlink::open).await?;
+        let netlink = namespace::in_new_namespace(Netlink::open).await?;
         match link::add(&netlink, LinkWireguard::new(WIREGUARD_INTERFACE).build()).await {
             Ok(()) => return Ok(WireguardKind::Kernel),
             Err(error) => reasons.push(format!("the kernel lacks WireGuard ({})", error.kind())),
