@@ -5,7 +5,7 @@
 
 mod api;
 mod docker;
-mod figures;
+mod membership;
 mod setting;
 mod text;
 mod wireguard;
@@ -21,7 +21,7 @@ use serde::{Deserialize, de::IgnoredAny};
 
 pub use api::TlsApi;
 pub use docker::{DockerMode, DockerSockets};
-pub use figures::MembershipOverrides;
+pub use membership::MembershipOverrides;
 pub use setting::{
     Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, HttpListen, KeyRotation, Listen,
     LogFormat, Profile, Resolver, SecretSetting, Seed, SettingError, WireVersion,

@@ -53,7 +53,7 @@ impl FromStr for DefaultPool {
                 "base" => {
                     base = Some(Prefix(
                         value.parse().map_err(|_bad| invalid_field(field, value))?,
-                    ))
+                    ));
                 }
                 "size" => size = Some(value.parse().map_err(|_bad| invalid_field(field, value))?),
                 "space" => {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tempfile::tempdir;
 
-use super::rig::{Spy, TestCluster, name};
+use super::cluster::{Spy, TestCluster, name};
 use crate::{
     controller::{ControllerError, EndpointNames, EngineEndpoint, ReservedAddress},
     core::model::{DNS_NAMES_TABLE, DnsName, EndpointId, Family},
@@ -14,12 +14,12 @@ const ENDPOINT: EndpointId = EndpointId(5);
 
 #[tokio::test]
 async fn names_of_a_container_are_published_until_its_endpoint_is_removed() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     b.connect(&a).await;
-    let network = rig.network("app", &[&a, &b]).await.id;
+    let network = cluster.network("app", &[&a, &b]).await.id;
     let reserved = a
         .controller
         .engine
@@ -61,10 +61,10 @@ async fn names_of_a_container_are_published_until_its_endpoint_is_removed() {
 
 #[tokio::test]
 async fn endpoints_can_exchange_their_names() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let node = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&node]).await.id;
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await.id;
     let controller = &node.controller;
     let (first, second) = (EndpointId(5), EndpointId(6));
     for id in [first, second] {
@@ -118,10 +118,10 @@ fn names_of(endpoint: EndpointId, names: &[&str], is_complete: bool) -> Endpoint
 
 #[tokio::test]
 async fn reserved_address_is_free_after_its_release_and_without_an_endpoint() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let node = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&node]).await.id;
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await.id;
     let controller = &node.controller;
     let address = controller
         .engine

@@ -2,7 +2,7 @@
 
 use tempfile::tempdir;
 
-use super::rig::{Node, Spy, TestCluster, name};
+use super::cluster::{Node, Spy, TestCluster, name};
 use crate::{
     controller::ControllerError,
     core::model::{EndpointId, EndpointRecord, Mac, NetworkId},
@@ -11,7 +11,7 @@ use crate::{
 
 #[tokio::test]
 async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
     let intended = record(NetworkId(1));
     Store::open(disk.path())
@@ -19,9 +19,9 @@ async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
         .put_endpoint_intent(&intended)
         .unwrap();
     let spy = older();
-    let a = rig.start(1, &disk, spy.clone()).await;
+    let a = cluster.start(1, &disk, spy.clone()).await;
 
-    rig.network("app", &[&a]).await;
+    cluster.network("app", &[&a]).await;
     a.controller.context.ready_network("app").await.unwrap();
 
     assert_eq!(spy.called("delete_endpoint"), 1);
@@ -44,7 +44,7 @@ async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
 /// The network is removed too, so only the stored intents contain the name of its driver.
 #[tokio::test]
 async fn removed_network_is_deleted_from_drivers_and_disk() {
-    let rig = TestCluster::new();
+    let cluster = TestCluster::new();
     let disk = tempdir().unwrap();
     let gone = NetworkId(9);
     let store = Store::open(disk.path()).unwrap();
@@ -56,8 +56,8 @@ async fn removed_network_is_deleted_from_drivers_and_disk() {
     }
     drop(store);
     let spy = older();
-    let a = rig.start(1, &disk, spy.clone()).await;
-    rig.init_cluster(&a).await;
+    let a = cluster.start(1, &disk, spy.clone()).await;
+    cluster.init_cluster(&a).await;
     a.until_leader().await;
 
     a.controller.attachments.sweep_now().await.unwrap();
@@ -74,10 +74,10 @@ async fn removed_network_is_deleted_from_drivers_and_disk() {
 /// A driver in this process loses its state with the daemon, so no intent is stored.
 #[tokio::test]
 async fn no_intent_is_stored_for_a_driver_in_the_daemon() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.network("app", &[&a]).await;
     a.controller.context.ready_network("app").await.unwrap();
 
     let store = &a.controller.context.parts.store;
@@ -87,9 +87,9 @@ async fn no_intent_is_stored_for_a_driver_in_the_daemon() {
 /// The options with the state of an allocation are reserved.
 #[tokio::test]
 async fn allocation_state_cannot_be_set_by_users() {
-    let rig = TestCluster::new();
+    let cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a: Node = rig.start(1, &disk, Spy::new().0).await;
+    let a: Node = cluster.start(1, &disk, Spy::new().0).await;
     let request = crate::controller::CreateNetwork {
         name: name("app"),
         driver: name("spy"),

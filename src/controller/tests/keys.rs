@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tempfile::tempdir;
 
-use super::rig::{Node, Spy, TestCluster};
+use super::cluster::{Node, Spy, TestCluster};
 use crate::{
     controller::{
         authority::AuthoritiesReply,
@@ -59,11 +59,11 @@ impl Handler for Attacker {
 
 #[tokio::test]
 async fn keyring_and_authorities_are_accepted_only_from_voters() {
-    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let voter = rig.start(1, &disks.0, Spy::new().0).await;
-    let member = rig.start(2, &disks.1, Spy::new().0).await;
-    rig.init_cluster(&voter).await;
-    finish_rotation(&rig, &member, 2).await;
+    let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let voter = cluster.start(1, &disks.0, Spy::new().0).await;
+    let member = cluster.start(2, &disks.1, Spy::new().0).await;
+    cluster.init_cluster(&voter).await;
+    finish_rotation(&cluster, &member, 2).await;
     let before = member.controller.trust.keys.own_ring().await.unwrap();
     let own = Ca::create(CLUSTER).unwrap();
     let forged = CommittedKeyring {
@@ -73,7 +73,7 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
     // The cluster's own authorities, with a version after which no other version is possible.
     let settled = AuthoritiesReply::new(CommittedAuthorities {
         version: u64::MAX,
-        signs: rig.ca().cert_der.clone(),
+        signs: cluster.ca().cert_der.clone(),
         other: None,
         skips_unreachable: false,
     });
@@ -81,7 +81,7 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
         ring: CaSigned::sign(&own, CLUSTER, forged).unwrap(),
         authorities: CaSigned::sign(&own, CLUSTER, settled).unwrap(),
     });
-    let address = rig.answer_as(ATTACKER, attacker);
+    let address = cluster.answer_as(ATTACKER, attacker);
 
     let given = member
         .controller
@@ -114,11 +114,11 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
 
 #[tokio::test]
 async fn older_keyring_of_a_voter_is_not_adopted_again() {
-    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let voter = rig.start(1, &disks.0, Spy::new().0).await;
-    let member = rig.start(2, &disks.1, Spy::new().0).await;
-    rig.init_cluster(&voter).await;
-    finish_rotation(&rig, &member, 2).await;
+    let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let voter = cluster.start(1, &disks.0, Spy::new().0).await;
+    let member = cluster.start(2, &disks.1, Spy::new().0).await;
+    cluster.init_cluster(&voter).await;
+    finish_rotation(&cluster, &member, 2).await;
     let own = &voter.controller.context.parts;
     let old = own.raft.read(|state| state.ring()).unwrap();
     let key = ClusterKey::random(&mut entropy());
@@ -136,10 +136,10 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
     // A member can replay an older keyring that it received from a voter.
     let settled = AuthoritiesReply::new(own.raft.read(|state| state.authorities()).unwrap());
     let again = Arc::new(Attacker {
-        ring: CaSigned::sign(rig.ca(), CLUSTER, old).unwrap(),
-        authorities: CaSigned::sign(rig.ca(), CLUSTER, settled).unwrap(),
+        ring: CaSigned::sign(cluster.ca(), CLUSTER, old).unwrap(),
+        authorities: CaSigned::sign(cluster.ca(), CLUSTER, settled).unwrap(),
     });
-    let address = rig.answer_as(ATTACKER, again);
+    let address = cluster.answer_as(ATTACKER, again);
     member
         .controller
         .trust
@@ -158,8 +158,8 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
 }
 
 /// Stores the identity that makes a node a member.
-async fn finish_rotation(rig: &TestCluster, node: &Node, number: u64) {
-    let identity = rig.identity(NodeId(number));
+async fn finish_rotation(cluster: &TestCluster, node: &Node, number: u64) {
+    let identity = cluster.identity(NodeId(number));
     let written = node
         .controller
         .context

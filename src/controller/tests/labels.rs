@@ -2,7 +2,7 @@
 
 use tempfile::tempdir;
 
-use super::rig::{Node, SOON, Spy, TestCluster};
+use super::cluster::{Node, SOON, Spy, TestCluster};
 use crate::{
     controller::{ControllerError, NamedMember},
     core::{
@@ -13,12 +13,12 @@ use crate::{
 
 #[tokio::test]
 async fn changed_labels_are_published_and_survive_a_restart() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    rig.labels = labels(&["zone=a"]);
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    rig.labels = Labels::default();
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
+    cluster.labels = labels(&["zone=a"]);
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    cluster.labels = Labels::default();
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     b.connect(&a).await;
     b.until(NetworkId::CLUSTER, "capabilities", |nodes| nodes == 2)
         .await;
@@ -37,8 +37,8 @@ async fn changed_labels_are_published_and_survive_a_restart() {
     assert_eq!(seen(&b).await.labels, labels(&["rack=7", "zone=b"]));
 
     a.stop().await;
-    rig.labels = labels(&["zone=c"]);
-    let again = rig.start(1, &disks.0, Spy::new().0).await;
+    cluster.labels = labels(&["zone=c"]);
+    let again = cluster.start(1, &disks.0, Spy::new().0).await;
     let kept = again.controller.members.labels().await.unwrap();
     assert_eq!(
         kept,
@@ -49,8 +49,8 @@ async fn changed_labels_are_published_and_survive_a_restart() {
 
 #[tokio::test]
 async fn labels_are_changed_atomically() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
     let numbered = |number| format!("k{number}=").parse().unwrap();
     let many: Vec<LabelChange> = (0..=Labels::MAX).map(numbered).collect();
 

@@ -4,18 +4,18 @@
 //! tables without interest and unchanged values in `feed::heard`; allocation by drivers in `driver::remote::tests::allocator` and
 //! in the process tests `allocators`; decoding of entries in `driver::overlay` and `driver::remote::tests::tables`.
 
-mod agreement;
+mod barrier;
+mod cluster;
 mod engine;
 mod intents;
 mod keys;
 mod labels;
+mod leader;
 mod restarts;
-mod rig;
-mod waiting;
 
 use tempfile::tempdir;
 
-use self::rig::{Spy, TestCluster, key, name};
+use self::cluster::{Spy, TestCluster, key, name};
 use super::{ControllerError, EndpointState};
 use crate::{
     core::{
@@ -30,14 +30,14 @@ use crate::{
 /// it.
 #[tokio::test]
 async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (spies, mut receivers) = (Spy::new(), Spy::new());
     let (ours, mut our_receiver) = spies;
-    let a = rig.start(1, &disks.0, ours).await;
-    let b = rig.start(2, &disks.1, receivers.0.clone()).await;
+    let a = cluster.start(1, &disks.0, ours).await;
+    let b = cluster.start(2, &disks.1, receivers.0.clone()).await;
     b.connect(&a).await;
-    rig.network("app", &[&a, &b]).await;
+    cluster.network("app", &[&a, &b]).await;
     let web = a
         .controller
         .endpoints
@@ -63,15 +63,15 @@ async fn join_and_leave_are_each_sent_once_to_drivers_of_other_nodes() {
 /// The entries of a stopped node are removed. A node that joins later receives the existing entries.
 #[tokio::test]
 async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
     join(&a, "web").await;
     let (spy, mut receiver) = Spy::new();
-    let b = rig.start(2, &disks.1, spy).await;
+    let b = cluster.start(2, &disks.1, spy).await;
     b.connect(&a).await;
-    rig.publish(&[&b]).await;
+    cluster.publish(&[&b]).await;
     let existing = receiver.next().await;
     assert_eq!((existing.key, existing.previous), (key("web"), None));
 
@@ -79,9 +79,9 @@ async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
 
     assert_eq!(receiver.next().await.value, None);
 
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
     a.connect(&b).await;
-    rig.publish(&[&a]).await;
+    cluster.publish(&[&a]).await;
 
     let back = receiver.next().await;
     assert_eq!((back.previous, back.value), (None, existing.value));
@@ -92,18 +92,18 @@ async fn entries_of_a_stopped_node_are_removed_and_return_with_it() {
 /// The rest of a partly accepted batch is sent again, without duplicates.
 #[tokio::test]
 async fn driver_that_accepts_single_events_receives_each_once() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    cluster.network("app", &[&a]).await;
     for name in ["a", "b", "c"] {
         join(&a, name).await;
     }
     let (spy, mut receiver) = Spy::new();
     let slow = Spy { takes: 1, ..spy };
-    let b = rig.start(2, &disks.1, slow).await;
+    let b = cluster.start(2, &disks.1, slow).await;
     b.connect(&a).await;
-    rig.publish(&[&b]).await;
+    cluster.publish(&[&b]).await;
 
     let mut received = Vec::new();
     for _ in 0..3 {
@@ -121,21 +121,21 @@ async fn driver_that_accepts_single_events_receives_each_once() {
 /// A restart before the failure detection causes no events.
 #[tokio::test]
 async fn quick_restart_causes_no_events() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
     let (spy, mut receiver) = Spy::new();
-    let b = rig.start(2, &disks.1, spy).await;
+    let b = cluster.start(2, &disks.1, spy).await;
     b.connect(&a).await;
-    let network = rig.network("app", &[&a, &b]).await;
+    let network = cluster.network("app", &[&a, &b]).await;
     join(&a, "web").await;
     receiver.next().await;
 
     a.stop().await;
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
     a.connect(&b).await;
-    rig.lease(&network, &a).await;
-    rig.publish(&[&a]).await;
+    cluster.lease(&network, &a).await;
+    cluster.publish(&[&a]).await;
     join(&a, "db").await;
 
     // The next event belongs to the next operation.
@@ -145,15 +145,15 @@ async fn quick_restart_causes_no_events() {
 
 #[tokio::test]
 async fn driver_with_local_scope_publishes_no_entries() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
     let (spy, _receiver) = Spy::new();
     let local = Spy {
         scope: Scope::Local,
         ..spy
     };
-    let a = rig.start(1, &disk, local).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, local).await;
+    let network = cluster.network("app", &[&a]).await;
 
     join(&a, "web").await;
 
@@ -166,13 +166,13 @@ async fn driver_with_local_scope_publishes_no_entries() {
 /// The second entry is rejected because another node has one with this key. The first entry is removed too.
 #[tokio::test]
 async fn join_with_a_rejected_entry_publishes_no_entries() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (spy, _receiver) = Spy::new();
-    let a = rig.start(1, &disks.0, spy.clone()).await;
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
+    let a = cluster.start(1, &disks.0, spy.clone()).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     b.connect(&a).await;
-    let network = rig.network("app", &[&a, &b]).await;
+    let network = cluster.network("app", &[&a, &b]).await;
     b.controller.context.ready_network("app").await.unwrap();
     let taken = (
         TableName::new("spied").unwrap(),
@@ -199,15 +199,15 @@ async fn join_with_a_rejected_entry_publishes_no_entries() {
 
 #[tokio::test]
 async fn driver_cannot_write_the_endpoints_table() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
     let (spy, _receiver) = Spy::new();
     let greedy = Spy {
         table: "endpoints",
         ..spy
     };
-    let a = rig.start(1, &disk, greedy).await;
-    rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, greedy).await;
+    cluster.network("app", &[&a]).await;
     let made = a.controller.endpoints.create("app", name("web"), None);
     made.await.unwrap();
 
@@ -218,10 +218,10 @@ async fn driver_cannot_write_the_endpoints_table() {
 
 #[tokio::test]
 async fn repeated_endpoint_operations_succeed() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.network("app", &[&a]).await;
     let made = a.controller.endpoints.create("app", name("web"), None);
     made.await.unwrap();
 
@@ -241,12 +241,12 @@ async fn repeated_endpoint_operations_succeed() {
 
 #[tokio::test]
 async fn names_and_addresses_are_unique_and_only_the_owner_changes_an_endpoint() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     b.connect(&a).await;
-    let network = rig.network("app", &[&a, &b]).await;
+    let network = cluster.network("app", &[&a, &b]).await;
     let web = join(&a, "web").await;
     let address = web.record.address.unwrap().0.addr();
     b.until(network.id, "endpoints", |entries| entries == 1)
@@ -275,15 +275,15 @@ async fn names_and_addresses_are_unique_and_only_the_owner_changes_an_endpoint()
 
 #[tokio::test]
 async fn removed_network_deletes_its_endpoints() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
     let (spy, _receiver) = Spy::new();
-    let a = rig.start(1, &disk, spy.clone()).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, spy.clone()).await;
+    let network = cluster.network("app", &[&a]).await;
     join(&a, "web").await;
     let mut setups = a.controller.context.setups.subscribe();
 
-    rig.remove_network(network.id, &[&a]).await;
+    cluster.remove_network(network.id, &[&a]).await;
 
     setups
         .wait_for(|setups| !setups.contains_key(&network.id))
@@ -304,10 +304,10 @@ async fn removed_network_deletes_its_endpoints() {
 
 #[tokio::test]
 async fn failed_removal_is_retried_until_the_entry_is_gone() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
     a.controller.context.ready_network("app").await.unwrap();
     let entry = TableEntry {
         table: TableName::new("t").unwrap(),
@@ -328,10 +328,10 @@ async fn failed_removal_is_retried_until_the_entry_is_gone() {
 
 #[tokio::test]
 async fn write_above_the_limit_is_rejected_and_not_stored() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
     a.controller.context.ready_network("app").await.unwrap();
     let entry = |n: u32| TableEntry {
         table: TableName::new(&format!("t{n}")).unwrap(),
@@ -361,10 +361,10 @@ async fn write_above_the_limit_is_rejected_and_not_stored() {
 
 #[tokio::test]
 async fn user_entry_survives_a_restart_and_endpoint_entries_are_protected() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
     join(&a, "web").await;
     let entry = TableEntry {
         table: TableName::new("t").unwrap(),
@@ -383,8 +383,8 @@ async fn user_entry_survives_a_restart_and_endpoint_entries_are_protected() {
     assert!(matches!(touched, Err(ControllerError::ReservedTable(_))));
 
     a.stop().await;
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.publish(&[&a]).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.publish(&[&a]).await;
 
     a.until(network.id, "t", |entries| entries == 1).await;
     a.controller.context.ready_network("app").await.unwrap();
@@ -397,7 +397,7 @@ async fn user_entry_survives_a_restart_and_endpoint_entries_are_protected() {
 }
 
 /// Creates and joins an endpoint.
-async fn join(node: &rig::Node, endpoint: &str) -> super::EndpointView {
+async fn join(node: &cluster::Node, endpoint: &str) -> super::EndpointView {
     let made = node
         .controller
         .endpoints

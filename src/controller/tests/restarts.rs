@@ -4,7 +4,7 @@ use std::{fs, net::IpAddr, time::Duration};
 
 use tempfile::tempdir;
 
-use super::rig::{Node, Spy, TestCluster, name};
+use super::cluster::{Node, Spy, TestCluster, name};
 use crate::{
     controller::{EndpointState, EngineEndpoint},
     core::model::{EndpointId, Family, Mac, NetworkId, Prefix},
@@ -14,9 +14,9 @@ const ENDPOINT: EndpointId = EndpointId(5);
 
 #[tokio::test]
 async fn restarted_node_assigns_its_former_addresses_without_a_leader() {
-    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let node = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&node]).await.id;
+    let (mut cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await.id;
     let older = make(&node, network).await;
     release(&node, network, older).await;
     let address = make(&node, network).await;
@@ -26,8 +26,8 @@ async fn restarted_node_assigns_its_former_addresses_without_a_leader() {
     assert_eq!(last.unwrap(), [(name("web"), address)]);
     node.stop().await;
 
-    let node = rig.start(1, &disk, Spy::new().0).await;
-    rig.publish(&[&node]).await;
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.publish(&[&node]).await;
     let reserved = node
         .controller
         .engine
@@ -45,17 +45,17 @@ async fn restarted_node_assigns_its_former_addresses_without_a_leader() {
 /// After a power failure, containers request their addresses in any order.
 #[tokio::test]
 async fn restarted_node_keeps_fixed_addresses_for_their_containers() {
-    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let node = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&node]).await.id;
+    let (mut cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await.id;
     let any = make(&node, network).await;
     release(&node, network, any).await;
     let fixed = make_at(&node, network, Some([10, 0, 0, 9].into())).await;
     release(&node, network, fixed).await;
     node.stop().await;
 
-    let node = rig.start(1, &disk, Spy::new().0).await;
-    rig.publish(&[&node]).await;
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.publish(&[&node]).await;
     for (wanted, expected) in [(None, any), (Some(fixed), fixed)] {
         let wanted = (Family::V4, wanted);
         let reserved = node
@@ -69,12 +69,12 @@ async fn restarted_node_keeps_fixed_addresses_for_their_containers() {
 
 #[tokio::test]
 async fn endpoint_without_sandbox_is_not_published_and_its_address_is_free() {
-    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
+    let (mut cluster, disk) = (TestCluster::new(), tempdir().unwrap());
     let sandboxes = tempdir().unwrap();
     let sandbox = sandboxes.path().join("web");
     fs::write(&sandbox, "").unwrap();
-    let mut node = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&node]).await.id;
+    let mut node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await.id;
     let address = make(&node, network).await;
     let join = node
         .controller
@@ -90,8 +90,8 @@ async fn endpoint_without_sandbox_is_not_published_and_its_address_is_free() {
             fs::remove_file(&sandbox).unwrap();
         }
         node.stop().await;
-        node = rig.start(1, &disk, Spy::new().0).await;
-        rig.publish(&[&node]).await;
+        node = cluster.start(1, &disk, Spy::new().0).await;
+        cluster.publish(&[&node]).await;
         node.controller.engine.ready_by_id(network).await.unwrap();
         let listed = node.controller.endpoints.list(Some("app")).await.unwrap();
         assert_eq!(listed[0].state, expected);
@@ -112,9 +112,9 @@ async fn endpoint_without_sandbox_is_not_published_and_its_address_is_free() {
 
 #[tokio::test]
 async fn endpoint_has_the_mac_address_of_its_ip_address() {
-    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let node = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&node]).await.id;
+    let (mut cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await.id;
 
     let address = make(&node, network).await;
     let manual = node.controller.endpoints.create("app", name("db"), None);

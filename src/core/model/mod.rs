@@ -9,8 +9,8 @@ mod name;
 mod net;
 mod record;
 mod revisions;
-mod scatter;
 mod schema;
+mod stable_hash;
 mod time;
 
 pub use id::{Boot, ClusterId, EndpointId, Generation, IdError, NetworkId, NodeId};
@@ -24,7 +24,7 @@ pub use record::{
     NodeRecord, OwnedLogEntry, PeerRecord, Subnet, TableEntry,
 };
 pub(crate) use revisions::RevisedEvents;
-pub(crate) use scatter::{mix, place};
+pub(crate) use stable_hash::{mix, place};
 pub use time::{Hlc, Instant, Now, UnixMillis};
 
 /// Former name of [`OwnedLogEntry`].

@@ -28,7 +28,7 @@ use super::{
         libc_errno::{EADDRINUSE, EEXIST, ENODEV},
         refused, refused_in,
     },
-    others,
+    unmanaged,
 };
 use crate::{
     DataplaneError,
@@ -222,7 +222,7 @@ impl LinkFactory<'_> {
         if let Err(error) = made {
             return Err(match (errno(&error), id, link) {
                 (EEXIST, LinkId::Vxlan(vni), &Link::Vxlan { port, .. }) => {
-                    let by = others::user_of_vni(self.host, vni, port).await;
+                    let by = unmanaged::user_of_vni(self.host, vni, port).await;
                     DataplaneError::Taken { vni, port, by }
                 }
                 _ => refused(format!("create link {text}"))(error),
@@ -262,7 +262,7 @@ impl LinkFactory<'_> {
         let set_up = set(self.inner, message.build()).await;
         set_up.map_err(|error| match (errno(&error), id, link) {
             (EADDRINUSE, LinkId::Vxlan(vni), &Link::Vxlan { port, .. }) => {
-                let by = others::user_of_port(port);
+                let by = unmanaged::user_of_port(port);
                 DataplaneError::Taken { vni, port, by }
             }
             _ => refused_in(self.network, format!("set up link {text}"))(error),

@@ -22,13 +22,13 @@ mod neighbour;
 mod netlink;
 mod nftables;
 mod notifications;
-mod others;
 mod probe;
-mod remembered;
 mod sandbox;
+mod sandbox_records;
 mod tap;
 mod tunnel_probes;
 mod underlay;
+mod unmanaged;
 mod virtual_hosts;
 mod vtep_allowlist;
 mod wireguard;
@@ -62,7 +62,7 @@ use self::{
     link::LinkFactory,
     name::LinkNames,
     netlink::{Netlink, refused},
-    remembered::SandboxRecords,
+    sandbox_records::SandboxRecords,
     vtep_allowlist::VtepAllowlists,
 };
 use super::{Dataplane, DataplaneError, Placement, ProbePath, SandboxAttachment, SandboxId, Step};
@@ -292,7 +292,7 @@ impl Kernel {
             }
         }
         if !ends.is_empty() {
-            others::follow_mtu(&self.host, &ends).await;
+            unmanaged::follow_mtu(&self.host, &ends).await;
         }
         Ok(())
     }

@@ -18,8 +18,8 @@ use super::{
         state_machine::{AllocatorMachine, AppliedState},
         types::{LogId, SnapshotMeta, Vote},
     },
+    cluster::{RaftRig, network},
     disk, entry, log_store,
-    rig::{RaftRig, network},
 };
 use crate::{
     ProposeError, Role,
@@ -215,9 +215,9 @@ async fn restart(directory: TempDir, disk_file: &FaultyDisk) -> (u64, u64) {
     )
     .unwrap();
     let store = disk_file.store(fresh.path()).unwrap();
-    let mut rig = RaftRig::new(1, Duration::from_millis(600));
-    rig.add_disk(7, fresh, store);
-    let raft = rig.start(7).await;
+    let mut cluster = RaftRig::new(1, Duration::from_millis(600));
+    cluster.add_disk(7, fresh, store);
+    let raft = cluster.start(7).await;
     raft.until_loaded().await;
     let status = raft.status();
     (status.last_log, status.applied)
@@ -240,74 +240,78 @@ async fn inspect(store: &Store) -> StateOnDisk {
 
 #[tokio::test]
 async fn leader_with_a_full_disk_pauses_and_continues_when_there_is_space() {
-    let mut rig = RaftRig::new(3, Duration::from_millis(600));
-    rig.propose_within(Duration::from_secs(20));
-    let disk = add_faulty_disk(&mut rig);
-    rig.init_cluster(3).await;
-    assert_eq!(rig.leader(), Some(1));
+    let mut cluster = RaftRig::new(3, Duration::from_millis(600));
+    cluster.propose_within(Duration::from_secs(20));
+    let disk = add_faulty_disk(&mut cluster);
+    cluster.init_cluster(3).await;
+    assert_eq!(cluster.leader(), Some(1));
 
     disk.set_free_space(Some(0));
     // The result of this proposal is undefined: the leader fails while it is in progress.
-    let leader = rig.raft(1);
+    let leader = cluster.raft(1);
     let asked = leader.propose(network("first"));
     let (_, ()) = tokio::join!(asked, async {
-        rig.until("another node is the leader", || {
-            matches!(rig.leader(), Some(2 | 3))
-        })
-        .await;
-        assert_eq!(rig.raft(1).status().role, Role::DiskFull);
+        cluster
+            .until("another node is the leader", || {
+                matches!(cluster.leader(), Some(2 | 3))
+            })
+            .await;
+        assert_eq!(cluster.raft(1).status().role, Role::DiskFull);
         // A successful read does not end the pause.
-        assert!(log_state(rig.store(1)).is_ok());
-        assert_eq!(rig.raft(1).status().role, Role::DiskFull);
-        assert_ne!(rig.raft(1).leader(), Some(NodeId(1)));
-        rig.create(2, "second").await;
+        assert!(log_state(cluster.store(1)).is_ok());
+        assert_eq!(cluster.raft(1).status().role, Role::DiskFull);
+        assert_ne!(cluster.raft(1).leader(), Some(NodeId(1)));
+        cluster.create(2, "second").await;
         // openraft is blocked and would only queue messages.
-        assert!(refuses(&rig, 1).await);
+        assert!(refuses(&cluster, 1).await);
         disk.set_free_space(None);
     });
 
-    rig.until("node 1 continues", || {
-        rig.update_members();
-        rig.raft(1).status().role == Role::Follower && rig.networks(1).contains("second")
-    })
-    .await;
-    rig.create(1, "third").await;
-    assert!(!refuses(&rig, 1).await);
+    cluster
+        .until("node 1 continues", || {
+            cluster.update_members();
+            cluster.raft(1).status().role == Role::Follower
+                && cluster.networks(1).contains("second")
+        })
+        .await;
+    cluster.create(1, "third").await;
+    assert!(!refuses(&cluster, 1).await);
 }
 
 #[tokio::test]
 async fn voter_continues_after_a_failed_sync() {
     for kept in [SurvivingWrites::All, SurvivingWrites::None] {
-        let mut rig = RaftRig::new(3, Duration::from_millis(600));
-        rig.propose_within(Duration::from_secs(20));
-        let disk = add_faulty_disk(&mut rig);
-        rig.init_cluster(3).await;
+        let mut cluster = RaftRig::new(3, Duration::from_millis(600));
+        cluster.propose_within(Duration::from_secs(20));
+        let disk = add_faulty_disk(&mut cluster);
+        cluster.init_cluster(3).await;
 
         disk.fail_sync(0, kept);
-        rig.create(2, "first").await;
+        cluster.create(2, "first").await;
 
-        rig.until("node 1 has applied the entry", || {
-            rig.update_members();
-            rig.networks(1).contains("first")
-        })
-        .await;
-        assert_ne!(rig.raft(1).status().role, Role::Stopped);
-        rig.create(1, "second").await;
+        cluster
+            .until("node 1 has applied the entry", || {
+                cluster.update_members();
+                cluster.networks(1).contains("first")
+            })
+            .await;
+        assert_ne!(cluster.raft(1).status().role, Role::Stopped);
+        cluster.create(1, "second").await;
     }
 }
 
 /// Gives node 1 a disk that fails on request.
-fn add_faulty_disk(rig: &mut RaftRig) -> FaultyDisk {
+fn add_faulty_disk(cluster: &mut RaftRig) -> FaultyDisk {
     let directory = tempfile::tempdir().unwrap();
     drop(Store::open(directory.path()).unwrap());
     let disk = FaultyDisk::with_content(fs::read(directory.path().join(FILE_NAME)).unwrap());
     let store = disk.store(directory.path()).unwrap();
-    rig.add_disk(1, directory, store);
+    cluster.add_disk(1, directory, store);
     disk
 }
 
 /// Returns whether a node rejects Raft messages because its disk is full.
-async fn refuses(rig: &RaftRig, node: u64) -> bool {
+async fn refuses(cluster: &RaftRig, node: u64) -> bool {
     let vote = WireVote {
         term: 1,
         node: 2,
@@ -323,7 +327,7 @@ async fn refuses(rig: &RaftRig, node: u64) -> bool {
             entries: Vec::new(),
         },
     ] {
-        let raft = rig.raft(node);
+        let raft = cluster.raft(node);
         let answer = raft.handle_raft(NodeId(2), wire::encode(&message)).await;
         let reply: RaftReply = wire::decode(&answer).unwrap();
         let full = |why: &String| why.contains("disk of this node is full");
@@ -336,22 +340,23 @@ async fn refuses(rig: &RaftRig, node: u64) -> bool {
 
 #[tokio::test]
 async fn only_voter_reports_its_full_disk() {
-    let mut rig = RaftRig::new(1, Duration::from_millis(600));
-    rig.propose_within(Duration::from_secs(1));
-    let disk = add_faulty_disk(&mut rig);
-    rig.init_cluster(1).await;
+    let mut cluster = RaftRig::new(1, Duration::from_millis(600));
+    cluster.propose_within(Duration::from_secs(1));
+    let disk = add_faulty_disk(&mut cluster);
+    cluster.init_cluster(1).await;
 
     disk.set_free_space(Some(0));
-    let unanswered = rig.raft(1).propose(network("first")).await;
-    let refused = rig.raft(1).propose(network("second")).await;
+    let unanswered = cluster.raft(1).propose(network("first")).await;
+    let refused = cluster.raft(1).propose(network("second")).await;
     disk.set_free_space(None);
 
     assert_eq!(unanswered, Err(ProposeError::Timeout));
     assert_eq!(refused, Err(ProposeError::DiskFull));
-    rig.until("node 1 is the leader again", || rig.leader() == Some(1))
+    cluster
+        .until("node 1 is the leader again", || cluster.leader() == Some(1))
         .await;
-    rig.create(1, "third").await;
+    cluster.create(1, "third").await;
     // The write was retried and succeeded when there was space.
-    assert!(rig.networks(1).contains("first"));
-    assert!(!rig.networks(1).contains("second"));
+    assert!(cluster.networks(1).contains("first"));
+    assert!(!cluster.networks(1).contains("second"));
 }

@@ -1,12 +1,12 @@
 //! openraft's test suite for the log store and the state machine, and tests with a damaged disk.
 
+mod cluster;
 mod confirm;
 mod election;
 mod faults;
 mod leadership_transfer;
 mod propose;
 mod recover;
-mod rig;
 mod rollback;
 mod snapshot;
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-use super::rig::{ConnectionFault, RaftRig, network};
+use super::cluster::{ConnectionFault, RaftRig, network};
 use crate::{
     ProposeError, RaftHint,
     core::{
@@ -18,16 +18,16 @@ const PROPOSE: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn partitioned_node_reports_no_leader_before_the_timeout_and_then_immediately() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.propose_within(PROPOSE);
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.propose_within(PROPOSE);
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let alone = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != alone) {
-        rig.set_fault(alone, other, Some(ConnectionFault::Blocked));
-        rig.set_fault(other, alone, Some(ConnectionFault::Blocked));
+        cluster.set_fault(alone, other, Some(ConnectionFault::Blocked));
+        cluster.set_fault(other, alone, Some(ConnectionFault::Blocked));
     }
-    let raft = rig.raft(alone);
+    let raft = cluster.raft(alone);
     raft.set_members(
         &[NodeId(alone)],
         &[NodeId(1), NodeId(2), NodeId(3)],
@@ -44,62 +44,63 @@ async fn partitioned_node_reports_no_leader_before_the_timeout_and_then_immediat
     assert!(took < PROPOSE / 2, "{took:?}");
     assert_eq!(second, Err(ProposeError::NoLeader));
     assert!(begun.elapsed() < LEASE, "{:?}", begun.elapsed());
-    assert!(rig.networks(leader).is_empty());
+    assert!(cluster.networks(leader).is_empty());
 }
 
 #[tokio::test]
 async fn proposal_with_a_lost_answer_is_applied_once_and_reported_as_timeout() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.propose_within(Duration::from_secs(2));
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.propose_within(Duration::from_secs(2));
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let proposer = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != proposer) {
-        rig.set_fault(proposer, other, Some(ConnectionFault::AnswerLost));
+        cluster.set_fault(proposer, other, Some(ConnectionFault::AnswerLost));
     }
 
-    let answer = rig.raft(proposer).propose(network("app")).await;
+    let answer = cluster.raft(proposer).propose(network("app")).await;
 
     assert_eq!(answer, Err(ProposeError::Timeout));
-    assert_eq!(rig.networks(leader), ["app".to_owned()].into());
+    assert_eq!(cluster.networks(leader), ["app".to_owned()].into());
 }
 
 #[tokio::test]
 async fn proposal_without_a_reachable_node_is_not_applied() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.propose_within(Duration::from_secs(2));
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.propose_within(Duration::from_secs(2));
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let proposer = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != proposer) {
-        rig.set_fault(proposer, other, Some(ConnectionFault::Blocked));
+        cluster.set_fault(proposer, other, Some(ConnectionFault::Blocked));
     }
 
-    let answer = rig.raft(proposer).propose(network("app")).await;
+    let answer = cluster.raft(proposer).propose(network("app")).await;
 
     assert_eq!(answer, Err(ProposeError::NoLeader));
-    assert!(rig.networks(leader).is_empty());
+    assert!(cluster.networks(leader).is_empty());
 }
 
 /// The entry is in the leader's log, and may still be replicated.
 #[tokio::test]
 async fn proposal_to_a_leader_that_stops_has_an_unknown_result() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.propose_within(PROPOSE);
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.propose_within(PROPOSE);
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     for other in (1..=3).filter(|other| *other != leader) {
-        rig.set_fault(leader, other, Some(ConnectionFault::Blocked));
+        cluster.set_fault(leader, other, Some(ConnectionFault::Blocked));
     }
-    let raft = rig.raft(leader);
+    let raft = cluster.raft(leader);
     let before = raft.status().last_log;
 
     let (answer, ()) = tokio::join!(raft.propose(network("app")), async {
-        rig.until("the entry is in the log", || {
-            raft.status().last_log > before
-        })
-        .await;
-        rig.stop(leader).await;
+        cluster
+            .until("the entry is in the log", || {
+                raft.status().last_log > before
+            })
+            .await;
+        cluster.stop(leader).await;
     });
     let stopped = raft.propose(network("late")).await;
 
@@ -109,18 +110,18 @@ async fn proposal_to_a_leader_that_stops_has_an_unknown_result() {
 
 #[tokio::test]
 async fn non_voter_reports_no_leader_immediately_when_most_voters_are_down() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.propose_within(PROPOSE);
-    rig.init_cluster(3).await;
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.propose_within(PROPOSE);
+    cluster.init_cluster(3).await;
     for spare in [4, 5] {
-        rig.add(spare).await;
+        cluster.add(spare).await;
     }
     let all = [1, 2, 3, 4, 5].map(NodeId);
-    let voters: Vec<NodeId> = rig.raft(1).status().voters;
+    let voters: Vec<NodeId> = cluster.raft(1).status().voters;
     for node in 1..=3 {
-        rig.kill(node).await;
+        cluster.kill(node).await;
     }
-    let raft = rig.raft(4);
+    let raft = cluster.raft(4);
     raft.hint(RaftHint {
         leader: None,
         voters: voters.clone(),
@@ -150,15 +151,15 @@ async fn non_voter_reports_no_leader_immediately_when_most_voters_are_down() {
 
 #[tokio::test]
 async fn error_names_a_leader_that_cannot_decode_the_proposal() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let proposer = (1..=3).find(|node| *node != leader).unwrap();
     for other in (1..=3).filter(|other| *other != proposer) {
-        rig.set_fault(proposer, other, Some(ConnectionFault::OldVersion));
+        cluster.set_fault(proposer, other, Some(ConnectionFault::OldVersion));
     }
 
-    let answer = rig.raft(proposer).propose(network("app")).await;
+    let answer = cluster.raft(proposer).propose(network("app")).await;
 
     assert_eq!(answer, Err(ProposeError::Older(NodeId(leader))));
 }
@@ -166,23 +167,29 @@ async fn error_names_a_leader_that_cannot_decode_the_proposal() {
 /// That voter could not apply the log any further, and with a second one there would be no majority.
 #[tokio::test]
 async fn action_that_a_voter_cannot_decode_is_rejected_and_the_voter_is_named() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let old = (1..=3).find(|node| *node != leader).unwrap();
     let proposer = (1..=3).find(|node| ![leader, old].contains(node)).unwrap();
     let set_version = |version| {
         for node in 1..=3 {
             let versions = BTreeMap::from([(NodeId(old), version)]);
-            rig.raft(node).set_versions(versions);
+            cluster.raft(node).set_versions(versions);
         }
     };
 
     set_version(Action::ForceCaRotation.version() - 1);
-    let early = rig.raft(proposer).propose(Action::ForceCaRotation).await;
-    rig.create(proposer, "app").await;
+    let early = cluster
+        .raft(proposer)
+        .propose(Action::ForceCaRotation)
+        .await;
+    cluster.create(proposer, "app").await;
     set_version(ACTIONS_VERSION);
-    let late = rig.raft(proposer).propose(Action::ForceCaRotation).await;
+    let late = cluster
+        .raft(proposer)
+        .propose(Action::ForceCaRotation)
+        .await;
 
     assert_eq!(early, Err(ProposeError::Older(NodeId(old))));
     let changed = AllocatorError::AuthoritiesChanged;

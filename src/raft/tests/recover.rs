@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::rig::RaftRig;
+use super::cluster::RaftRig;
 use crate::{
     RecoverError, Recovery, Role,
     core::{
@@ -17,30 +17,31 @@ const NOW: (Hlc, u128) = (Hlc(9), 99);
 
 #[tokio::test]
 async fn survivor_keeps_the_committed_state_and_ignores_the_lost_voters() {
-    let mut rig = RaftRig::new(5, LEASE);
-    rig.init_cluster(5).await;
-    let app = rig.create(1, "app").await;
+    let mut cluster = RaftRig::new(5, LEASE);
+    cluster.init_cluster(5).await;
+    let app = cluster.create(1, "app").await;
     let lease = Action::LeaseBlock {
         family: Family::V4,
         network: app,
         node: NodeId(2),
     };
-    rig.raft(1).propose(lease).await.unwrap();
-    rig.until_voting(5).await;
-    let before = rig.raft(2).read(Clone::clone);
+    cluster.raft(1).propose(lease).await.unwrap();
+    cluster.until_voting(5).await;
+    let before = cluster.raft(2).read(Clone::clone);
     for node in 1..=5 {
-        rig.kill(node).await;
+        cluster.kill(node).await;
     }
 
-    let found = Recovery::inspect(rig.store(2), NodeId(2)).unwrap();
+    let found = Recovery::inspect(cluster.store(2), NodeId(2)).unwrap();
     assert_eq!(found.others().len(), 4);
     assert_eq!(found.state(), &before);
     let keep = BTreeSet::from([NodeId(3)]);
-    let lost = found.perform(rig.store(2), &keep, NOW).unwrap();
+    let lost = found.perform(cluster.store(2), &keep, NOW).unwrap();
 
     assert_eq!(lost, [NodeId(1), NodeId(4), NodeId(5)]);
-    let survivor = rig.start(2).await;
-    rig.until("the survivor is the leader", || rig.leader() == Some(2))
+    let survivor = cluster.start(2).await;
+    cluster
+        .until("the survivor is the leader", || cluster.leader() == Some(2))
         .await;
     let term = survivor.status().term;
     assert_eq!(term >> 32, 1);
@@ -53,56 +54,58 @@ async fn survivor_keeps_the_committed_state_and_ignores_the_lost_voters() {
         ring.version > was.version,
         "the lost voters may have created newer keys"
     );
-    let more = rig.create(2, "more").await;
+    let more = cluster.create(2, "more").await;
     assert!(
         more.0 > app.0 + 500,
         "{more}: the lost voters may have allocated the next ids"
     );
 
     // The kept node replaces its state with the survivor's.
-    rig.start(3).await;
-    let same = |rig: &RaftRig| {
+    cluster.start(3).await;
+    let same = |cluster: &RaftRig| {
         let ours = survivor.read(Clone::clone);
-        rig.raft(3).read(|state| *state == ours)
+        cluster.raft(3).read(|state| *state == ours)
     };
-    rig.until("the kept node follows", || {
-        rig.update_members();
-        rig.raft(3).status().leader == Some(NodeId(2)) && same(&rig)
-    })
-    .await;
+    cluster
+        .until("the kept node follows", || {
+            cluster.update_members();
+            cluster.raft(3).status().leader == Some(NodeId(2)) && same(&cluster)
+        })
+        .await;
 
     // The other three were a majority of the old voters. The survivor is independent of their elections.
     for node in [1, 4, 5] {
-        rig.start(node).await;
+        cluster.start(node).await;
     }
-    rig.until("the lost voters have elected a leader", || {
-        [1, 4, 5].iter().any(|node| {
-            let status = rig.raft(*node).status();
-            status.role == Role::Leader && status.term >> 32 == 0
+    cluster
+        .until("the lost voters have elected a leader", || {
+            [1, 4, 5].iter().any(|node| {
+                let status = cluster.raft(*node).status();
+                status.role == Role::Leader && status.term >> 32 == 0
+            })
         })
-    })
-    .await;
+        .await;
     assert_eq!(survivor.status().role, Role::Leader);
     assert_eq!(survivor.status().term >> 32, 1);
-    rig.create(3, "still").await;
-    assert!(rig.networks(2).contains("still"));
+    cluster.create(3, "still").await;
+    assert!(cluster.networks(2).contains("still"));
 }
 
 #[tokio::test]
 async fn recovery_works_once_and_only_on_a_node_with_the_log() {
-    let mut rig = RaftRig::new(3, LEASE);
-    rig.init_cluster(3).await;
+    let mut cluster = RaftRig::new(3, LEASE);
+    cluster.init_cluster(3).await;
     for node in 1..=3 {
-        rig.kill(node).await;
+        cluster.kill(node).await;
     }
     let directory = tempfile::tempdir().unwrap();
     let empty = Store::open(directory.path()).unwrap();
 
     let nowhere = Recovery::inspect(&empty, NodeId(9));
-    let foreign = Recovery::inspect(rig.store(1), NodeId(9));
+    let foreign = Recovery::inspect(cluster.store(1), NodeId(9));
     let keep = BTreeSet::from([NodeId(9)]);
-    let found = Recovery::inspect(rig.store(1), NodeId(1)).unwrap();
-    let kept = found.perform(rig.store(1), &keep, NOW);
+    let found = Recovery::inspect(cluster.store(1), NodeId(1)).unwrap();
+    let kept = found.perform(cluster.store(1), &keep, NOW);
 
     assert!(matches!(nowhere, Err(RecoverError::NoLog)), "{nowhere:?}");
     assert!(
@@ -113,10 +116,12 @@ async fn recovery_works_once_and_only_on_a_node_with_the_log() {
         matches!(kept, Err(RecoverError::NotVoting(NodeId(9)))),
         "{kept:?}"
     );
-    let found = Recovery::inspect(rig.store(1), NodeId(1)).unwrap();
+    let found = Recovery::inspect(cluster.store(1), NodeId(1)).unwrap();
     assert!(!found.is_done());
-    found.perform(rig.store(1), &BTreeSet::new(), NOW).unwrap();
-    let again = Recovery::inspect(rig.store(1), NodeId(1)).unwrap();
+    found
+        .perform(cluster.store(1), &BTreeSet::new(), NOW)
+        .unwrap();
+    let again = Recovery::inspect(cluster.store(1), NodeId(1)).unwrap();
     assert!(again.is_done());
     assert_eq!(again.state().members().len(), 1);
 }

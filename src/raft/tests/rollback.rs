@@ -7,8 +7,8 @@ use tempfile::TempDir;
 
 use super::{
     super::types::Vote,
+    cluster::{ConnectionFault, RaftRig},
     log_store,
-    rig::{ConnectionFault, RaftRig},
 };
 use crate::{
     Role,
@@ -23,24 +23,25 @@ use crate::{
 #[tokio::test]
 async fn rolled_back_voter_votes_only_for_logs_with_its_acknowledged_entries() {
     let lease = Duration::from_millis(600);
-    let mut rig = RaftRig::new(3, lease);
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, lease);
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let mut others = (1..=3).filter(|node| *node != leader);
     let (restored, behind) = (others.next().unwrap(), others.next().unwrap());
-    let backup = back_up(&mut rig, restored).await;
-    rig.kill(behind).await;
-    let behind = log_state(rig.store(behind)).unwrap().last_log_id;
-    let end = commit(&mut rig, leader, restored).await;
+    let backup = back_up(&mut cluster, restored).await;
+    cluster.kill(behind).await;
+    let behind = log_state(cluster.store(behind)).unwrap().last_log_id;
+    let end = commit(&mut cluster, leader, restored).await;
 
-    restore(&mut rig, restored, backup).await;
+    restore(&mut cluster, restored, backup).await;
     // The voter does not get the missing entries yet.
-    rig.set_fault(leader, restored, Some(ConnectionFault::Blocked));
-    let raft = rig.start(restored).await;
-    rig.until("the voter knows its position", || {
-        !raft.inner.log.may_lead_with(behind) && raft.inner.log.may_lead_with(end)
-    })
-    .await;
+    cluster.set_fault(leader, restored, Some(ConnectionFault::Blocked));
+    let raft = cluster.start(restored).await;
+    cluster
+        .until("the voter knows its position", || {
+            !raft.inner.log.may_lead_with(behind) && raft.inner.log.may_lead_with(end)
+        })
+        .await;
     let term = raft.status().term + 1;
     let mut granted = Vec::new();
     for last in [behind, end] {
@@ -58,65 +59,68 @@ async fn rolled_back_voter_votes_only_for_logs_with_its_acknowledged_entries() {
         ));
     }
 
-    assert!(log_state(rig.store(restored)).unwrap().last_log_id < end);
+    assert!(log_state(cluster.store(restored)).unwrap().last_log_id < end);
     assert_eq!(granted, [false, true]);
-    rig.set_fault(leader, restored, None);
-    rig.until("the voter has the missing entries again", || {
-        rig.networks(restored).contains("committed")
-    })
-    .await;
-    rig.create(restored, "after").await;
+    cluster.set_fault(leader, restored, None);
+    cluster
+        .until("the voter has the missing entries again", || {
+            cluster.networks(restored).contains("committed")
+        })
+        .await;
+    cluster.create(restored, "after").await;
 }
 
 #[tokio::test]
 async fn rollback_is_detected_before_the_leader_repairs_the_log() {
-    let mut rig = RaftRig::new(3, Duration::from_millis(1500));
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, Duration::from_millis(1500));
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let restored = leader % 3 + 1;
-    let backup = back_up(&mut rig, restored).await;
-    let end = commit(&mut rig, leader, restored).await;
-    restore(&mut rig, restored, backup).await;
+    let backup = back_up(&mut cluster, restored).await;
+    let end = commit(&mut cluster, leader, restored).await;
+    restore(&mut cluster, restored, backup).await;
 
     // The first request of the voter fails.
     let links = [(restored, leader), (leader, restored)];
     for (from, to) in links {
-        rig.set_fault(from, to, Some(ConnectionFault::Blocked));
+        cluster.set_fault(from, to, Some(ConnectionFault::Blocked));
     }
-    let raft = rig.start(restored).await;
+    let raft = cluster.start(restored).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     for (from, to) in links {
-        rig.set_fault(from, to, None);
+        cluster.set_fault(from, to, None);
     }
 
-    rig.until("the rollback is detected", || raft.inner.log.lost() >= end)
+    cluster
+        .until("the rollback is detected", || raft.inner.log.lost() >= end)
         .await;
 }
 
 /// Returns a copy of a voter's data directory, made during a restart.
-async fn back_up(rig: &mut RaftRig, voter: u64) -> TempDir {
-    rig.kill(voter).await;
-    let backup = copy(rig.store(voter));
-    rig.start(voter).await;
-    rig.until_voting(3).await;
+async fn back_up(cluster: &mut RaftRig, voter: u64) -> TempDir {
+    cluster.kill(voter).await;
+    let backup = copy(cluster.store(voter));
+    cluster.start(voter).await;
+    cluster.until_voting(3).await;
     backup
 }
 
 /// Commits an entry, and returns it when the leader has recorded the voter's acknowledgement.
-async fn commit(rig: &mut RaftRig, leader: u64, voter: u64) -> Option<crate::types::LogId> {
-    rig.create(leader, "committed").await;
-    let end = log_state(rig.store(leader)).unwrap().last_log_id;
-    rig.until("the leader knows the position of the other voter", || {
-        rig.raft(leader).inner.peer_logs.get(NodeId(voter)) == end
-    })
-    .await;
+async fn commit(cluster: &mut RaftRig, leader: u64, voter: u64) -> Option<crate::types::LogId> {
+    cluster.create(leader, "committed").await;
+    let end = log_state(cluster.store(leader)).unwrap().last_log_id;
+    cluster
+        .until("the leader knows the position of the other voter", || {
+            cluster.raft(leader).inner.peer_logs.get(NodeId(voter)) == end
+        })
+        .await;
     end
 }
 
-async fn restore(rig: &mut RaftRig, voter: u64, backup: TempDir) {
-    rig.kill(voter).await;
+async fn restore(cluster: &mut RaftRig, voter: u64, backup: TempDir) {
+    cluster.kill(voter).await;
     let store = Store::open(backup.path()).unwrap();
-    rig.add_disk(voter, backup, store);
+    cluster.add_disk(voter, backup, store);
 }
 
 fn copy(store: &Store) -> TempDir {
@@ -145,16 +149,16 @@ async fn restarted_leader_must_be_elected_again() {
 
 #[tokio::test]
 async fn leader_that_restarts_after_a_crash_does_not_continue_its_term() {
-    let mut rig = RaftRig::new(3, Duration::from_millis(600));
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
-    let term = rig.raft(leader).status().term;
+    let mut cluster = RaftRig::new(3, Duration::from_millis(600));
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
+    let term = cluster.raft(leader).status().term;
 
-    let crashed = copy(rig.store(leader));
-    rig.kill(leader).await;
+    let crashed = copy(cluster.store(leader));
+    cluster.kill(leader).await;
     let store = Store::open(crashed.path()).unwrap();
-    rig.add_disk(leader, crashed, store);
-    let raft = rig.start(leader).await;
+    cluster.add_disk(leader, crashed, store);
+    let raft = cluster.start(leader).await;
     raft.until_loaded().await;
 
     let restarted = raft.status();
@@ -162,8 +166,9 @@ async fn leader_that_restarts_after_a_crash_does_not_continue_its_term() {
         restarted.role != Role::Leader || restarted.term > term,
         "{restarted:?}"
     );
-    rig.until("a leader is elected", || rig.leader().is_some())
+    cluster
+        .until("a leader is elected", || cluster.leader().is_some())
         .await;
-    let next = rig.leader().unwrap();
-    assert!(rig.raft(next).status().term > term);
+    let next = cluster.leader().unwrap();
+    assert!(cluster.raft(next).status().term > term);
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::rig::{RaftRig, network};
+use super::cluster::{RaftRig, network};
 use crate::{
     core::{
         allocator::{Action, NetworkSpec},
@@ -19,51 +19,55 @@ const NETWORKS: usize = 60;
 
 #[tokio::test]
 async fn snapshot_transfer_continues_after_a_leader_change() {
-    let mut rig = RaftRig::new(3, Duration::from_millis(600));
-    rig.snapshot_every(16);
-    rig.init_cluster(3).await;
-    let leader = rig.leader().unwrap();
+    let mut cluster = RaftRig::new(3, Duration::from_millis(600));
+    cluster.snapshot_every(16);
+    cluster.init_cluster(3).await;
+    let leader = cluster.leader().unwrap();
     let mut others = (1..=3).filter(|node| *node != leader);
     let (late, other) = (others.next().unwrap(), others.next().unwrap());
-    let had = rig.raft(late).status().last_log;
-    rig.kill(late).await;
+    let had = cluster.raft(late).status().last_log;
+    cluster.kill(late).await;
     for n in 0..NETWORKS {
-        create_heavy(&rig, leader, n).await;
+        create_heavy(&cluster, leader, n).await;
     }
-    rig.until(
-        "the logs are purged beyond the late voter's last entry",
-        || {
-            [leader, other]
-                .iter()
-                .all(|node| rig.raft(*node).status().purged > had)
-        },
-    )
-    .await;
-
-    rig.limit_pages(2);
-    rig.start(late).await;
-    rig.until("the first chunks have been sent", || rig.pages() == 2)
+    cluster
+        .until(
+            "the logs are purged beyond the late voter's last entry",
+            || {
+                [leader, other]
+                    .iter()
+                    .all(|node| cluster.raft(*node).status().purged > had)
+            },
+        )
         .await;
-    let during = rig.networks(late);
-    rig.kill(leader).await;
-    rig.limit_pages(usize::MAX);
+
+    cluster.limit_pages(2);
+    cluster.start(late).await;
+    cluster
+        .until("the first chunks have been sent", || cluster.pages() == 2)
+        .await;
+    let during = cluster.networks(late);
+    cluster.kill(leader).await;
+    cluster.limit_pages(usize::MAX);
 
     assert!(during.len() < NETWORKS, "{during:?}");
-    rig.until(
-        "the late voter has all networks from the next leader",
-        || rig.leader() == Some(other) && rig.networks(late).len() == NETWORKS,
-    )
-    .await;
-    assert!(rig.pages() > 4, "{}", rig.pages());
-    rig.create(late, "after").await;
-    rig.until("both nodes have the same state", || {
-        let theirs = rig.raft(other).read(Clone::clone);
-        rig.raft(late).read(|state| *state == theirs)
-    })
-    .await;
+    cluster
+        .until(
+            "the late voter has all networks from the next leader",
+            || cluster.leader() == Some(other) && cluster.networks(late).len() == NETWORKS,
+        )
+        .await;
+    assert!(cluster.pages() > 4, "{}", cluster.pages());
+    cluster.create(late, "after").await;
+    cluster
+        .until("both nodes have the same state", || {
+            let theirs = cluster.raft(other).read(Clone::clone);
+            cluster.raft(late).read(|state| *state == theirs)
+        })
+        .await;
 }
 
-async fn create_heavy(rig: &RaftRig, through: u64, n: usize) {
+async fn create_heavy(cluster: &RaftRig, through: u64, n: usize) {
     let Action::AllocateNetwork(requested) = network(&format!("heavy{n}")) else {
         unreachable!("`network` returns AllocateNetwork")
     };
@@ -72,13 +76,13 @@ async fn create_heavy(rig: &RaftRig, through: u64, n: usize) {
         options,
         ..requested
     });
-    rig.raft(through).propose(heavy).await.unwrap();
+    cluster.raft(through).propose(heavy).await.unwrap();
 }
 
 #[tokio::test]
 async fn too_long_snapshot_is_rejected() {
-    let mut rig = RaftRig::new(1, Duration::from_millis(600));
-    rig.init_cluster(1).await;
+    let mut cluster = RaftRig::new(1, Duration::from_millis(600));
+    cluster.init_cluster(1).await;
     let page = RaftMessage::Snapshot {
         vote: WireVote {
             term: 9,
@@ -91,7 +95,7 @@ async fn too_long_snapshot_is_rejected() {
         done: false,
     };
 
-    let answer = rig
+    let answer = cluster
         .raft(1)
         .handle_raft(NodeId(2), wire::encode(&page))
         .await;

@@ -27,7 +27,7 @@ mod authority_tests;
 #[cfg(test)]
 mod hostile_tests;
 #[cfg(test)]
-mod refusal_tests;
+mod rejection_tests;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]

@@ -5,15 +5,20 @@ use crate::ipam::COOL_DOWN;
 
 /// An initialised cluster of two nodes with one network.
 fn pair() -> (TestAllocator, NetworkId) {
-    let mut rig = TestAllocator::founded();
-    rig.apply(admit(NodeId(2), "n2")).unwrap();
-    let network = rig.network(create("a", &[])).id;
-    (rig, network)
+    let mut allocator = TestAllocator::founded();
+    allocator.apply(admit(NodeId(2), "n2")).unwrap();
+    let network = allocator.network(create("a", &[])).id;
+    (allocator, network)
 }
 
-fn hold(rig: &mut TestAllocator, network: NetworkId, node: NodeId, address: &str) -> (Prefix, u64) {
+fn hold(
+    allocator: &mut TestAllocator,
+    network: NetworkId,
+    node: NodeId,
+    address: &str,
+) -> (Prefix, u64) {
     let address = address.parse().unwrap();
-    match rig.apply(Action::LeaseAddress {
+    match allocator.apply(Action::LeaseAddress {
         network,
         node,
         address,
@@ -25,9 +30,9 @@ fn hold(rig: &mut TestAllocator, network: NetworkId, node: NodeId, address: &str
 
 #[test]
 fn block_comes_from_a_subnet_of_the_requested_family() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let subnets = [subnet("10.7.0.0/24"), subnet("fd07::/64")];
-    let network = rig.network(create("both", &subnets)).id;
+    let network = allocator.network(create("both", &subnets)).id;
     let node = FOUNDER;
     let mut grow = |family| {
         let action = Action::LeaseBlock {
@@ -35,7 +40,7 @@ fn block_comes_from_a_subnet_of_the_requested_family() {
             node,
             family,
         };
-        match rig.apply(action) {
+        match allocator.apply(action) {
             Ok(ActionResult::Leased(record, _)) => record.prefix.0,
             other => panic!("no block: {other:?}"),
         }
@@ -68,17 +73,17 @@ fn block_size_depends_on_the_subnet() {
 
 #[test]
 fn returned_block_is_leased_last() {
-    let mut rig = TestAllocator::founded();
-    let id = rig.network(create("a", &[])).id;
-    let first = rig.lease(id, FOUNDER);
-    let second = rig.lease(id, FOUNDER);
+    let mut allocator = TestAllocator::founded();
+    let id = allocator.network(create("a", &[])).id;
+    let first = allocator.lease(id, FOUNDER);
+    let second = allocator.lease(id, FOUNDER);
 
-    let returned = rig.apply(Action::ReturnBlock {
+    let returned = allocator.apply(Action::ReturnBlock {
         network: id,
         node: FOUNDER,
         prefix: first,
     });
-    let rest: Vec<Prefix> = (0..15).map(|_| rig.lease(id, FOUNDER)).collect();
+    let rest: Vec<Prefix> = (0..15).map(|_| allocator.lease(id, FOUNDER)).collect();
 
     assert_eq!(returned, Ok(ActionResult::Done));
     assert_eq!(
@@ -86,16 +91,20 @@ fn returned_block_is_leased_last() {
         (prefix("10.0.0.0/28"), prefix("10.0.0.16/28"))
     );
     assert_eq!(rest.last(), Some(&first));
-    let full = rig.apply(lease(id, FOUNDER));
+    let full = allocator.apply(lease(id, FOUNDER));
     assert_eq!(full, Err(AllocatorError::NoFreeAddress(id)));
 }
 
 #[test]
 fn small_subnet_is_leased_as_single_usable_addresses() {
-    let mut rig = TestAllocator::founded();
-    let id = rig.network(create("a", &[subnet("192.168.1.0/29")])).id;
+    let mut allocator = TestAllocator::founded();
+    let id = allocator
+        .network(create("a", &[subnet("192.168.1.0/29")]))
+        .id;
 
-    let leased: Vec<String> = (0..5).map(|_| rig.lease(id, FOUNDER).to_string()).collect();
+    let leased: Vec<String> = (0..5)
+        .map(|_| allocator.lease(id, FOUNDER).to_string())
+        .collect();
 
     let wanted = [
         "192.168.1.2/32",
@@ -105,25 +114,28 @@ fn small_subnet_is_leased_as_single_usable_addresses() {
         "192.168.1.6/32",
     ];
     assert_eq!(leased, wanted);
-    assert!(rig.apply(lease(id, FOUNDER)).is_err());
+    assert!(allocator.apply(lease(id, FOUNDER)).is_err());
 }
 
 #[test]
 fn requested_address_is_exclusive_and_blocks_avoid_it() {
-    let mut rig = TestAllocator::founded();
-    rig.apply(admit(NodeId(2), "n2")).unwrap();
-    let network = rig.network(create("a", &[])).id;
+    let mut allocator = TestAllocator::founded();
+    allocator.apply(admit(NodeId(2), "n2")).unwrap();
+    let network = allocator.network(create("a", &[])).id;
     let claim = |node, address: &str| Action::LeaseAddress {
         network,
         node,
         address: address.parse().unwrap(),
     };
 
-    let claimed = rig.apply(claim(FOUNDER, "10.0.0.20"));
-    let again = rig.apply(claim(FOUNDER, "10.0.0.20"));
-    let other = rig.apply(claim(NodeId(2), "10.0.0.20"));
-    let blocks = [rig.lease(network, NodeId(2)), rig.lease(network, NodeId(2))];
-    let inside = rig.apply(claim(NodeId(2), "10.0.0.5"));
+    let claimed = allocator.apply(claim(FOUNDER, "10.0.0.20"));
+    let again = allocator.apply(claim(FOUNDER, "10.0.0.20"));
+    let other = allocator.apply(claim(NodeId(2), "10.0.0.20"));
+    let blocks = [
+        allocator.lease(network, NodeId(2)),
+        allocator.lease(network, NodeId(2)),
+    ];
+    let inside = allocator.apply(claim(NodeId(2), "10.0.0.5"));
 
     let (Ok(ActionResult::Leased(claimed, first)), Ok(ActionResult::Leased(again, second))) =
         (claimed, again)
@@ -143,7 +155,7 @@ fn requested_address_is_exclusive_and_blocks_avoid_it() {
     assert_eq!(blocks, [prefix("10.0.0.0/28"), prefix("10.0.0.32/28")]);
     assert!(matches!(inside, Ok(ActionResult::Leased(block, _)) if block.prefix == blocks[0]));
     for reserved in ["10.0.0.0", "10.0.0.1", "10.0.0.255", "10.0.9.9"] {
-        let refused = rig.apply(claim(FOUNDER, reserved));
+        let refused = allocator.apply(claim(FOUNDER, reserved));
         assert!(
             matches!(refused, Err(AllocatorError::BadAddress { .. })),
             "{reserved}"
@@ -153,17 +165,19 @@ fn requested_address_is_exclusive_and_blocks_avoid_it() {
 
 #[test]
 fn gaps_are_leased_as_smaller_blocks() {
-    let mut rig = TestAllocator::founded();
-    let network = rig.network(create("a", &[subnet("192.168.1.0/27")])).id;
-    hold(&mut rig, network, FOUNDER, "192.168.1.9");
+    let mut allocator = TestAllocator::founded();
+    let network = allocator
+        .network(create("a", &[subnet("192.168.1.0/27")]))
+        .id;
+    hold(&mut allocator, network, FOUNDER, "192.168.1.9");
 
     let mut leased = 0;
-    while let Ok(ActionResult::Leased(block, _)) = rig.apply(lease(network, FOUNDER)) {
+    while let Ok(ActionResult::Leased(block, _)) = allocator.apply(lease(network, FOUNDER)) {
         leased += block.prefix.0.hosts().count();
         assert!(leased < 64);
     }
 
-    let free = rig.allocator.leases.blocks.get(&network).unwrap();
+    let free = allocator.allocator.leases.blocks.get(&network).unwrap();
     let covered: u32 = free
         .records(network)
         .iter()
@@ -175,33 +189,36 @@ fn gaps_are_leased_as_smaller_blocks() {
 
 #[test]
 fn only_members_get_blocks_and_removed_members_lose_them() {
-    let mut rig = TestAllocator::founded();
-    let network = rig.network(create("a", &[])).id;
+    let mut allocator = TestAllocator::founded();
+    let network = allocator.network(create("a", &[])).id;
     let node = NodeId(2);
     assert_eq!(
-        rig.apply(lease(network, node)),
+        allocator.apply(lease(network, node)),
         Err(AllocatorError::NotMember(node))
     );
-    rig.apply(admit(node, "n2")).unwrap();
-    rig.lease(network, node);
+    allocator.apply(admit(node, "n2")).unwrap();
+    allocator.lease(network, node);
 
-    let removed = rig.apply(Action::RemoveMember { node });
+    let removed = allocator.apply(Action::RemoveMember { node });
 
     assert_eq!(removed, Ok(ActionResult::Done));
-    assert_eq!(rig.allocator.blocks().count(), 0);
-    assert!(rig.allocator.is_removed(node));
-    let again = rig.apply(admit(node, "n2"));
+    assert_eq!(allocator.allocator.blocks().count(), 0);
+    assert!(allocator.allocator.is_removed(node));
+    let again = allocator.apply(admit(node, "n2"));
     assert_eq!(again, Err(AllocatorError::Removed(node)));
-    assert_eq!(rig.apply(admit(NodeId(3), "n2")), Ok(ActionResult::Done));
+    assert_eq!(
+        allocator.apply(admit(NodeId(3), "n2")),
+        Ok(ActionResult::Done)
+    );
 }
 
 #[test]
 fn block_size_grows_with_leases_and_shrinks_when_space_is_short() {
-    let mut rig = TestAllocator::founded();
-    let network = rig.network(create("a", &[subnet("10.7.0.0/16")])).id;
+    let mut allocator = TestAllocator::founded();
+    let network = allocator.network(create("a", &[subnet("10.7.0.0/16")])).id;
 
     let lengths: Vec<u8> = (0..8)
-        .map(|_| rig.lease(network, FOUNDER).0.prefix_len())
+        .map(|_| allocator.lease(network, FOUNDER).0.prefix_len())
         .collect();
 
     assert_eq!(lengths, [28, 27, 27, 26, 26, 26, 26, 25]);
@@ -209,7 +226,7 @@ fn block_size_grows_with_leases_and_shrinks_when_space_is_short() {
     let mut count = 0;
     loop {
         let node = FOUNDER;
-        let Ok(ActionResult::Leased(block, _)) = rig.apply(lease(network, node)) else {
+        let Ok(ActionResult::Leased(block, _)) = allocator.apply(lease(network, node)) else {
             break;
         };
         assert!(
@@ -224,9 +241,9 @@ fn block_size_grows_with_leases_and_shrinks_when_space_is_short() {
 
 #[test]
 fn late_return_does_not_release_a_renewed_lease_a15() {
-    let (mut rig, network) = pair();
-    let (prefix, first) = hold(&mut rig, network, FOUNDER, "10.0.0.77");
-    let (_, second) = hold(&mut rig, network, FOUNDER, "10.0.0.77");
+    let (mut allocator, network) = pair();
+    let (prefix, first) = hold(&mut allocator, network, FOUNDER, "10.0.0.77");
+    let (_, second) = hold(&mut allocator, network, FOUNDER, "10.0.0.77");
     let give = |lease| Action::ReturnLease {
         network,
         node: FOUNDER,
@@ -234,8 +251,8 @@ fn late_return_does_not_release_a_renewed_lease_a15() {
         lease,
     };
 
-    let late = rig.apply(give(first));
-    let other = rig.apply(Action::LeaseAddress {
+    let late = allocator.apply(give(first));
+    let other = allocator.apply(Action::LeaseAddress {
         network,
         node: NodeId(2),
         address: "10.0.0.77".parse().unwrap(),
@@ -256,27 +273,30 @@ fn late_return_does_not_release_a_renewed_lease_a15() {
             ..
         })
     ));
-    assert_eq!(rig.apply(give(second)), Ok(ActionResult::Done));
+    assert_eq!(allocator.apply(give(second)), Ok(ActionResult::Done));
     assert!(matches!(
-        rig.apply(give(second)),
+        allocator.apply(give(second)),
         Err(AllocatorError::NoSuchBlock { .. })
     ));
-    assert_eq!(hold(&mut rig, network, NodeId(2), "10.0.0.77").0, prefix);
+    assert_eq!(
+        hold(&mut allocator, network, NodeId(2), "10.0.0.77").0,
+        prefix
+    );
 }
 
 #[test]
 fn renewal_gives_new_numbers_to_the_leases_of_one_node() {
-    let (mut rig, network) = pair();
+    let (mut allocator, network) = pair();
     let mine = [
-        rig.lease(network, FOUNDER),
-        hold(&mut rig, network, FOUNDER, "10.0.0.99").0,
+        allocator.lease(network, FOUNDER),
+        hold(&mut allocator, network, FOUNDER, "10.0.0.99").0,
     ];
-    rig.lease(network, NodeId(2));
-    let before = rig.allocator.last_entry_seq();
+    allocator.lease(network, NodeId(2));
+    let before = allocator.allocator.last_entry_seq();
     let node = FOUNDER;
 
-    let owned = rig.apply(Action::RenewLeases { network, node });
-    rig.succeed();
+    let owned = allocator.apply(Action::RenewLeases { network, node });
+    allocator.succeed();
 
     let blocks = vec![(mine[0], before + 1), (mine[1], before + 2)];
     let wanted = ActionResult::Leases {
@@ -285,53 +305,59 @@ fn renewal_gives_new_numbers_to_the_leases_of_one_node() {
         blocks,
     };
     assert_eq!(owned, Ok(wanted.clone()));
-    assert_eq!(rig.leases(network, node), wanted);
+    assert_eq!(allocator.leases(network, node), wanted);
 }
 
 #[test]
 fn returned_blocks_are_leased_when_nothing_else_is_free() {
-    let (mut rig, network) = pair();
-    let blocks: Vec<Prefix> = (0..16).map(|_| rig.lease(network, FOUNDER)).collect();
+    let (mut allocator, network) = pair();
+    let blocks: Vec<Prefix> = (0..16).map(|_| allocator.lease(network, FOUNDER)).collect();
     for prefix in [blocks[3], blocks[5]] {
         let node = FOUNDER;
-        rig.apply(Action::ReturnBlock {
-            network,
-            node,
-            prefix,
-        })
-        .unwrap();
+        allocator
+            .apply(Action::ReturnBlock {
+                network,
+                node,
+                prefix,
+            })
+            .unwrap();
     }
-    rig.succeed();
+    allocator.succeed();
     assert_eq!(
-        rig.allocator.leases.blocks[&network]
+        allocator.allocator.leases.blocks[&network]
             .quarantine
             .iter()
             .count(),
         2
     );
 
-    let again = [rig.lease(network, NodeId(2)), rig.lease(network, NodeId(2))];
+    let again = [
+        allocator.lease(network, NodeId(2)),
+        allocator.lease(network, NodeId(2)),
+    ];
 
     assert_eq!(again, [blocks[3], blocks[5]], "no other block is free");
 }
 
 #[test]
 fn addresses_of_a_removed_node_are_not_leased_during_the_cool_down() {
-    let (mut rig, network) = pair();
+    let (mut allocator, network) = pair();
     let address: IpAddr = "10.0.0.77".parse().unwrap();
-    hold(&mut rig, network, NodeId(2), "10.0.0.77");
-    let block = rig.lease(network, NodeId(2));
-    rig.apply(Action::RemoveMember { node: NodeId(2) }).unwrap();
-    rig.succeed();
+    hold(&mut allocator, network, NodeId(2), "10.0.0.77");
+    let block = allocator.lease(network, NodeId(2));
+    allocator
+        .apply(Action::RemoveMember { node: NodeId(2) })
+        .unwrap();
+    allocator.succeed();
 
-    let next = rig.lease(network, FOUNDER);
+    let next = allocator.lease(network, FOUNDER);
     let node = FOUNDER;
     let claim = Action::LeaseAddress {
         network,
         node,
         address,
     };
-    let refused = rig.apply(claim.clone());
+    let refused = allocator.apply(claim.clone());
 
     assert_ne!(next, block);
     assert!(
@@ -350,14 +376,14 @@ fn addresses_of_a_removed_node_are_not_leased_during_the_cool_down() {
         action: claim,
     };
     assert!(matches!(
-        rig.allocator.apply(&later),
+        allocator.allocator.apply(&later),
         Ok(ActionResult::Leased(..))
     ));
 }
 
 #[test]
 fn repeated_request_to_the_next_leader_is_applied_once() {
-    let (mut rig, network) = pair();
+    let (mut allocator, network) = pair();
     let node = FOUNDER;
     let actions = [
         lease(network, node),
@@ -375,29 +401,31 @@ fn repeated_request_to_the_next_leader_is_applied_once() {
             request,
             action,
         };
-        let first = rig.allocator.apply(&command);
-        rig.succeed();
-        let before = rig.allocator.clone();
+        let first = allocator.allocator.apply(&command);
+        allocator.succeed();
+        let before = allocator.allocator.clone();
 
-        let second = rig.allocator.apply(&command);
+        let second = allocator.allocator.apply(&command);
 
         assert!(first.is_ok());
         assert_eq!(second, first);
-        assert_eq!(rig.allocator, before);
+        assert_eq!(allocator.allocator, before);
     }
 }
 
 #[test]
 fn next_leader_does_not_lease_existing_leases_again_a9_a10() {
-    let (mut rig, network) = pair();
-    let pending = rig.network(create("pending", &[])).id;
+    let (mut allocator, network) = pair();
+    let pending = allocator.network(create("pending", &[])).id;
     let owned: Vec<Prefix> = (0..5)
-        .map(|n| rig.lease(network, NodeId(1 + n % 2)))
+        .map(|n| allocator.lease(network, NodeId(1 + n % 2)))
         .collect();
-    rig.succeed();
+    allocator.succeed();
 
-    let new: Vec<Prefix> = (0..4).map(|_| rig.lease(network, NodeId(2))).collect();
-    let first = rig.lease(pending, FOUNDER);
+    let new: Vec<Prefix> = (0..4)
+        .map(|_| allocator.lease(network, NodeId(2)))
+        .collect();
+    let first = allocator.lease(pending, FOUNDER);
 
     for block in &new {
         assert!(
@@ -410,36 +438,37 @@ fn next_leader_does_not_lease_existing_leases_again_a9_a10() {
 
 #[test]
 fn endpoint_in_several_networks_gets_and_returns_an_address_in_each_a7() {
-    let (mut rig, first) = pair();
-    let second = rig.network(create("b", &[])).id;
-    let before = rig.allocator.leases.blocks.clone();
+    let (mut allocator, first) = pair();
+    let second = allocator.network(create("b", &[])).id;
+    let before = allocator.allocator.leases.blocks.clone();
 
     for network in [first, second] {
         let (prefix, lease) = hold(
-            &mut rig,
+            &mut allocator,
             network,
             FOUNDER,
             &format!("10.0.{}.9", network.0 - 1),
         );
         let node = FOUNDER;
-        rig.apply(Action::ReturnLease {
-            network,
-            node,
-            prefix,
-            lease,
-        })
-        .unwrap();
+        allocator
+            .apply(Action::ReturnLease {
+                network,
+                node,
+                prefix,
+                lease,
+            })
+            .unwrap();
     }
 
-    for (network, blocks) in &rig.allocator.leases.blocks {
+    for (network, blocks) in &allocator.allocator.leases.blocks {
         assert_eq!(blocks.records(*network), before[network].records(*network));
     }
 }
 
 #[test]
 fn part_of_a_block_is_leased_to_another_node() {
-    let (mut rig, network) = pair();
-    let (prefix, lease) = match rig.apply(lease(network, FOUNDER)) {
+    let (mut allocator, network) = pair();
+    let (prefix, lease) = match allocator.apply(lease(network, FOUNDER)) {
         Ok(ActionResult::Leased(record, lease)) => (record.prefix, lease),
         other => panic!("no block: {other:?}"),
     };
@@ -453,25 +482,25 @@ fn part_of_a_block_is_leased_to_another_node() {
         to: NodeId(2),
     };
 
-    let before = rig.allocator.leases.blocks.clone();
+    let before = allocator.allocator.leases.blocks.clone();
     for invalid in [
         split(lease + 1, &["10.0.0.0/29"], "10.0.0.10/32"),
         split(lease, &["10.0.0.0/29"], "10.0.0.2/32"),
         split(lease, &["10.0.0.16/29"], "10.0.0.10/32"),
         split(lease, &[], "10.0.0.16/32"),
     ] {
-        assert!(rig.apply(invalid.clone()).is_err(), "{invalid:?}");
+        assert!(allocator.apply(invalid.clone()).is_err(), "{invalid:?}");
     }
-    assert_eq!(rig.allocator.leases.blocks, before);
-    let outcome = rig.apply(split(lease, &["10.0.0.0/29"], "10.0.0.10/32"));
-    rig.succeed();
+    assert_eq!(allocator.allocator.leases.blocks, before);
+    let outcome = allocator.apply(split(lease, &["10.0.0.0/29"], "10.0.0.10/32"));
+    allocator.succeed();
 
     let kept = self::prefix("10.0.0.0/29");
     assert!(
         matches!(&outcome, Ok(ActionResult::Leases { node: FOUNDER, blocks, .. }) if blocks[0].0 == kept),
         "{outcome:?}"
     );
-    let owned: Vec<(Prefix, NodeId)> = rig
+    let owned: Vec<(Prefix, NodeId)> = allocator
         .allocator
         .blocks()
         .map(|of| (of.prefix, of.node))
@@ -481,11 +510,11 @@ fn part_of_a_block_is_leased_to_another_node() {
         [(kept, FOUNDER), (self::prefix("10.0.0.10/32"), NodeId(2))]
     );
     assert_eq!(
-        hold(&mut rig, network, NodeId(2), "10.0.0.10").0,
+        hold(&mut allocator, network, NodeId(2), "10.0.0.10").0,
         owned[1].0
     );
     assert_eq!(
-        hold(&mut rig, network, NodeId(2), "10.0.0.9")
+        hold(&mut allocator, network, NodeId(2), "10.0.0.9")
             .0
             .0
             .prefix_len(),
@@ -495,8 +524,8 @@ fn part_of_a_block_is_leased_to_another_node() {
 
 #[test]
 fn block_that_was_returned_first_is_leased_first_and_only_after_the_requested_time() {
-    let (mut rig, network) = pair();
-    let blocks: Vec<Prefix> = (0..16).map(|_| rig.lease(network, FOUNDER)).collect();
+    let (mut allocator, network) = pair();
+    let blocks: Vec<Prefix> = (0..16).map(|_| allocator.lease(network, FOUNDER)).collect();
     let at = |seconds: u64, request, action| Proposal {
         at: Hlc((seconds * 1_000) << 16),
         request,
@@ -509,7 +538,7 @@ fn block_that_was_returned_first_is_leased_first_and_only_after_the_requested_ti
             node,
             prefix,
         };
-        let returned = rig
+        let returned = allocator
             .allocator
             .apply(&at(seconds, 500 + u128::from(seconds), returned));
         assert_eq!(returned, Ok(ActionResult::Done));
@@ -521,7 +550,7 @@ fn block_that_was_returned_first_is_leased_first_and_only_after_the_requested_ti
             family: Family::V4,
             idle: idle_seconds * 1_000,
         };
-        match rig.allocator.apply(&at(40, number, action)) {
+        match allocator.allocator.apply(&at(40, number, action)) {
             Ok(ActionResult::Leased(record, _)) => Some(record.prefix),
             Err(AllocatorError::NoFreeAddress(_)) => None,
             other => panic!("{other:?}"),

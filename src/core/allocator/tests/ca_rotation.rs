@@ -19,98 +19,111 @@ fn promote(version: u64) -> Action {
     }
 }
 
-fn agreed(rig: &TestAllocator) -> CommittedAuthorities {
-    rig.allocator.authorities().unwrap()
+fn agreed(allocator: &TestAllocator) -> CommittedAuthorities {
+    allocator.allocator.authorities().unwrap()
 }
 
 #[test]
 fn announced_ca_signs_after_promotion_and_the_former_one_is_trusted_until_retired() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let (former, next) = ([1, 2, 3].as_slice(), [8].as_slice());
     assert_eq!(
-        (agreed(&rig).version, agreed(&rig).trusted()),
+        (agreed(&allocator).version, agreed(&allocator).trusted()),
         (0, vec![former])
     );
 
-    rig.apply(announce(8, false)).unwrap();
-    assert_eq!(agreed(&rig).trusted(), [former, next]);
-    assert_eq!(rig.allocator.ca().unwrap().0, former);
-    rig.apply(promote(1)).unwrap();
-    assert_eq!(agreed(&rig).trusted(), [next, former]);
-    assert_eq!(agreed(&rig).cross(), Some([8, 8, 8].as_slice()));
-    let signs = rig.allocator.ca().unwrap();
+    allocator.apply(announce(8, false)).unwrap();
+    assert_eq!(agreed(&allocator).trusted(), [former, next]);
+    assert_eq!(allocator.allocator.ca().unwrap().0, former);
+    allocator.apply(promote(1)).unwrap();
+    assert_eq!(agreed(&allocator).trusted(), [next, former]);
+    assert_eq!(agreed(&allocator).cross(), Some([8, 8, 8].as_slice()));
+    let signs = allocator.allocator.ca().unwrap();
     assert_eq!(signs, (next, &Secret(vec![8, 8])));
-    rig.apply(Action::RetireAuthority { version: 2 }).unwrap();
+    allocator
+        .apply(Action::RetireAuthority { version: 2 })
+        .unwrap();
 
     assert_eq!(
-        (agreed(&rig).version, agreed(&rig).trusted()),
+        (agreed(&allocator).version, agreed(&allocator).trusted()),
         (3, vec![next])
     );
 }
 
 #[test]
 fn promotion_replaces_the_token_secret() {
-    let mut rig = TestAllocator::founded();
-    rig.apply(announce(8, false)).unwrap();
-    let secret = rig.allocator.token_secret().cloned();
+    let mut allocator = TestAllocator::founded();
+    allocator.apply(announce(8, false)).unwrap();
+    let secret = allocator.allocator.token_secret().cloned();
 
-    rig.apply(promote(1)).unwrap();
+    allocator.apply(promote(1)).unwrap();
 
-    assert_ne!(rig.allocator.token_secret().cloned(), secret);
+    assert_ne!(allocator.allocator.token_secret().cloned(), secret);
 }
 
 #[test]
 fn outdated_rotation_step_is_rejected() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let refused = Err(AllocatorError::AuthoritiesChanged);
 
-    assert_eq!(rig.apply(promote(0)), refused);
-    assert_eq!(rig.apply(Action::RetireAuthority { version: 0 }), refused);
-    assert_eq!(rig.apply(Action::ForceCaRotation), refused);
-    rig.apply(announce(8, false)).unwrap();
-    assert_eq!(rig.apply(announce(9, false)), refused);
-    assert_eq!(rig.apply(promote(0)), refused);
-    assert_eq!(rig.apply(Action::RetireAuthority { version: 1 }), refused);
-    rig.apply(promote(1)).unwrap();
-    assert_eq!(rig.apply(promote(2)), refused);
-    assert_eq!(rig.apply(Action::RetireAuthority { version: 1 }), refused);
+    assert_eq!(allocator.apply(promote(0)), refused);
+    assert_eq!(
+        allocator.apply(Action::RetireAuthority { version: 0 }),
+        refused
+    );
+    assert_eq!(allocator.apply(Action::ForceCaRotation), refused);
+    allocator.apply(announce(8, false)).unwrap();
+    assert_eq!(allocator.apply(announce(9, false)), refused);
+    assert_eq!(allocator.apply(promote(0)), refused);
+    assert_eq!(
+        allocator.apply(Action::RetireAuthority { version: 1 }),
+        refused
+    );
+    allocator.apply(promote(1)).unwrap();
+    assert_eq!(allocator.apply(promote(2)), refused);
+    assert_eq!(
+        allocator.apply(Action::RetireAuthority { version: 1 }),
+        refused
+    );
 
-    assert_eq!(agreed(&rig).version, 2);
+    assert_eq!(agreed(&allocator).version, 2);
 }
 
 #[test]
 fn forced_rotation_does_not_affect_the_next_one() {
-    let mut rig = TestAllocator::founded();
-    rig.apply(announce(8, false)).unwrap();
+    let mut allocator = TestAllocator::founded();
+    allocator.apply(announce(8, false)).unwrap();
 
-    rig.apply(Action::ForceCaRotation).unwrap();
-    rig.apply(Action::ForceCaRotation).unwrap();
-    assert!(agreed(&rig).skips_unreachable);
+    allocator.apply(Action::ForceCaRotation).unwrap();
+    allocator.apply(Action::ForceCaRotation).unwrap();
+    assert!(agreed(&allocator).skips_unreachable);
     assert_eq!(
-        agreed(&rig).version,
+        agreed(&allocator).version,
         2,
         "only the first request changes the version"
     );
-    rig.apply(promote(2)).unwrap();
-    rig.apply(Action::RetireAuthority { version: 3 }).unwrap();
-    rig.apply(announce(9, false)).unwrap();
+    allocator.apply(promote(2)).unwrap();
+    allocator
+        .apply(Action::RetireAuthority { version: 3 })
+        .unwrap();
+    allocator.apply(announce(9, false)).unwrap();
 
-    assert!(!agreed(&rig).skips_unreachable);
+    assert!(!agreed(&allocator).skips_unreachable);
 }
 
 #[test]
 fn cluster_log_has_ca_versions_but_no_keys_and_snapshot_keeps_the_rotation() {
-    let mut rig = TestAllocator::founded();
-    rig.allocator.take_new_entries();
+    let mut allocator = TestAllocator::founded();
+    allocator.allocator.take_new_entries();
 
     for action in [announce(8, false), promote(1)] {
-        rig.apply(action).unwrap();
-        let restored = Allocator::restore(&rig.allocator.snapshot()).unwrap();
-        assert_eq!(restored.authorities(), rig.allocator.authorities());
-        assert_eq!(restored.ca(), rig.allocator.ca());
+        allocator.apply(action).unwrap();
+        let restored = Allocator::restore(&allocator.allocator.snapshot()).unwrap();
+        assert_eq!(restored.authorities(), allocator.allocator.authorities());
+        assert_eq!(restored.ca(), allocator.allocator.ca());
     }
 
-    let log_entries = rig.allocator.take_new_entries();
+    let log_entries = allocator.allocator.take_new_entries();
     let published: Vec<_> = log_entries
         .iter()
         .map(|log_entry| {

@@ -42,9 +42,9 @@ struct TestAllocator {
 
 impl TestAllocator {
     fn founded() -> Self {
-        let mut rig = Self::default();
-        rig.apply(genesis()).unwrap();
-        rig
+        let mut allocator = Self::default();
+        allocator.apply(genesis()).unwrap();
+        allocator
     }
 
     fn apply(&mut self, action: Action) -> Result<ActionResult, AllocatorError> {
@@ -170,27 +170,30 @@ fn prefixes(record: &NetworkRecord) -> Vec<String> {
 
 #[test]
 fn cluster_is_initialised_once_and_before_all_other_actions() {
-    let mut rig = TestAllocator::default();
+    let mut allocator = TestAllocator::default();
 
     assert_eq!(
-        rig.apply(create("app", &[])),
+        allocator.apply(create("app", &[])),
         Err(AllocatorError::NotInitialised)
     );
-    assert_eq!(rig.apply(genesis()), Ok(ActionResult::Done));
+    assert_eq!(allocator.apply(genesis()), Ok(ActionResult::Done));
     assert_eq!(
-        rig.apply(genesis()),
+        allocator.apply(genesis()),
         Err(AllocatorError::AlreadyInitialised)
     );
-    assert_eq!(rig.allocator.members()[&FOUNDER].name, name("n1"));
-    assert_eq!(rig.allocator.token_secret(), Some(&TokenSecret([7; 16])));
+    assert_eq!(allocator.allocator.members()[&FOUNDER].name, name("n1"));
+    assert_eq!(
+        allocator.allocator.token_secret(),
+        Some(&TokenSecret([7; 16]))
+    );
 }
 
 #[test]
 fn default_network_gets_a_24_subnet_and_its_first_address_as_gateway_a3() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
 
-    let first = rig.network(create("a", &[]));
-    let second = rig.network(create("b", &[]));
+    let first = allocator.network(create("a", &[]));
+    let second = allocator.network(create("b", &[]));
 
     let wanted = |net: &str, gateway: &str, vni| Subnet {
         prefix: prefix(net),
@@ -204,7 +207,7 @@ fn default_network_gets_a_24_subnet_and_its_first_address_as_gateway_a3() {
 
 #[test]
 fn network_without_vxlan_gets_only_requested_subnets_and_no_vni() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let plain = |text: &str, subnets: &[RequestedSubnet]| {
         Action::AllocateNetwork(NetworkSpec {
             driver: name("null"),
@@ -213,8 +216,8 @@ fn network_without_vxlan_gets_only_requested_subnets_and_no_vni() {
         })
     };
 
-    let none = rig.network(plain("a", &[]));
-    let one = rig.network(plain("b", &[RequestedSubnet::default()]));
+    let none = allocator.network(plain("a", &[]));
+    let one = allocator.network(plain("b", &[RequestedSubnet::default()]));
 
     assert!(none.subnets.is_empty());
     assert_eq!(prefixes(&one), ["10.0.0.0/24"]);
@@ -223,30 +226,34 @@ fn network_without_vxlan_gets_only_requested_subnets_and_no_vni() {
 
 #[test]
 fn gateway_must_be_in_its_subnet_a4() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let with = |net: &str, gateway: &str| RequestedSubnet {
         prefix: Some(prefix(net)),
         gateway: Some(gateway.parse().unwrap()),
     };
 
-    let kept = rig.network(create("a", &[with("172.20.0.0/16", "172.20.9.9")]));
+    let kept = allocator.network(create("a", &[with("172.20.0.0/16", "172.20.9.9")]));
 
     assert_eq!(kept.subnets[0].gateway.to_string(), "172.20.9.9");
     for gateway in ["10.9.0.1", "172.21.0.0", "172.21.255.255", "fd00::1"] {
-        let refused = rig.apply(create("b", &[with("172.21.0.0/16", gateway)]));
+        let refused = allocator.apply(create("b", &[with("172.21.0.0/16", gateway)]));
         assert!(
             matches!(refused, Err(AllocatorError::BadGateway { .. })),
             "{gateway}"
         );
     }
-    assert!(rig.apply(create("b", &[subnet("172.21.0.0/16")])).is_ok());
+    assert!(
+        allocator
+            .apply(create("b", &[subnet("172.21.0.0/16")]))
+            .is_ok()
+    );
 }
 
 #[test]
 fn subnets_keep_their_order_and_each_has_a_gateway_and_a_vni_a5_o1() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
 
-    let record = rig.network(create(
+    let record = allocator.network(create(
         "a",
         &[subnet("192.168.2.0/24"), subnet("192.168.1.0/24")],
     ));
@@ -263,42 +270,43 @@ fn subnets_keep_their_order_and_each_has_a_gateway_and_a_vni_a5_o1() {
 
 #[test]
 fn subnet_and_vni_of_a_removed_network_can_be_requested_again_a6_o1() {
-    let mut rig = TestAllocator::founded();
-    let first = rig.network(create_with("a", &[subnet("172.20.0.0/16")], "7"));
+    let mut allocator = TestAllocator::founded();
+    let first = allocator.network(create_with("a", &[subnet("172.20.0.0/16")], "7"));
 
     assert_eq!(
-        rig.apply(Action::RemoveNetwork { id: first.id }),
+        allocator.apply(Action::RemoveNetwork { id: first.id }),
         Ok(ActionResult::Done)
     );
-    let again = rig.network(create_with("a", &[subnet("172.20.0.0/16")], "7"));
+    let again = allocator.network(create_with("a", &[subnet("172.20.0.0/16")], "7"));
 
     assert_eq!(again.subnets, first.subnets);
     assert_ne!(again.id, first.id);
     assert_eq!(
-        rig.apply(Action::RemoveNetwork { id: first.id }),
+        allocator.apply(Action::RemoveNetwork { id: first.id }),
         Err(AllocatorError::NoSuchNetwork(first.id))
     );
 }
 
 #[test]
 fn requested_vnis_are_used_in_order_and_a_conflict_allocates_nothing_o2() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let two = [subnet("192.168.1.0/24"), subnet("192.168.2.0/24")];
-    let record = rig.network(create_with("a", &two, "4096,4097,4098"));
-    let before = rig.allocator.clone();
+    let record = allocator.network(create_with("a", &two, "4096,4097,4098"));
+    let before = allocator.allocator.clone();
 
-    let refused = rig.apply(create_with("b", &[subnet("192.168.3.0/24")], "4096"));
+    let refused = allocator.apply(create_with("b", &[subnet("192.168.3.0/24")], "4096"));
 
     assert_eq!(vnis(&record), [4096, 4097]);
     assert_eq!(
         refused,
         Err(AllocatorError::VniInUse(Vni::new(4096).unwrap()))
     );
-    assert_eq!(rig.allocator.networks(), before.networks());
-    assert_eq!(rig.allocator.networks.space, before.networks.space);
-    assert_eq!(rig.allocator.networks.vnis, before.networks.vnis);
+    assert_eq!(allocator.allocator.networks(), before.networks());
+    assert_eq!(allocator.allocator.networks.space, before.networks.space);
+    assert_eq!(allocator.allocator.networks.vnis, before.networks.vnis);
     assert_eq!(
-        rig.network(create_with("b", &[subnet("192.168.3.0/24")], "4098"))
+        allocator
+            .network(create_with("b", &[subnet("192.168.3.0/24")], "4098"))
             .id,
         NetworkId(2)
     );
@@ -306,11 +314,11 @@ fn requested_vnis_are_used_in_order_and_a_conflict_allocates_nothing_o2() {
 
 #[test]
 fn invalid_vni_list_is_rejected_and_missing_vnis_are_chosen_o3() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let two = [subnet("192.168.1.0/24"), subnet("192.168.2.0/24")];
 
-    let refused = rig.apply(create_with("a", &two, "1,abc"));
-    let record = rig.network(create_with("a", &two, "9"));
+    let refused = allocator.apply(create_with("a", &two, "1,abc"));
+    let record = allocator.network(create_with("a", &two, "9"));
 
     let entry = "abc".to_owned();
     assert_eq!(refused, Err(AllocatorError::BadVni { entry }));
@@ -319,11 +327,11 @@ fn invalid_vni_list_is_rejected_and_missing_vnis_are_chosen_o3() {
 
 #[test]
 fn duplicate_name_and_removal_of_an_unknown_network_are_rejected_a2_o4() {
-    let mut rig = TestAllocator::founded();
-    let id = rig.network(create("a", &[])).id;
+    let mut allocator = TestAllocator::founded();
+    let id = allocator.network(create("a", &[])).id;
 
-    let again = rig.apply(create("a", &[]));
-    let unknown = rig.apply(Action::RemoveNetwork { id: NetworkId(99) });
+    let again = allocator.apply(create("a", &[]));
+    let unknown = allocator.apply(Action::RemoveNetwork { id: NetworkId(99) });
 
     assert_eq!(
         again,
@@ -337,23 +345,23 @@ fn duplicate_name_and_removal_of_an_unknown_network_are_rejected_a2_o4() {
 
 #[test]
 fn restored_state_behaves_like_the_original_o5() {
-    let mut rig = busy();
+    let mut allocator = busy();
     let mut again = TestAllocator {
-        allocator: Allocator::restore(&rig.allocator.snapshot()).unwrap(),
-        requests: rig.requests,
+        allocator: Allocator::restore(&allocator.allocator.snapshot()).unwrap(),
+        requests: allocator.requests,
     };
-    rig.allocator.take_new_entries();
+    allocator.allocator.take_new_entries();
 
-    assert_eq!(again.allocator, rig.allocator);
+    assert_eq!(again.allocator, allocator.allocator);
     assert_eq!(
         again.network(create("next", &[])),
-        rig.network(create("next", &[]))
+        allocator.network(create("next", &[]))
     );
     assert_eq!(
         again.allocator.take_new_entries(),
-        rig.allocator.take_new_entries()
+        allocator.allocator.take_new_entries()
     );
-    assert_eq!(again.allocator.snapshot(), rig.allocator.snapshot());
+    assert_eq!(again.allocator.snapshot(), allocator.allocator.snapshot());
 }
 
 #[test]
@@ -391,15 +399,15 @@ fn networks_can_be_recreated_in_any_order_with_the_same_allocation_a3_o5() {
 
 #[test]
 fn subnets_do_not_overlap() {
-    let mut rig = TestAllocator::founded();
-    rig.network(create("a", &[subnet("10.0.0.0/23")]));
+    let mut allocator = TestAllocator::founded();
+    allocator.network(create("a", &[subnet("10.0.0.0/23")]));
 
-    let within = rig.apply(create(
+    let within = allocator.apply(create(
         "b",
         &[subnet("192.168.0.0/24"), subnet("192.168.0.128/25")],
     ));
-    let across = rig.apply(create("b", &[subnet("10.0.1.0/24")]));
-    let unnamed = rig.network(create(
+    let across = allocator.apply(create("b", &[subnet("10.0.1.0/24")]));
+    let unnamed = allocator.network(create(
         "b",
         &[RequestedSubnet::default(), subnet("10.0.2.0/24")],
     ));
@@ -411,9 +419,9 @@ fn subnets_do_not_overlap() {
 
 #[test]
 fn subnet_size_can_be_requested_in_both_families() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
 
-    let record = rig.network(create(
+    let record = allocator.network(create(
         "a",
         &[subnet("0.0.0.0/16"), subnet("0.0.0.0/16"), subnet("::/64")],
     ));
@@ -424,7 +432,7 @@ fn subnet_size_can_be_requested_in_both_families() {
     );
     for impossible in ["0.0.0.0/0", "::/0", "0.0.0.0/32", "192.168.1.1/32"] {
         assert!(
-            rig.apply(create("b", &[subnet(impossible)])).is_err(),
+            allocator.apply(create("b", &[subnet(impossible)])).is_err(),
             "{impossible}"
         );
     }
@@ -432,7 +440,7 @@ fn subnet_size_can_be_requested_in_both_families() {
 
 #[test]
 fn too_large_network_description_is_rejected() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let options = BTreeMap::from([("k".to_owned(), "x".repeat(70_000))]);
     let large = Action::AllocateNetwork(NetworkSpec {
         options,
@@ -440,60 +448,66 @@ fn too_large_network_description_is_rejected() {
     });
 
     assert!(matches!(
-        rig.apply(large),
+        allocator.apply(large),
         Err(AllocatorError::TooLarge { .. })
     ));
     let many = vec![RequestedSubnet::default(); SUBNETS_MAX + 1];
     assert!(matches!(
-        rig.apply(create("a", &many)),
+        allocator.apply(create("a", &many)),
         Err(AllocatorError::TooManySubnets { .. })
     ));
-    assert_eq!(vnis(&rig.network(create("a", &[]))), [4096]);
+    assert_eq!(vnis(&allocator.network(create("a", &[]))), [4096]);
 }
 
 #[test]
 fn repeated_request_is_applied_once_and_gets_the_same_reply() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
     let command = |request, action| Proposal {
         at: Hlc(5),
         request,
         action,
     };
-    let first = rig.allocator.apply(&command(500, create("a", &[])));
-    let refused = rig.allocator.apply(&command(501, create("a", &[])));
-    rig.allocator.take_new_entries();
+    let first = allocator.allocator.apply(&command(500, create("a", &[])));
+    let refused = allocator.allocator.apply(&command(501, create("a", &[])));
+    allocator.allocator.take_new_entries();
 
-    assert_eq!(rig.allocator.apply(&command(500, create("a", &[]))), first);
     assert_eq!(
-        rig.allocator.apply(&command(501, create("a", &[]))),
+        allocator.allocator.apply(&command(500, create("a", &[]))),
+        first
+    );
+    assert_eq!(
+        allocator.allocator.apply(&command(501, create("a", &[]))),
         refused
     );
-    assert_eq!(rig.allocator.networks().len(), 1);
-    assert!(rig.allocator.take_new_entries().is_empty());
+    assert_eq!(allocator.allocator.networks().len(), 1);
+    assert!(allocator.allocator.take_new_entries().is_empty());
 }
 
 #[test]
 fn number_of_stored_replies_is_limited() {
-    let mut rig = TestAllocator::founded();
+    let mut allocator = TestAllocator::founded();
 
     for _ in 0..=REPLIES_MAX {
-        rig.apply(Action::RotateToken {
-            secret: TokenSecret([1; 16]),
-        })
-        .unwrap();
+        allocator
+            .apply(Action::RotateToken {
+                secret: TokenSecret([1; 16]),
+            })
+            .unwrap();
     }
 
-    assert_eq!(rig.allocator.replies.iter().count(), REPLIES_MAX);
+    assert_eq!(allocator.allocator.replies.iter().count(), REPLIES_MAX);
 }
 
 #[test]
 fn cluster_log_has_creation_and_removal_of_networks_and_blocks() {
-    let mut rig = TestAllocator::founded();
-    let record = rig.network(create("a", &[]));
-    let block = rig.lease(record.id, FOUNDER);
-    rig.apply(Action::RemoveNetwork { id: record.id }).unwrap();
+    let mut allocator = TestAllocator::founded();
+    let record = allocator.network(create("a", &[]));
+    let block = allocator.lease(record.id, FOUNDER);
+    allocator
+        .apply(Action::RemoveNetwork { id: record.id })
+        .unwrap();
 
-    let log_entries = rig.allocator.take_new_entries();
+    let log_entries = allocator.allocator.take_new_entries();
 
     let seen: Vec<(u64, &str, bool)> = log_entries
         .iter()
@@ -517,9 +531,9 @@ fn cluster_log_has_creation_and_removal_of_networks_and_blocks() {
     let value = log_entries[2].value.clone().unwrap();
     let published: BlockRecord = codec::decode(value.as_bytes()).unwrap();
     assert_eq!(published.prefix, block);
-    let (kept, floor) = rig.allocator.cluster_log();
+    let (kept, floor) = allocator.allocator.cluster_log();
     assert_eq!(
-        (kept.len(), floor, rig.allocator.last_entry_seq()),
+        (kept.len(), floor, allocator.allocator.last_entry_seq()),
         (3, 0, 5)
     );
 }
@@ -550,21 +564,25 @@ fn damaged_snapshot_is_rejected() {
 
 /// A state that contains one of everything.
 fn busy() -> TestAllocator {
-    let mut rig = TestAllocator::founded();
-    rig.apply(admit(NodeId(2), "n2")).unwrap();
-    rig.apply(admit(NodeId(3), "n3")).unwrap();
-    let first = rig.network(create("a", &[])).id;
-    let second = rig
+    let mut allocator = TestAllocator::founded();
+    allocator.apply(admit(NodeId(2), "n2")).unwrap();
+    allocator.apply(admit(NodeId(3), "n3")).unwrap();
+    let first = allocator.network(create("a", &[])).id;
+    let second = allocator
         .network(create_with("b", &[subnet("172.20.0.0/16")], "77"))
         .id;
-    rig.network(create("c", &[subnet("fd00:1::/64")]));
-    rig.lease(first, FOUNDER);
-    rig.lease(second, NodeId(2));
-    rig.apply(Action::RemoveNetwork { id: first }).unwrap();
-    rig.apply(Action::RemoveMember { node: NodeId(3) }).unwrap();
-    let _refused = rig.apply(create("b", &[]));
-    rig.allocator.take_new_entries();
-    rig
+    allocator.network(create("c", &[subnet("fd00:1::/64")]));
+    allocator.lease(first, FOUNDER);
+    allocator.lease(second, NodeId(2));
+    allocator
+        .apply(Action::RemoveNetwork { id: first })
+        .unwrap();
+    allocator
+        .apply(Action::RemoveMember { node: NodeId(3) })
+        .unwrap();
+    let _refused = allocator.apply(create("b", &[]));
+    allocator.allocator.take_new_entries();
+    allocator
 }
 
 fn overlaps(a: Prefix, b: Prefix) -> bool {

@@ -32,14 +32,14 @@ fn any_action() -> impl Strategy<Value = Action> {
 }
 
 /// Leases a part of one of the existing blocks to another node.
-fn any_split(rig: &TestAllocator, seed: usize) -> Option<Action> {
-    let blocks: Vec<BlockRecord> = rig.allocator.blocks().collect();
+fn any_split(allocator: &TestAllocator, seed: usize) -> Option<Action> {
+    let blocks: Vec<BlockRecord> = allocator.allocator.blocks().collect();
     let BlockRecord {
         network,
         prefix,
         node,
     } = blocks.get(seed % blocks.len().max(1))?.clone();
-    let ActionResult::Leases { blocks, .. } = rig.leases(network, node) else {
+    let ActionResult::Leases { blocks, .. } = allocator.leases(network, node) else {
         return None;
     };
     let (_, lease) = *blocks.iter().find(|(of, _)| *of == prefix)?;
@@ -64,17 +64,17 @@ proptest! {
     fn allocations_never_overlap_a15(
         actions in prop::collection::vec((any_action(), 0usize..40), 1..60)
     ) {
-        let mut rig = TestAllocator::founded();
+        let mut allocator = TestAllocator::founded();
         let mut twin = TestAllocator::founded();
         for (action, seed) in actions {
-            let split = any_split(&rig, seed).filter(|_| seed % 4 == 0);
+            let split = any_split(&allocator, seed).filter(|_| seed % 4 == 0);
             let action = split.unwrap_or(action);
-            let outcome = rig.apply(action.clone());
+            let outcome = allocator.apply(action.clone());
             prop_assert_eq!(&outcome, &twin.apply(action));
         }
 
         let subnets: Vec<Subnet> =
-            rig.allocator.networks().values().flat_map(|network| network.subnets.clone()).collect();
+            allocator.allocator.networks().values().flat_map(|network| network.subnets.clone()).collect();
         for (i, a) in subnets.iter().enumerate() {
             prop_assert!(a.prefix.0.contains(&a.gateway));
             for b in &subnets[i + 1..] {
@@ -82,17 +82,17 @@ proptest! {
                 prop_assert!(a.vni != b.vni);
             }
         }
-        let blocks: Vec<BlockRecord> = rig.allocator.blocks().collect();
+        let blocks: Vec<BlockRecord> = allocator.allocator.blocks().collect();
         for (i, a) in blocks.iter().enumerate() {
-            prop_assert!(rig.allocator.members().contains_key(&a.node));
+            prop_assert!(allocator.allocator.members().contains_key(&a.node));
             for b in &blocks[i + 1..] {
                 prop_assert!(!overlaps(a.prefix, b.prefix));
             }
         }
-        prop_assert_eq!(rig.allocator.snapshot(), twin.allocator.snapshot());
-        let log_entries: Vec<u64> = rig.allocator.take_new_entries().iter().map(|log_entry| log_entry.seq).collect();
-        prop_assert!(log_entries.iter().copied().eq(1..=rig.allocator.last_entry_seq()));
-        let again = Allocator::restore(&rig.allocator.snapshot()).unwrap();
-        prop_assert_eq!(again, rig.allocator);
+        prop_assert_eq!(allocator.allocator.snapshot(), twin.allocator.snapshot());
+        let log_entries: Vec<u64> = allocator.allocator.take_new_entries().iter().map(|log_entry| log_entry.seq).collect();
+        prop_assert!(log_entries.iter().copied().eq(1..=allocator.allocator.last_entry_seq()));
+        let again = Allocator::restore(&allocator.allocator.snapshot()).unwrap();
+        prop_assert_eq!(again, allocator.allocator);
     }
 }

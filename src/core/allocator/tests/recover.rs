@@ -14,13 +14,13 @@ fn announce(n: u8) -> Action {
     }
 }
 
-fn add_key(rig: &mut TestAllocator, seed: u64) {
+fn add_key(allocator: &mut TestAllocator, seed: u64) {
     let mut rng: rand::rngs::StdRng = rand::SeedableRng::seed_from_u64(seed);
     let key = ClusterKey::random(&mut rng);
-    let Ok(ActionResult::Key(id)) = rig.apply(Action::AddKey { key }) else {
+    let Ok(ActionResult::Key(id)) = allocator.apply(Action::AddKey { key }) else {
         panic!("no key")
     };
-    rig.apply(Action::PromoteKey { id }).unwrap();
+    allocator.apply(Action::PromoteKey { id }).unwrap();
 }
 
 /// A node may have fetched newer versions from the lost voters. It would keep them if the recovered state had the same version.

@@ -1,7 +1,7 @@
 //! Tests of remote drivers with plugins in this process and real sockets. The expected behaviour is that of libnetwork.
 
 mod allocator;
-mod bad;
+mod faulty_plugins;
 mod ipam;
 mod managed;
 mod plugin;

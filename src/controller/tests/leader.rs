@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use tempfile::tempdir;
 
-use super::rig::{Node, SECRET, SOON, Spy, TIMINGS, TestCluster, key, name};
+use super::cluster::{Node, SECRET, SOON, Spy, TIMINGS, TestCluster, key, name};
 use crate::{
     controller::{ControllerError, CreateIpam, CreateNetwork, certificate::CertifyReply},
     core::{
@@ -20,9 +20,9 @@ use crate::{
 
 #[tokio::test]
 async fn network_has_a_unique_name_and_is_not_removed_while_in_use() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
 
     let made = a.controller.networks.create(request("app")).await.unwrap();
 
@@ -43,9 +43,9 @@ async fn network_has_a_unique_name_and_is_not_removed_while_in_use() {
 
 #[tokio::test]
 async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
     let network = a.controller.networks.create(request("app")).await.unwrap();
     let subnet = network.subnets[0].prefix.0;
     let wanted = subnet.hosts().nth(99).unwrap();
@@ -79,9 +79,9 @@ async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
 
 #[tokio::test]
 async fn unknown_driver_is_rejected_before_the_network_is_committed() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
     let unknown = CreateNetwork {
         driver: name("nosuch"),
         ..request("app")
@@ -118,9 +118,9 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
 
 #[tokio::test]
 async fn join_needs_the_token_and_a_unique_name_and_id() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
     let admit = |node, called, secret| {
         a.controller
             .trust
@@ -158,9 +158,9 @@ async fn join_needs_the_token_and_a_unique_name_and_id() {
 
 #[tokio::test]
 async fn certificate_is_renewed_only_for_members_and_their_own_key() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
     let node = NodeId(5);
     let member = newcomer(5, "n5", SECRET);
     let other_key = NodeKey::generate().unwrap().csr(node).unwrap();
@@ -205,11 +205,11 @@ async fn certificate_is_renewed_only_for_members_and_their_own_key() {
 
 #[tokio::test]
 async fn failed_authority_rotation_names_the_leader_and_the_reason() {
-    let (mut rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
-    rig.damage_authority();
-    rig.init_cluster(&a).await;
+    let (mut cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
+    cluster.damage_authority();
+    cluster.init_cluster(&a).await;
     b.connect(&a).await;
     b.until_leader().await;
 
@@ -228,9 +228,9 @@ async fn failed_authority_rotation_names_the_leader_and_the_reason() {
 
 #[tokio::test]
 async fn rotated_token_replaces_the_previous_one() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
     assert_eq!(
         a.controller.trust.joins.token(false).await.unwrap().secret,
         SECRET
@@ -250,8 +250,8 @@ async fn rotated_token_replaces_the_previous_one() {
 
 #[tokio::test]
 async fn follower_forwards_joins_and_requests_once() {
-    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = start_pair(&rig, &disks).await;
+    let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (a, b) = start_pair(&cluster, &disks).await;
 
     let joined = b
         .controller
@@ -282,8 +282,8 @@ async fn follower_forwards_joins_and_requests_once() {
 
 #[tokio::test]
 async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
-    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = start_pair(&rig, &disks).await;
+    let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (a, b) = start_pair(&cluster, &disks).await;
     let network = a.controller.networks.create(request("app")).await.unwrap();
     super::join(&a, "web").await;
     b.until(network.id, "endpoints", |entries| entries == 1)
@@ -310,13 +310,13 @@ async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
 
 #[tokio::test]
 async fn leaving_node_waits_for_a_leader_that_is_restarting() {
-    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = start_pair(&rig, &disks).await;
+    let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (a, b) = start_pair(&cluster, &disks).await;
     a.stop().await;
 
     let (is_removed, _a) = tokio::join!(b.controller.leave(false), async {
         tokio::time::sleep(TIMINGS.propose + TIMINGS.lease).await;
-        let a = rig.start(1, &disks.0, Spy::new().0).await;
+        let a = cluster.start(1, &disks.0, Spy::new().0).await;
         b.connect(&a).await;
         a
     });
@@ -326,12 +326,12 @@ async fn leaving_node_waits_for_a_leader_that_is_restarting() {
 
 #[tokio::test]
 async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is_removed() {
-    let (mut rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&a]).await;
+    let (mut cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
     super::join(&a, "web").await;
     a.stop().await;
-    let a = rig.start(1, &disk, Spy::new().0).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
     // Without a leader, a missing network does not prove that it was removed.
     a.controller.attachments.sweep_now().await.unwrap();
     let own = a
@@ -342,7 +342,7 @@ async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is
         .unwrap();
     assert_eq!(own.len(), 1);
 
-    rig.init_cluster(&a).await;
+    cluster.init_cluster(&a).await;
     let before = a.controller.context.parts.raft.status().last_log;
     a.controller.attachments.sweep_now().await.unwrap();
 
@@ -360,18 +360,18 @@ async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is
 
 /// Starts a leader and a second node that has joined.
 async fn start_pair(
-    rig: &TestCluster,
+    cluster: &TestCluster,
     disks: &(tempfile::TempDir, tempfile::TempDir),
 ) -> (Node, Node) {
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
     let admitted = a
         .controller
         .trust
         .joins
         .admit(newcomer(2, "n2", SECRET), anonymous());
     admitted.await.unwrap();
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     b.connect(&a).await;
     b.until_leader().await;
     (a, b)
@@ -408,15 +408,15 @@ fn anonymous() -> Caller {
 
 #[tokio::test]
 async fn restarted_node_confirms_its_leases_before_it_allocates() {
-    let (rig, disk) = (TestCluster::new(), tempdir().unwrap());
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    rig.init_cluster(&a).await;
+    let (cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    cluster.init_cluster(&a).await;
     a.controller.networks.create(request("app")).await.unwrap();
     let web = super::join(&a, "web").await;
     let gone = super::join(&a, "gone").await;
     a.controller.endpoints.remove("app", "gone").await.unwrap();
     a.stop().await;
-    let a = rig.start(1, &disk, Spy::new().0).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
     a.until_leader().await;
 
     let db = super::join(&a, "db").await;
@@ -434,8 +434,8 @@ async fn restarted_node_confirms_its_leases_before_it_allocates() {
 
 #[tokio::test]
 async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
-    let (rig, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
-    let (a, b) = start_pair(&rig, &disks).await;
+    let (cluster, disks) = (TestCluster::new(), (tempdir().unwrap(), tempdir().unwrap()));
+    let (a, b) = start_pair(&cluster, &disks).await;
     let first = a
         .controller
         .networks

@@ -73,7 +73,7 @@ impl TestCluster {
         let cluster = ClusterId(7);
         let ca = Ca::create(cluster).unwrap();
         let key = ClusterKey::random(&mut crate::controller::context::entropy());
-        let mut rig = Self {
+        let mut this = Self {
             cluster,
             keyring: Keyring::new(KeyId(1), key),
             ca,
@@ -81,23 +81,23 @@ impl TestCluster {
             requests: 0,
             labels: Labels::default(),
         };
-        rig.agree(Action::Genesis {
+        this.agree(Action::Genesis {
             cluster,
-            ca_cert_der: rig.ca.cert_der.clone(),
+            ca_cert_der: this.ca.cert_der.clone(),
             ca_key_der: Secret(Vec::new()),
-            keyring: rig.keyring.clone(),
+            keyring: this.keyring.clone(),
             token_secret: TokenSecret([0; 16]),
             founder: NodeId(1),
             name: name("n1"),
         });
         for node in 2..=3 {
-            rig.agree(Action::AdmitNode {
+            this.agree(Action::AdmitNode {
                 node: NodeId(node),
                 name: name(&format!("n{node}")),
                 key: [7; 32],
             });
         }
-        rig
+        this
     }
 
     /// Replaces the authority's key with an invalid one for clusters that are founded later. Running nodes keep their certificates.

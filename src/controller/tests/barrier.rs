@@ -5,7 +5,7 @@ use std::time::Duration;
 use tempfile::{TempDir, tempdir};
 use tokio_util::sync::CancellationToken;
 
-use super::rig::{Node, Spy, TestCluster, key, name};
+use super::cluster::{Node, Spy, TestCluster, key, name};
 use crate::{
     controller::{EndpointState, Setup},
     core::{
@@ -149,10 +149,10 @@ async fn endpoint_that_joins_again_during_its_leave_stays_joined() {
 #[tokio::test]
 async fn watch_reports_synced_after_all_entries() {
     const ENTRIES: usize = 40;
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disks = (tempdir().unwrap(), tempdir().unwrap());
-    let a = rig.start(1, &disks.0, Spy::new().0).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
     a.controller.context.ready_network("app").await.unwrap();
     for n in 0..ENTRIES {
         let value = Value::new(&b"v"[..]).unwrap();
@@ -161,7 +161,7 @@ async fn watch_reports_synced_after_all_entries() {
         let put = handle.put(network.id, entry, PutMode::Create);
         put.await.unwrap();
     }
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     let filter = WatchFilter {
         network: Some(network.id),
         ..WatchFilter::default()
@@ -173,7 +173,7 @@ async fn watch_reports_synced_after_all_entries() {
     assert_eq!(next(&mut watch).await, state(&network, None));
 
     b.connect(&a).await;
-    rig.publish(&[&b]).await;
+    cluster.publish(&[&b]).await;
 
     let mut reported = 0;
     loop {
@@ -203,10 +203,10 @@ async fn watch_reports_synced_after_all_entries() {
 
 #[tokio::test]
 async fn watch_reports_that_the_node_has_detached_from_the_network() {
-    let mut rig = TestCluster::new();
+    let mut cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a = rig.start(1, &disk, Spy::new().0).await;
-    let network = rig.network("app", &[&a]).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&a]).await;
     let ready = a.controller.networks.until_synced("app", LONG).await;
     assert_eq!(ready.unwrap().sync, Some(SyncState::Synced));
     let watch = a
@@ -224,16 +224,16 @@ async fn watch_reports_that_the_node_has_detached_from_the_network() {
         state(&network, Some(SyncState::Synced))
     );
 
-    rig.remove_network(network.id, &[&a]).await;
+    cluster.remove_network(network.id, &[&a]).await;
 
     assert_eq!(next(&mut watch).await, state(&network, None));
 }
 
 #[tokio::test]
 async fn network_removed_before_the_attachment_is_detached() {
-    let rig = TestCluster::new();
+    let cluster = TestCluster::new();
     let disk = tempdir().unwrap();
-    let a = rig.start(1, &disk, Spy::new().0).await;
+    let a = cluster.start(1, &disk, Spy::new().0).await;
 
     // `select!` polls its branches in random order, so repeat the test.
     for id in 100..110 {
@@ -260,11 +260,11 @@ async fn network_removed_before_the_attachment_is_detached() {
 
 /// Starts two nodes that know each other and have synced the network `app`.
 async fn start_pair(disks: &(TempDir, TempDir), spy: &Spy) -> (Node, Node, NetworkRecord) {
-    let mut rig = TestCluster::new();
-    let a = rig.start(1, &disks.0, spy.clone()).await;
-    let b = rig.start(2, &disks.1, Spy::new().0).await;
+    let mut cluster = TestCluster::new();
+    let a = cluster.start(1, &disks.0, spy.clone()).await;
+    let b = cluster.start(2, &disks.1, Spy::new().0).await;
     b.connect(&a).await;
-    let network = rig.network("app", &[&a, &b]).await;
+    let network = cluster.network("app", &[&a, &b]).await;
     for node in [&a, &b] {
         let view = node.controller.networks.until_synced("app", LONG).await;
         assert_eq!(view.unwrap().sync, Some(SyncState::Synced));
