@@ -1,7 +1,7 @@
 //! Tests of endpoints and their table entries on running nodes.
 //!
 //! Related cases are tested in other modules: unknown object types and gateways outside of their subnet in `driver::contract`;
-//! tables without interest and unchanged values in `feed::heard`; allocation by drivers in `driver::remote::tests::allocator` and
+//! tables without interest and unchanged values in `feed::delivered`; allocation by drivers in `driver::remote::tests::allocator` and
 //! in the process tests `allocators`; decoding of entries in `driver::overlay` and `driver::remote::tests::tables`.
 
 mod barrier;

@@ -224,7 +224,7 @@ struct NetworkAllocation<'a> {
 }
 
 impl NetworkAllocation<'_> {
-    /// Undoes all allocations, so that a rejected network leaves nothing allocated (libnetwork test case O2).
+    /// Undoes all allocations, so that a rejected network leaves nothing allocated.
     fn undo(self) {
         for prefix in self.prefixes {
             self.space.release(prefix);

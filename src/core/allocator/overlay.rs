@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_vnis_come_first_and_missing_ones_are_chosen_o1_o2() {
+    fn requested_vnis_come_first_and_missing_ones_are_chosen() {
         let mut vnis = VniSet::default();
 
         assert_eq!(
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn error_leaves_no_vni_allocated_o2() {
+    fn error_leaves_no_vni_allocated() {
         let mut vnis = VniSet::default();
         network_allocate(&mut vnis, &list("4100"), 1).unwrap();
         let before = vnis.clone();
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn released_vni_can_be_allocated_again_o1() {
+    fn released_vni_can_be_allocated_again() {
         let mut vnis = VniSet::default();
         let taken = network_allocate(&mut vnis, &list("7,8"), 2).unwrap();
 

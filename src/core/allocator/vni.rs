@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn list_keeps_its_order_and_the_error_names_an_invalid_entry_o3() {
+    fn list_keeps_its_order_and_the_error_names_an_invalid_entry() {
         let bad = |entry: &str| AllocatorError::BadVni {
             entry: entry.to_owned(),
         };

@@ -5,13 +5,13 @@ use crate::model::{LimitError, NetworkId, NodeId};
 /// Error of a put or a delete. No state was changed, so the caller may retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// A create found a visible entry (N2). Update it, or choose another key.
+    /// A create found a visible entry. Update it, or choose another key.
     #[error("the key already has an entry of node {owner}; choose another key")]
     AlreadyExists {
         /// The owner of the visible entry.
         owner: NodeId,
     },
-    /// The key has no visible entry to update or delete (N3, N5).
+    /// The key has no visible entry to update or delete.
     #[error("no entry with this key")]
     NotFound,
     /// This node is not attached to the network.

@@ -19,9 +19,9 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PutMode {
-    /// No visible entry (N2).
+    /// No visible entry.
     Create,
-    /// A visible entry of this node (N5).
+    /// A visible entry of this node.
     Update,
     /// No visible entry, or one of this node.
     #[default]

@@ -1,4 +1,4 @@
-//! Tests of the desired state after events. The cases O8 to O10 are from libnetwork's tests.
+//! Tests of the desired state after events.
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -77,7 +77,6 @@ fn peer_outside_all_subnets_is_ignored() {
     assert!(overlay.desired().fdb.is_empty());
 }
 
-/// Libnetwork's test case O7.
 #[test]
 fn record_without_unicast_addresses_is_rejected() {
     let good = peer("10.0.0.2/24", 2, "192.0.2.2");

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn n29_watcher_receives_only_matching_changes() {
+    fn watcher_receives_only_matching_changes() {
         let mut history = ChangeHistory::of_boot(Boot(0));
         for (network, table) in [(1, "a"), (1, "b"), (2, "a"), (2, "b")] {
             let table = TableName::new(table).unwrap();

@@ -240,7 +240,7 @@ fn block_size_grows_with_leases_and_shrinks_when_space_is_short() {
 }
 
 #[test]
-fn late_return_does_not_release_a_renewed_lease_a15() {
+fn late_return_does_not_release_a_renewed_lease() {
     let (mut allocator, network) = pair();
     let (prefix, first) = hold(&mut allocator, network, FOUNDER, "10.0.0.77");
     let (_, second) = hold(&mut allocator, network, FOUNDER, "10.0.0.77");
@@ -414,7 +414,7 @@ fn repeated_request_to_the_next_leader_is_applied_once() {
 }
 
 #[test]
-fn next_leader_does_not_lease_existing_leases_again_a9_a10() {
+fn next_leader_does_not_lease_existing_leases_again() {
     let (mut allocator, network) = pair();
     let pending = allocator.network(create("pending", &[])).id;
     let owned: Vec<Prefix> = (0..5)
@@ -437,7 +437,7 @@ fn next_leader_does_not_lease_existing_leases_again_a9_a10() {
 }
 
 #[test]
-fn endpoint_in_several_networks_gets_and_returns_an_address_in_each_a7() {
+fn endpoint_in_several_networks_gets_and_returns_an_address_in_each() {
     let (mut allocator, first) = pair();
     let second = allocator.network(create("b", &[])).id;
     let before = allocator.allocator.leases.blocks.clone();

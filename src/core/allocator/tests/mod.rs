@@ -1,14 +1,10 @@
-//! Tests of the allocator's public interface. Suffixes such as `a3` and `o2` name the test cases of libnetwork's allocator and
-//! overlay driver. They are covered as follows:
+//! Tests of the allocator's public interface. They include the cases that libnetwork tests for its allocator and its overlay
+//! driver, with these differences:
 //!
-//! - here, in `specs` and in `vni`: A2–A6, A14, O1–O5. A2 only tests duplicate names, because ids are assigned here. IPv6-only
-//!   networks have VNIs too, where libnetwork requires IPv4;
-//! - in `blocks`: A7, A9, A10, A15, for the requesting node and for a voter that continues from a snapshot. A15 also in the
-//!   simulation of addresses;
-//! - A1: the controller looks for network and IPAM drivers before the proposal. A network whose driver is missing on a node is
-//!   pending there. O6: the overlay driver reads the port;
-//! - A8, A12 and A13 test services, virtual addresses and published ports, A11 addresses of load balancers on nodes: Weft has
-//!   none.
+//! - Only names can be duplicates, because ids are assigned here.
+//! - IPv6-only networks have VNIs too, where libnetwork requires IPv4.
+//! - The controller looks for network and IPAM drivers before the proposal, and the overlay driver reads the port.
+//! - Weft has no services, virtual addresses, published ports or load balancers.
 
 mod blocks;
 mod ca_rotation;
@@ -189,7 +185,7 @@ fn cluster_is_initialised_once_and_before_all_other_actions() {
 }
 
 #[test]
-fn default_network_gets_a_24_subnet_and_its_first_address_as_gateway_a3() {
+fn default_network_gets_a_24_subnet_and_its_first_address_as_gateway() {
     let mut allocator = TestAllocator::founded();
 
     let first = allocator.network(create("a", &[]));
@@ -225,7 +221,7 @@ fn network_without_vxlan_gets_only_requested_subnets_and_no_vni() {
 }
 
 #[test]
-fn gateway_must_be_in_its_subnet_a4() {
+fn gateway_must_be_in_its_subnet() {
     let mut allocator = TestAllocator::founded();
     let with = |net: &str, gateway: &str| RequestedSubnet {
         prefix: Some(prefix(net)),
@@ -250,7 +246,7 @@ fn gateway_must_be_in_its_subnet_a4() {
 }
 
 #[test]
-fn subnets_keep_their_order_and_each_has_a_gateway_and_a_vni_a5_o1() {
+fn subnets_keep_their_order_and_each_has_a_gateway_and_a_vni() {
     let mut allocator = TestAllocator::founded();
 
     let record = allocator.network(create(
@@ -269,7 +265,7 @@ fn subnets_keep_their_order_and_each_has_a_gateway_and_a_vni_a5_o1() {
 }
 
 #[test]
-fn subnet_and_vni_of_a_removed_network_can_be_requested_again_a6_o1() {
+fn subnet_and_vni_of_a_removed_network_can_be_requested_again() {
     let mut allocator = TestAllocator::founded();
     let first = allocator.network(create_with("a", &[subnet("172.20.0.0/16")], "7"));
 
@@ -288,7 +284,7 @@ fn subnet_and_vni_of_a_removed_network_can_be_requested_again_a6_o1() {
 }
 
 #[test]
-fn requested_vnis_are_used_in_order_and_a_conflict_allocates_nothing_o2() {
+fn requested_vnis_are_used_in_order_and_a_conflict_allocates_nothing() {
     let mut allocator = TestAllocator::founded();
     let two = [subnet("192.168.1.0/24"), subnet("192.168.2.0/24")];
     let record = allocator.network(create_with("a", &two, "4096,4097,4098"));
@@ -313,7 +309,7 @@ fn requested_vnis_are_used_in_order_and_a_conflict_allocates_nothing_o2() {
 }
 
 #[test]
-fn invalid_vni_list_is_rejected_and_missing_vnis_are_chosen_o3() {
+fn invalid_vni_list_is_rejected_and_missing_vnis_are_chosen() {
     let mut allocator = TestAllocator::founded();
     let two = [subnet("192.168.1.0/24"), subnet("192.168.2.0/24")];
 
@@ -326,7 +322,7 @@ fn invalid_vni_list_is_rejected_and_missing_vnis_are_chosen_o3() {
 }
 
 #[test]
-fn duplicate_name_and_removal_of_an_unknown_network_are_rejected_a2_o4() {
+fn duplicate_name_and_removal_of_an_unknown_network_are_rejected() {
     let mut allocator = TestAllocator::founded();
     let id = allocator.network(create("a", &[])).id;
 
@@ -344,7 +340,7 @@ fn duplicate_name_and_removal_of_an_unknown_network_are_rejected_a2_o4() {
 }
 
 #[test]
-fn restored_state_behaves_like_the_original_o5() {
+fn restored_state_behaves_like_the_original() {
     let mut allocator = busy();
     let mut again = TestAllocator {
         allocator: Allocator::restore(&allocator.allocator.snapshot()).unwrap(),
@@ -365,7 +361,7 @@ fn restored_state_behaves_like_the_original_o5() {
 }
 
 #[test]
-fn networks_can_be_recreated_in_any_order_with_the_same_allocation_a3_o5() {
+fn networks_can_be_recreated_in_any_order_with_the_same_allocation() {
     let mut first = TestAllocator::founded();
     let made = [
         first.network(create("a", &[])),

@@ -124,7 +124,7 @@ fn reserved_address_is_never_leased() {
 }
 
 #[test]
-fn range_or_reserved_address_outside_the_subnet_is_rejected_a4() {
+fn range_or_reserved_address_outside_the_subnet_is_rejected() {
     let mut allocator = TestAllocator::founded();
     let gateway: IpAddr = "10.7.0.1".parse().unwrap();
     let pool = prefix("10.7.0.0/16");
@@ -176,7 +176,7 @@ fn range_or_reserved_address_outside_the_subnet_is_rejected_a4() {
 }
 
 #[test]
-fn ipv6_can_be_requested_and_every_subnet_has_a_vni_o1() {
+fn ipv6_can_be_requested_and_every_subnet_has_a_vni() {
     let mut allocator = TestAllocator::founded();
     let dual = NetworkSpec {
         v6: true,
@@ -403,7 +403,7 @@ fn every_subnet_of_a_pool_is_allocated_once() {
 }
 
 #[test]
-fn options_are_passed_unchanged_a14() {
+fn options_are_passed_unchanged() {
     let mut allocator = TestAllocator::founded();
     let options = BTreeMap::from([
         (VXLANID_LIST_DOCKER.to_owned(), "77".to_owned()),

@@ -61,7 +61,7 @@ fn any_split(allocator: &TestAllocator, seed: usize) -> Option<Action> {
 
 proptest! {
     #[test]
-    fn allocations_never_overlap_a15(
+    fn allocations_never_overlap(
         actions in prop::collection::vec((any_action(), 0usize..40), 1..60)
     ) {
         let mut allocator = TestAllocator::founded();

@@ -1,4 +1,4 @@
-//! New nodes that start at the address of a former node: libnetwork's cases N20 and N21.
+//! New nodes that start at the address of a former node.
 
 use super::{MemberStatus, MembershipEvent, Network, addr, id, identity, secs};
 use crate::membership::Identity;
@@ -25,7 +25,7 @@ fn state_of(network: &Network, at: u64, number: u64) -> MemberStatus {
 }
 
 #[test]
-fn n20_new_nodes_replace_departed_ones_at_their_addresses() {
+fn new_nodes_replace_departed_ones_at_their_addresses() {
     let mut network = Network::with_nodes(5, 20);
     for number in 1..=3 {
         leave(&mut network, number);
@@ -47,7 +47,7 @@ fn n20_new_nodes_replace_departed_ones_at_their_addresses() {
 }
 
 #[test]
-fn n21_new_node_replaces_failed_one_at_its_address() {
+fn new_node_replaces_failed_one_at_its_address() {
     let mut network = Network::with_nodes(6, 21);
     leave(&mut network, 1);
     network.crash(2);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn n32_n33_entries_of_a_down_node_are_hidden_until_it_returns() {
+fn entries_of_a_down_node_are_hidden_until_it_returns() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(3, "k", "v");
@@ -22,7 +22,7 @@ fn n32_n33_entries_of_a_down_node_are_hidden_until_it_returns() {
 }
 
 #[test]
-fn n34_entries_of_a_node_that_leaves_are_removed() {
+fn entries_of_a_node_that_leaves_are_removed() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");

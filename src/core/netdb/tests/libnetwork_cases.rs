@@ -1,13 +1,8 @@
-//! Test cases of libnetwork's networkdb (N) and its known defects (W), by number.
+//! Test cases of libnetwork's networkdb, and its known defects. Further ones are in `mod.rs`, `departures.rs`,
+//! `membership/tests/address_reuse.rs` and `cluster-tests/simulation/tests/simulation/loads.rs`.
 //!
-//! Other places: N2, N4, N5, N13, N16, N19, N22, N32 to N34, W1, W5, W6 and W8 are in `mod.rs`; N20 and N21 in
-//! `membership/tests/address_reuse.rs`; N43 to N51 run in the simulator, from N46 in `cluster-tests/tests/loads.rs`; N29
-//! belongs to the watch and W7 to the controller.
-//!
-//! Not applicable: N6, N7 and N18 test threads, but this database has a single caller; of twenty creates of one key
-//! the first succeeds (N2). N17 queries a member that is down, which never happens here: it gets the differences when
-//! it returns (N33). N31 is impossible, because only the owner updates an entry. W10 is about cancelling a wait that
-//! does not exist.
+//! Some cases do not apply: this database has a single caller instead of threads, never queries a member that is down, and
+//! lets only the owner update an entry.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -73,7 +68,7 @@ fn log_of_another() -> LogId {
 }
 
 #[test]
-fn n1_n3_entry_is_readable_until_deleted() {
+fn entry_is_readable_until_deleted() {
     let mut net = TestNetwork::new(1);
     net.attach([1], APP);
 
@@ -85,7 +80,7 @@ fn n1_n3_entry_is_readable_until_deleted() {
 }
 
 #[test]
-fn n8_second_attach_has_no_effect_and_reattach_starts_a_new_log() {
+fn second_attach_has_no_effect_and_reattach_starts_a_new_log() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
@@ -101,7 +96,7 @@ fn n8_second_attach_has_no_effect_and_reattach_starts_a_new_log() {
 }
 
 #[test]
-fn n9_random_push_targets_are_distinct_and_cover_all_nodes() {
+fn random_push_targets_are_distinct_and_cover_all_nodes() {
     for nodes in [2, 3, 5, 9] {
         let mut net = TestNetwork::new(nodes);
         for node in 1..=nodes {
@@ -133,7 +128,7 @@ fn n9_random_push_targets_are_distinct_and_cover_all_nodes() {
 }
 
 #[test]
-fn n10_writes_reach_only_members_of_the_network() {
+fn writes_reach_only_members_of_the_network() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
 
@@ -148,7 +143,7 @@ fn n10_writes_reach_only_members_of_the_network() {
 }
 
 #[test]
-fn n11_attachments_to_twenty_networks_are_replicated() {
+fn attachments_to_twenty_networks_are_replicated() {
     let mut net = TestNetwork::new(2);
     for n in 0..10 {
         net.attach([1], NetworkId(100 + n));
@@ -171,7 +166,7 @@ fn n11_attachments_to_twenty_networks_are_replicated() {
 }
 
 #[test]
-fn n12_writes_and_deletes_of_two_nodes_reach_both() {
+fn writes_and_deletes_of_two_nodes_reach_both() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     for (node, n) in (1..=2).flat_map(|node| (0..10).map(move |n| (node, n))) {
@@ -188,7 +183,7 @@ fn n12_writes_and_deletes_of_two_nodes_reach_both() {
 }
 
 #[test]
-fn n14_repeated_leave_causes_one_event() {
+fn repeated_leave_causes_one_event() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
@@ -204,7 +199,7 @@ fn n14_repeated_leave_causes_one_event() {
 }
 
 #[test]
-fn n15_four_nodes_can_sync_from_one_member_at_once() {
+fn four_nodes_can_sync_from_one_member_at_once() {
     let mut net = TestNetwork::new(5);
     net.attach([1], APP);
     for n in 0..50 {
@@ -224,7 +219,7 @@ fn n15_four_nodes_can_sync_from_one_member_at_once() {
 }
 
 #[test]
-fn n23_n24_repeated_delete_causes_no_event_and_next_write_creates() {
+fn repeated_delete_causes_no_event_and_next_write_creates() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "a");
@@ -245,7 +240,7 @@ fn n23_n24_repeated_delete_causes_no_event_and_next_write_creates() {
 }
 
 #[test]
-fn n25_update_that_arrives_before_its_create_is_reported_as_created() {
+fn update_that_arrives_before_its_create_is_reported_as_created() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     let created = net.holding(|net| net.put(1, "k", "a"));
@@ -263,7 +258,7 @@ fn n25_update_that_arrives_before_its_create_is_reported_as_created() {
 }
 
 #[test]
-fn n26_update_after_a_lost_create_is_reported_as_created() {
+fn update_after_a_lost_create_is_reported_as_created() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     drop(net.holding(|net| net.put(1, "k", "a")));
@@ -278,7 +273,7 @@ fn n26_update_after_a_lost_create_is_reported_as_created() {
 }
 
 #[test]
-fn n27_delete_that_arrives_before_its_create_causes_no_event() {
+fn delete_that_arrives_before_its_create_causes_no_event() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     let created = net.holding(|net| net.put(1, "k", "a"));
@@ -294,7 +289,7 @@ fn n27_delete_that_arrives_before_its_create_causes_no_event() {
 }
 
 #[test]
-fn n28_n39_list_contains_only_visible_entries() {
+fn list_contains_only_visible_entries() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(1, "deleted", "v");
@@ -311,7 +306,7 @@ fn n28_n39_list_contains_only_visible_entries() {
 }
 
 #[test]
-fn n30_entry_rewritten_after_quick_reattach_is_visible() {
+fn entry_rewritten_after_quick_reattach_is_visible() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
@@ -328,7 +323,7 @@ fn n30_entry_rewritten_after_quick_reattach_is_visible() {
 }
 
 #[test]
-fn n35_relayed_writes_of_a_down_node_appear_when_it_returns() {
+fn relayed_writes_of_a_down_node_appear_when_it_returns() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     let sent = net.holding(|net| {
@@ -350,7 +345,7 @@ fn n35_relayed_writes_of_a_down_node_appear_when_it_returns() {
 }
 
 #[test]
-fn n36_entry_deleted_while_owner_seemed_down_stays_deleted() {
+fn entry_deleted_while_owner_seemed_down_stays_deleted() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(3, "k", "v");
@@ -368,7 +363,7 @@ fn n36_entry_deleted_while_owner_seemed_down_stays_deleted() {
 }
 
 #[test]
-fn n37_leave_after_down_causes_no_second_event() {
+fn leave_after_down_causes_no_second_event() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
@@ -425,7 +420,7 @@ fn attachment_ends_even_if_its_tombstone_was_collected_first() {
 }
 
 #[test]
-fn n38_n42_logs_are_removed_after_retention_and_resent_by_their_owner() {
+fn logs_are_removed_after_retention_and_resent_by_their_owner() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(2, "k", "v");
@@ -447,7 +442,7 @@ fn n38_n42_logs_are_removed_after_retention_and_resent_by_their_owner() {
 }
 
 #[test]
-fn n40_entries_forwarded_by_a_suspected_node_are_applied() {
+fn entries_forwarded_by_a_suspected_node_are_applied() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     let lost = net.holding(|net| net.put(3, "k", "v"));
@@ -464,7 +459,7 @@ fn n40_entries_forwarded_by_a_suspected_node_are_applied() {
 }
 
 #[test]
-fn n41_hidden_key_can_be_created_and_the_later_write_wins() {
+fn hidden_key_can_be_created_and_the_later_write_wins() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(3, "k", "theirs");
@@ -487,7 +482,7 @@ fn n41_hidden_key_can_be_created_and_the_later_write_wins() {
 }
 
 #[test]
-fn w2_network_ids_are_not_matched_by_prefix() {
+fn network_ids_are_not_matched_by_prefix() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.attach([1, 2], OTHER);
@@ -501,7 +496,7 @@ fn w2_network_ids_are_not_matched_by_prefix() {
 }
 
 #[test]
-fn w3_keys_are_arbitrary_bytes_and_not_matched_by_prefix() {
+fn keys_are_arbitrary_bytes_and_not_matched_by_prefix() {
     let keys: [&[u8]; 6] = [b"a", b"a/", b"a/b", b"/", &[0], &[0, 255, 0]];
     let mut net = TestNetwork::new(2);
     net.attach([1], APP);
@@ -521,7 +516,7 @@ fn w3_keys_are_arbitrary_bytes_and_not_matched_by_prefix() {
 }
 
 #[test]
-fn w4_unanswered_sync_is_degraded() {
+fn unanswered_sync_is_degraded() {
     let mut net = TestNetwork::new(2);
     net.attach([1], APP);
     net.put(1, "k", "v");
@@ -535,7 +530,7 @@ fn w4_unanswered_sync_is_degraded() {
 }
 
 #[test]
-fn w9_detach_reports_each_visible_entry_as_deleted() {
+fn detach_reports_each_visible_entry_as_deleted() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "ours", "v");

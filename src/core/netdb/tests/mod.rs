@@ -31,7 +31,7 @@ fn put_is_visible_only_on_attached_nodes() {
 }
 
 #[test]
-fn n2_create_of_a_visible_key_is_rejected() {
+fn create_of_a_visible_key_is_rejected() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v");
@@ -43,7 +43,7 @@ fn n2_create_of_a_visible_key_is_rejected() {
 }
 
 #[test]
-fn n4_deleted_key_can_be_created_again() {
+fn deleted_key_can_be_created_again() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.put(1, "k", "v1");
@@ -56,7 +56,7 @@ fn n4_deleted_key_can_be_created_again() {
 }
 
 #[test]
-fn n5_deleted_key_cannot_be_updated_or_deleted() {
+fn deleted_key_cannot_be_updated_or_deleted() {
     let mut net = TestNetwork::new(1);
     net.attach([1], APP);
     net.put(1, "k", "v1");
@@ -94,7 +94,7 @@ fn write_without_attachment_is_rejected() {
 }
 
 #[test]
-fn n13_node_that_attaches_later_gets_existing_entries() {
+fn node_that_attaches_later_gets_existing_entries() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2], APP);
     for n in 0..1_000 {
@@ -127,7 +127,7 @@ fn late_write_does_not_undo_delete() {
 }
 
 #[test]
-fn n22_change_events_contain_previous_and_new_value() {
+fn change_events_contain_previous_and_new_value() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.changes(2);
@@ -158,7 +158,7 @@ fn n22_change_events_contain_previous_and_new_value() {
 }
 
 #[test]
-fn w1_simultaneous_writes_converge() {
+fn simultaneous_writes_converge() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.hold = true;
@@ -196,7 +196,7 @@ fn deleting_the_winning_entry_reveals_the_other() {
 }
 
 #[test]
-fn w8_empty_value_is_valid() {
+fn empty_value_is_valid() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.changes(2);
@@ -224,7 +224,7 @@ fn detach_removes_own_entries_everywhere_and_all_entries_locally() {
 }
 
 #[test]
-fn n16_late_write_from_before_a_reattach_is_ignored() {
+fn late_write_from_before_a_reattach_is_ignored() {
     let mut net = TestNetwork::new(2);
     net.attach([1, 2], APP);
     net.hold = true;
@@ -244,7 +244,7 @@ fn n16_late_write_from_before_a_reattach_is_ignored() {
 }
 
 #[test]
-fn w5_write_that_arrives_before_its_attach_is_applied() {
+fn write_that_arrives_before_its_attach_is_applied() {
     let mut net = TestNetwork::new(2);
     net.attach([1], APP);
     net.hold = true;
@@ -329,7 +329,7 @@ fn tombstones_are_removed_when_every_member_has_them() {
 }
 
 #[test]
-fn n19_snapshot_restores_no_deleted_entries() {
+fn snapshot_restores_no_deleted_entries() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     net.put(1, "gone", "v");
@@ -348,7 +348,7 @@ fn n19_snapshot_restores_no_deleted_entries() {
 }
 
 #[test]
-fn w6_entry_larger_than_a_datagram_is_replicated() {
+fn entry_larger_than_a_datagram_is_replicated() {
     let mut net = TestNetwork::new(3);
     net.attach([1, 2, 3], APP);
     let large = "x".repeat(60_000);
