@@ -66,32 +66,20 @@ pub(super) async fn run(
         }
         NetworkCommand::Inspect {
             network,
-            wait: false,
-            ..
-        } => {
-            let detail = client.network(&network).await?;
-            output.answer(&detail, show_detail)?;
-        }
-        NetworkCommand::Inspect {
-            network,
-            wait: true,
+            wait,
             timeout,
         } => {
-            let detail = client.network_until_synced(&network, timeout).await?;
+            let detail = match wait {
+                true => client.network_until_synced(&network, timeout).await?,
+                false => client.network(&network).await?,
+            };
             output.answer(&detail, show_detail)?;
-            return check_usable(&detail, timeout);
+            if wait {
+                check_usable(&detail, timeout)?;
+            }
         }
         NetworkCommand::Applied { network, timeout } => {
-            let applied = client.applied(&network, timeout).await?;
-            if applied.applied {
-                output.answer(&applied, |applied| {
-                    let seq = applied.version.seq;
-                    format!("{seq} changes replicated to all live nodes")
-                })?;
-            } else if output.is_json() {
-                output.answer(&applied, |_| String::new())?;
-            }
-            return check_replicated(Some(&applied), timeout);
+            return wait_until_applied(client, output, &network, timeout).await;
         }
         NetworkCommand::Encrypt { network } => {
             let network = client.network_encrypt(&network).await?;
@@ -107,6 +95,24 @@ pub(super) async fn run(
         }
     }
     Ok(())
+}
+
+async fn wait_until_applied(
+    client: &Client,
+    output: Output,
+    network: &str,
+    timeout: Duration,
+) -> Result<(), CliError> {
+    let applied = client.applied(network, timeout).await?;
+    if applied.applied {
+        output.answer(&applied, |applied| {
+            let seq = applied.version.seq;
+            format!("{seq} changes replicated to all live nodes")
+        })?;
+    } else if output.is_json() {
+        output.answer(&applied, |_| String::new())?;
+    }
+    check_replicated(Some(&applied), timeout)
 }
 
 /// Another driver might ignore the option and send plain text.

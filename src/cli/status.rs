@@ -150,22 +150,7 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         ),
         ("voters", show_voters(&status.raft, names, voters)),
         ("members", show_members(&status.members)),
-        (
-            "networks",
-            format!(
-                "{}, {}",
-                show_counts(&[
-                    (status.networks.ready, "ready"),
-                    (status.networks.pending, "pending"),
-                    (status.networks.removing, "removing"),
-                ]),
-                show_counts(&[
-                    (status.sync.synced, "synced"),
-                    (status.sync.syncing, "syncing"),
-                    (status.sync.degraded, "degraded"),
-                ])
-            ),
-        ),
+        ("networks", show_networks(status)),
         ("endpoints", status.endpoints.to_string()),
         ("trust", show_trust(status)),
     ];
@@ -190,6 +175,22 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         .chain(&warnings)
         .map(|(what, text)| format!("{}  {text}\n", Tone::Heading.paint(&format!("{what:<9}"))))
         .collect()
+}
+
+fn show_networks(status: &Status) -> String {
+    format!(
+        "{}, {}",
+        show_counts(&[
+            (status.networks.ready, "ready"),
+            (status.networks.pending, "pending"),
+            (status.networks.removing, "removing"),
+        ]),
+        show_counts(&[
+            (status.sync.synced, "synced"),
+            (status.sync.syncing, "syncing"),
+            (status.sync.degraded, "degraded"),
+        ])
+    )
 }
 
 /// Shows the difference from the clocks of other members; `None` if it is not known.

@@ -182,6 +182,13 @@ pub(super) struct IpamDrivers {
 }
 
 impl IpamDrivers {
+    pub(super) fn new(context: Context) -> Self {
+        Self {
+            context,
+            unreturned: Arc::default(),
+        }
+    }
+
     /// Requests the pools of a new network from an IPAM driver. On failure, releases all of them.
     pub(super) async fn request_pools(
         &self,

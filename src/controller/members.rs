@@ -106,6 +106,14 @@ pub struct MemberDirectory {
 }
 
 impl MemberDirectory {
+    pub(super) fn new(publisher: EntryPublisher) -> Self {
+        Self {
+            context: publisher.context.clone(),
+            publisher,
+            labels: Arc::default(),
+        }
+    }
+
     /// Lists the members, this node included.
     pub async fn list(&self) -> Result<Vec<NamedMember>, ControllerError> {
         Ok(self.list_at().await?.0)

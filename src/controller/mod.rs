@@ -246,16 +246,9 @@ impl Controller {
         let trust = Arc::new(TrustServices::new(&context));
         let clone = || context.clone();
         let publisher = EntryPublisher { context: clone() };
-        let members = MemberDirectory {
-            context: clone(),
-            publisher: publisher.clone(),
-            labels: Arc::default(),
-        };
+        let members = MemberDirectory::new(publisher.clone());
         let reachability = PeerReachability::new(clone());
-        let ipam = IpamDrivers {
-            context: clone(),
-            unreturned: Arc::default(),
-        };
+        let ipam = IpamDrivers::new(clone());
         let allocators = NetworkAllocators { context: clone() };
         let networks = Networks {
             members: members.clone(),

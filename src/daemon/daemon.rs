@@ -13,6 +13,7 @@ use std::{
 
 use futures_util::FutureExt;
 use tokio::{
+    net::TcpListener,
     sync::{mpsc, oneshot},
     task::JoinSet,
     time::{sleep, timeout},
@@ -163,7 +164,6 @@ impl Daemon {
         reject_expired_certificate(&tls, &controller, &raft).await?;
         let checked = controller.attachments.check_sandboxes().await;
         checked.map_err(anyhow::Error::from)?;
-        let stop_services = CancellationToken::new();
         let (moves, moved) = oneshot::channel();
         let mut daemon = Self {
             member,
@@ -179,17 +179,21 @@ impl Daemon {
             engine: None,
             services: JoinSet::new(),
             tasks,
-            stop_services,
+            stop_services: CancellationToken::new(),
             stop_loop,
         };
-        let handler = Arc::new(daemon.controller.clone());
-        let streams = streams::serve(sockets.tcp, tls.clone(), handler, daemon.stop_loop.clone());
-        daemon.serve("the stream server", streams);
+        daemon.serve_streams(sockets.tcp, tls.clone());
         daemon.open(listeners, tls, config);
         daemon.spawn_background_tasks(cluster_log, removed);
         daemon.search_members(config, dialer);
         daemon.follow_address(config, moves);
         Ok(daemon)
+    }
+
+    fn serve_streams(&mut self, listener: TcpListener, tls: Tls) {
+        let handler = Arc::new(self.controller.clone());
+        let streams = streams::serve(listener, tls, handler, self.stop_loop.clone());
+        self.serve("the stream server", streams);
     }
 
     fn open(&mut self, listeners: Listeners, tls: Tls, config: &Config) {

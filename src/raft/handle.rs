@@ -39,10 +39,7 @@ impl Inner {
             }
             RaftMessage::Vote { vote, last } => {
                 let request = VoteRequest::new(vote.into(), last.map(Into::into));
-                match self.context.raft.vote(request).await {
-                    Ok(response) => RaftReply::voted(&response),
-                    Err(_stopped) => RaftReply::Stopped,
-                }
+                self.vote(request).await
             }
             RaftMessage::Snapshot {
                 vote,
@@ -89,6 +86,13 @@ impl Inner {
                 Some(report) => RaftReply::Voters(report),
                 None => RaftReply::Refused("this node is not the leader".to_owned()),
             },
+        }
+    }
+
+    async fn vote(&self, request: VoteRequest<u64>) -> RaftReply {
+        match self.context.raft.vote(request).await {
+            Ok(response) => RaftReply::voted(&response),
+            Err(_stopped) => RaftReply::Stopped,
         }
     }
 

@@ -109,13 +109,8 @@ impl Raft {
     async fn load(
         config: RaftConfig,
     ) -> Result<(Self, mpsc::Receiver<ClusterLogUpdate>), RaftError> {
-        let RaftConfig {
-            node,
-            store,
-            transport,
-            timings,
-            ..
-        } = config;
+        let (node, store, timings) = (config.node, config.store, config.timings);
+        let transport = config.transport;
         let open_config = Arc::new(timings.openraft()?);
         log_store::create_tables(&store)?;
         log_store::repair_gap(&store)?;

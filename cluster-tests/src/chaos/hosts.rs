@@ -230,6 +230,7 @@ impl Hosts {
             .context("no operation is allowed")?;
         let at = self.rng.random_range(0..count);
         let other = (at + self.rng.random_range(1..count)) % count;
+        let (n, m) = (at + 1, other + 1);
         let mut note = |text: String| {
             tracing::info!("{text}");
             log.push(text);
@@ -241,35 +242,27 @@ impl Hosts {
             }
             HostOperation::Address => {
                 let address = self.free_address();
-                note(format!("n{}: new address {SUBNET}.{address}", at + 1));
+                note(format!("n{n}: new address {SUBNET}.{address}"));
                 self.set_address(at, address)?;
             }
             HostOperation::Exchange => {
-                note(format!(
-                    "n{} and n{}: exchange addresses while off",
-                    at + 1,
-                    other + 1
-                ));
+                note(format!("n{n} and n{m}: exchange addresses while off"));
                 self.exchange_addresses(at, other).await?;
             }
             HostOperation::Interface => {
                 let has = self.has_second_interface[at];
-                note(format!("n{}: second interface: {}", at + 1, !has));
+                note(format!("n{n}: second interface: {}", !has));
                 self.set_second_interface(at, !has)?;
             }
             HostOperation::Udp if (0..count).any(|host| self.has_far_clock(host)) => return Ok(()),
             HostOperation::Udp => {
                 let from = self.rng.random_bool(0.5).then_some(other);
-                note(format!(
-                    "n{}: UDP port {}",
-                    at + 1,
-                    self.next_firewall(at, from)
-                ));
+                note(format!("n{n}: UDP port {}", self.next_firewall(at, from)));
                 self.set_firewall(at, from)?;
             }
             HostOperation::Clock => {
                 let hours = self.draw_clock(at);
-                note(format!("n{}: clock {hours:+} h", at + 1));
+                note(format!("n{n}: clock {hours:+} h"));
                 if let Some(clock) = self.clocks.get(&at) {
                     clock.set(hours * 3_600)?;
                 }
@@ -284,7 +277,7 @@ impl Hosts {
             }
             HostOperation::Disk => {
                 let time = Duration::from_millis(self.rng.random_range(0..DISK_FAILS_FOR));
-                note(format!("n{}: syncs fail for {time:?}", at + 1));
+                note(format!("n{n}: syncs fail for {time:?}"));
                 self.fail_syncs(at, time).await?;
             }
             // A node cannot join before its clock is corrected, and no node can join through it unless most other clocks agree.
@@ -292,11 +285,7 @@ impl Hosts {
                 return Ok(());
             }
             HostOperation::Leave => {
-                note(format!(
-                    "n{}: leaves and joins through n{}",
-                    at + 1,
-                    other + 1
-                ));
+                note(format!("n{n}: leaves and joins through n{m}"));
                 self.rejoin(at, other).await?;
             }
         }

@@ -363,27 +363,7 @@ fn choose_change(change: Change, model: &Model, rng: &mut StdRng) -> Option<Oper
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Run(container) => {
-                write!(f, "h{}: run {}", container.host + 1, container.name)?;
-                for Attachment {
-                    network,
-                    address,
-                    alias,
-                } in &container.networks
-                {
-                    write!(f, ", network {network}")?;
-                    if let Some(address) = address {
-                        write!(f, " address {address}")?;
-                    }
-                    if let Some(alias) = alias {
-                        write!(f, " alias {alias}")?;
-                    }
-                }
-                match container.is_restarted {
-                    true => write!(f, ", restart always"),
-                    false => Ok(()),
-                }
-            }
+            Self::Run(container) => write_run(f, container),
             Self::Stop { host, name } => write!(f, "h{}: stop {name}", host + 1),
             Self::Start { host, name } => write!(f, "h{}: start {name}", host + 1),
             Self::Restart { host, name } => write!(f, "h{}: restart {name}", host + 1),
@@ -436,6 +416,28 @@ impl fmt::Display for Operation {
             }
             Self::ReloadFirewall { host } => write!(f, "h{}: reload the firewall", host + 1),
         }
+    }
+}
+
+fn write_run(f: &mut fmt::Formatter<'_>, container: &Container) -> fmt::Result {
+    write!(f, "h{}: run {}", container.host + 1, container.name)?;
+    for Attachment {
+        network,
+        address,
+        alias,
+    } in &container.networks
+    {
+        write!(f, ", network {network}")?;
+        if let Some(address) = address {
+            write!(f, " address {address}")?;
+        }
+        if let Some(alias) = alias {
+            write!(f, " alias {alias}")?;
+        }
+    }
+    match container.is_restarted {
+        true => write!(f, ", restart always"),
+        false => Ok(()),
     }
 }
 

@@ -75,22 +75,10 @@ pub(super) async fn perform(
         Operation::ComposeDown { host } => compose(engines, *host, &["down".to_owned()]).await,
         Operation::Jobs { host, count } => run_jobs(&engines.hosts()[*host], *count).await,
         Operation::RestartEngine { host, is_killed } => {
-            let host = engines.host(*host);
-            match is_killed {
-                true => host.kill_engine()?,
-                false => host.stop_engine()?,
-            }
-            host.start_engine()?;
-            host.until_engine().await
+            restart_engine(engines.host(*host), *is_killed).await
         }
         Operation::RestartDaemon { host, is_killed } => {
-            let host = engines.host(*host);
-            match is_killed {
-                true => host.kill_weft()?,
-                false => host.stop_weft()?,
-            }
-            host.start_weft(&[])?;
-            host.until_up().await
+            restart_daemon(engines.host(*host), *is_killed).await
         }
         Operation::Upgrade { host, program } => {
             let host = engines.host(*host);
@@ -106,6 +94,24 @@ pub(super) async fn perform(
             reloaded.done().map(drop)
         }
     }
+}
+
+async fn restart_engine(host: &mut EngineHost, is_killed: bool) -> anyhow::Result<()> {
+    match is_killed {
+        true => host.kill_engine()?,
+        false => host.stop_engine()?,
+    }
+    host.start_engine()?;
+    host.until_engine().await
+}
+
+async fn restart_daemon(host: &mut EngineHost, is_killed: bool) -> anyhow::Result<()> {
+    match is_killed {
+        true => host.kill_weft()?,
+        false => host.stop_weft()?,
+    }
+    host.start_weft(&[])?;
+    host.until_up().await
 }
 
 /// Removes the container that an operation could not start.

@@ -23,10 +23,8 @@ async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
         let host = cluster.underlay()?.host(host).path();
         inside(&host, &["nft", "add", "table", "inet", "firewall"])?;
         let hook = "{ type filter hook input priority 0; }";
-        inside(
-            &host,
-            &["nft", "add", "chain", "inet", "firewall", "input", hook],
-        )?;
+        let chain = ["nft", "add", "chain", "inet", "firewall", "input", hook];
+        inside(&host, &chain)?;
         let rule = ["nft", "add", "rule", "inet", "firewall", "input"];
         let port = ["udp", "dport", "4789"];
         inside(&host, &[&rule[..], &port, condition, &["drop"]].concat())?;

@@ -19,7 +19,7 @@ use weft::{
         transitions::{MemberEvent, MemberEventCause, MemberEventKind, Transition},
         types::{Member, MemberState},
     },
-    core::model::Labels,
+    core::model::{Labels, NodeId},
 };
 
 use crate::WEFT;
@@ -160,6 +160,12 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
     resumed.interrupt().await?;
     late.interrupt().await?;
 
+    check_history(&cluster, victim).await?;
+    cluster.end().await
+}
+
+/// Checks the history of `victim`, which was killed and has returned.
+async fn check_history(cluster: &Cluster, victim: NodeId) -> anyhow::Result<()> {
     let shown = cluster[0].run(&["debug", "member", "n3", "--json"]).await?;
     let detail: MemberDetail = shown.json()?;
     let whats: Vec<MemberEventKind> = detail.history.iter().map(|one| one.what).collect();
@@ -185,7 +191,7 @@ async fn membership_changes_are_streamed_and_kept_as_history() -> anyhow::Result
     );
     let unknown = cluster[0].run(&["debug", "member", "nobody"]).await?;
     unknown.refused(4, &["the cluster has no member nobody"])?;
-    cluster.end().await
+    Ok(())
 }
 
 #[tokio::test]

@@ -150,20 +150,7 @@ mod tests {
             ]),
         };
 
-        let pool = Pool {
-            network: NetworkId(1),
-            name: Name::new("app").unwrap(),
-            subnet: Prefix("10.0.0.0/24".parse().unwrap()),
-            capacity: 253,
-            leased: 14,
-            in_use: 203,
-            held: 0,
-            percent: 81,
-            low: true,
-            blocks: Vec::new(),
-        };
-
-        let text = render(&status, &[pool]);
+        let text = render(&status, &[low_pool()]);
 
         for line in [
             "weft_ready 1",
@@ -186,6 +173,21 @@ mod tests {
         for metric in types.filter_map(|line| line.split(' ').next()) {
             let is_there = page.contains(&format!("`{metric}`"));
             assert!(is_there, "docs/metrics.md lacks {metric}");
+        }
+    }
+
+    fn low_pool() -> Pool {
+        Pool {
+            network: NetworkId(1),
+            name: Name::new("app").unwrap(),
+            subnet: Prefix("10.0.0.0/24".parse().unwrap()),
+            capacity: 253,
+            leased: 14,
+            in_use: 203,
+            held: 0,
+            percent: 81,
+            low: true,
+            blocks: Vec::new(),
         }
     }
 }

@@ -211,18 +211,7 @@ pub async fn join_logged(
     if seeds.is_empty() {
         return Err(JoinError::NoSeeds);
     }
-    let request = JoinRequest {
-        version: match newcomer.replaces {
-            true => REPLACE_VERSION,
-            false => VERSION,
-        },
-        node: newcomer.node,
-        name: newcomer.name.clone(),
-        csr_der: newcomer.key.csr(newcomer.node)?,
-        secret: token.secret,
-        listen: newcomer.listen,
-    };
-    let request = Zeroizing::new(codec::encode(&request));
+    let request = encode_request(newcomer, token)?;
     let connector = pinned(token.ca_digest, newcomer.member_of);
     let until = Instant::now() + deadline;
     let ask = |seed: SocketAddr, after: Duration| {
@@ -280,6 +269,24 @@ pub async fn join_logged(
             asked.push(ask(seed, pause.mul_f64(rng.random_range(0.5..1.0))));
         }
     }
+}
+
+fn encode_request(
+    newcomer: &JoiningNode,
+    token: &JoinToken,
+) -> Result<Zeroizing<Vec<u8>>, JoinError> {
+    let request = JoinRequest {
+        version: match newcomer.replaces {
+            true => REPLACE_VERSION,
+            false => VERSION,
+        },
+        node: newcomer.node,
+        name: newcomer.name.clone(),
+        csr_der: newcomer.key.csr(newcomer.node)?,
+        secret: token.secret,
+        listen: newcomer.listen,
+    };
+    Ok(Zeroizing::new(codec::encode(&request)))
 }
 
 async fn attempt(
