@@ -58,14 +58,14 @@ pub(super) enum TrustRequest {
     Ring,
     /// Asks the member to fetch the keyring if its own is older than this version. The answer is its version afterwards.
     Fetch(u64),
-    /// Requests a certificate for this signing request. The answer is a [`CertifyAnswer`](super::certificate::CertifyAnswer).
+    /// Requests a certificate for this signing request. The answer is a [`CertifyReply`](super::certificate::CertifyReply).
     Certify(Vec<u8>),
     /// Requests the list of trusted certificate authorities.
     Authorities,
     /// Asks the member to trust this version of the authorities and to renew its certificate. The answer is its
     /// [state](crate::core::wire::ca_rotation::MemberTrust) afterwards.
     Trust(u64),
-    /// Asks the leader to replace the authority. The answer is a [`SucceedAnswer`](super::authority::SucceedAnswer).
+    /// Asks the leader to replace the authority. The answer is a [`CaRotationReply`](super::authority::CaRotationReply).
     RotateCa {
         /// Whether to continue without members that do not answer.
         skips_unreachable: bool,
