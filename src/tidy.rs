@@ -55,8 +55,8 @@ const TOP_LEVEL: [&str; 12] = [
     "src",
 ];
 
-/// Maximum length of a file, in lines. The aim is 600.
-const LINES_MAX: usize = 700;
+/// Maximum length of a file, in lines.
+const LINES_MAX: usize = 600;
 
 #[test]
 fn modules_use_only_modules_before_them() {

@@ -10,9 +10,10 @@ use super::{
     delay_histogram::DelayHistogram,
     machine::SimulationCounters,
     observer::EntryAddress,
+    settings::SimulationSettings,
     synced_cluster::SyncedCluster,
     traffic::TrafficCounters,
-    world::{Simulation, SimulationSettings, draw},
+    world::{Simulation, draw},
 };
 use weft_core::model::NetworkId;
 

@@ -6,7 +6,8 @@ use rand::RngExt;
 
 use super::{
     observer::{EntryAddress, Observer},
-    world::{START_TIME, Simulation, SimulationSettings, id_of, machine_of},
+    settings::SimulationSettings,
+    world::{START_TIME, Simulation, id_of, machine_of},
 };
 use weft_core::{
     membership::MemberUpdate,

@@ -9,12 +9,13 @@ use super::{
     link::Links,
     machine::{Machine, SimulationCounters},
     observer::{NoObserver, Observer},
+    settings::SimulationSettings,
     trace::Trace,
 };
 use weft_core::{
-    membership::{Identity, MemberStatus, MemberUpdate, MembershipConfig},
+    membership::{Identity, MemberStatus, MemberUpdate},
     model::{Boot, ClusterId, Generation, Instant, NodeId, Now, UnixMillis},
-    netdb::{self, CallId, PutMode},
+    netdb::{CallId, PutMode},
     node::{Node, NodeConfig, NodeEvent},
     wire::{
         keyring::{ClusterKey, KeyId, Keyring},
@@ -81,56 +82,6 @@ pub struct Simulation<O = NoObserver> {
     /// Keys for programs that start.
     pub(super) keyring: Keyring,
     cluster: ClusterId,
-}
-
-/// Configuration of all nodes of a simulation.
-#[derive(Clone, Debug)]
-pub struct SimulationSettings {
-    /// Settings of failure detection.
-    pub membership: MembershipConfig,
-    /// Settings of dissemination and anti-entropy.
-    pub netdb: netdb::NetDbConfig,
-    /// Whether nodes alternate between the oldest and the newest version of the wire protocol with each program
-    /// start.
-    pub mixed_versions: bool,
-    /// Whether every other machine belongs to a second cluster. At its start, each machine still gets the addresses
-    /// of all machines.
-    pub two_clusters: bool,
-}
-
-impl SimulationSettings {
-    /// Settings for one site.
-    pub fn lan() -> Self {
-        Self {
-            membership: MembershipConfig::lan(),
-            netdb: netdb::NetDbConfig::lan(),
-            mixed_versions: false,
-            two_clusters: false,
-        }
-    }
-
-    /// Settings for several sites.
-    pub fn wan() -> Self {
-        Self {
-            membership: MembershipConfig::wan(),
-            netdb: netdb::NetDbConfig::wan(),
-            ..Self::lan()
-        }
-    }
-
-    /// Settings for all nodes on one host.
-    pub fn local() -> Self {
-        Self {
-            membership: MembershipConfig::local(),
-            ..Self::lan()
-        }
-    }
-}
-
-impl Default for SimulationSettings {
-    fn default() -> Self {
-        Self::lan()
-    }
 }
 
 impl Simulation {

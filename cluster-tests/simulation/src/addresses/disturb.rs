@@ -10,8 +10,9 @@ use weft_core::{
 
 use super::{
     Defect,
+    event::Event,
     gossip::Write,
-    world::{Event, VOTERS, World},
+    world::{VOTERS, World},
 };
 
 /// How long a removed node may continue before it learns of its removal: less than the cool-down.

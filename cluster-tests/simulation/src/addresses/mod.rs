@@ -8,6 +8,8 @@
 
 pub mod check;
 mod disturb;
+mod event;
+mod genesis;
 mod gossip;
 mod log;
 mod many_nodes;

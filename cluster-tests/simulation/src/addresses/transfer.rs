@@ -11,10 +11,7 @@ use weft_core::{
     model::{Family, Instant, NetworkId, NodeId, Prefix},
 };
 
-use super::{
-    Defect, Violation,
-    world::{Event, World},
-};
+use super::{Defect, Violation, event::Event, world::World};
 
 /// Time after which a search continues without the answer of a node.
 const REPLY_MILLIS: u64 = 3_000;

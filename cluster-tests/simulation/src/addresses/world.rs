@@ -5,17 +5,17 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_core::{
     allocator::{
-        Action, ActionResult, Allocator, AllocatorError, LeaseRequest, LeaseStep, NetworkSpec,
-        Proposal, RequestedSubnet, Secret, SubnetSpec, TokenSecret, Transfer, TransferReply,
-        WantedAddress,
+        Action, AllocatorError, LeaseRequest, LeaseStep, NetworkSpec, Proposal, RequestedSubnet,
+        SubnetSpec,
     },
-    model::{ClusterId, Family, Hlc, Instant, Name, NetworkId, NodeId, Prefix},
-    wire::keyring::{ClusterKey, KeyId, Keyring},
+    model::{Family, Hlc, Instant, Name, NetworkId, NodeId, Prefix},
 };
 
 use super::{
     Checks, Defect, Tally, Violation, check,
     check::CoolDown,
+    event::Event,
+    genesis::founded,
     gossip::{Gossip, Write},
     log::{Applied, Log},
     node::Node,
@@ -48,56 +48,6 @@ impl Default for Scale {
             is_disturbed: true,
         }
     }
-}
-
-/// A scheduled event.
-#[derive(Clone, Debug)]
-pub(super) enum Event {
-    Act(NodeId),
-    Tick(NodeId),
-    Receive {
-        to: NodeId,
-        owner: NodeId,
-    },
-    Arrive {
-        from: NodeId,
-        command: Proposal,
-    },
-    Commit,
-    Answer {
-        to: NodeId,
-        life: u64,
-        request: u128,
-        applied: Applied,
-    },
-    Ask {
-        node: NodeId,
-        life: u64,
-        network: NetworkId,
-        request: u128,
-    },
-    /// A request of another node for an address.
-    Transfer {
-        to: NodeId,
-        network: NetworkId,
-        transfer: Transfer,
-    },
-    /// The answer of the node `from`.
-    Reply {
-        to: NodeId,
-        network: NetworkId,
-        from: NodeId,
-        wanted: WantedAddress,
-        reply: TransferReply,
-    },
-    /// The search for an address continues if this step was not answered.
-    Overdue {
-        node: NodeId,
-        network: NetworkId,
-        step: u64,
-    },
-    Stop(NodeId),
-    Disturb,
 }
 
 /// The state of a run.
@@ -645,24 +595,4 @@ impl World {
     pub(super) fn instant(&self) -> Instant {
         Instant::from_start(Duration::from_millis(self.now))
     }
-}
-
-fn founded(rng: &mut StdRng) -> Allocator {
-    let mut state = Allocator::default();
-    let founded = state.apply(&Proposal {
-        at: Hlc(1),
-        request: 1,
-        action: Action::Genesis {
-            cluster: ClusterId(7),
-            ca_cert_der: Vec::new(),
-            ca_key_der: Secret(Vec::new()),
-            keyring: Keyring::new(KeyId(1), ClusterKey::random(rng)),
-            token_secret: TokenSecret([0; 16]),
-            founder: NodeId(99),
-            name: Name::new("founder").expect("a short name"),
-        },
-    });
-    assert_eq!(founded, Ok(ActionResult::Done));
-    state.take_new_entries();
-    state
 }
