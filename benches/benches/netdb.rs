@@ -8,7 +8,7 @@ use benches::{
         take,
     },
     processor::ProcessorTime,
-    work::{NODES, pass_on, put_one},
+    work::{NODES, forward, put_one},
 };
 use criterion::{BatchSize, BenchmarkGroup, Criterion, Throughput};
 use weft::core::{model::NodeId, netdb::NetDb, node::Node};
@@ -57,7 +57,7 @@ fn apply(criterion: &mut Criterion<ProcessorTime>) {
     });
     group.bench_function("new entries, and forward them among 8 nodes", |bencher| {
         let forward = |mut reader: NetDb| {
-            pass_on(&mut reader, &created);
+            forward(&mut reader, &created);
             reader
         };
         bencher.iter_batched(|| db(READER, &eight), forward, BatchSize::LargeInput);

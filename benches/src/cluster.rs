@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     /// Waits until there are `voters` voters and all nodes follow one leader. Returns its index.
-    pub async fn until_led(&self, voters: usize) -> anyhow::Result<usize> {
+    pub async fn until_leader(&self, voters: usize) -> anyhow::Result<usize> {
         let deadline = Instant::now() + START_MAX;
         let whole = |status: &Status| {
             let raft = &status.raft;
@@ -160,7 +160,7 @@ impl Cluster {
     }
 
     /// Waits until a stopping node has exited, starts it again, and waits until it sees all others.
-    pub async fn start_again(&mut self, place: usize) -> anyhow::Result<()> {
+    pub async fn restart(&mut self, place: usize) -> anyhow::Result<()> {
         let count = self.members.len() as u64;
         let member = &mut self.members[place];
         timeout(START_MAX, member.child.wait()).await??;

@@ -140,9 +140,9 @@ fn pushes_to(db: &mut NetDb, to: NodeId) -> Vec<Vec<u8>> {
 
 /// Creates the database of a node that knows `others`; all are attached to [`APP`].
 pub fn db(node: NodeId, others: &[NodeId]) -> NetDb {
-    let mut db = bare(node, others);
+    let mut db = empty_db(node, others);
     for other in others {
-        let mut there = bare(*other, &[node]);
+        let mut there = empty_db(*other, &[node]);
         for push in pushes_to(&mut there, node) {
             db.handle_record(now(), *other, RecordKind::PUSH, &push)
                 .expect("a new push is valid");
@@ -152,7 +152,7 @@ pub fn db(node: NodeId, others: &[NodeId]) -> NetDb {
     db
 }
 
-fn bare(node: NodeId, others: &[NodeId]) -> NetDb {
+fn empty_db(node: NodeId, others: &[NodeId]) -> NetDb {
     let config = netdb::NetDbConfig::default();
     let mut db = NetDb::new(
         config,
@@ -270,14 +270,14 @@ pub fn many_owners() -> (NetDb, NetDb) {
     let owners: Vec<NodeId> = (10..).map(NodeId).take(OWNERS).collect();
     let corpus = Corpus::new(OWNERS);
     let with = |other: NodeId| [&owners[..], &[other]].concat();
-    let mut knows = bare(WRITER, &with(READER));
-    let mut lacks = bare(READER, &with(WRITER));
+    let mut knows = empty_db(WRITER, &with(READER));
+    let mut lacks = empty_db(READER, &with(WRITER));
     let put = |db: &mut NetDb, (key, value): &(Key, Value)| {
         db.put(now(), (APP, &corpus.table, key), value, PutMode::Upsert)
             .expect("attached, and within the limits");
     };
     for (owner, entry) in owners.iter().zip(&corpus.entries) {
-        let mut db = bare(*owner, &[WRITER, READER]);
+        let mut db = empty_db(*owner, &[WRITER, READER]);
         put(&mut db, entry);
         meet(&mut knows, (*owner, &mut db));
         meet(&mut lacks, (*owner, &mut db));

@@ -156,10 +156,10 @@ impl Work {
             Self::ApplySealed => sealed_applied(),
             Self::Forward => {
                 let others: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
-                let mut reader = db(READER, &but(&others, READER));
+                let mut reader = db(READER, &all_except(&others, READER));
                 let (created, _) = pushes();
                 Box::new(move || {
-                    pass_on(&mut reader, &created);
+                    forward(&mut reader, &created);
                     Box::new(reader)
                 })
             }
@@ -199,7 +199,7 @@ impl Work {
 }
 
 /// Applies pushes, and forwards them once per millisecond.
-pub fn pass_on(reader: &mut NetDb, pushes: &[Vec<u8>]) {
+pub fn forward(reader: &mut NetDb, pushes: &[Vec<u8>]) {
     let mut now = now();
     for pushes in pushes.chunks(PUSHES_A_FLUSH) {
         take(reader, pushes);
@@ -237,7 +237,7 @@ fn later(now: Now) -> Now {
     }
 }
 
-fn but(nodes: &[NodeId], me: NodeId) -> Vec<NodeId> {
+fn all_except(nodes: &[NodeId], me: NodeId) -> Vec<NodeId> {
     nodes.iter().copied().filter(|node| *node != me).collect()
 }
 

@@ -5,7 +5,7 @@
 use std::cell::Cell;
 
 use anyhow::Context;
-use cluster_tests::cluster::{Compose, Docker, Seen, Service, until};
+use cluster_tests::cluster::{Compose, Docker, Observation, Service, until};
 use weft::api::http::{
     trust::{KeyRotationReport, Keys},
     types::{ChangeKind, Endpoint, Entry, Member, MemberState, Network, Status},
@@ -51,7 +51,7 @@ async fn containers_beside_nodes_find_each_other_by_name(
     let web: Endpoint = cluster.ask(N1, &enter("web")).await?;
     let _asks: Endpoint = cluster.ask(N3, &enter("asks")).await?;
     let address = web.address.context("no address")?.0.addr().to_string();
-    cluster.make_busybox().await?;
+    cluster.create_busybox().await?;
     let serve = ["httpd", "-f", "-h", "/www"];
     cluster.start_in_background(N1, &serve).await?;
     let lookup = ["nslookup", "web.told", "127.0.0.1"];
@@ -60,18 +60,22 @@ async fn containers_beside_nodes_find_each_other_by_name(
     until(
         "another node resolves the name and reaches the endpoint",
         async || {
-            let found = cluster.spawn_background_tasks(N3, &lookup).await?;
-            let fetched = cluster.spawn_background_tasks(N3, &fetch).await?;
+            let found = cluster.run_busybox(N3, &lookup).await?;
+            let fetched = cluster.run_busybox(N3, &fetch).await?;
             let is_so = found.stdout.contains(&address) && fetched.stdout == "hello from web\n";
-            Ok(Seen::when(is_so, || format!("{found:?} {fetched:?}")))
+            Ok(Observation::when(is_so, || {
+                format!("{found:?} {fetched:?}")
+            }))
         },
     )
     .await?;
     let leave = ["endpoint", "rm", "told", "web"];
     cluster.weft(N1, &leave).await?.done()?;
     until("the name no longer resolves", async || {
-        let found = cluster.spawn_background_tasks(N3, &lookup).await?;
-        Ok(Seen::when(found.code != Some(0), || format!("{found:?}")))
+        let found = cluster.run_busybox(N3, &lookup).await?;
+        Ok(Observation::when(found.code != Some(0), || {
+            format!("{found:?}")
+        }))
     })
     .await?;
 
@@ -164,7 +168,7 @@ async fn keys_rotate_under_load(cluster: &Compose) -> anyhow::Result<()> {
             &["table", "ls", "app", "load"],
             |entries: &Vec<Entry>| {
                 let found = entries.len();
-                Seen::when(found == written, || format!("{found} of {written} entries"))
+                Observation::when(found == written, || format!("{found} of {written} entries"))
             },
         )
         .await?;
@@ -243,7 +247,7 @@ async fn a_parted_network_heals(cluster: &Compose) -> anyhow::Result<()> {
         .until_on(
             &[N1, N2, N3],
             &["table", "ls", "app", "notes"],
-            |entries: &Vec<Entry>| Seen::when(entries.len() == 2, || format!("{entries:?}")),
+            |entries: &Vec<Entry>| Observation::when(entries.len() == 2, || format!("{entries:?}")),
         )
         .await
 }
@@ -266,7 +270,7 @@ async fn put(cluster: &Compose, on: Service, key: &str, value: &str) -> anyhow::
 async fn until_peers(cluster: &Compose, on: &[Service], count: usize) -> anyhow::Result<()> {
     cluster
         .until_on(on, &PEERS, |entries: &Vec<Entry>| {
-            Seen::when(entries.len() == count, || {
+            Observation::when(entries.len() == count, || {
                 format!("{} entries", entries.len())
             })
         })
@@ -278,7 +282,9 @@ async fn until_listed(cluster: &Compose, network: &Network) -> anyhow::Result<()
         .until_on(
             &[N1, N2, N3],
             &["network", "ls"],
-            |listed: &Vec<Network>| Seen::when(listed.contains(network), || format!("{listed:?}")),
+            |listed: &Vec<Network>| {
+                Observation::when(listed.contains(network), || format!("{listed:?}"))
+            },
         )
         .await
 }
@@ -289,12 +295,12 @@ async fn until_alive(cluster: &Compose, on: &[Service], count: usize) -> anyhow:
         .until_on(on, &["members"], |members: &Vec<Member>| {
             let alive = |member: &&Member| member.state == MemberState::Alive;
             let found = members.iter().filter(alive).count();
-            Seen::when(found == count, || format!("{members:?}"))
+            Observation::when(found == count, || format!("{members:?}"))
         })
         .await?;
     cluster
         .until_on(on, &["status"], |status: &Status| {
-            Seen::when(status.leader.is_some(), || "no leader".to_owned())
+            Observation::when(status.leader.is_some(), || "no leader".to_owned())
         })
         .await
 }

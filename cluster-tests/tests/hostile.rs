@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Node, Profile, Seen, run, until};
+use cluster_tests::cluster::{Cluster, Node, Observation, Profile, run, until};
 use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::Instant;
 use weft::{
@@ -124,7 +124,7 @@ async fn invalid_streams_are_counted_and_get_at_most_a_tls_alert() -> anyhow::Re
         let slow = refused("slow_handshake");
         let open = counters["stream_connections"];
         let good = garbage >= CONNECTIONS as u64 && slow >= SILENT as u64 && open == 0;
-        Ok(Seen::when(good, || {
+        Ok(Observation::when(good, || {
             format!("{garbage} invalid, {slow} slow, {open} open")
         }))
     })
@@ -154,7 +154,7 @@ async fn founded() -> anyhow::Result<(Cluster, NodeIdentity)> {
     drop(store);
     cluster[at].start()?;
     cluster[at].until_ready().await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     Ok((cluster, identity))
 }
 
@@ -317,7 +317,7 @@ async fn until_counted(node: &Node, before: &Rejections, sender: &Hostile) -> an
         let grown = counted.iter().zip(by_reason(before));
         let grown = grown.map(|((reason, now), (_, before))| (*reason, now - before));
         let grown: Vec<_> = grown.collect();
-        Ok(Seen::when(grown == expected, || {
+        Ok(Observation::when(grown == expected, || {
             format!("{grown:?}, expected {expected:?}")
         }))
     })

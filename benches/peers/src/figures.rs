@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::{
-    measure::{Sample, Used},
+    measure::{Sample, ResourceUse},
     systems::Contender,
 };
 
 /// The results of one system with one number of nodes. Times are in milliseconds.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Figures {
+pub struct SystemResults {
     /// The system and its settings.
     pub system: String,
     /// Number of nodes.
@@ -38,7 +38,7 @@ pub struct Figures {
     pub idle_cpu_percent: f64,
 }
 
-impl Figures {
+impl SystemResults {
     /// Computes the results.
     pub fn of(contender: Contender, nodes: usize, samples: &[Sample], limit: Duration) -> Self {
         let rounds: Vec<_> = samples.iter().flat_map(|sample| &sample.rounds).collect();
@@ -71,17 +71,17 @@ impl Figures {
     }
 }
 
-fn per_second(used: Used) -> f64 {
+fn per_second(used: ResourceUse) -> f64 {
     used.bytes as f64 / used.time.as_secs_f64()
 }
 
 /// Returns the bytes sent above the idle traffic of the same duration.
-fn beyond_idle(idle: Used, busy: Used) -> f64 {
+fn beyond_idle(idle: ResourceUse, busy: ResourceUse) -> f64 {
     busy.bytes as f64 - per_second(idle) * busy.time.as_secs_f64()
 }
 
-fn sum(used: impl Iterator<Item = Used>) -> Used {
-    used.fold(Used::default(), |sum, used| sum + used)
+fn sum(used: impl Iterator<Item = ResourceUse>) -> ResourceUse {
+    used.fold(ResourceUse::default(), |sum, used| sum + used)
 }
 
 /// Returns a quantile of the sorted times (nearest rank); zero if there are none.
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn idle_traffic_is_not_counted_for_writes() {
-        let used = |seconds, bytes| Used {
+        let used = |seconds, bytes| ResourceUse {
             time: Duration::from_secs(seconds),
             processor: Duration::from_millis(10 * seconds),
             bytes,
@@ -125,7 +125,7 @@ mod tests {
             busy: used(10, 10_000 + 5 * 4 * bytes_per_update),
         };
 
-        let figures = Figures::of(WEFT, 4, &[turn(600), turn(800)], Duration::from_secs(1));
+        let figures = SystemResults::of(WEFT, 4, &[turn(600), turn(800)], Duration::from_secs(1));
 
         assert_eq!(figures.bytes_per_update, 700.0);
         assert_eq!(figures.bytes_per_update_spread, 100.0);
@@ -138,11 +138,11 @@ mod tests {
     fn lost_write_counts_with_the_time_limit() {
         let sample = Sample {
             rounds: vec![Some(Duration::from_millis(3)), None],
-            idle: Used::default(),
-            busy: Used::default(),
+            idle: ResourceUse::default(),
+            busy: ResourceUse::default(),
         };
 
-        let figures = Figures::of(WEFT, 4, &[sample], Duration::from_secs(9));
+        let figures = SystemResults::of(WEFT, 4, &[sample], Duration::from_secs(9));
 
         assert_eq!((figures.lost, figures.max_ms), (1, 9_000.0));
     }

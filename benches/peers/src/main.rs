@@ -10,7 +10,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::ensure;
 use clap::Parser;
 use peers::{
-    figures::Figures,
+    figures::SystemResults,
     measure::{Plan, Sample, sample},
     plot, report,
     systems::contenders,
@@ -66,7 +66,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn measure(args: &Args, nodes: usize) -> anyhow::Result<Vec<Figures>> {
+async fn measure(args: &Args, nodes: usize) -> anyhow::Result<Vec<SystemResults>> {
     let is_wanted = |name: String| args.only.as_ref().is_none_or(|only| name.contains(only));
     let mut contenders: Vec<_> = contenders(nodes)
         .into_iter()
@@ -91,6 +91,6 @@ async fn measure(args: &Args, nodes: usize) -> anyhow::Result<Vec<Figures>> {
     }
     let figures = contenders
         .iter()
-        .map(|(contender, samples)| Figures::of(*contender, nodes, samples, limit));
+        .map(|(contender, samples)| SystemResults::of(*contender, nodes, samples, limit));
     Ok(figures.collect())
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     arrivals::Arrivals,
-    payload::{Chance, payload},
+    payload::{SplitMix64, payload},
     systems::{
         ChitchatCluster, Cluster, Contender, MemberlistCluster, Settings, System, WeftCluster,
     },
@@ -46,14 +46,14 @@ pub struct Sample {
     /// Time until each write reached all nodes; `None` if it exceeded the limit.
     pub rounds: Vec<Option<Duration>>,
     /// Resource use without writes.
-    pub idle: Used,
+    pub idle: ResourceUse,
     /// Resource use with writes, including the pauses between them.
-    pub busy: Used,
+    pub busy: ResourceUse,
 }
 
 /// Resource use of all nodes in a period.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Used {
+pub struct ResourceUse {
     /// Duration of the period.
     pub time: Duration,
     /// Processor time of this process.
@@ -62,7 +62,7 @@ pub struct Used {
     pub bytes: u64,
 }
 
-impl Add for Used {
+impl Add for ResourceUse {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -92,7 +92,7 @@ async fn sample_of<C: Cluster>(settings: Settings, plan: Plan) -> anyhow::Result
 
     let before = idle(&cluster, plan.idle / 2).await?;
 
-    let mut chance = Chance::new(plan.seed);
+    let mut chance = SplitMix64::new(plan.seed);
     let mut rounds = Vec::new();
     let meter = Meter::start(&cluster).await?;
     for round in 1..=plan.rounds as u64 {
@@ -110,7 +110,7 @@ async fn sample_of<C: Cluster>(settings: Settings, plan: Plan) -> anyhow::Result
     Ok(Sample { rounds, idle, busy })
 }
 
-async fn idle(cluster: &impl Cluster, time: Duration) -> anyhow::Result<Used> {
+async fn idle(cluster: &impl Cluster, time: Duration) -> anyhow::Result<ResourceUse> {
     let meter = Meter::start(cluster).await?;
     sleep(time).await;
     meter.read(cluster).await
@@ -145,8 +145,8 @@ impl Meter {
     }
 
     /// Returns the resource use since the start.
-    async fn read(&self, cluster: &impl Cluster) -> anyhow::Result<Used> {
-        Ok(Used {
+    async fn read(&self, cluster: &impl Cluster) -> anyhow::Result<ResourceUse> {
+        Ok(ResourceUse {
             time: self.at.elapsed(),
             processor: processor()?.saturating_sub(self.processor),
             bytes: cluster.sent().await?.saturating_sub(self.bytes),

@@ -9,7 +9,7 @@ const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxy
 
 /// Returns the value written in a round.
 pub fn payload(round: u64) -> String {
-    let mut chance = Chance::new(round);
+    let mut chance = SplitMix64::new(round);
     let mut text = format!("{round:0NUMBER_LEN$}");
     while text.len() < LEN {
         text.push(char::from(LETTERS[(chance.bits() >> 58) as usize]));
@@ -25,9 +25,9 @@ pub fn round(payload: &[u8]) -> Option<u64> {
 
 /// A reproducible random number generator: SplitMix64 (Steele et al., 2014).
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     /// Creates a generator.
     pub fn new(seed: u64) -> Self {
         Self(seed)

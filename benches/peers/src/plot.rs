@@ -10,7 +10,7 @@ use plotters::{
     style::text_anchor::{HPos, Pos, VPos},
 };
 
-use crate::{figures::Figures, report::milliseconds};
+use crate::{figures::SystemResults, report::milliseconds};
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Chart<'a, 'b> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<LogCoord<f64>, RangedCoordf64>>;
@@ -27,10 +27,10 @@ const INK: RGBColor = RGBColor(0x22, 0x26, 0x2b);
 const FAINT: RGBColor = RGBColor(0xe3, 0xe5, 0xe8);
 
 /// Draws the results into an SVG file.
-pub fn draw(rows: &[Figures], path: &Path) -> anyhow::Result<()> {
+pub fn draw(rows: &[SystemResults], path: &Path) -> anyhow::Result<()> {
     let mut sizes: Vec<usize> = rows.iter().map(|row| row.nodes).collect();
     sizes.dedup();
-    let panels: Vec<Vec<&Figures>> = sizes
+    let panels: Vec<Vec<&SystemResults>> = sizes
         .iter()
         .map(|size| rows.iter().filter(|row| row.nodes == *size).collect())
         .collect();
@@ -60,7 +60,7 @@ pub fn draw(rows: &[Figures], path: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the range of all times, rounded to powers of ten.
-fn limits(rows: &[Figures]) -> (f64, f64) {
+fn limits(rows: &[SystemResults]) -> (f64, f64) {
     let times = rows.iter().flat_map(|row| [row.min_ms, row.max_ms]);
     let (least, most) = times.fold((f64::MAX, f64::MIN), |(least, most), time| {
         (time.min(least), time.max(most))
@@ -72,7 +72,7 @@ fn limits(rows: &[Figures]) -> (f64, f64) {
     )
 }
 
-fn draw_panel(area: &Area<'_>, rows: &[&Figures], (least, most): (f64, f64)) -> anyhow::Result<()> {
+fn draw_panel(area: &Area<'_>, rows: &[&SystemResults], (least, most): (f64, f64)) -> anyhow::Result<()> {
     let nodes = rows.first().map_or(0, |row| row.nodes);
     write(area, &format!("{nodes} nodes"), (16, 10), (16, INK))?;
     let mut chart = ChartBuilder::on(area)
@@ -107,7 +107,7 @@ fn draw_panel(area: &Area<'_>, rows: &[&Figures], (least, most): (f64, f64)) -> 
 fn draw_row(
     area: &Area<'_>,
     chart: &mut Chart<'_, '_>,
-    row: &Figures,
+    row: &SystemResults,
     height: f64,
 ) -> anyhow::Result<()> {
     let colour = if row.system == "weft" { OURS } else { PEERS };

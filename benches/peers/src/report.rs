@@ -2,13 +2,13 @@
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 
-use crate::figures::Figures;
+use crate::figures::SystemResults;
 
 /// The index of the text column; all others contain numbers.
 const SYSTEM: usize = 1;
 
 /// Returns the table.
-pub fn table(rows: &[Figures]) -> String {
+pub fn table(rows: &[SystemResults]) -> String {
     let mut table = Table::new();
     table
         .load_style(presets::ASCII_MARKDOWN)
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn row_values_have_the_order_of_the_header() {
-        let row = Figures {
+        let row = SystemResults {
             system: "weft".to_owned(),
             nodes: 16,
             rounds: 20,

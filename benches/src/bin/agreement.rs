@@ -53,7 +53,7 @@ struct Args {
 
 /// Median and 99th percentile, in milliseconds.
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Spread {
+struct Percentiles {
     median: f64,
     p99: f64,
 }
@@ -61,10 +61,10 @@ struct Spread {
 #[derive(Clone, Debug, Serialize)]
 struct Report {
     load: String,
-    fsync_ms: Spread,
-    create_ms: Spread,
-    killed_ms: Spread,
-    stopped_ms: Spread,
+    fsync_ms: Percentiles,
+    create_ms: Percentiles,
+    killed_ms: Percentiles,
+    stopped_ms: Percentiles,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -75,7 +75,7 @@ async fn main() -> anyhow::Result<()> {
         None => build()?,
     };
     let mut cluster = Cluster::start(&program, VOTERS, "lan").await?;
-    cluster.until_led(VOTERS).await?;
+    cluster.until_leader(VOTERS).await?;
     let mut named = 0;
     let create_ms = create(&cluster, args.networks, &mut named).await?;
     let killed_ms = without(&mut cluster, Signal::SIGKILL, args.turns, &mut named).await?;
@@ -124,7 +124,7 @@ fn show(report: &Report, json: bool) -> anyhow::Result<()> {
     ];
     for (what, spread, most) in rows {
         let most = most.map_or(String::new(), |most| format!(" (at most {most} ms)"));
-        let Spread { median, p99 } = spread;
+        let Percentiles { median, p99 } = spread;
         println!("{what:<28} median {median:>8.1} ms, p99 {p99:>8.1} ms{most}");
     }
     println!("load: {}", report.load);
@@ -132,7 +132,7 @@ fn show(report: &Report, json: bool) -> anyhow::Result<()> {
 }
 
 /// Creates networks one after the other, alternating between the nodes.
-async fn create(cluster: &Cluster, count: u32, named: &mut u32) -> anyhow::Result<Spread> {
+async fn create(cluster: &Cluster, count: u32, named: &mut u32) -> anyhow::Result<Percentiles> {
     let mut took = Vec::new();
     for turn in 0..count {
         let client = &cluster.members[turn as usize % VOTERS].client;
@@ -150,10 +150,10 @@ async fn without(
     signal: Signal,
     turns: u32,
     named: &mut u32,
-) -> anyhow::Result<Spread> {
+) -> anyhow::Result<Percentiles> {
     let mut took = Vec::new();
     for _ in 0..turns {
-        let leader = cluster.until_led(VOTERS).await?;
+        let leader = cluster.until_leader(VOTERS).await?;
         let asked = (leader + 1) % VOTERS;
         let client = cluster.members[asked].client.clone();
         let requested = next_request(named)?;
@@ -167,7 +167,7 @@ async fn without(
             sleep(ASK_EVERY).await;
         }
         took.push(begun.elapsed());
-        cluster.start_again(leader).await?;
+        cluster.restart(leader).await?;
     }
     spread(took)
 }
@@ -178,7 +178,7 @@ fn next_request(named: &mut u32) -> anyhow::Result<CreateNetwork> {
 }
 
 /// Measures the disk of the daemons.
-fn fsync(cluster: &Cluster, count: u32) -> anyhow::Result<Spread> {
+fn fsync(cluster: &Cluster, count: u32) -> anyhow::Result<Percentiles> {
     let mut file = File::create(cluster.directory().join("fsync"))?;
     let mut took = Vec::new();
     for _ in 0..count {
@@ -190,13 +190,13 @@ fn fsync(cluster: &Cluster, count: u32) -> anyhow::Result<Spread> {
     spread(took)
 }
 
-fn spread(mut took: Vec<Duration>) -> anyhow::Result<Spread> {
+fn spread(mut took: Vec<Duration>) -> anyhow::Result<Percentiles> {
     took.sort();
     let at = |part: usize| took.get((took.len() * part / 100).min(took.len().saturating_sub(1)));
     let millis = |part| -> anyhow::Result<f64> {
         Ok(at(part).context("no measurements")?.as_secs_f64() * 1e3)
     };
-    Ok(Spread {
+    Ok(Percentiles {
         median: millis(50)?,
         p99: millis(99)?,
     })

@@ -227,19 +227,19 @@ async fn until_seen(
 }
 
 /// The counters of a node: bytes in datagrams, bytes in streams, processor time.
-struct Used {
+struct NodeCounters {
     datagrams: u64,
     streams: u64,
     processor: Duration,
 }
 
-async fn used(member: &Member) -> anyhow::Result<Used> {
+async fn used(member: &Member) -> anyhow::Result<NodeCounters> {
     let status = member.client.status().await?;
     let counter = |name: &str| {
         let counter = status.counters.get(name).copied();
         counter.with_context(|| format!("status has no counter {name}"))
     };
-    Ok(Used {
+    Ok(NodeCounters {
         datagrams: counter("datagram_bytes_sent_total")?,
         streams: counter("stream_bytes_sent_total")?,
         processor: benches::process::processor_time(Process::Other(member.process))?,

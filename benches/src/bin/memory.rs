@@ -47,12 +47,12 @@ struct Args {
 /// The memory use of both databases.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct MemoryUse {
-    writer: Taken,
-    reader: Taken,
+    writer: MemorySample,
+    reader: MemorySample,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Taken {
+struct MemorySample {
     asked: i64,
     resident: i64,
 }
@@ -78,7 +78,7 @@ struct PerEntry {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     if let Some(entries) = args.hold {
-        serde_json::to_writer(io::stdout(), &hold(entries)?)?;
+        serde_json::to_writer(io::stdout(), &store_entries(entries)?)?;
         return Ok(());
     }
     let few = in_a_process(args.entries)?;
@@ -143,17 +143,17 @@ fn in_a_process(entries: usize) -> anyhow::Result<MemoryUse> {
 
 /// Stores the entries first in the writer and then in the reader, and measures the memory of each. Temporary data is
 /// allocated before and freed after the measurement, so that neither database can reuse its memory.
-fn hold(entries: usize) -> anyhow::Result<MemoryUse> {
+fn store_entries(entries: usize) -> anyhow::Result<MemoryUse> {
     let corpus = Corpus::new(entries);
     let mut writer = db(WRITER, &[READER]);
     let mut reader = db(READER, &[WRITER]);
-    let before = taken()?;
+    let before = sample_memory()?;
     let pushes = corpus.write(&mut writer, READER);
     deliver_all(&mut writer);
-    let between = taken()?;
+    let between = sample_memory()?;
     take(&mut reader, &pushes);
     deliver_all(&mut reader);
-    let after = taken()?;
+    let after = sample_memory()?;
     ensure!(
         reader.len() == writer.len(),
         "the reader has not received all entries"
@@ -162,20 +162,20 @@ fn hold(entries: usize) -> anyhow::Result<MemoryUse> {
     let pushed: usize = pushes.iter().map(Vec::capacity).sum();
     let pushed = i64::try_from(pushed + pushes.capacity() * size_of::<Vec<u8>>())?;
     Ok(MemoryUse {
-        writer: Taken {
+        writer: MemorySample {
             asked: between.asked - before.asked - pushed,
             resident: between.resident - before.resident - pushed,
         },
-        reader: Taken {
+        reader: MemorySample {
             asked: after.asked - between.asked,
             resident: after.resident - between.resident,
         },
     })
 }
 
-fn taken() -> anyhow::Result<Taken> {
+fn sample_memory() -> anyhow::Result<MemorySample> {
     let asked = ALLOCATOR.stats();
-    Ok(Taken {
+    Ok(MemorySample {
         asked: i64::try_from(asked.bytes_allocated - asked.bytes_deallocated)?,
         resident: i64::try_from(resident(Process::Own)?)?,
     })

@@ -11,7 +11,7 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, bail};
 use clap::Parser;
-use cluster_tests::cluster::{Cluster, Seen, Underlay, build_daemon, until_within};
+use cluster_tests::cluster::{Cluster, Observation, Underlay, build_daemon, until_within};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nix::{time::clock_getcpuclockid, unistd::Pid};
 use tokio::time::{Instant, sleep};
@@ -90,7 +90,7 @@ async fn remote(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
     let last = cluster[0].client().endpoints(Some(NETWORK)).await?.len();
     let joined = until_within(JOIN_MAX, "the new node has all endpoints", async || {
         let listed = cluster[2].client().endpoints(Some(NETWORK)).await?.len();
-        Ok(Seen::when(listed >= last, || listed.to_string()))
+        Ok(Observation::when(listed >= last, || listed.to_string()))
     });
     joined.await?;
     let (took, memory) = (began.elapsed().as_secs_f64(), megabytes(&cluster, 2)?);
@@ -131,15 +131,15 @@ async fn networks(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
 
 /// Starts two nodes with an endpoint on the second one. The first one has a data plane if `carries` is true.
 async fn start(program: &str, carries: bool) -> anyhow::Result<Cluster> {
-    let Some(underlay) = Underlay::make(3)? else {
+    let Some(underlay) = Underlay::create(3)? else {
         bail!("this machine does not permit network namespaces");
     };
     let mut cluster = Cluster::empty_on(program, underlay)?;
     let first = cluster.add()?;
     if !carries {
-        cluster[first].carry_nothing();
+        cluster[first].disable_dataplane();
     }
-    cluster.found_at(first).await?;
+    cluster.init_at(first).await?;
     cluster.join().await?;
     let create = ["network", "create", NETWORK, "--subnet", "10.64.0.0/12"];
     cluster[0].run(&create).await?.done()?;

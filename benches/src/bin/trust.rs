@@ -253,9 +253,9 @@ fn send_long(count: usize, report: &mut Report) -> anyhow::Result<()> {
 }
 
 /// Responds with the processor time of its thread.
-struct Spent;
+struct CpuTimeHandler;
 
-impl Handler for Spent {
+impl Handler for CpuTimeHandler {
     fn call(
         &self,
         _: Caller,
@@ -300,7 +300,7 @@ async fn handshakes(count: usize, report: &mut Report) -> anyhow::Result<()> {
         { runtime }.enable_all().build()?.block_on(async move {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             let _who_asked_has_gone = sender.send(listener.local_addr()?);
-            serve(listener, tls, Arc::new(Spent), stopped).await;
+            serve(listener, tls, Arc::new(CpuTimeHandler), stopped).await;
             Ok(())
         })
     });

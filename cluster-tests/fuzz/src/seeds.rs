@@ -26,7 +26,7 @@ const RUN_FOR: u16 = 4_000;
 /// Writes the seeds if the environment variable is set.
 pub fn write_if_asked() {
     if let Some(directory) = std::env::var_os(DIRECTORY) {
-        check_words();
+        check_encodings();
         write(Path::new(&directory)).expect("the seeds can be written");
     }
 }
@@ -95,7 +95,7 @@ impl Pair {
                 self.write(at, millis);
                 let now = self.nodes[at].now;
                 self.nodes[at].node.handle_timeout(now);
-                self.pass_on(at);
+                self.forward(at);
                 self.nodes[at].pass(1);
             }
         }
@@ -122,7 +122,7 @@ impl Pair {
         }
     }
 
-    fn pass_on(&mut self, at: usize) {
+    fn forward(&mut self, at: usize) {
         let other = 1 - at;
         while let Some(transmit) = self.nodes[at].node.poll_transmit() {
             let Ok(opened) = self.openers[other].open(&transmit.datagram) else {
@@ -163,7 +163,7 @@ impl Pair {
 }
 
 /// Checks that the encodings of the malicious peers are valid: the node accepts them.
-fn check_words() {
+fn check_encodings() {
     let mut world = World::new();
     let number = Number::small;
     let log = Log {

@@ -29,9 +29,9 @@ fuzz_target!(init: fuzz::daemon_seeds::write_if_asked(), |input: (u8, u8, bool, 
     let (version, piece, is_anonymous, bytes) = input;
     let version = OLDEST + version % (NEWEST - OLDEST + 1);
     let limit = if is_anonymous { ANONYMOUS_BODY_MAX } else { BODY_MAX };
-    let mut pieces = Pieces { rest: bytes, piece: usize::from(piece).max(1) };
+    let mut pieces = ChunkedReader { rest: bytes, piece: usize::from(piece).max(1) };
     let mut reader = FrameReader::new(version);
-    let mut spelled = Spelled { version, limit, rest: bytes };
+    let mut spelled = ReferenceDecoder { version, limit, rest: bytes };
     loop {
         let read = at_once(reader.read(&mut pieces, limit));
         match (read, spelled.next()) {
@@ -86,13 +86,13 @@ fn newcomer(bytes: &[u8]) {
 }
 
 /// A simple reference decoder for frames.
-struct Spelled<'a> {
+struct ReferenceDecoder<'a> {
     version: u8,
     limit: usize,
     rest: &'a [u8],
 }
 
-impl<'a> Spelled<'a> {
+impl<'a> ReferenceDecoder<'a> {
     fn next(&mut self) -> Result<(u8, &'a [u8]), FrameError> {
         match self.rest.first() {
             None => return Err(FrameError::Closed),
@@ -114,12 +114,12 @@ impl<'a> Spelled<'a> {
 }
 
 /// Delivers bytes in pieces of a fixed length.
-struct Pieces<'a> {
+struct ChunkedReader<'a> {
     rest: &'a [u8],
     piece: usize,
 }
 
-impl AsyncRead for Pieces<'_> {
+impl AsyncRead for ChunkedReader<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,

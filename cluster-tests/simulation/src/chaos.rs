@@ -12,7 +12,7 @@ use weft_sim::SimulationSettings;
 
 use super::{
     Simulation, SimulationCounters, Trace,
-    check::{self, Barriers, Checkers, Claims, Connections, Violation},
+    check::{self, Barriers, Checkers, Connections, SyncClaims, Violation},
     fault::Faults,
     recovery,
     schedule::{self, Action, KEY_SPREADS_WITHIN, Schedule, Size},
@@ -41,7 +41,7 @@ pub struct Chaos {
 
 /// Event counts of a run, so that a test can assert that each event occurred.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Seen {
+pub struct EventCounts {
     /// Raised log floors.
     pub floors_raised: u64,
     /// Applied snapshots below a floor.
@@ -78,7 +78,7 @@ pub struct Report {
     /// Number of each action.
     pub counts: SimulationCounters,
     /// Events that the checkers counted.
-    pub seen: Seen,
+    pub seen: EventCounts,
     /// Time until the nodes converged in the recovery phase.
     pub converged_after: Duration,
 }
@@ -123,7 +123,7 @@ impl Chaos {
         let mut run = Run {
             world: Simulation::set_up(self.seed, self.size.machines, checkers, settings),
             left: BTreeSet::new(),
-            seen: Seen::default(),
+            seen: EventCounts::default(),
         };
         for (turn, (at, action)) in self.schedule.iter().enumerate() {
             let wait = at.saturating_sub(run.world.now().since_start());
@@ -161,7 +161,7 @@ pub(super) struct Run {
     pub(super) world: Simulation,
     /// Machines whose node has left the cluster and was not stopped since.
     left: BTreeSet<usize>,
-    pub(super) seen: Seen,
+    pub(super) seen: EventCounts,
 }
 
 impl Run {
@@ -169,12 +169,12 @@ impl Run {
     pub(super) fn check(&mut self, at: usize) -> Result<(), Violation> {
         let world = &mut self.world;
         Barriers::check(world)?;
-        Claims::check(world)?;
+        SyncClaims::check(world)?;
         world.observer.connections.check()?;
         world.observer.renewals.check()?;
         world.observer.histories.check()?;
         world.observer.written.check()?;
-        check::only_the_living_show(world)?;
+        check::only_live_owners_are_visible(world)?;
         check::logs_are_valid(world, at)?;
         check::no_entry_reappears(world, at)?;
         check::queues_are_short(world, at)?;
@@ -259,7 +259,7 @@ impl Run {
         let before = attached(&self.world);
         self.world.attach(at, network);
         if !before && attached(&self.world) {
-            Claims::note_attached(&mut self.world, at, network);
+            SyncClaims::note_attached(&mut self.world, at, network);
         }
     }
 
@@ -272,7 +272,7 @@ impl Run {
             ))
         });
         if let Some(asked) = asked.flatten() {
-            Barriers::store_intent(&mut self.world, at, asked);
+            Barriers::record_request(&mut self.world, at, asked);
         }
     }
 
@@ -298,14 +298,14 @@ impl Run {
     fn count(&mut self, at: usize) {
         if let Some(node) = &self.world.machines[at].node {
             let stats = node.stats();
-            self.seen += Seen {
+            self.seen += EventCounts {
                 floors_raised: stats.netdb.floors_raised,
                 snapshots: stats.netdb.snapshots,
                 generations_replaced: stats.netdb.generations_replaced,
                 refuted: stats.membership.refuted,
                 unknown_keys: stats.rejections.unknown_key,
                 unknown_records: stats.unknown_records,
-                ..Seen::default()
+                ..EventCounts::default()
             };
         }
     }
@@ -348,7 +348,7 @@ impl Run {
     }
 }
 
-impl AddAssign for Seen {
+impl AddAssign for EventCounts {
     fn add_assign(&mut self, other: Self) {
         self.floors_raised += other.floors_raised;
         self.snapshots += other.snapshots;

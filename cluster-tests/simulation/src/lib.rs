@@ -18,7 +18,7 @@ pub mod recovery;
 pub mod schedule;
 pub mod shrink;
 
-pub use chaos::{Chaos, Report, Seen};
+pub use chaos::{Chaos, EventCounts, Report};
 pub use check::{Checkers, Violation};
 pub use fault::{Fault, Faults};
 pub use schedule::{Action, Schedule};

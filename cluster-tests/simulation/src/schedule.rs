@@ -98,7 +98,7 @@ pub struct Size {
 
 /// Draws the schedule of a seed.
 pub fn draw(seed: u64, size: Size, faults: &Faults) -> Schedule {
-    let mut drawing = Drawing {
+    let mut drawing = ScheduleGenerator {
         rng: StdRng::seed_from_u64(seed ^ 0x5eed_5eed_5eed_5eed),
         size,
         now: FIRST,
@@ -121,7 +121,7 @@ pub fn draw(seed: u64, size: Size, faults: &Faults) -> Schedule {
     schedule
 }
 
-struct Drawing {
+struct ScheduleGenerator {
     rng: StdRng,
     size: Size,
     now: Duration,
@@ -132,7 +132,7 @@ struct Drawing {
     schedule: Schedule,
 }
 
-impl Drawing {
+impl ScheduleGenerator {
     fn add(&mut self, after: Duration, action: Action) {
         self.schedule.push((self.now + after, action));
     }

@@ -48,7 +48,7 @@ struct Args {
 async fn main() -> anyhow::Result<ExitCode> {
     tracing_subscriber::fmt().init();
     let args = Args::parse();
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(ExitCode::FAILURE);
     }
     let program = match args.weft {

@@ -20,7 +20,7 @@ use weft::{
     core::model::{Name, NetworkId, Prefix, Vni},
 };
 
-use super::history::{Call, Lock, MadeNetwork, Outcome, Recorder};
+use super::history::{Call, CallResult, CreatedNetwork, Lock, Recorder};
 
 /// The network option that contains the number of the request that created the network.
 const REQUEST: &str = "chaos.request";
@@ -41,7 +41,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// State shared by all clients.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct ClientState {
     /// Records the calls.
     pub(super) recorder: Recorder,
     /// Networks that no client removes.
@@ -55,7 +55,7 @@ pub(super) struct Shared {
     known: Mutex<BTreeSet<u64>>,
 }
 
-impl Shared {
+impl ClientState {
     /// Creates the state for a number of calls.
     pub(super) fn new(recorder: Recorder, show_millis: Vec<Network>, calls: u64) -> Self {
         Self {
@@ -76,7 +76,7 @@ impl Shared {
         self.over.load(Ordering::Relaxed)
     }
 
-    fn is_new(&self, made: &MadeNetwork) -> bool {
+    fn is_new(&self, made: &CreatedNetwork) -> bool {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.insert(made.request)
     }
@@ -85,7 +85,7 @@ impl Shared {
 /// A node as its clients see it. The counter increases each time the node is lost with its disk. While the lock is held
 /// for writing, no call is in progress.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct NodeSlot {
     /// Index of the node.
     pub(super) node: usize,
     /// Its control API.
@@ -96,16 +96,16 @@ pub(super) struct Place {
 
 /// One client.
 pub(super) struct Worker {
-    place: Place,
-    shared: Arc<Shared>,
+    place: NodeSlot,
+    shared: Arc<ClientState>,
     rng: StdRng,
     /// The counter of the node when the endpoints were created.
     life: u64,
-    endpoints: Vec<Own>,
+    endpoints: Vec<ClientEndpoint>,
 }
 
 /// An endpoint of a client.
-struct Own {
+struct ClientEndpoint {
     request: u64,
     network: NetworkId,
     /// Whether its creation was confirmed. If not, it may still be in progress.
@@ -113,7 +113,7 @@ struct Own {
 }
 
 /// The result of one attempt.
-enum Answer<T> {
+enum CallAttempt<T> {
     Done(T),
     Refused(Code),
     /// The request was not executed because the node was unreachable.
@@ -121,7 +121,7 @@ enum Answer<T> {
     Lost(String),
 }
 
-impl<T> From<Result<T, ClientError>> for Answer<T> {
+impl<T> From<Result<T, ClientError>> for CallAttempt<T> {
     fn from(answered: Result<T, ClientError>) -> Self {
         match answered {
             Ok(done) => Self::Done(done),
@@ -142,23 +142,23 @@ impl<T> From<Result<T, ClientError>> for Answer<T> {
     }
 }
 
-impl<T> Answer<T> {
-    fn into_outcome(self, outcome: impl FnOnce(T) -> Outcome) -> Outcome {
+impl<T> CallAttempt<T> {
+    fn into_outcome(self, outcome: impl FnOnce(T) -> CallResult) -> CallResult {
         match self {
             Self::Done(done) => outcome(done),
-            Self::Refused(code) => Outcome::Refused(code.as_str().to_owned()),
-            Self::Unreachable => Outcome::Refused("no_daemon".to_owned()),
-            Self::Lost(why) => Outcome::Unknown(why),
+            Self::Refused(code) => CallResult::Refused(code.as_str().to_owned()),
+            Self::Unreachable => CallResult::Refused("no_daemon".to_owned()),
+            Self::Lost(why) => CallResult::Unknown(why),
         }
     }
 }
 
 impl Worker {
     /// Creates a client of a node.
-    pub(super) fn new(place: Place, shared: Arc<Shared>, seed: u64) -> Self {
+    pub(super) fn new(place: NodeSlot, shared: Arc<ClientState>, seed: u64) -> Self {
         let client = place.client.clone().with_deadline(CALL_MAX);
         Self {
-            place: Place { client, ..place },
+            place: NodeSlot { client, ..place },
             shared,
             rng: StdRng::seed_from_u64(seed),
             life: 0,
@@ -200,23 +200,23 @@ impl Worker {
         }
     }
 
-    async fn list_networks(&mut self) -> Vec<MadeNetwork> {
+    async fn list_networks(&mut self) -> Vec<CreatedNetwork> {
         let recorder = &self.shared.recorder;
         let called = recorder.now();
         let Ok(listed) = self.place.client.networks().await else {
             return Vec::new();
         };
-        let listed: Vec<MadeNetwork> = listed.iter().filter_map(made).collect();
+        let listed: Vec<CreatedNetwork> = listed.iter().filter_map(made).collect();
         let mut new = listed.clone();
         new.retain(|made| self.shared.is_new(made));
         if !new.is_empty() {
             let call = (Call::ListNetworks, called);
-            recorder.keep(self.place.node, call, Outcome::Networks(new));
+            recorder.keep(self.place.node, call, CallResult::Networks(new));
         }
         listed
     }
 
-    async fn change_network(&mut self, listed: &[MadeNetwork]) {
+    async fn change_network(&mut self, listed: &[CreatedNetwork]) {
         let name = format!("net{}", self.rng.random_range(0..NAMES));
         let name = Name::new(&name).expect("letters and a digit are a name");
         let there = listed.iter().find(|made| made.name == name);
@@ -233,21 +233,22 @@ impl Worker {
             let request = self.shared.number();
             let called = self.shared.recorder.now();
             let network_request = network_request(&name, request, wanted.as_ref());
-            let answer = Answer::from(self.place.client.network_create(&network_request).await);
-            let is_lost = matches!(answer, Answer::Lost(_));
+            let answer =
+                CallAttempt::from(self.place.client.network_create(&network_request).await);
+            let is_lost = matches!(answer, CallAttempt::Lost(_));
             let outcome = match answer {
-                Answer::Refused(Code::NetworkExists) => Outcome::NameTaken,
-                Answer::Refused(Code::InUse) if wanted.is_some() => Outcome::InUse,
+                CallAttempt::Refused(Code::NetworkExists) => CallResult::NameTaken,
+                CallAttempt::Refused(Code::InUse) if wanted.is_some() => CallResult::InUse,
                 // An earlier attempt of the node succeeded, and another client has removed the network since.
-                Answer::Refused(Code::NoSuchNetwork) => {
-                    Outcome::Unknown("removed again".to_owned())
+                CallAttempt::Refused(Code::NoSuchNetwork) => {
+                    CallResult::Unknown("removed again".to_owned())
                 }
-                other @ (Answer::Done(_)
-                | Answer::Refused(_)
-                | Answer::Unreachable
-                | Answer::Lost(_)) => other.into_outcome(|network| match made(&network) {
-                    Some(made) => Outcome::Network(made),
-                    None => Outcome::Unknown("the response has no request number".to_owned()),
+                other @ (CallAttempt::Done(_)
+                | CallAttempt::Refused(_)
+                | CallAttempt::Unreachable
+                | CallAttempt::Lost(_)) => other.into_outcome(|network| match made(&network) {
+                    Some(made) => CallResult::Network(made),
+                    None => CallResult::Unknown("the response has no request number".to_owned()),
                 }),
             };
             let call = Call::CreateNetwork {
@@ -280,19 +281,21 @@ impl Worker {
     async fn remove_network(&mut self, request: u64, id: NetworkId) {
         let called = self.shared.recorder.now();
         let answer = self.place.client.network_remove(&id.to_string()).await;
-        let outcome = match Answer::from(answer) {
+        let outcome = match CallAttempt::from(answer) {
             // Another client removed it first, or the node has restarted and does not know the network yet.
-            Answer::Refused(Code::NoSuchNetwork) => Outcome::Unknown("no such network".to_owned()),
-            other @ (Answer::Done(())
-            | Answer::Refused(_)
-            | Answer::Unreachable
-            | Answer::Lost(_)) => other.into_outcome(|()| Outcome::Done),
+            CallAttempt::Refused(Code::NoSuchNetwork) => {
+                CallResult::Unknown("no such network".to_owned())
+            }
+            other @ (CallAttempt::Done(())
+            | CallAttempt::Refused(_)
+            | CallAttempt::Unreachable
+            | CallAttempt::Lost(_)) => other.into_outcome(|()| CallResult::Done),
         };
         let call = (Call::RemoveNetwork { request }, called);
         self.shared.recorder.keep(self.place.node, call, outcome);
     }
 
-    async fn create_endpoint(&mut self, listed: &[MadeNetwork]) {
+    async fn create_endpoint(&mut self, listed: &[CreatedNetwork]) {
         let show_millis = &self.shared.show_millis;
         let (id, prefix) = match self.rng.random_range(0..100) {
             0..15 if !listed.is_empty() => {
@@ -314,13 +317,13 @@ impl Worker {
             network: id,
             address,
         };
-        let is_sure = matches!(outcome, Outcome::Endpoint(_));
-        let may_be_there = is_sure || matches!(outcome, Outcome::Unknown(_));
+        let is_sure = matches!(outcome, CallResult::Endpoint(_));
+        let may_be_there = is_sure || matches!(outcome, CallResult::Unknown(_));
         self.shared
             .recorder
             .keep(self.place.node, (call, called), outcome);
         if may_be_there {
-            self.endpoints.push(Own {
+            self.endpoints.push(ClientEndpoint {
                 request,
                 network: id,
                 is_sure,
@@ -337,7 +340,7 @@ impl Worker {
         request: u64,
         network: NetworkId,
         address: Option<IpAddr>,
-    ) -> Outcome {
+    ) -> CallResult {
         let network = network.to_string();
         let name = name_of(request);
         let named = Name::new(&name).expect("a letter and a number are a name");
@@ -348,26 +351,29 @@ impl Worker {
         let client = &self.place.client;
         let mut lost = None;
         for _ in 0..TRIES {
-            let answer = Answer::from(client.endpoint_create(&network, &network_request).await);
+            let answer =
+                CallAttempt::from(client.endpoint_create(&network, &network_request).await);
             match answer {
-                Answer::Refused(Code::EndpointExists) => {
+                CallAttempt::Refused(Code::EndpointExists) => {
                     if let Ok(found) = client.endpoint(&network, &name).await {
                         let address = found.endpoint.address;
-                        return Outcome::Endpoint(address.map(|address| address.0.addr()));
+                        return CallResult::Endpoint(address.map(|address| address.0.addr()));
                     }
                 }
-                Answer::Lost(why) => lost = Some(why),
+                CallAttempt::Lost(why) => lost = Some(why),
                 // An earlier attempt may still be in progress.
-                Answer::Refused(_) | Answer::Unreachable if lost.is_some() => {}
-                other @ (Answer::Done(_) | Answer::Refused(_) | Answer::Unreachable) => {
+                CallAttempt::Refused(_) | CallAttempt::Unreachable if lost.is_some() => {}
+                other @ (CallAttempt::Done(_)
+                | CallAttempt::Refused(_)
+                | CallAttempt::Unreachable) => {
                     return other.into_outcome(|made| {
-                        Outcome::Endpoint(made.address.map(|address| address.0.addr()))
+                        CallResult::Endpoint(made.address.map(|address| address.0.addr()))
                     });
                 }
             }
             sleep(Duration::from_millis(300)).await;
         }
-        Outcome::Unknown(lost.unwrap_or_default())
+        CallResult::Unknown(lost.unwrap_or_default())
     }
 
     async fn remove_endpoint(&mut self) {
@@ -380,7 +386,7 @@ impl Worker {
             let _ = self.place.client.endpoint_leave(&network, &name).await;
         }
         let outcome = self.try_to_remove(&own).await;
-        if own.is_sure && matches!(outcome, Outcome::Unknown(_)) {
+        if own.is_sure && matches!(outcome, CallResult::Unknown(_)) {
             self.endpoints.push(own);
         }
         let call = Call::RemoveEndpoint { request };
@@ -389,33 +395,35 @@ impl Worker {
             .keep(self.place.node, (call, called), outcome);
     }
 
-    async fn try_to_remove(&self, own: &Own) -> Outcome {
+    async fn try_to_remove(&self, own: &ClientEndpoint) -> CallResult {
         let (network, name) = (own.network.to_string(), name_of(own.request));
         let mut show_millis = self.shared.show_millis.iter();
         let lasts = show_millis.any(|show_millis| show_millis.id == own.network);
         let mut lost = String::new();
         for _ in 0..TRIES {
             let removed = self.place.client.endpoint_remove(&network, &name).await;
-            match Answer::from(removed) {
-                Answer::Done(()) => return Outcome::Done,
+            match CallAttempt::from(removed) {
+                CallAttempt::Done(()) => return CallResult::Done,
                 // The node reads its own disk, so an earlier attempt has removed the endpoint.
-                Answer::Refused(Code::NoSuchEndpoint) if own.is_sure => return Outcome::Done,
-                // The endpoint is removed with its network later.
-                Answer::Refused(Code::NoSuchNetwork) if !lasts => {
-                    return Outcome::Refused(Code::NoSuchNetwork.as_str().to_owned());
+                CallAttempt::Refused(Code::NoSuchEndpoint) if own.is_sure => {
+                    return CallResult::Done;
                 }
-                Answer::Refused(code) => code.as_str().clone_into(&mut lost),
-                Answer::Unreachable => "no_daemon".clone_into(&mut lost),
-                Answer::Lost(why) => lost = why,
+                // The endpoint is removed with its network later.
+                CallAttempt::Refused(Code::NoSuchNetwork) if !lasts => {
+                    return CallResult::Refused(Code::NoSuchNetwork.as_str().to_owned());
+                }
+                CallAttempt::Refused(code) => code.as_str().clone_into(&mut lost),
+                CallAttempt::Unreachable => "no_daemon".clone_into(&mut lost),
+                CallAttempt::Lost(why) => lost = why,
             }
             sleep(Duration::from_millis(500)).await;
         }
-        Outcome::Unknown(lost)
+        CallResult::Unknown(lost)
     }
 }
 
 /// Lists the endpoints of a node periodically until the run ends.
-pub(super) async fn observe(place: Place, shared: Arc<Shared>) {
+pub(super) async fn observe(place: NodeSlot, shared: Arc<ClientState>) {
     while !shared.is_over() {
         let life = place.life.clone().read_owned().await;
         let _ = observe_once(&place, &shared.recorder).await;
@@ -425,7 +433,7 @@ pub(super) async fn observe(place: Place, shared: Arc<Shared>) {
 }
 
 /// Records the endpoints that a node has on its disk.
-pub(super) async fn observe_once(place: &Place, recorder: &Recorder) -> Result<(), ClientError> {
+pub(super) async fn observe_once(place: &NodeSlot, recorder: &Recorder) -> Result<(), ClientError> {
     let called = recorder.now();
     let node = place.client.status().await?.node;
     let mut endpoints = place.client.endpoints(None).await?;
@@ -435,19 +443,19 @@ pub(super) async fn observe_once(place: &Place, recorder: &Recorder) -> Result<(
         Some((request, endpoint.network, endpoint.address?.0.addr()))
     });
     let call = (Call::ListEndpoints, called);
-    recorder.keep(place.node, call, Outcome::Endpoints(own.collect()));
+    recorder.keep(place.node, call, CallResult::Endpoints(own.collect()));
     Ok(())
 }
 
 /// Converts a network record; `None` if no client created the network.
-pub(super) fn made(network: &Network) -> Option<MadeNetwork> {
+pub(super) fn made(network: &Network) -> Option<CreatedNetwork> {
     let request = network.options.get(REQUEST)?.parse().ok()?;
     let subnets = network.subnets.iter();
     let has = subnets.flat_map(|subnet| {
         let vni = subnet.vni.map(Lock::Vni);
         [Some(Lock::Subnet(subnet.prefix)), vni]
     });
-    Some(MadeNetwork {
+    Some(CreatedNetwork {
         request,
         name: network.name.clone(),
         id: network.id,

@@ -88,15 +88,15 @@ pub(super) enum Call {
 /// The result of a call.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Outcome {
+pub(super) enum CallResult {
     /// Successful.
     Done,
     /// A network was created.
-    Network(MadeNetwork),
+    Network(CreatedNetwork),
     /// An endpoint was created, with this address.
     Endpoint(Option<IpAddr>),
     /// The listed networks.
-    Networks(Vec<MadeNetwork>),
+    Networks(Vec<CreatedNetwork>),
     /// Each endpoint's number, network and address.
     Endpoints(Vec<(u64, NetworkId, IpAddr)>),
     /// Rejected: the name exists.
@@ -111,7 +111,7 @@ pub(super) enum Outcome {
 
 /// A created network.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub(super) struct MadeNetwork {
+pub(super) struct CreatedNetwork {
     /// The request that created it.
     pub(super) request: u64,
     /// Its name.
@@ -134,7 +134,7 @@ pub(super) struct Record {
     /// Time of the response.
     pub(super) answered: u64,
     /// The result.
-    pub(super) outcome: Outcome,
+    pub(super) outcome: CallResult,
 }
 
 /// Stores all records in memory. Its size is limited by the length of the run.
@@ -159,7 +159,7 @@ impl Recorder {
     }
 
     /// Records a call that has just ended.
-    pub(super) fn keep(&self, node: usize, (call, called): (Call, u64), outcome: Outcome) {
+    pub(super) fn keep(&self, node: usize, (call, called): (Call, u64), outcome: CallResult) {
         let record = Record {
             node,
             call,
@@ -180,7 +180,7 @@ impl Recorder {
 
 /// A lock whose history is not linearizable.
 #[derive(Clone, Debug)]
-pub(super) struct Broken {
+pub(super) struct LockViolation {
     /// The lock.
     pub(super) lock: Lock,
     /// The violation.
@@ -190,14 +190,14 @@ pub(super) struct Broken {
 }
 
 /// Checks the history of every lock. Returns the number of locks, or those with a violation.
-pub(super) fn check_all(records: &[Record]) -> Result<usize, Vec<Broken>> {
+pub(super) fn check_all(records: &[Record]) -> Result<usize, Vec<LockViolation>> {
     let locks = Derivation::of(records).operations;
     let count = locks.len();
     let mut broken = Vec::new();
     for (lock, mut operations) in locks {
         operations.sort_by_key(|operation| operation.called);
         if let Err(violation) = check(&operations) {
-            broken.push(Broken {
+            broken.push(LockViolation {
                 lock,
                 violation,
                 operations,
@@ -215,7 +215,7 @@ pub(super) fn check_all(records: &[Record]) -> Result<usize, Vec<Broken>> {
 struct Derivation {
     operations: BTreeMap<Lock, Vec<Operation>>,
     /// Request of a network → when the network was first seen, and its properties.
-    seen_networks: BTreeMap<u64, (u64, MadeNetwork)>,
+    seen_networks: BTreeMap<u64, (u64, CreatedNetwork)>,
     /// Endpoint → when it was first seen, and its lock.
     seen_endpoints: BTreeMap<u64, (u64, Lock)>,
     /// Endpoint → when its removal was requested, and when it was confirmed (`None` if it was not).
@@ -240,17 +240,17 @@ impl Derivation {
     /// Collects the resources of networks and endpoints, and when they were first seen.
     fn learn(&mut self, record: &Record) {
         let at = record.answered;
-        let mut networks: Vec<&MadeNetwork> = Vec::new();
+        let mut networks: Vec<&CreatedNetwork> = Vec::new();
         let mut endpoints: Vec<(u64, NetworkId, IpAddr)> = Vec::new();
         match (&record.call, &record.outcome) {
-            (_, Outcome::Network(made)) => networks.push(made),
-            (_, Outcome::Networks(listed)) => networks.extend(listed),
-            (_, Outcome::Endpoints(listed)) => endpoints.extend(listed),
+            (_, CallResult::Network(made)) => networks.push(made),
+            (_, CallResult::Networks(listed)) => networks.extend(listed),
+            (_, CallResult::Endpoints(listed)) => endpoints.extend(listed),
             (
                 Call::CreateEndpoint {
                     request, network, ..
                 },
-                Outcome::Endpoint(Some(address)),
+                CallResult::Endpoint(Some(address)),
             ) => {
                 endpoints.push((*request, *network, *address));
             }
@@ -259,7 +259,7 @@ impl Derivation {
                     .removals
                     .entry(*request)
                     .or_insert((record.called, None));
-                if *outcome == Outcome::Done {
+                if *outcome == CallResult::Done {
                     done.get_or_insert(at);
                 }
             }
@@ -300,10 +300,13 @@ impl Derivation {
     fn derive(&mut self, record: &Record) {
         let span = (record.called, Some(record.answered));
         match (&record.call, &record.outcome) {
-            (Call::CreateNetwork { request, .. }, Outcome::Network(_) | Outcome::Unknown(_)) => {
-                self.network_made(*request, record);
+            (
+                Call::CreateNetwork { request, .. },
+                CallResult::Network(_) | CallResult::Unknown(_),
+            ) => {
+                self.network_created(*request, record);
             }
-            (Call::CreateNetwork { name, .. }, Outcome::NameTaken) => {
+            (Call::CreateNetwork { name, .. }, CallResult::NameTaken) => {
                 self.add(Lock::Name(name.clone()), LockOperation::Held, span);
             }
             (
@@ -311,14 +314,19 @@ impl Derivation {
                     wanted: Some(wanted),
                     ..
                 },
-                Outcome::InUse,
+                CallResult::InUse,
             ) => self.add(wanted.clone(), LockOperation::Held, span),
-            (Call::RemoveNetwork { request }, Outcome::Done) => self.network_gone(*request, span),
-            (Call::RemoveNetwork { request }, Outcome::Unknown(_)) => {
-                self.network_gone(*request, (record.called, None));
+            (Call::RemoveNetwork { request }, CallResult::Done) => {
+                self.network_removed(*request, span);
             }
-            (Call::ListNetworksAgreed, Outcome::Networks(listed)) => self.agreed(listed, span),
-            (Call::CreateEndpoint { request, .. }, Outcome::Endpoint(_) | Outcome::Unknown(_)) => {
+            (Call::RemoveNetwork { request }, CallResult::Unknown(_)) => {
+                self.network_removed(*request, (record.called, None));
+            }
+            (Call::ListNetworksAgreed, CallResult::Networks(listed)) => self.agreed(listed, span),
+            (
+                Call::CreateEndpoint { request, .. },
+                CallResult::Endpoint(_) | CallResult::Unknown(_),
+            ) => {
                 // An endpoint that was never seen gives no information.
                 if let Some((seen, lock)) = self.seen_endpoints.get(request).cloned() {
                     self.add(
@@ -328,7 +336,7 @@ impl Derivation {
                     );
                 }
             }
-            (Call::ListEndpoints, Outcome::Endpoints(listed)) => {
+            (Call::ListEndpoints, CallResult::Endpoints(listed)) => {
                 for (request, network, address) in listed {
                     let lock = Lock::Address(*network, *address);
                     self.add(lock, LockOperation::HeldBy(*request), span);
@@ -338,7 +346,7 @@ impl Derivation {
         }
     }
 
-    fn network_made(&mut self, request: u64, record: &Record) {
+    fn network_created(&mut self, request: u64, record: &Record) {
         let Call::CreateNetwork { name, wanted, .. } = &record.call else {
             return;
         };
@@ -361,7 +369,7 @@ impl Derivation {
         }
     }
 
-    fn network_gone(&mut self, request: u64, span: (u64, Option<u64>)) {
+    fn network_removed(&mut self, request: u64, span: (u64, Option<u64>)) {
         let Some((_, made)) = self.seen_networks.get(&request).cloned() else {
             return;
         };
@@ -370,7 +378,7 @@ impl Derivation {
     }
 
     /// At the end of the run the common list of all nodes is exact: the listed networks exist, and no others.
-    fn agreed(&mut self, listed: &[MadeNetwork], span: (u64, Option<u64>)) {
+    fn agreed(&mut self, listed: &[CreatedNetwork], span: (u64, Option<u64>)) {
         let mut locked: BTreeMap<Lock, u64> = BTreeMap::new();
         for made in listed {
             locked.insert(Lock::Name(made.name.clone()), made.request);
@@ -438,24 +446,32 @@ mod tests {
         let second = joined(2, 1, (6, 7), "10.0.0.2");
         let removal = Call::RemoveEndpoint { request: 1 };
         let ends = [
-            record(removal.clone(), (2, 3), Outcome::Done),
-            record(removal, (2, 3), Outcome::Unknown("killed".to_owned())),
-            record(Call::LoseNode, (2, 3), Outcome::Done),
+            record(removal.clone(), (2, 3), CallResult::Done),
+            record(removal, (2, 3), CallResult::Unknown("killed".to_owned())),
+            record(Call::LoseNode, (2, 3), CallResult::Done),
         ];
 
         for end in ends {
             let records = [first.clone(), end, second.clone()];
             assert_eq!(check_all(&records).unwrap(), 1, "{records:?}");
         }
-        let late = record(Call::RemoveEndpoint { request: 1 }, (8, 9), Outcome::Done);
+        let late = record(
+            Call::RemoveEndpoint { request: 1 },
+            (8, 9),
+            CallResult::Done,
+        );
         assert_eq!(broken(&[first, second, late]), [address(1, "10.0.0.2")]);
     }
 
     #[test]
     fn endpoint_without_response_counts_from_first_list() {
-        let lost = record(created(1, 1), (0, 1), Outcome::Unknown("killed".to_owned()));
+        let lost = record(
+            created(1, 1),
+            (0, 1),
+            CallResult::Unknown("killed".to_owned()),
+        );
         let listed = vec![(1, NetworkId(1), "10.0.0.2".parse().unwrap())];
-        let seen = record(Call::ListEndpoints, (2, 3), Outcome::Endpoints(listed));
+        let seen = record(Call::ListEndpoints, (2, 3), CallResult::Endpoints(listed));
         let other = joined(2, 1, (4, 5), "10.0.0.2");
 
         assert!(check_all(&[lost.clone(), other.clone()]).is_ok());
@@ -465,8 +481,8 @@ mod tests {
     #[test]
     fn rejected_name_after_confirmed_network_removal_is_detected() {
         let first = made(1, "a", (0, 1), &[]);
-        let removed = record(Call::RemoveNetwork { request: 1 }, (2, 3), Outcome::Done);
-        let refused = |span| record(wanted(2, "a"), span, Outcome::NameTaken);
+        let removed = record(Call::RemoveNetwork { request: 1 }, (2, 3), CallResult::Done);
+        let refused = |span| record(wanted(2, "a"), span, CallResult::NameTaken);
 
         assert!(check_all(&[first.clone(), removed.clone(), refused((2, 5))]).is_ok());
         assert_eq!(
@@ -478,11 +494,17 @@ mod tests {
     #[test]
     fn listed_network_after_confirmed_removal_is_detected() {
         let first = made(1, "a", (0, 1), &[vni(7)]);
-        let Outcome::Network(it) = first.outcome.clone() else {
+        let CallResult::Network(it) = first.outcome.clone() else {
             panic!("the network was created");
         };
-        let removed = record(Call::RemoveNetwork { request: 1 }, (2, 3), Outcome::Done);
-        let agreed = |listed| record(Call::ListNetworksAgreed, (4, 5), Outcome::Networks(listed));
+        let removed = record(Call::RemoveNetwork { request: 1 }, (2, 3), CallResult::Done);
+        let agreed = |listed| {
+            record(
+                Call::ListNetworksAgreed,
+                (4, 5),
+                CallResult::Networks(listed),
+            )
+        };
 
         assert!(check_all(&[first.clone(), removed.clone(), agreed(vec![])]).is_ok());
         assert_eq!(broken(&[first, removed, agreed(vec![it])]).len(), 2);
@@ -502,13 +524,13 @@ mod tests {
     }
 
     fn made(request: u64, name: &str, span: (u64, u64), has: &[Lock]) -> Record {
-        let made = MadeNetwork {
+        let made = CreatedNetwork {
             request,
             name: Name::new(name).unwrap(),
             id: NetworkId(u32::try_from(request).unwrap()),
             has: has.to_vec(),
         };
-        record(wanted(request, name), span, Outcome::Network(made))
+        record(wanted(request, name), span, CallResult::Network(made))
     }
 
     fn created(request: u64, network: u32) -> Call {
@@ -521,10 +543,14 @@ mod tests {
 
     fn joined(request: u64, network: u32, span: (u64, u64), address: &str) -> Record {
         let address = Some(address.parse().unwrap());
-        record(created(request, network), span, Outcome::Endpoint(address))
+        record(
+            created(request, network),
+            span,
+            CallResult::Endpoint(address),
+        )
     }
 
-    fn record(call: Call, (called, answered): (u64, u64), outcome: Outcome) -> Record {
+    fn record(call: Call, (called, answered): (u64, u64), outcome: CallResult) -> Record {
         Record {
             node: 0,
             call,

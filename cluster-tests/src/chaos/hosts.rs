@@ -21,7 +21,9 @@ use weft::{
 };
 
 use super::spread;
-use crate::cluster::{Cluster, FakeClock, Profile, Seen, Strace, Underlay, inside, until_within};
+use crate::cluster::{
+    Cluster, FakeClock, Observation, Profile, Strace, Underlay, inside, until_within,
+};
 
 /// Time limit for the recovery after an operation.
 pub const WITHIN: Duration = Duration::from_secs(60);
@@ -98,7 +100,7 @@ pub struct HostReport {
 
 /// Executes a run. Returns `None`, with a reason on standard error, if this machine cannot create network namespaces.
 pub async fn run_on_hosts(plan: &HostPlan) -> anyhow::Result<Option<HostReport>> {
-    let Some(underlay) = Underlay::make(plan.hosts)? else {
+    let Some(underlay) = Underlay::create(plan.hosts)? else {
         return Ok(None);
     };
     let program = plan.program.to_string_lossy();
@@ -162,7 +164,7 @@ impl Hosts {
         if clocks.is_empty() {
             allowed.retain(|operation| *operation != HostOperation::Clock);
         }
-        if !Strace::can_be().await? {
+        if !Strace::is_available().await? {
             allowed.retain(|operation| *operation != HostOperation::Disk);
         }
         let mut hosts = Self {
@@ -194,8 +196,8 @@ impl Hosts {
         // The member may be restarting because its address has changed.
         let token = until_within(WITHIN, "the token", async || {
             Ok(match self.cluster[seed].client().token().await {
-                Ok(shown) => Seen::Good(shown.token),
-                Err(error) => Seen::NotYet(error.to_string()),
+                Ok(shown) => Observation::Satisfied(shown.token),
+                Err(error) => Observation::NotYet(error.to_string()),
             })
         })
         .await?;
@@ -216,7 +218,7 @@ impl Hosts {
             let created = self.cluster.create_endpoint(at, NETWORK, &name).await;
             let listed = self.cluster[at].client().endpoints(Some(NETWORK)).await?;
             let is_there = listed.iter().any(|endpoint| endpoint.name.as_str() == name);
-            Ok(Seen::when(is_there, || format!("{created:?}")))
+            Ok(Observation::when(is_there, || format!("{created:?}")))
         })
         .await
     }
@@ -355,7 +357,9 @@ impl Hosts {
             // A daemon that restarts with a new address exits if it cannot open its data.
             node.restart_after_error()?;
             let changed = node.run(&change).await?;
-            Ok(Seen::when(changed.code == Some(0), || changed.stderr))
+            Ok(Observation::when(changed.code == Some(0), || {
+                changed.stderr
+            }))
         })
         .await
     }
@@ -364,7 +368,7 @@ impl Hosts {
     async fn rejoin(&mut self, at: usize, seed: usize) -> anyhow::Result<()> {
         until_within(WITHIN, "the node leaves", async || {
             self.cluster[at].client().leave(false).await?;
-            Ok(Seen::Good(()))
+            Ok(Observation::Satisfied(()))
         })
         .await?;
         self.cluster[at].until_ended().await?;
@@ -457,27 +461,27 @@ impl Hosts {
         until_within(WITHIN, "all nodes see each other", async || {
             let mut views = Vec::new();
             for at in 0..self.addresses.len() {
-                let view = View::of(&self.cluster, at).await;
+                let view = ReportedCluster::of(&self.cluster, at).await;
                 views.push(view.with_context(|| format!("n{}", at + 1))?);
             }
             let faults = faults(&views);
             if !faults.is_empty() {
                 sleep(CHECK_EVERY).await;
             }
-            Ok(Seen::when(faults.is_empty(), || faults.join("; ")))
+            Ok(Observation::when(faults.is_empty(), || faults.join("; ")))
         })
         .await
     }
 }
 
 /// The state of the cluster as one node reports it.
-struct View {
+struct ReportedCluster {
     status: Status,
     members: Vec<Member>,
     endpoints: Vec<Endpoint>,
 }
 
-impl View {
+impl ReportedCluster {
     async fn of(cluster: &Cluster, at: usize) -> anyhow::Result<Self> {
         let client = cluster[at].client();
         Ok(Self {
@@ -506,7 +510,7 @@ impl View {
 }
 
 /// Returns the pairs of nodes that do not see each other without a report.
-fn faults(views: &[View]) -> Vec<String> {
+fn faults(views: &[ReportedCluster]) -> Vec<String> {
     let mut faults = Vec::new();
     for (of, subject) in views.iter().enumerate() {
         for view in views {

@@ -166,7 +166,7 @@ impl<'a> Search<'a> {
             if self.furthest.is_none_or(|(most, _)| ordered > most) {
                 self.furthest = Some((ordered, operation));
             }
-            let Some(call) = self.take_back() else {
+            let Some(call) = self.backtrack() else {
                 let (ordered, stuck) = self.furthest.unwrap_or((ordered, operation));
                 let stuck = self.operations[stuck];
                 return Err(Violation::NotLinearizable { ordered, stuck });
@@ -197,7 +197,7 @@ impl<'a> Search<'a> {
     }
 
     /// Removes the last operation from the order and returns its call entry.
-    fn take_back(&mut self) -> Option<usize> {
+    fn backtrack(&mut self) -> Option<usize> {
         let (call, before) = self.order.pop()?;
         let operation = self.entries[call].operation;
         if let Some(answer) = self.answers.get(&operation).copied() {

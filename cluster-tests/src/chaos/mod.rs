@@ -33,8 +33,8 @@ use weft::{
 
 pub use self::hosts::{HostOperation, HostPlan, HostReport, WITHIN, run_on_hosts};
 use self::{
-    clients::{Place, Shared, Worker},
-    history::{Broken, Call, Outcome, Record, Recorder, check_all},
+    clients::{ClientState, NodeSlot, Worker},
+    history::{Call, CallResult, LockViolation, Record, Recorder, check_all},
     nemesis::{Nemesis, agreed},
 };
 use crate::cluster::{Cluster, OnDisk, Underlay};
@@ -106,14 +106,14 @@ pub struct Report {
 
 /// Executes a run. Returns `None`, with a reason on standard error, if this machine cannot create network namespaces.
 pub async fn run(plan: &Plan) -> anyhow::Result<Option<Report>> {
-    let Some(underlay) = Underlay::make(plan.nodes)? else {
+    let Some(underlay) = Underlay::create(plan.nodes)? else {
         return Ok(None);
     };
     let began = Instant::now();
     let program = plan.program.to_string_lossy();
     let disks = Some((OnDisk::Data, DISK));
     let mut cluster =
-        Cluster::start_bare_on(&program, (underlay, disks), plan.nodes.into()).await?;
+        Cluster::start_without_dataplane_on(&program, (underlay, disks), plan.nodes.into()).await?;
     let mut report = Report {
         seed: plan.seed,
         nodes: plan.nodes,
@@ -134,8 +134,8 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Option<Report>> {
 async fn run_on(cluster: &mut Cluster, plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
     let began = Instant::now();
     let lasting = lasting(cluster).await?;
-    let places: Vec<Place> = (0..plan.nodes.into())
-        .map(|node| Place {
+    let places: Vec<NodeSlot> = (0..plan.nodes.into())
+        .map(|node| NodeSlot {
             node,
             client: cluster[node].client().clone(),
             life: Arc::default(),
@@ -145,7 +145,7 @@ async fn run_on(cluster: &mut Cluster, plan: &Plan, report: &mut Report) -> anyh
         Limit::Time(_) => (u64::MAX, u64::MAX),
         Limit::Count { calls, episodes } => (calls, episodes),
     };
-    let shared = Arc::new(Shared::new(Recorder::begin(), lasting, calls));
+    let shared = Arc::new(ClientState::new(Recorder::begin(), lasting, calls));
     let mut workers = workers(&places, &shared, plan.seed);
     let mut observers = JoinSet::new();
     for place in &places {
@@ -178,7 +178,7 @@ async fn run_on(cluster: &mut Cluster, plan: &Plan, report: &mut Report) -> anyh
     if report.violations.is_empty() {
         end(cluster, &places, &shared, report).await;
     }
-    judge(&shared.recorder.records(), plan, report)
+    check_history(&shared.recorder.records(), plan, report)
 }
 
 fn is_late(plan: &Plan, began: Instant) -> bool {
@@ -202,7 +202,7 @@ async fn lasting(cluster: &Cluster) -> anyhow::Result<Vec<Network>> {
     Ok(lasting)
 }
 
-fn workers(places: &[Place], shared: &Arc<Shared>, seed: u64) -> JoinSet<()> {
+fn workers(places: &[NodeSlot], shared: &Arc<ClientState>, seed: u64) -> JoinSet<()> {
     let mut workers = JoinSet::new();
     for place in places {
         for number in 0..CLIENTS {
@@ -215,7 +215,12 @@ fn workers(places: &[Place], shared: &Arc<Shared>, seed: u64) -> JoinSet<()> {
 }
 
 /// Lists all endpoints and networks after the last fault, and stops the nodes.
-async fn end(cluster: &mut Cluster, places: &[Place], shared: &Shared, report: &mut Report) {
+async fn end(
+    cluster: &mut Cluster,
+    places: &[NodeSlot],
+    shared: &ClientState,
+    report: &mut Report,
+) {
     let recorder = &shared.recorder;
     let observed = async {
         for place in places {
@@ -224,7 +229,7 @@ async fn end(cluster: &mut Cluster, places: &[Place], shared: &Shared, report: &
         let (called, networks) = agreed(cluster, recorder).await?;
         let listed = networks.iter().filter_map(clients::made).collect();
         let call = (Call::ListNetworksAgreed, called);
-        recorder.keep(0, call, Outcome::Networks(listed));
+        recorder.keep(0, call, CallResult::Networks(listed));
         cluster.stop().await
     };
     if let Err(error) = observed.await {
@@ -232,7 +237,7 @@ async fn end(cluster: &mut Cluster, places: &[Place], shared: &Shared, report: &
     }
 }
 
-fn judge(records: &[Record], plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
+fn check_history(records: &[Record], plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
     for record in records {
         let kind = match record.call {
             Call::CreateNetwork { .. } => "create network",
@@ -244,15 +249,15 @@ fn judge(records: &[Record], plan: &Plan, report: &mut Report) -> anyhow::Result
             Call::ListNetworks | Call::ListNetworksAgreed | Call::LoseNode => continue,
         };
         let outcome = match &record.outcome {
-            Outcome::Done
-            | Outcome::Network(_)
-            | Outcome::Endpoint(_)
-            | Outcome::Networks(_)
-            | Outcome::Endpoints(_) => "ok".to_owned(),
-            Outcome::NameTaken => "name taken".to_owned(),
-            Outcome::InUse => "in use".to_owned(),
-            Outcome::Refused(code) => code.clone(),
-            Outcome::Unknown(_) => "unknown".to_owned(),
+            CallResult::Done
+            | CallResult::Network(_)
+            | CallResult::Endpoint(_)
+            | CallResult::Networks(_)
+            | CallResult::Endpoints(_) => "ok".to_owned(),
+            CallResult::NameTaken => "name taken".to_owned(),
+            CallResult::InUse => "in use".to_owned(),
+            CallResult::Refused(code) => code.clone(),
+            CallResult::Unknown(_) => "unknown".to_owned(),
         };
         let counts = report.calls.entry(kind).or_default();
         *counts.entry(outcome).or_default() += 1;
@@ -269,7 +274,7 @@ fn judge(records: &[Record], plan: &Plan, report: &mut Report) -> anyhow::Result
     Ok(())
 }
 
-fn show(broken: &Broken) -> String {
+fn show(broken: &LockViolation) -> String {
     let until = match &broken.violation {
         linear::Violation::NotLinearizable { stuck, .. } => {
             let mut all = broken.operations.iter();

@@ -12,10 +12,10 @@ use weft::{
 };
 
 use super::{
-    clients::Place,
-    history::{Call, Outcome, Recorder},
+    clients::NodeSlot,
+    history::{Call, CallResult, Recorder},
 };
-use crate::cluster::{Cluster, Seen, inside, until_within};
+use crate::cluster::{Cluster, Observation, inside, until_within};
 
 /// Time limit for the recovery of the cluster.
 const CONVERGED_WITHIN: Duration = Duration::from_secs(120);
@@ -34,7 +34,7 @@ table inet chaos {
 
 /// One action of an episode.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Act {
+enum FaultAction {
     /// The partition of each host. Hosts of different partitions cannot reach each other.
     Part(Vec<usize>),
     /// The host receives no packets but can send.
@@ -55,7 +55,7 @@ enum Act {
 
 /// The executed faults and the recovery times.
 #[derive(Debug, Default)]
-pub(super) struct Done {
+pub(super) struct FaultLog {
     /// Number of faults by type.
     pub(super) faults: BTreeMap<&'static str, u64>,
     /// Time until all nodes followed one leader, for each episode.
@@ -67,7 +67,7 @@ pub(super) struct Nemesis<'a> {
     /// The cluster.
     pub(super) cluster: &'a mut Cluster,
     /// The same nodes for their clients.
-    pub(super) places: &'a [Place],
+    pub(super) places: &'a [NodeSlot],
     /// Records the loss of nodes.
     pub(super) recorder: &'a Recorder,
     /// Source of random decisions.
@@ -75,7 +75,7 @@ pub(super) struct Nemesis<'a> {
     /// Maximum duration of a fault.
     pub(super) longest: Duration,
     /// The executed faults.
-    pub(super) done: Done,
+    pub(super) done: FaultLog,
 }
 
 impl Nemesis<'_> {
@@ -106,7 +106,7 @@ impl Nemesis<'_> {
 
     /// Returns the actions with their time since the start of the episode. Each node has at most one fault in addition to
     /// a partition.
-    fn plan(&mut self, leader: Option<usize>) -> Vec<(Duration, Act)> {
+    fn plan(&mut self, leader: Option<usize>) -> Vec<(Duration, FaultAction)> {
         let nodes = self.places.len();
         let mut victims: Vec<usize> = (0..nodes).collect();
         victims.shuffle(&mut self.rng);
@@ -120,19 +120,19 @@ impl Nemesis<'_> {
             let kind = self.rng.random_range(0..6);
             if kind == 0 {
                 let islands = (0..nodes).map(|_| self.rng.random_range(0..3) / 2);
-                plan.push((begin, Act::Part(islands.collect())));
-                plan.push((end, Act::Part(vec![0; nodes])));
+                plan.push((begin, FaultAction::Part(islands.collect())));
+                plan.push((end, FaultAction::Part(vec![0; nodes])));
                 continue;
             }
             let Some(victim) = victims.pop() else {
                 continue;
             };
             let (first, last) = match kind {
-                1 => (Act::Kill(victim), Act::Start(victim)),
-                2 => (Act::Stop(victim), Act::Start(victim)),
-                3 => (Act::Pause(victim), Act::Resume(victim)),
-                4 => (Act::Fill(victim), Act::Empty(victim)),
-                _ => (Act::Deafen(victim), Act::Hear(victim)),
+                1 => (FaultAction::Kill(victim), FaultAction::Start(victim)),
+                2 => (FaultAction::Stop(victim), FaultAction::Start(victim)),
+                3 => (FaultAction::Pause(victim), FaultAction::Resume(victim)),
+                4 => (FaultAction::Fill(victim), FaultAction::Empty(victim)),
+                _ => (FaultAction::Deafen(victim), FaultAction::Hear(victim)),
             };
             plan.extend([(begin, first), (end, last)]);
         }
@@ -149,50 +149,50 @@ impl Nemesis<'_> {
         (begin, begin + length)
     }
 
-    async fn act(&mut self, act: Act) -> anyhow::Result<()> {
+    async fn act(&mut self, act: FaultAction) -> anyhow::Result<()> {
         let kind = match act {
-            Act::Part(islands) => {
+            FaultAction::Part(islands) => {
                 for (host, island) in islands.iter().enumerate() {
                     self.cluster.underlay()?.place(host, *island)?;
                 }
                 islands.iter().any(|island| *island > 0).then_some("part")
             }
-            Act::Deafen(node) => {
+            FaultAction::Deafen(node) => {
                 let host = self.cluster.underlay()?.host(node).path();
                 inside(&host, &["nft", DEAF])?;
                 Some("deafen")
             }
-            Act::Hear(node) => {
+            FaultAction::Hear(node) => {
                 let host = self.cluster.underlay()?.host(node).path();
                 inside(&host, &["nft", "delete table inet chaos"])?;
                 None
             }
-            Act::Kill(node) => {
+            FaultAction::Kill(node) => {
                 self.cluster[node].kill().await?;
                 Some("kill")
             }
-            Act::Stop(node) => {
+            FaultAction::Stop(node) => {
                 self.cluster[node].stop().await?;
                 Some("stop")
             }
-            Act::Start(node) => {
+            FaultAction::Start(node) => {
                 self.cluster[node].start()?;
                 None
             }
-            Act::Pause(node) => {
+            FaultAction::Pause(node) => {
                 self.cluster[node].signal(Signal::SIGSTOP)?;
                 Some("pause")
             }
-            Act::Resume(node) => {
+            FaultAction::Resume(node) => {
                 self.cluster[node].signal(Signal::SIGCONT)?;
                 None
             }
-            Act::Fill(node) => {
+            FaultAction::Fill(node) => {
                 self.cluster[node].fill_disk()?;
                 Some("fill")
             }
-            Act::Empty(node) => {
-                self.cluster[node].make_room()?;
+            FaultAction::Empty(node) => {
+                self.cluster[node].free_disk()?;
                 None
             }
         };
@@ -213,8 +213,8 @@ impl Nemesis<'_> {
         let met = until_within(CONVERGED_WITHIN, "the cluster has recovered", async || {
             cluster.until_members(self.places.len()).await?;
             let met = began.elapsed();
-            cluster.until_led().await?;
-            Ok(Seen::Good(met))
+            cluster.until_leader().await?;
+            Ok(Observation::Satisfied(met))
         });
         let met = met.await?;
         let led = began.elapsed();
@@ -236,7 +236,7 @@ impl Nemesis<'_> {
         *life += 1;
         self.cluster[lost].lose_data()?;
         self.recorder
-            .keep(lost, (Call::LoseNode, called), Outcome::Done);
+            .keep(lost, (Call::LoseNode, called), CallResult::Done);
         let client = self.places[asked].client.clone();
         until_within(CONVERGED_WITHIN, "the node is removed", async || {
             match client.member_remove(&id, false).await {
@@ -244,7 +244,7 @@ impl Nemesis<'_> {
                 Err(ClientError::Refused(failure)) if failure.code == Code::NoSuchMember => {}
                 tried => drop(tried?),
             }
-            Ok(Seen::Good(()))
+            Ok(Observation::Satisfied(()))
         })
         .await?;
         let token = client.token().await?.token;
@@ -285,8 +285,8 @@ pub(super) async fn agreed(
             }
             let first = lists.first().cloned().context("no node runs")?;
             Ok(match lists.iter().all(|list| *list == first) {
-                true => Seen::Good((called, first)),
-                false => Seen::NotYet(format!("{lists:?}")),
+                true => Observation::Satisfied((called, first)),
+                false => Observation::NotYet(format!("{lists:?}")),
             })
         },
     )

@@ -19,7 +19,7 @@ const COMMAND_MAX: Duration = Duration::from_secs(120);
 
 /// The result of a command.
 #[derive(Debug, Clone)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The command line, for error messages.
     pub line: String,
     /// The exit code; `None` if a signal terminated the command.
@@ -31,7 +31,7 @@ pub struct Ran {
 }
 
 /// Runs a command with the given standard input until it exits.
-pub async fn run(command: Command, input: &[u8]) -> anyhow::Result<Ran> {
+pub async fn run(command: Command, input: &[u8]) -> anyhow::Result<CommandOutput> {
     run_within(COMMAND_MAX, command, input).await
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn run_within(
     within: Duration,
     mut command: Command,
     input: &[u8],
-) -> anyhow::Result<Ran> {
+) -> anyhow::Result<CommandOutput> {
     let line = format!("{:?}", command.as_std());
     let started = command
         .stdin(Stdio::piped())
@@ -61,7 +61,7 @@ pub(super) async fn run_within(
     let output = ended
         .await
         .with_context(|| format!("timeout after {within:?}: {line}"))??;
-    Ok(Ran {
+    Ok(CommandOutput {
         line,
         code: output.status.code(),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -69,7 +69,7 @@ pub(super) async fn run_within(
     })
 }
 
-impl Ran {
+impl CommandOutput {
     /// Returns standard output, or an error if the command failed.
     pub fn done(&self) -> anyhow::Result<&str> {
         ensure!(

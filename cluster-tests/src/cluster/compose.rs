@@ -19,9 +19,9 @@ use tokio::{
 use weft::api::http::types::{Change, WatchEvent};
 
 use super::{
-    command::{Ran, run, run_within},
+    command::{CommandOutput, run, run_within},
     image::{busybox, image},
-    until::{DEADLINE, Seen, until},
+    until::{DEADLINE, Observation, until},
 };
 
 /// The services of the compose file.
@@ -154,16 +154,16 @@ impl Compose {
                 let format = "{{.State.Status}} {{.State.Health.Status}}";
                 let state = docker(&["inspect", "--format", format, self.id(node)?]).await?;
                 if state.trim() != "running healthy" {
-                    return Ok(Seen::NotYet(format!("{node} is {}", state.trim())));
+                    return Ok(Observation::NotYet(format!("{node} is {}", state.trim())));
                 }
             }
-            Ok(Seen::Good(()))
+            Ok(Observation::Satisfied(()))
         })
         .await
     }
 
     /// Runs a `weft` command in a container.
-    pub async fn weft(&self, on: Service, args: &[&str]) -> anyhow::Result<Ran> {
+    pub async fn weft(&self, on: Service, args: &[&str]) -> anyhow::Result<CommandOutput> {
         let mut command = Command::new("docker");
         command
             .args(["exec", self.id(on.name())?, "weft"])
@@ -172,7 +172,7 @@ impl Compose {
     }
 
     /// Runs `weft demo` in a container of its own.
-    pub async fn demo(&self) -> anyhow::Result<Ran> {
+    pub async fn demo(&self) -> anyhow::Result<CommandOutput> {
         let mut demo = Command::new("docker");
         demo.args(["run", "--rm", &self.image, "demo"]);
         run(demo.into(), b"").await
@@ -188,17 +188,17 @@ impl Compose {
         &self,
         nodes: &[Service],
         args: &[&str],
-        check: impl Fn(&T) -> Seen<()>,
+        check: impl Fn(&T) -> Observation<()>,
     ) -> anyhow::Result<()> {
         let names: Vec<&str> = nodes.iter().map(|node| node.name()).collect();
         let what = format!("`weft {}` on {}", args.join(" "), names.join(", "));
         until(&what, async || {
             for node in nodes {
-                if let Seen::NotYet(other) = check(&self.ask(*node, args).await?) {
-                    return Ok(Seen::NotYet(format!("on {}, {other}", node.name())));
+                if let Observation::NotYet(other) = check(&self.ask(*node, args).await?) {
+                    return Ok(Observation::NotYet(format!("on {}, {other}", node.name())));
                 }
             }
-            Ok(Seen::Good(()))
+            Ok(Observation::Satisfied(()))
         })
         .await
     }
@@ -229,11 +229,11 @@ impl Compose {
     }
 
     /// Runs a busybox command in a new container that uses the network namespace of a node.
-    pub async fn spawn_background_tasks(
+    pub async fn run_busybox(
         &self,
         on: Service,
         command: &[&str],
-    ) -> anyhow::Result<Ran> {
+    ) -> anyhow::Result<CommandOutput> {
         let network = format!("--network=container:{}", self.id(on.name())?);
         let image = self.busybox();
         let mut run_it = Command::new("docker");
@@ -264,7 +264,7 @@ impl Compose {
     }
 
     /// Builds the busybox image for these containers.
-    pub async fn make_busybox(&self) -> anyhow::Result<()> {
+    pub async fn create_busybox(&self) -> anyhow::Result<()> {
         let archive = image(self.place.path()).await?;
         docker(&["import", &archive.to_string_lossy(), &self.busybox()]).await?;
         Ok(())

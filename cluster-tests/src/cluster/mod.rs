@@ -28,7 +28,7 @@ mod until;
 pub use build::build_daemon;
 pub use capture::Capture;
 pub use checked_watch::CheckedWatch;
-pub use command::{Ran, interrupted, run};
+pub use command::{CommandOutput, interrupted, run};
 pub use compose::{Compose, Docker, Service, TableWatch};
 pub use engines::{EngineHost, Engines};
 
@@ -37,7 +37,7 @@ pub use image::IMAGE;
 pub use node::{Node, OnDisk};
 pub use plugin::{Plugin, python};
 pub use processes::{Cluster, Profile};
-pub use refusing::Refusing;
+pub use refusing::RejectingPlugin;
 pub use strace::{Strace, SystemCalls};
 pub use underlay::{Namespace, Underlay, inside, udp_in};
-pub use until::{DEADLINE, Seen, until, until_within};
+pub use until::{DEADLINE, Observation, until, until_within};

@@ -14,7 +14,7 @@ pub(super) struct Namespace {
 }
 
 impl Namespace {
-    pub(super) async fn make(what: &str) -> anyhow::Result<Self> {
+    pub(super) async fn create(what: &str) -> anyhow::Result<Self> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed);
         let name = format!("weft-test-{}-{number}-{what}", std::process::id());

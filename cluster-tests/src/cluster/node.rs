@@ -22,8 +22,8 @@ use weft::{
 };
 
 use super::{
-    command::{Ran, run},
-    until::{Seen, until},
+    command::{CommandOutput, run},
+    until::{Observation, until},
 };
 
 /// Time limit of API calls: longer than a cluster without a leader needs to return an error.
@@ -113,7 +113,7 @@ impl Node {
 
     /// Fills the node's disk with unrelated data.
     pub fn fill_disk(&self) -> anyhow::Result<()> {
-        let mut file = File::create(self.filling()?)?;
+        let mut file = File::create(self.filler_path()?)?;
         for block in [1 << 16, 1 << 12, 1] {
             let bytes = vec![7; block];
             loop {
@@ -128,8 +128,8 @@ impl Node {
     }
 
     /// Removes the data written by [`Self::fill_disk`].
-    pub fn make_room(&self) -> anyhow::Result<()> {
-        Ok(fs::remove_file(self.filling()?)?)
+    pub fn free_disk(&self) -> anyhow::Result<()> {
+        Ok(fs::remove_file(self.filler_path()?)?)
     }
 
     /// Deletes all data of the node.
@@ -146,7 +146,7 @@ impl Node {
         Ok(())
     }
 
-    fn filling(&self) -> anyhow::Result<PathBuf> {
+    fn filler_path(&self) -> anyhow::Result<PathBuf> {
         let disk = self.disk.as_ref();
         let disk = disk.with_context(|| format!("{} has no separate disk", self.name))?;
         Ok(disk.join("filling"))
@@ -164,7 +164,7 @@ impl Node {
     }
 
     /// Disables the data plane from the next start.
-    pub fn carry_nothing(&mut self) {
+    pub fn disable_dataplane(&mut self) {
         self.dataplane = "none";
     }
 
@@ -267,12 +267,12 @@ impl Node {
     }
 
     /// Runs a `weft` command with this node.
-    pub async fn run(&self, args: &[&str]) -> anyhow::Result<Ran> {
+    pub async fn run(&self, args: &[&str]) -> anyhow::Result<CommandOutput> {
         self.run_with(args, b"").await
     }
 
     /// Runs a `weft` command with this node and the given standard input.
-    pub async fn run_with(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Ran> {
+    pub async fn run_with(&self, args: &[&str], input: &[u8]) -> anyhow::Result<CommandOutput> {
         let mut command = self.weft();
         command.args(args);
         run(command.into(), input).await
@@ -302,12 +302,12 @@ impl Node {
         let status = until(&what, async || {
             if let Some(status) = self.ended()? {
                 // The process has exited, so waiting longer cannot succeed.
-                return Ok(Seen::Good(Err(status)));
+                return Ok(Observation::Satisfied(Err(status)));
             }
             let status = self.client.status().await?;
             Ok(match status.ready {
-                true => Seen::Good(Ok(status)),
-                false => Seen::NotYet("the node is not ready".to_owned()),
+                true => Observation::Satisfied(Ok(status)),
+                false => Observation::NotYet("the node is not ready".to_owned()),
             })
         });
         match status.await? {
@@ -352,8 +352,8 @@ impl Node {
         let what = format!("{} has ended", self.name);
         until(&what, async || {
             Ok(match self.ended()? {
-                Some(status) => Seen::Good(status),
-                None => Seen::NotYet("it is still running".to_owned()),
+                Some(status) => Observation::Satisfied(status),
+                None => Observation::NotYet("it is still running".to_owned()),
             })
         })
         .await

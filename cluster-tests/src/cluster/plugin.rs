@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use super::{Node, Seen, until};
+use super::{Node, Observation, until};
 
 /// Finds Python. Returns `None` if it is missing and optional.
 #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
@@ -84,7 +84,7 @@ impl Plugin {
     pub async fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
         until(what, async || {
             let state = self.state()?;
-            Ok(Seen::when(wanted(&state), || state.to_string()))
+            Ok(Observation::when(wanted(&state), || state.to_string()))
         })
         .await
     }

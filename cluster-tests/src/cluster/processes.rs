@@ -24,7 +24,7 @@ use weft::{
 use super::{
     node::{Node, OnDisk},
     underlay::Underlay,
-    until::{Seen, until},
+    until::{Observation, until},
 };
 
 /// Number of voters in a cluster with enough nodes.
@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     /// As [`Self::start_on`], but without a data plane and optionally with separate disks.
-    pub async fn start_bare_on(
+    pub async fn start_without_dataplane_on(
         program: &str,
         (underlay, disks): (Underlay, Option<(OnDisk, u64)>),
         count: usize,
@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     /// Starts a cluster with additional environment variables for all nodes.
-    pub async fn start_set(
+    pub async fn start_with_env(
         program: &str,
         count: usize,
         settings: &[(&'static str, &'static str)],
@@ -160,12 +160,12 @@ impl Cluster {
     }
 
     async fn fill(&mut self, count: usize) -> anyhow::Result<()> {
-        self.found().await?;
+        self.init_node().await?;
         for _ in 1..count {
             self.join().await?;
         }
         self.until_members(count).await?;
-        self.until_led().await?;
+        self.until_leader().await?;
         Ok(())
     }
 
@@ -175,13 +175,13 @@ impl Cluster {
     }
 
     /// Adds a node that initialises the cluster.
-    pub async fn found(&mut self) -> anyhow::Result<()> {
+    pub async fn init_node(&mut self) -> anyhow::Result<()> {
         let at = self.add()?;
-        self.found_at(at).await
+        self.init_at(at).await
     }
 
     /// Starts an added node that initialises the cluster.
-    pub async fn found_at(&mut self, at: usize) -> anyhow::Result<()> {
+    pub async fn init_at(&mut self, at: usize) -> anyhow::Result<()> {
         let mut up = self.nodes[at].up();
         up.arg("--init");
         self.nodes[at].start_as(up)?;
@@ -276,17 +276,17 @@ impl Cluster {
         &self,
         nodes: &[usize],
         what: &str,
-        check: impl AsyncFn(&Node) -> anyhow::Result<Seen<()>>,
+        check: impl AsyncFn(&Node) -> anyhow::Result<Observation<()>>,
     ) -> anyhow::Result<()> {
         until(what, async || {
             for at in nodes {
                 let node = &self.nodes[*at];
                 let on = || format!("on {}", node.name());
-                if let Seen::NotYet(other) = check(node).await.with_context(on)? {
-                    return Ok(Seen::NotYet(format!("{}, {other}", on())));
+                if let Observation::NotYet(other) = check(node).await.with_context(on)? {
+                    return Ok(Observation::NotYet(format!("{}, {other}", on())));
                 }
             }
-            Ok(Seen::Good(()))
+            Ok(Observation::Satisfied(()))
         })
         .await
     }
@@ -297,7 +297,7 @@ impl Cluster {
         self.until_on(&self.running(), &what, async |node| {
             let members = node.client().status().await?.members;
             let good = members.alive == alive as u64 && members.suspect == 0;
-            Ok(Seen::when(good, || format!("{members:?}")))
+            Ok(Observation::when(good, || format!("{members:?}")))
         })
         .await
     }
@@ -307,7 +307,7 @@ impl Cluster {
     /// may append entries continuously.
     ///
     /// The cluster then tolerates the failure of any one voter. Returns the index of the leader.
-    pub async fn until_led(&self) -> anyhow::Result<usize> {
+    pub async fn until_leader(&self) -> anyhow::Result<usize> {
         let running = self.running();
         let mut seen = None;
         until("all nodes follow one leader", async || {
@@ -326,8 +326,8 @@ impl Cluster {
             let log = seen.map_or(0, |(_, log)| log);
             let found = settled(&statuses, voters, log);
             Ok(match found {
-                Ok(place) => Seen::Good(running[place]),
-                Err(why) => Seen::NotYet(why),
+                Ok(place) => Observation::Satisfied(running[place]),
+                Err(why) => Observation::NotYet(why),
             })
         })
         .await
@@ -346,18 +346,18 @@ impl Cluster {
                 .find(|network| network.name == requested.name)
             {
                 // An earlier attempt succeeded, but its response was lost.
-                return Ok(Seen::Good(Ok(found)));
+                return Ok(Observation::Satisfied(Ok(found)));
             }
             Ok(match client.network_create(&requested).await {
-                Ok(network) => Seen::Good(Ok(network)),
-                Err(error) if passes(&error) => Seen::NotYet(error.to_string()),
-                Err(error) => Seen::Good(Err(error)),
+                Ok(network) => Observation::Satisfied(Ok(network)),
+                Err(error) if is_transient(&error) => Observation::NotYet(error.to_string()),
+                Err(error) => Observation::Satisfied(Err(error)),
             })
         });
         let network = created.await??;
         self.until_on(&self.running(), "the network is listed", async |node| {
             let listed = node.client().networks().await?;
-            Ok(Seen::when(listed.contains(&network), || {
+            Ok(Observation::when(listed.contains(&network), || {
                 format!("{listed:?}")
             }))
         })
@@ -396,9 +396,10 @@ impl Cluster {
             let entries = node.client().entries(network, PEERS).await?;
             let key = endpoint.0.to_be_bytes();
             let in_table = entries.iter().any(|entry| *entry.key.0 == key);
-            Ok(Seen::when(in_driver == there && in_table == there, || {
-                format!("in the driver: {in_driver}, in the table: {in_table}")
-            }))
+            Ok(Observation::when(
+                in_driver == there && in_table == there,
+                || format!("in the driver: {in_driver}, in the table: {in_table}"),
+            ))
         })
         .await
     }
@@ -509,7 +510,7 @@ fn settled(statuses: &[Status], voters: usize, log: u64) -> Result<usize, String
 }
 
 /// Returns whether the error is temporary, so that a retry may succeed.
-fn passes(error: &ClientError) -> bool {
+fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(failure) => failure.code.exit() == Exit::Unavailable,
         ClientError::TimedOut { .. } => true,

@@ -14,12 +14,12 @@ const REFUSED: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 14\
 
 /// The plugin. It responds until this is dropped.
 #[derive(Debug)]
-pub struct Refusing {
+pub struct RejectingPlugin {
     _tasks: JoinSet<()>,
     socket: PathBuf,
 }
 
-impl Refusing {
+impl RejectingPlugin {
     /// Starts to reject requests on this socket.
     pub(super) fn at(socket: PathBuf) -> anyhow::Result<Self> {
         let listener = UnixListener::bind(&socket)?;
@@ -36,7 +36,7 @@ impl Refusing {
     }
 }
 
-impl Drop for Refusing {
+impl Drop for RejectingPlugin {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.socket);
     }

@@ -43,7 +43,7 @@ pub struct SystemCalls {
 impl Strace {
     /// Returns whether `strace` is installed. Prints a message otherwise.
     #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    pub async fn can_be() -> anyhow::Result<bool> {
+    pub async fn is_available() -> anyhow::Result<bool> {
         let mut version = Command::new("strace");
         version.arg("--version").stdout(Stdio::null());
         match version.status().await {

@@ -31,7 +31,7 @@ pub struct Namespace {
 
 impl Namespace {
     /// Creates a namespace and enables its loopback interface.
-    pub fn make() -> anyhow::Result<Self> {
+    pub fn create() -> anyhow::Result<Self> {
         let number = MADE.fetch_add(1, Ordering::Relaxed);
         let name = format!("weft-{}-{number}", std::process::id());
         ip(&["netns", "add", &name])?;
@@ -77,17 +77,17 @@ impl Underlay {
     /// Creates hosts. Returns `None`, with a reason on standard error, if this machine does not permit it.
     ///
     /// With `WEFT_REQUIRE_DOCKER=1` it returns an error instead.
-    pub fn make(count: u8) -> anyhow::Result<Option<Self>> {
-        Self::make_if_possible(count, false)
+    pub fn create(count: u8) -> anyhow::Result<Option<Self>> {
+        Self::create_if_possible(count, false)
     }
 
-    /// As [`Self::make`], over IPv6.
-    pub fn make_v6(count: u8) -> anyhow::Result<Option<Self>> {
-        Self::make_if_possible(count, true)
+    /// As [`Self::create`], over IPv6.
+    pub fn create_v6(count: u8) -> anyhow::Result<Option<Self>> {
+        Self::create_if_possible(count, true)
     }
 
     #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    fn make_if_possible(count: u8, is_v6: bool) -> anyhow::Result<Option<Self>> {
+    fn create_if_possible(count: u8, is_v6: bool) -> anyhow::Result<Option<Self>> {
         let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
         let missing = match Self::missing() {
             Ok(()) => return Self::join(count, is_v6).map(Some),
@@ -106,7 +106,7 @@ impl Underlay {
     }
 
     fn join(count: u8, is_v6: bool) -> anyhow::Result<Self> {
-        let bridge = Namespace::make()?;
+        let bridge = Namespace::create()?;
         for island in 0..ISLANDS {
             let name = format!("br{island}");
             bridge.ip(&["link", "add", &name, "type", "bridge"])?;
@@ -114,7 +114,7 @@ impl Underlay {
         }
         let mut hosts = Vec::new();
         for number in 0..count {
-            let host = Namespace::make()?;
+            let host = Namespace::create()?;
             let port = format!("p{number}");
             let pair = ["link", "add", &port, "type", "veth", "peer", "name", "u0"];
             bridge.ip(&[&pair[..], &["netns", &host.name]].concat())?;

@@ -13,18 +13,18 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_m
 
 /// The result of one check.
 #[derive(Debug)]
-pub enum Seen<T> {
+pub enum Observation<T> {
     /// The condition is satisfied.
-    Good(T),
+    Satisfied(T),
     /// The condition is not satisfied; the text describes the current state for the error message.
     NotYet(String),
 }
 
-impl Seen<()> {
-    /// Returns `Good` if the condition is true; otherwise `what` describes the current state.
+impl Observation<()> {
+    /// Returns `Satisfied` if the condition is true; otherwise `what` describes the current state.
     pub fn when(good: bool, what: impl FnOnce() -> String) -> Self {
         if good {
-            Self::Good(())
+            Self::Satisfied(())
         } else {
             Self::NotYet(what())
         }
@@ -34,7 +34,7 @@ impl Seen<()> {
 /// Repeats a check until it succeeds. An error counts as not satisfied.
 pub async fn until<T>(
     what: &str,
-    check: impl AsyncFnMut() -> anyhow::Result<Seen<T>>,
+    check: impl AsyncFnMut() -> anyhow::Result<Observation<T>>,
 ) -> anyhow::Result<T> {
     until_within(DEADLINE, what, check).await
 }
@@ -43,7 +43,7 @@ pub async fn until<T>(
 pub async fn until_within<T>(
     within: Duration,
     what: &str,
-    mut check: impl AsyncFnMut() -> anyhow::Result<Seen<T>>,
+    mut check: impl AsyncFnMut() -> anyhow::Result<Observation<T>>,
 ) -> anyhow::Result<T> {
     let start = Instant::now();
     let deadline = start + within;
@@ -51,8 +51,8 @@ pub async fn until_within<T>(
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         last = match timeout(left, check()).await {
-            Ok(Ok(Seen::Good(seen))) => return Ok(seen),
-            Ok(Ok(Seen::NotYet(other))) => other,
+            Ok(Ok(Observation::Satisfied(seen))) => return Ok(seen),
+            Ok(Ok(Observation::NotYet(other))) => other,
             Ok(Err(error)) => format!("{error:#}"),
             Err(_elapsed) => format!("{last}, then a check that timed out"),
         };

@@ -42,7 +42,7 @@ use self::{
     perform::perform,
     rules::Comparison,
 };
-use crate::cluster::{Engines, IMAGE, Seen, until};
+use crate::cluster::{Engines, IMAGE, Observation, until};
 
 /// Pause between two checks.
 const BETWEEN_CHECKS: Duration = Duration::from_millis(200);
@@ -129,7 +129,9 @@ async fn prepare(engines: &Engines) -> anyhow::Result<()> {
         for (name, _) in NETWORKS {
             until("the engine has the network", async || {
                 let found = host.docker(&["network", "inspect", name]).await?;
-                Ok(Seen::when(found.done().is_ok(), || found.stderr.clone()))
+                Ok(Observation::when(found.done().is_ok(), || {
+                    found.stderr.clone()
+                }))
             })
             .await?;
         }
@@ -181,9 +183,9 @@ async fn execute(
         let left = limit.saturating_sub(ended.elapsed());
         let found = match timeout(left, check(engines, model)).await {
             Ok(Ok(found)) => found,
-            Ok(Err(error)) => Checked {
+            Ok(Err(error)) => CheckResult {
                 violations: vec![Violation::new(Rule::Commands, format!("{error:#}"))],
-                ..Checked::default()
+                ..CheckResult::default()
             },
             // The result of the last complete check applies.
             Err(_elapsed) if !violations.is_empty() => return violations,
@@ -226,7 +228,7 @@ async fn is_in_use(engines: &Engines, message: &str) -> bool {
 
 /// Result of a check.
 #[derive(Default)]
-struct Checked {
+struct CheckResult {
     violations: Vec<Violation>,
     /// Containers that did not start because another one has or had their fixed address.
     blocked: Vec<Container>,
@@ -235,7 +237,7 @@ struct Checked {
 }
 
 /// Checks all rules once.
-async fn check(engines: &Engines, model: &Model) -> anyhow::Result<Checked> {
+async fn check(engines: &Engines, model: &Model) -> anyhow::Result<CheckResult> {
     let hosts = observe(engines).await?;
     let comparison = Comparison::new(model, &hosts);
     let mut probes = JoinSet::new();
@@ -248,7 +250,7 @@ async fn check(engines: &Engines, model: &Model) -> anyhow::Result<Checked> {
     }
     responses.sort_by_key(|(at, _)| *at);
     let responses: Vec<_> = responses.into_iter().map(|(_, it)| it).collect();
-    Ok(Checked {
+    Ok(CheckResult {
         blocked: comparison.blocked(),
         assigned: comparison.assigned_addresses(),
         violations: comparison.finish(&responses),

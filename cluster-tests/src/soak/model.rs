@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
-use super::operation::{Boot, Operation};
+use super::operation::{HostBoot, Operation};
 
 /// The Weft networks: name and subnet. The names are also public top-level domains. The second network is so small that
 /// the hosts have to share its addresses.
@@ -164,7 +164,7 @@ impl Model {
             }
             Operation::RestartEngine { host, .. } => self.restart_engine(*host),
             Operation::Reboot(boots) => {
-                for Boot { host, .. } in boots {
+                for HostBoot { host, .. } in boots {
                     self.restart_engine(*host);
                 }
             }

@@ -38,28 +38,28 @@ pub(super) struct SeenContainer {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ListedObject {
     id: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Inspected {
+struct InspectedContainer {
     name: String,
-    config: Config,
-    state: State,
+    config: InspectedConfig,
+    state: ContainerState,
     network_settings: NetworkSettings,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Config {
+struct InspectedConfig {
     hostname: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct State {
+struct ContainerState {
     status: String,
     pid: u32,
     error: String,
@@ -119,10 +119,10 @@ async fn observe_host(host: &EngineHost) -> anyhow::Result<SeenHost> {
 /// Returns the containers of an engine.
 pub(super) async fn containers(host: &EngineHost) -> anyhow::Result<Vec<SeenContainer>> {
     let engine = host.engine_api();
-    let listed: Vec<Listed> = engine.get("/containers/json?all=1").await?;
+    let listed: Vec<ListedObject> = engine.get("/containers/json?all=1").await?;
     let mut containers = Vec::new();
-    for Listed { id } in listed {
-        let found: Inspected = engine.get(&format!("/containers/{id}/json")).await?;
+    for ListedObject { id } in listed {
+        let found: InspectedContainer = engine.get(&format!("/containers/{id}/json")).await?;
         let networks = found.network_settings.networks.into_iter();
         let address = |(network, setting): (String, NetworkSetting)| {
             Some((network, setting.address.parse().ok()?))

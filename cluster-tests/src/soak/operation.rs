@@ -21,31 +21,31 @@ const BOOT_MAX: u64 = 20_000;
 /// Maximum time by which an engine starts before the daemon, in milliseconds. It searches for its plugin for 15 s.
 const ENGINE_FIRST_MAX: u64 = 4_000;
 /// The operations with their relative frequency.
-const FREQUENCIES: [(Kind, u32); 17] = [
-    (Kind::Run, 20),
-    (Kind::Change(Change::Stop), 5),
-    (Kind::Change(Change::Start), 8),
-    (Kind::Change(Change::Restart), 12),
-    (Kind::Change(Change::Rename), 4),
-    (Kind::Change(Change::Exchange), 2),
-    (Kind::Change(Change::Remove), 6),
-    (Kind::Change(Change::Move), 6),
-    (Kind::Change(Change::Connect), 5),
-    (Kind::Change(Change::Disconnect), 4),
-    (Kind::Compose, 4),
-    (Kind::Jobs, 4),
-    (Kind::RestartEngine, 4),
-    (Kind::RestartDaemon, 6),
-    (Kind::RebootOne, 4),
-    (Kind::RebootAll, 4),
-    (Kind::ReloadFirewall, 2),
+const FREQUENCIES: [(OperationKind, u32); 17] = [
+    (OperationKind::Run, 20),
+    (OperationKind::Change(ContainerChange::Stop), 5),
+    (OperationKind::Change(ContainerChange::Start), 8),
+    (OperationKind::Change(ContainerChange::Restart), 12),
+    (OperationKind::Change(ContainerChange::Rename), 4),
+    (OperationKind::Change(ContainerChange::Exchange), 2),
+    (OperationKind::Change(ContainerChange::Remove), 6),
+    (OperationKind::Change(ContainerChange::Move), 6),
+    (OperationKind::Change(ContainerChange::Connect), 5),
+    (OperationKind::Change(ContainerChange::Disconnect), 4),
+    (OperationKind::Compose, 4),
+    (OperationKind::Jobs, 4),
+    (OperationKind::RestartEngine, 4),
+    (OperationKind::RestartDaemon, 6),
+    (OperationKind::RebootOne, 4),
+    (OperationKind::RebootAll, 4),
+    (OperationKind::ReloadFirewall, 2),
 ];
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum OperationKind {
     Run,
     /// A change of an existing container.
-    Change(Change),
+    Change(ContainerChange),
     Compose,
     Jobs,
     RestartEngine,
@@ -56,7 +56,7 @@ enum Kind {
 }
 
 #[derive(Clone, Copy)]
-enum Change {
+enum ContainerChange {
     Stop,
     Start,
     Restart,
@@ -141,7 +141,7 @@ pub(super) enum Operation {
         program: PathBuf,
     },
     /// A power failure of some hosts.
-    Reboot(Vec<Boot>),
+    Reboot(Vec<HostBoot>),
     /// Replaces all rules of the host firewall by the saved ones, which do not include Weft's.
     ReloadFirewall {
         host: usize,
@@ -150,7 +150,7 @@ pub(super) enum Operation {
 
 /// The start of a host after a power failure.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Boot {
+pub(super) struct HostBoot {
     pub(super) host: usize,
     /// The times from the power failure to the start of the daemon and the engine.
     pub(super) daemon: Duration,
@@ -177,12 +177,12 @@ impl Operation {
     }
 
     /// Returns `None` if the operation is not possible in this state.
-    fn choose_as(kind: Kind, model: &Model, rng: &mut StdRng) -> Option<Self> {
+    fn choose_as(kind: OperationKind, model: &Model, rng: &mut StdRng) -> Option<Self> {
         let host = rng.random_range(0..model.hosts);
         let is_killed = rng.random_bool(0.3);
         match kind {
-            Kind::Run => run(model, host, rng),
-            Kind::Compose => {
+            OperationKind::Run => run(model, host, rng),
+            OperationKind::Compose => {
                 let mut containers = model.containers.iter();
                 Some(
                     match containers.any(|it| it.host == host && it.is_composed) {
@@ -191,18 +191,18 @@ impl Operation {
                     },
                 )
             }
-            Kind::Jobs => Some(Self::Jobs { host, count: JOBS }),
-            Kind::RestartEngine => Some(Self::RestartEngine { host, is_killed }),
-            Kind::RestartDaemon => Some(Self::RestartDaemon { host, is_killed }),
-            Kind::ReloadFirewall => Some(Self::ReloadFirewall { host }),
-            Kind::RebootOne => Some(Self::Reboot(vec![Boot::choose(host, rng)])),
-            Kind::RebootAll => {
+            OperationKind::Jobs => Some(Self::Jobs { host, count: JOBS }),
+            OperationKind::RestartEngine => Some(Self::RestartEngine { host, is_killed }),
+            OperationKind::RestartDaemon => Some(Self::RestartDaemon { host, is_killed }),
+            OperationKind::ReloadFirewall => Some(Self::ReloadFirewall { host }),
+            OperationKind::RebootOne => Some(Self::Reboot(vec![HostBoot::choose(host, rng)])),
+            OperationKind::RebootAll => {
                 let mut hosts: Vec<usize> = (0..model.hosts).collect();
                 hosts.shuffle(rng);
-                let boots = hosts.into_iter().map(|host| Boot::choose(host, rng));
+                let boots = hosts.into_iter().map(|host| HostBoot::choose(host, rng));
                 Some(Self::Reboot(boots.collect()))
             }
-            Kind::Change(change) => choose_change(change, model, rng),
+            OperationKind::Change(change) => choose_change(change, model, rng),
         }
     }
 
@@ -234,7 +234,7 @@ impl Operation {
     }
 }
 
-impl Boot {
+impl HostBoot {
     fn choose(host: usize, rng: &mut StdRng) -> Self {
         let daemon = rng.random_range(0..BOOT_MAX);
         let engine = match rng.random_bool(0.3) {
@@ -311,7 +311,7 @@ fn free_name(model: &Model, host: usize, rng: &mut StdRng) -> Option<String> {
 }
 
 /// Chooses a change of an existing container.
-fn choose_change(change: Change, model: &Model, rng: &mut StdRng) -> Option<Operation> {
+fn choose_change(change: ContainerChange, model: &Model, rng: &mut StdRng) -> Option<Operation> {
     let containers: Vec<&Container> = of_user(model).collect();
     if containers.is_empty() {
         return None;
@@ -320,26 +320,26 @@ fn choose_change(change: Change, model: &Model, rng: &mut StdRng) -> Option<Oper
     let (host, name) = (container.host, container.name.clone());
     let is_running = container.is_running;
     match change {
-        Change::Stop => is_running.then_some(Operation::Stop { host, name }),
-        Change::Start => (!is_running).then_some(Operation::Start { host, name }),
-        Change::Restart => is_running.then_some(Operation::Restart { host, name }),
-        Change::Remove => Some(Operation::Remove { host, name }),
-        Change::Rename => {
+        ContainerChange::Stop => is_running.then_some(Operation::Stop { host, name }),
+        ContainerChange::Start => (!is_running).then_some(Operation::Start { host, name }),
+        ContainerChange::Restart => is_running.then_some(Operation::Restart { host, name }),
+        ContainerChange::Remove => Some(Operation::Remove { host, name }),
+        ContainerChange::Rename => {
             let to = free_name(model, host, rng)?;
             Some(Operation::Rename { host, name, to })
         }
-        Change::Exchange => {
+        ContainerChange::Exchange => {
             let mut others = containers.iter();
             let other = others.find(|it| it.host == host && it.name != name)?;
             let names = [name, other.name.clone()];
             Some(Operation::Exchange { host, names })
         }
-        Change::Move => {
+        ContainerChange::Move => {
             let to = (host + rng.random_range(1..model.hosts)) % model.hosts;
             let is_free = is_running && model.find(to, &name).is_none();
             is_free.then_some(Operation::Move { host, name, to })
         }
-        Change::Connect => {
+        ContainerChange::Connect => {
             let networks = [NETWORKS[0].0, NETWORKS[1].0, LAN];
             let network = networks[rng.random_range(0..networks.len())];
             let is_full = network == NETWORKS[1].0 && in_small(model) >= SMALL_MAX;
@@ -347,7 +347,7 @@ fn choose_change(change: Change, model: &Model, rng: &mut StdRng) -> Option<Oper
             let to = Attachment::new(network);
             is_possible.then_some(Operation::Connect { host, name, to })
         }
-        Change::Disconnect => {
+        ContainerChange::Disconnect => {
             let attachments = &container.networks;
             let network = attachments[rng.random_range(0..attachments.len())].network;
             let is_possible = attachments.len() > 1;
@@ -400,7 +400,7 @@ impl fmt::Display for Operation {
             Self::Upgrade { host, .. } => write!(f, "h{}: upgrade the daemon", host + 1),
             Self::Reboot(boots) => {
                 f.write_str("power failure")?;
-                for Boot {
+                for HostBoot {
                     host,
                     daemon,
                     engine,

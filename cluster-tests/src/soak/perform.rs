@@ -10,7 +10,7 @@ use tokio::{
 
 use super::{
     model::{Attachment, Container, Model, NETWORKS, SERVICES, project},
-    operation::{Boot, Operation},
+    operation::{HostBoot, Operation},
 };
 use crate::cluster::{EngineHost, Engines, IMAGE, run};
 
@@ -225,7 +225,7 @@ async fn run_jobs(host: &EngineHost, count: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn reboot(engines: &mut Engines, boots: &[Boot]) -> anyhow::Result<()> {
+async fn reboot(engines: &mut Engines, boots: &[HostBoot]) -> anyhow::Result<()> {
     for boot in boots {
         engines.reboot(boot.host).await?;
     }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, Namespace, Ran, Seen, Underlay, inside, run, until, until_within,
+    Cluster, CommandOutput, Namespace, Observation, Underlay, inside, run, until, until_within,
 };
 use serde_json::Value;
 use weft::api::http::dataplane::{KernelObjectKind, NetworkDataplane};
@@ -15,7 +15,7 @@ use super::{SOON, WEFT, join, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_forwarding_entry_is_reported_until_it_is_restored() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -36,8 +36,8 @@ async fn deleted_forwarding_entry_is_reported_until_it_is_restored() -> anyhow::
         inside(&place, &delete)?;
         let ran = cluster[0].run(&show).await?;
         Ok(match ran.code {
-            Some(1) => Seen::Good(ran),
-            other => Seen::NotYet(format!("{other:?}: {}", ran.stdout)),
+            Some(1) => Observation::Satisfied(ran),
+            other => Observation::NotYet(format!("{other:?}: {}", ran.stdout)),
         })
     })
     .await?;
@@ -63,7 +63,7 @@ async fn deleted_forwarding_entry_is_reported_until_it_is_restored() -> anyhow::
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mtu_of_all_sandboxes_follows_the_smallest_underlay() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -86,7 +86,7 @@ async fn mtu_of_all_sandboxes_follows_the_smallest_underlay() -> anyhow::Result<
                 links.push(sandbox.ip(&["link", "show", "eth0"])?);
             }
             let all = links.iter().all(|link| link.contains(within));
-            Ok(Seen::when(all, || links.concat()))
+            Ok(Observation::when(all, || links.concat()))
         })
         .await?;
         here.until_reaches(&there).await?;
@@ -100,7 +100,7 @@ async fn mtu_of_all_sandboxes_follows_the_smallest_underlay() -> anyhow::Result<
 /// delay the reconnection.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_neighbour_lookups_are_cleared_when_the_link_returns() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -116,13 +116,15 @@ async fn failed_neighbour_lookups_are_cleared_when_the_link_returns() -> anyhow:
     underlay.plug(0, false)?;
     until("the kernel has an unresolved neighbour", async || {
         socket.send_to(b"anybody?", (absent, 9)).await?;
-        Ok(Seen::when(is_unresolved()?, || "not yet".to_owned()))
+        Ok(Observation::when(is_unresolved()?, || "not yet".to_owned()))
     })
     .await?;
     underlay.plug(0, true)?;
 
     until_within(SOON, "the unresolved neighbour is removed", async || {
-        Ok(Seen::when(!is_unresolved()?, || "unresolved".to_owned()))
+        Ok(Observation::when(!is_unresolved()?, || {
+            "unresolved".to_owned()
+        }))
     })
     .await?;
     cluster.until_members(2).await?;
@@ -131,7 +133,7 @@ async fn failed_neighbour_lookups_are_cleared_when_the_link_returns() -> anyhow:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn endpoint_leaves_when_its_sandbox_disappears_around_a_restart() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let mut cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -157,14 +159,14 @@ async fn endpoint_leaves_when_its_sandbox_disappears_around_a_restart() -> anyho
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conflicting_foreign_tunnel_is_reported_with_its_name() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let network = cluster.create_network(0, "app").await?;
     let vni = network.subnets[0].vni.context("no VNI")?.to_string();
     let host = cluster.underlay()?.host(0);
-    let elsewhere = Namespace::make()?;
+    let elsewhere = Namespace::create()?;
     let path = elsewhere.path();
     let name = path.file_name().context("no name")?.to_string_lossy();
     let tunnel = ["type", "vxlan", "id", &vni, "dstport", "4789"];
@@ -192,7 +194,7 @@ async fn conflicting_foreign_tunnel_is_reported_with_its_name() -> anyhow::Resul
         "the endpoint joins after the conflicting tunnel is removed",
         async || {
             let joined = cluster[0].client().endpoint_enter("app", "here", &query);
-            Ok(Seen::when(joined.await.is_ok(), String::new))
+            Ok(Observation::when(joined.await.is_ok(), String::new))
         },
     )
     .await?;
@@ -202,7 +204,7 @@ async fn conflicting_foreign_tunnel_is_reported_with_its_name() -> anyhow::Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kernel_state_left_by_a_node_is_reported_and_cleaned_up() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let mut cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -219,7 +221,7 @@ async fn kernel_state_left_by_a_node_is_reported_and_cleaned_up() -> anyhow::Res
 
     // A killed node leaves its kernel state, and a start without data plane does not change it.
     cluster[0].kill().await?;
-    cluster[0].carry_nothing();
+    cluster[0].disable_dataplane();
     cluster[0].start()?;
     cluster[0].until_ready().await?;
     let logged = cluster[0].logged();
@@ -237,7 +239,7 @@ async fn kernel_state_left_by_a_node_is_reported_and_cleaned_up() -> anyhow::Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_cleans_up_its_kernel_state() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(3)? else {
+    let Some(underlay) = Underlay::create(3)? else {
         return Ok(());
     };
     let mut cluster = Cluster::start_on(WEFT, underlay, 3).await?;
@@ -277,7 +279,7 @@ async fn removed_node_cleans_up_its_kernel_state() -> anyhow::Result<()> {
 }
 
 /// Runs `weft debug dataplane --clean` on a node's host.
-async fn clean(cluster: &Cluster, at: usize, format: &[&str]) -> anyhow::Result<Ran> {
+async fn clean(cluster: &Cluster, at: usize, format: &[&str]) -> anyhow::Result<CommandOutput> {
     let host = cluster.underlay()?.host(at).path();
     let weft = cluster[at].weft();
     let mut command = Command::new("nsenter");
@@ -314,7 +316,9 @@ async fn until_as_desired(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
         "the kernel state equals the desired state",
         async || {
             let ran = cluster[at].run(&["debug", "dataplane"]).await?;
-            Ok(Seen::when(ran.code == Some(0), || ran.stdout.clone()))
+            Ok(Observation::when(ran.code == Some(0), || {
+                ran.stdout.clone()
+            }))
         },
     )
     .await
@@ -326,7 +330,7 @@ async fn until_gone(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     until("the endpoint has left", async || {
         let all = cluster[1].client().endpoints(Some("app")).await?;
         let there = all.iter().any(|endpoint| endpoint.name.as_str() == name);
-        Ok(Seen::when(!there, || format!("{all:?}")))
+        Ok(Observation::when(!there, || format!("{all:?}")))
     })
     .await
 }

@@ -4,7 +4,8 @@ use std::{fs::File, net::SocketAddr, time::Duration};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Capture, Cluster, DEADLINE, Namespace, Seen, Underlay, inside, run, udp_in, until, until_within,
+    Capture, Cluster, DEADLINE, Namespace, Observation, Underlay, inside, run, udp_in, until,
+    until_within,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -25,7 +26,7 @@ use super::{ANSWER, Member, Traffic, WEFT, forge, join, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
@@ -47,7 +48,7 @@ async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow:
     let before = [keys(0)?, keys(1)?];
     cluster[0].run(&["keys", "rotate"]).await?.done()?;
     until("both nodes have new keys", async || {
-        Ok(Seen::when(
+        Ok(Observation::when(
             keys(0)? != before[0] && keys(1)? != before[1],
             String::new,
         ))
@@ -72,7 +73,7 @@ async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow:
     cluster[0].run(&["node", "rm", "n2"]).await?.done()?;
     until("the peer is removed", async || {
         let peers = encryption(&cluster, 0).await?.peers;
-        Ok(Seen::when(peers.is_empty(), || format!("{peers:?}")))
+        Ok(Observation::when(peers.is_empty(), || format!("{peers:?}")))
     })
     .await?;
     ensure!(!there.reaches(&here).await?, "a removed node is connected");
@@ -92,7 +93,7 @@ async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn route_and_filter_each_prevent_plain_text_without_the_daemon() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make_v6(2)? else {
+    let Some(underlay) = Underlay::create_v6(2)? else {
         return Ok(());
     };
     let cluster = start(underlay, 2).await?;
@@ -117,7 +118,10 @@ async fn route_and_filter_each_prevent_plain_text_without_the_daemon() -> anyhow
 
         until_connected(&here, &there).await?;
         until("the filter is repaired", async || {
-            Ok(Seen::Good(shell(host, "nft list table inet weft")?))
+            Ok(Observation::Satisfied(shell(
+                host,
+                "nft list table inet weft",
+            )?))
         })
         .await?;
         let has_leaked = capture.contains(here.address, there.address).await?;
@@ -131,7 +135,7 @@ async fn route_and_filter_each_prevent_plain_text_without_the_daemon() -> anyhow
 
 #[tokio::test(flavor = "multi_thread")]
 async fn running_network_becomes_encrypted_and_drops_plain_vxlan() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make_v6(2)? else {
+    let Some(underlay) = Underlay::create_v6(2)? else {
         return Ok(());
     };
     let cluster = start(underlay, 2).await?;
@@ -159,7 +163,9 @@ async fn running_network_becomes_encrypted_and_drops_plain_vxlan() -> anyhow::Re
         .done()?;
 
     until("packets of the new size pass", async || {
-        Ok(Seen::Good(full_size_passes(&here, &there, 1_338)?))
+        Ok(Observation::Satisfied(full_size_passes(
+            &here, &there, 1_338,
+        )?))
     })
     .await?;
     let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
@@ -182,7 +188,7 @@ async fn running_network_becomes_encrypted_and_drops_plain_vxlan() -> anyhow::Re
 #[tokio::test(flavor = "multi_thread")]
 async fn default_applies_on_all_nodes_and_a_node_that_cannot_encrypt_rejects_joins()
 -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let other_program = udp_in(underlay.host(0).path(), ([0, 0, 0, 0], 9339).into())?;
@@ -192,9 +198,9 @@ async fn default_applies_on_all_nodes_and_a_node_that_cannot_encrypt_rejects_joi
     init.args(["init", "--encrypted", "--name", "n1", "--data-dir"])
         .arg(cluster[0].data_dir());
     run(init.into(), b"").await?.done()?;
-    cluster.found_at(0).await?;
+    cluster.init_at(0).await?;
     cluster.add()?;
-    cluster[1].carry_nothing();
+    cluster[1].disable_dataplane();
     cluster.join_at(1, 0).await?;
 
     cluster.create_network(1, "app").await?;
@@ -233,7 +239,7 @@ async fn default_applies_on_all_nodes_and_a_node_that_cannot_encrypt_rejects_joi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_behind_nat_are_connected_if_one_of_them_is_reachable() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(3)? else {
+    let Some(underlay) = Underlay::create(3)? else {
         return Ok(());
     };
     let mut cluster = start(underlay, 1).await?;
@@ -256,7 +262,7 @@ async fn nodes_behind_nat_are_connected_if_one_of_them_is_reachable() -> anyhow:
         "the status names the port",
         async || {
             let shown = cluster[1].run(&["status"]).await?.stdout;
-            Ok(Seen::when(
+            Ok(Observation::when(
                 shown.contains("n2 ↔ n3: tunnel packets do not arrive, open UDP port 9339"),
                 || shown,
             ))
@@ -274,7 +280,7 @@ async fn nodes_behind_nat_are_connected_if_one_of_them_is_reachable() -> anyhow:
 
 /// Inserts a router that forwards only the cluster's port, and chooses random source ports for WireGuard.
 fn move_behind_nat(host: &Namespace, public: &str) -> anyhow::Result<Namespace> {
-    let router = Namespace::make()?;
+    let router = Namespace::create()?;
     let path = router.path();
     let path = path.display();
     let on_host = format!(
@@ -311,7 +317,7 @@ async fn start(underlay: Underlay, count: usize) -> anyhow::Result<Cluster> {
         cluster.add()?;
         cluster[at].set("WEFT_WIREGUARD", "userspace");
         match at {
-            0 => cluster.found_at(at).await?,
+            0 => cluster.init_at(at).await?,
             _ => cluster.join_at(at, 0).await?,
         }
     }
@@ -337,7 +343,9 @@ async fn until_synced(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
         let inspected = cluster[at]
             .run(&["network", "inspect", "app", "--wait"])
             .await?;
-        Ok(Seen::when(inspected.code == Some(0), || inspected.stderr))
+        Ok(Observation::when(inspected.code == Some(0), || {
+            inspected.stderr
+        }))
     })
     .await
 }
@@ -345,7 +353,7 @@ async fn until_synced(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
 /// Waits long enough for the repetition of a handshake.
 async fn until_connected(one: &Member, other: &Member) -> anyhow::Result<()> {
     until("the endpoints are connected", async || {
-        Ok(Seen::when(one.reaches(other).await?, String::new))
+        Ok(Observation::when(one.reaches(other).await?, String::new))
     })
     .await
 }

@@ -8,7 +8,7 @@ use super::{WEFT, create, join, join_at, join_in, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ipv4_and_ipv6_subnets_are_connected_over_an_ipv6_underlay() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make_v6(2)? else {
+    let Some(underlay) = Underlay::create_v6(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -22,7 +22,7 @@ async fn ipv4_and_ipv6_subnets_are_connected_over_an_ipv6_underlay() -> anyhow::
     let six_here = join(&cluster, 0, "six", "here").await?;
     let six_there = join(&cluster, 1, "six", "there").await?;
     // Docker disables IPv6 in containers without an IPv6 network.
-    let disabled = Namespace::make()?;
+    let disabled = Namespace::create()?;
     let disable = "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6";
     inside(&disabled.path(), &["sh", "-c", disable])?;
     let place = (disabled, address("fd00:78::50/64"));

@@ -18,7 +18,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, Namespace, Seen, Underlay, inside, run, until, until_within,
+    Cluster, Namespace, Observation, Underlay, inside, run, until, until_within,
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -48,7 +48,7 @@ const PACE: Duration = Duration::from_millis(2);
 #[tokio::test(flavor = "multi_thread")]
 async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() -> anyhow::Result<()>
 {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -104,14 +104,14 @@ async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() 
     drop((in_other_network, foreign));
     until("the kernel has removed the link", async || {
         let left = inside(&place, &["ip", "-o", "link"])?;
-        Ok(Seen::when(left.lines().count() < links, || left))
+        Ok(Observation::when(left.lines().count() < links, || left))
     })
     .await?;
 
     until_within(SOON, "the endpoint leaves with its sandbox", async || {
         let joined = cluster[0].client().endpoints(Some("six")).await?;
         let stays = joined.iter().any(|found| found.name.as_str() == "stranger");
-        Ok(Seen::when(!stays, || format!("{joined:?}")))
+        Ok(Observation::when(!stays, || format!("{joined:?}")))
     })
     .await?;
     six_here.until_reaches(&six_there).await?;
@@ -121,7 +121,7 @@ async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_of_a_killed_daemon_loses_no_packets() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let mut cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -148,7 +148,7 @@ async fn restart_of_a_killed_daemon_loses_no_packets() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -181,7 +181,7 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
             let links = inside(&place, &["ip", "link", "show", "master", &bridge])?;
             let is_whole = fdb.contains(&format!("{mac} dst {vtep}")) && links.contains(&tunnel);
             let is_whole = is_whole && here.reaches(&there).await?;
-            Ok(Seen::when(is_whole, || format!("{fdb}\n{links}")))
+            Ok(Observation::when(is_whole, || format!("{fdb}\n{links}")))
         })
         .await?;
     }
@@ -199,7 +199,7 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
         repaired_after((&host, broken), async || {
             let table = inside(&host, &["nft", "list", "table", "inet", "weft"])?;
             let is_whole = table.contains(&vtep) && table.contains("drop");
-            Ok(Seen::when(is_whole, || table))
+            Ok(Observation::when(is_whole, || table))
         })
         .await?;
     }
@@ -216,7 +216,7 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tunnel_rejects_packets_of_nodes_outside_the_network() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(3)? else {
+    let Some(underlay) = Underlay::create(3)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -243,7 +243,10 @@ async fn tunnel_rejects_packets_of_nodes_outside_the_network() -> anyhow::Result
         let mut seen = seen;
         let what = format!("a packet of host {host} arrives: {arrives}");
         if arrives {
-            until(&what, async || Ok(Seen::when(seen().await?, String::new))).await?;
+            until(&what, async || {
+                Ok(Observation::when(seen().await?, String::new))
+            })
+            .await?;
         } else {
             for _ in 0..5 {
                 ensure!(
@@ -260,13 +263,13 @@ async fn tunnel_rejects_packets_of_nodes_outside_the_network() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let there = join(&cluster, 1, "app", "there").await?;
-    let sandbox = Namespace::make()?;
+    let sandbox = Namespace::create()?;
     let plain = json!({ "cniVersion": "1.1.0", "name": "app", "type": "weft" });
     let call = async |command: &str, configuration: &Value| {
         let mut called = cluster[0].weft();
@@ -287,7 +290,7 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
     let (address, _length) = address.split_once('/').context("no length")?;
     let socket = sandbox.udp(address.parse()?)?;
     until_within(SOON, "the containers are connected", async || {
-        Ok(Seen::when(
+        Ok(Observation::when(
             is_answered(&socket, there.echo).await?,
             String::new,
         ))
@@ -322,7 +325,7 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
 /// Breaks the kernel state and waits for its restoration. One of the attempts must need at most [`REPAIRED`].
 async fn repaired_after(
     (namespace, broken): (&Path, &[&str]),
-    mut check: impl AsyncFnMut() -> anyhow::Result<Seen<()>>,
+    mut check: impl AsyncFnMut() -> anyhow::Result<Observation<()>>,
 ) -> anyhow::Result<()> {
     let what = format!("the kernel state is restored after {broken:?}");
     for _attempt in 1..ATTEMPTS {
@@ -357,7 +360,7 @@ impl Member {
     async fn until_reaches(&self, other: &Self) -> anyhow::Result<()> {
         let what = format!("{} reaches {}", self.address, other.address);
         until_within(SOON, &what, async || {
-            Ok(Seen::when(self.reaches(other).await?, || {
+            Ok(Observation::when(self.reaches(other).await?, || {
                 "no response".to_owned()
             }))
         })
@@ -381,7 +384,7 @@ async fn join_at(
         cluster,
         at,
         (network, called),
-        (Namespace::make()?, address),
+        (Namespace::create()?, address),
     )
     .await
 }
@@ -475,7 +478,9 @@ async fn create(cluster: &Cluster, called: &str, subnets: &[&str]) -> anyhow::Re
         .until_on(&cluster.running(), "the network is listed", async |node| {
             let listed = node.client().networks().await?;
             let there = listed.iter().any(|network| network.name.as_str() == called);
-            Ok(Seen::when(there, || "the network is not listed".to_owned()))
+            Ok(Observation::when(there, || {
+                "the network is not listed".to_owned()
+            }))
         })
         .await?;
     Ok(network)
@@ -512,7 +517,9 @@ impl Traffic {
     async fn until_sent(&self, count: usize) -> anyhow::Result<()> {
         until("packets are sent", async || {
             let sent = self.sent.load(Ordering::Relaxed);
-            Ok(Seen::when(sent >= count, || format!("{sent} packets")))
+            Ok(Observation::when(sent >= count, || {
+                format!("{sent} packets")
+            }))
         })
         .await
     }
@@ -534,7 +541,7 @@ async fn until_peers(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
     until(&what, async || {
         let detail = cluster[at].client().network("app").await?;
         let peers = detail.driver_state["peers"].as_array().map_or(0, Vec::len);
-        Ok(Seen::when(peers == 1, || format!("{peers} peers")))
+        Ok(Observation::when(peers == 1, || format!("{peers} peers")))
     })
     .await
 }

@@ -1,7 +1,7 @@
 //! Traffic over the links of a network driver plugin, which Weft moves into the sandboxes and back.
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Plugin, Seen, Underlay, python, until};
+use cluster_tests::cluster::{Cluster, Observation, Plugin, Underlay, python, until};
 use serde_json::{Value, json};
 use weft::api::http::types::{EndpointState, Setup};
 
@@ -45,7 +45,7 @@ async fn link_of_a_plugin_is_moved_into_the_sandbox_and_back() -> anyhow::Result
         let listed = client.endpoints(Some("home")).await?;
         let joined = |state| state == EndpointState::Joined;
         let stays = listed.iter().any(|endpoint| joined(endpoint.state));
-        Ok(Seen::when(!stays, || format!("{listed:?}")))
+        Ok(Observation::when(!stays, || format!("{listed:?}")))
     })
     .await?;
     lan.until("the plugin receives the leave", |state| {
@@ -85,7 +85,7 @@ async fn plugin_is_notified_of_nodes_that_join_and_fail() -> anyhow::Result<()> 
 
 /// Starts two nodes with the plugin and creates a network. Returns `None` if this machine does not permit it.
 async fn set_up() -> anyhow::Result<Option<(Cluster, [Plugin; 2])>> {
-    let (Some(underlay), Some(python)) = (Underlay::make(2)?, python()?) else {
+    let (Some(underlay), Some(python)) = (Underlay::create(2)?, python()?) else {
         return Ok(None);
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -113,7 +113,9 @@ async fn until_set_up(cluster: &Cluster) -> anyhow::Result<()> {
     cluster
         .until_on(&[0, 1], "the network is set up", async |node| {
             let setup = node.client().network("home").await?.setup;
-            Ok(Seen::when(setup == Setup::Ready, || format!("{setup:?}")))
+            Ok(Observation::when(setup == Setup::Ready, || {
+                format!("{setup:?}")
+            }))
         })
         .await
 }

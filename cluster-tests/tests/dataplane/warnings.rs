@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Seen, Underlay, inside, until, until_within};
+use cluster_tests::cluster::{Cluster, Observation, Underlay, inside, until, until_within};
 
 use super::{WEFT, join, leave_all};
 
@@ -13,7 +13,7 @@ const REPORTED: Duration = Duration::from_secs(60);
 #[tokio::test(flavor = "multi_thread")]
 async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
 -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(4)? else {
+    let Some(underlay) = Underlay::create(4)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 4).await?;
@@ -21,13 +21,7 @@ async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
     // Node 2 drops all tunnel packets, and the path to node 3 carries only small ones.
     for (host, condition) in [(2, &[][..]), (3, &["meta", "length", ">", "1400"])] {
         let host = cluster.underlay()?.host(host).path();
-        inside(&host, &["nft", "add", "table", "inet", "firewall"])?;
-        let hook = "{ type filter hook input priority 0; }";
-        let chain = ["nft", "add", "chain", "inet", "firewall", "input", hook];
-        inside(&host, &chain)?;
-        let rule = ["nft", "add", "rule", "inet", "firewall", "input"];
-        let port = ["udp", "dport", "4789"];
-        inside(&host, &[&rule[..], &port, condition, &["drop"]].concat())?;
+        drop_tunnel_packets(&host, condition)?;
     }
     let mut members = Vec::new();
     for at in 0..4 {
@@ -58,7 +52,7 @@ async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
         let ran = cluster[0].run(&["status"]).await?;
         let shown = ran.done()?;
         let all = expected.iter().all(|warning| shown.contains(warning));
-        Ok(Seen::when(all, || shown.to_owned()))
+        Ok(Observation::when(all, || shown.to_owned()))
     })
     .await?;
 
@@ -71,7 +65,7 @@ async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
     until("the faults are in the log", async || {
         let logged = cluster[0].logged();
         let all = expected.iter().all(|warning| logged.contains(warning));
-        Ok(Seen::when(all, || logged))
+        Ok(Observation::when(all, || logged))
     })
     .await?;
     // No other node responds to node 2, so it carries no traffic between hosts.
@@ -80,11 +74,25 @@ async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
         "the check of the blocked node fails",
         async || {
             let checked = cluster[2].run(&["status", "--check"]).await?;
-            Ok(Seen::when(checked.code == Some(6), || checked.stdout))
+            Ok(Observation::when(checked.code == Some(6), || {
+                checked.stdout
+            }))
         },
     )
     .await?;
     cluster.underlay()?.host(0).ip(&["link", "del", "vpn0"])?;
     leave_all(&cluster).await?;
     cluster.end().await
+}
+
+/// Drops the tunnel packets that arrive at a host and match an nftables condition.
+fn drop_tunnel_packets(host: &std::path::Path, condition: &[&str]) -> anyhow::Result<()> {
+    inside(host, &["nft", "add", "table", "inet", "firewall"])?;
+    let hook = "{ type filter hook input priority 0; }";
+    let chain = ["nft", "add", "chain", "inet", "firewall", "input", hook];
+    inside(host, &chain)?;
+    let rule = ["nft", "add", "rule", "inet", "firewall", "input"];
+    let port = ["udp", "dport", "4789"];
+    inside(host, &[&rule[..], &port, condition, &["drop"]].concat())?;
+    Ok(())
 }

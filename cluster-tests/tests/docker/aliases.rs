@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 
 use super::run_once;
 
@@ -37,7 +37,7 @@ pub(super) async fn shared_alias_resolves_to_each_container_in_turn(
             .all(|answer| BTreeSet::from_iter(answer) == BTreeSet::from_iter(&addresses));
         let first: BTreeSet<_> = answers.iter().filter_map(|answer| answer.first()).collect();
         let is_so = is_whole && first.len() == addresses.len();
-        Ok(Seen::when(is_so, || asked.clone()))
+        Ok(Observation::when(is_so, || asked.clone()))
     })
     .await?;
 

@@ -1,7 +1,7 @@
 //! Docker's option `encrypted`.
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Engines, IMAGE, Seen, until};
+use cluster_tests::cluster::{Engines, IMAGE, Observation, until};
 
 use super::{run_in, until_driver};
 
@@ -26,11 +26,11 @@ pub(super) async fn option_of_docker_encrypts_a_network(engines: &Engines) -> an
 
     until("the running container has the new MTU", async || {
         let links = docker("exec vault ip link").await?;
-        Ok(Seen::when(links.contains("mtu 1370"), || links))
+        Ok(Observation::when(links.contains("mtu 1370"), || links))
     })
     .await?;
     until("packets of full size pass", async || {
-        Ok(Seen::Good(
+        Ok(Observation::Satisfied(
             run_in(second, "safe", "ping -c 1 -W 2 -s 1342 vault").await?,
         ))
     })

@@ -1,6 +1,6 @@
 //! A Docker swarm on a Weft host, and cleanup after a node has left or was removed.
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 
 pub(super) async fn conflicting_swarm_is_reported(engines: &Engines) -> anyhow::Result<()> {
     let third = &engines.hosts()[2];
@@ -29,7 +29,7 @@ async fn until_reported(host: &EngineHost, what: &str, is_reported: bool) -> any
         async || {
             let docker = host.client().status().await?.docker.unwrap_or_default();
             let problem_state = docker.problems.iter().any(|problem| problem.contains(what));
-            Ok(Seen::when(problem_state == is_reported, || {
+            Ok(Observation::when(problem_state == is_reported, || {
                 format!("{docker:?}")
             }))
         },
@@ -72,7 +72,7 @@ pub(super) async fn removed_node_leaves_no_network_state(
     let first = &engines.hosts()[0];
     until("the last node can remove the network", async || {
         let removed = first.weft(&["network", "rm", "last"]).await?;
-        Ok(Seen::when(removed.done().is_ok(), || {
+        Ok(Observation::when(removed.done().is_ok(), || {
             format!("{removed:?}")
         }))
     })
@@ -101,7 +101,7 @@ async fn remove(engines: &Engines, at: usize) -> anyhow::Result<()> {
         async || {
             let status = first.client().status().await?;
             let is_so = status.leader.is_some() && !status.raft.voters.contains(&gone.node);
-            Ok(Seen::when(is_so, || format!("{:?}", status.raft)))
+            Ok(Observation::when(is_so, || format!("{:?}", status.raft)))
         },
     )
     .await
@@ -135,7 +135,7 @@ async fn until_listed(host: &EngineHost, is_listed: bool) -> anyhow::Result<()> 
         let listed = ["network", "ls", "--quiet", "--filter", "name=last"];
         let listed = host.docker(&listed).await?;
         let is_so = listed.done()?.is_empty() != is_listed;
-        Ok(Seen::when(is_so, || listed.stdout.clone()))
+        Ok(Observation::when(is_so, || listed.stdout.clone()))
     })
     .await
 }

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
@@ -87,7 +87,9 @@ async fn hold(host: &EngineHost, container: &str) -> anyhow::Result<Child> {
 async fn until_named(host: &EngineHost, name: &str, is_named_then: bool) -> anyhow::Result<()> {
     until(&format!("{name} resolves: {is_named_then}"), async || {
         let named = is_named(host, name).await?;
-        Ok(Seen::when(named == is_named_then, || named.to_string()))
+        Ok(Observation::when(named == is_named_then, || {
+            named.to_string()
+        }))
     })
     .await
 }

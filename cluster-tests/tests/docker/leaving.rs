@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context;
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, inside, udp_in, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, inside, udp_in, until};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -116,7 +116,7 @@ async fn until_sent(sent: &Cell<usize>) -> anyhow::Result<()> {
     let enough = sent.get() + PACKETS;
     until("packets are sent", async || {
         let sent = sent.get();
-        Ok(Seen::when(sent >= enough, || sent.to_string()))
+        Ok(Observation::when(sent >= enough, || sent.to_string()))
     })
     .await
 }
@@ -146,8 +146,8 @@ async fn address_of_leaving_container(first: &EngineHost) -> anyhow::Result<Ipv4
         let joined = endpoints.iter().find(|one| one.name.as_str() == LEAVES);
         let address = joined.and_then(|one| one.address);
         Ok(match address.map(|prefix| prefix.0.addr()) {
-            Some(IpAddr::V4(address)) => Seen::Good(address),
-            Some(IpAddr::V6(_)) | None => Seen::NotYet(format!("{endpoints:?}")),
+            Some(IpAddr::V4(address)) => Observation::Satisfied(address),
+            Some(IpAddr::V6(_)) | None => Observation::NotYet(format!("{endpoints:?}")),
         })
     })
     .await
@@ -160,7 +160,7 @@ async fn until_left(first: &EngineHost) -> anyhow::Result<()> {
             .iter()
             .filter(|one| one.state == EndpointState::Joined);
         let stays = joined.any(|one| one.name.as_str() == LEAVES);
-        Ok(Seen::when(!stays, || format!("{endpoints:?}")))
+        Ok(Observation::when(!stays, || format!("{endpoints:?}")))
     })
     .await
 }

@@ -1,6 +1,6 @@
 //! A partitioned or failed host: its names and forwarding entries are removed, and return with it.
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, inside, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, inside, until};
 
 use super::until_joined;
 
@@ -63,7 +63,7 @@ async fn until_reached(second: &EngineHost, third: &EngineHost) -> anyhow::Resul
         let asked = second.docker(&asked).await?;
         let fdb = routes(second).await?;
         let is_so = asked.done().is_ok() && fdb.contains(third.address());
-        Ok(Seen::when(is_so, || format!("{asked:?} {fdb}")))
+        Ok(Observation::when(is_so, || format!("{asked:?} {fdb}")))
     })
     .await
 }
@@ -73,13 +73,15 @@ async fn until_forgotten(second: &EngineHost, third: &EngineHost) -> anyhow::Res
     until("the container's name no longer resolves", async || {
         let fdb = routes(second).await?;
         if fdb.contains(third.address()) {
-            return Ok(Seen::NotYet(fdb));
+            return Ok(Observation::NotYet(fdb));
         }
         // With the network's name appended, the name belongs to Weft, and no upstream DNS server is asked.
         let name = format!("{FAR}.app");
         let asked = ["exec", CLIENT, "nslookup", &name];
         let asked = second.docker(&asked).await?;
-        Ok(Seen::when(asked.done().is_err(), || asked.stdout.clone()))
+        Ok(Observation::when(asked.done().is_err(), || {
+            asked.stdout.clone()
+        }))
     })
     .await
 }

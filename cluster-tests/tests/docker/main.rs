@@ -17,7 +17,7 @@ mod restarts;
 mod setup;
 mod soak;
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use weft::{api::http::types::EndpointState, core::model::Name};
@@ -27,7 +27,7 @@ const WEFT: &str = env!("CARGO_BIN_EXE_weft-under-test");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Result<()> {
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(());
     }
     let mut engines = Engines::start(WEFT, 3).await?;
@@ -110,7 +110,7 @@ async fn network_is_created_on_every_engine(engines: &Engines) -> anyhow::Result
         async || {
             let shown = first.weft(&["network", "inspect", "mine"]).await?;
             let is_reported = shown.done()?.contains("another network of this name");
-            Ok(Seen::when(is_reported, || shown.stdout.clone()))
+            Ok(Observation::when(is_reported, || shown.stdout.clone()))
         },
     )
     .await?;
@@ -123,7 +123,7 @@ async fn new_node_shows_the_version_of_the_engine(engines: &Engines) -> anyhow::
             let logged = host.logged();
             let shown = logged.lines().find(|line| line.starts_with("docker "));
             let has_version = shown.is_some_and(|line| line.contains(" engine 2"));
-            Ok(Seen::when(has_version, || format!("{shown:?}")))
+            Ok(Observation::when(has_version, || format!("{shown:?}")))
         })
         .await?;
     }
@@ -138,7 +138,7 @@ async fn until_driver(host: &EngineHost, network: &str, driver: &str) -> anyhow:
     until(&what, async || {
         let shown = ["network", "inspect", "--format", "{{.Driver}}", network];
         let shown = host.docker(&shown).await?;
-        Ok(Seen::when(shown.stdout.trim() == driver, || {
+        Ok(Observation::when(shown.stdout.trim() == driver, || {
             format!("{shown:?}")
         }))
     })
@@ -253,7 +253,9 @@ async fn until_joined(host: &EngineHost, names: &[&str]) -> anyhow::Result<()> {
         let seen: Vec<&str> = joined
             .map(|endpoint| Name::as_str(&endpoint.name))
             .collect();
-        Ok(Seen::when(seen == names, || format!("{endpoints:?}")))
+        Ok(Observation::when(seen == names, || {
+            format!("{endpoints:?}")
+        }))
     })
     .await
 }
@@ -302,7 +304,7 @@ async fn removed_network_is_deleted_on_every_engine(engines: &Engines) -> anyhow
         until(&what, async || {
             let listed = ["network", "ls", "--quiet", "--filter", "driver=weft"];
             let listed = host.docker(&listed).await?;
-            Ok(Seen::when(listed.done()?.is_empty(), || {
+            Ok(Observation::when(listed.done()?.is_empty(), || {
                 listed.stdout.clone()
             }))
         })

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Ran, Seen, until};
+use cluster_tests::cluster::{CommandOutput, EngineHost, Engines, IMAGE, Observation, until};
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::timeout};
 
@@ -192,7 +192,7 @@ async fn run_client_container(host: &EngineHost) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn ask(host: &EngineHost, name: &str) -> anyhow::Result<Ran> {
+async fn ask(host: &EngineHost, name: &str) -> anyhow::Result<CommandOutput> {
     let ping = ["exec", CLIENT, "ping", "-c", "1", "-W", "2", name];
     host.docker(&ping).await
 }
@@ -200,7 +200,9 @@ async fn ask(host: &EngineHost, name: &str) -> anyhow::Result<Ran> {
 async fn until_reached(host: &EngineHost, name: &str) -> anyhow::Result<()> {
     until(&format!("{name} answers pings"), async || {
         let asked = ask(host, name).await?;
-        Ok(Seen::when(asked.done().is_ok(), || format!("{asked:?}")))
+        Ok(Observation::when(asked.done().is_ok(), || {
+            format!("{asked:?}")
+        }))
     })
     .await
 }
@@ -226,7 +228,7 @@ pub(super) async fn concurrent_containers_are_removed_completely(
         }
         let wanted = (AT_ONCE * hosts.len(), AT_ONCE * hosts.len());
         let is_so = seen.iter().all(|seen| *seen == wanted);
-        Ok(Seen::when(is_so, || format!("{seen:?}")))
+        Ok(Observation::when(is_so, || format!("{seen:?}")))
     })
     .await?;
     tokio::try_join!(remove_many(first), remove_many(second), remove_many(third),)?;
@@ -288,7 +290,7 @@ async fn until_nothing_is_left(engines: &Engines) -> anyhow::Result<()> {
                 && listed.done()?.trim() == "0"
                 && !links.done()?.contains(": weft")
                 && namespaces.is_empty();
-            Ok(Seen::when(is_clear, || {
+            Ok(Observation::when(is_clear, || {
                 format!("{endpoints:?} {held} addresses held {listed:?} {links:?} {namespaces:?}")
             }))
         })

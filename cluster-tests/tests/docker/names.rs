@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Seen, until, until_within};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until, until_within};
 use tokio::{net::UdpSocket, task::JoinSet};
 
 use super::{WEFT, run_in, step, until_driver};
@@ -26,7 +26,7 @@ const DROP_DNS: &str = "INPUT -i docker_gwbridge -p udp --dport 53 -j DROP";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_resolve_names_of_their_own_networks() -> anyhow::Result<()> {
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(());
     }
     let mut engines = Engines::start(WEFT, 2).await?;
@@ -196,7 +196,7 @@ async fn renamed_containers_resolve_without_a_gap(
     rename("web", "site").await?;
     until_within(RENAMED_WITHIN, "the new name resolves", async || {
         let found = resolve_in(second, "client", "site").await?;
-        Ok(Seen::when(found == green, || format!("{found:?}")))
+        Ok(Observation::when(found == green, || format!("{found:?}")))
     })
     .await
 }
@@ -226,9 +226,10 @@ async fn until_reported(host: &EngineHost, expected: bool) -> anyhow::Result<()>
             let mut problems = docker.problems.iter();
             let is_reported = problems.any(|problem| problem.contains("firewall"));
             let is_known = docker.version.is_some();
-            Ok(Seen::when(is_known && is_reported == expected, || {
-                format!("{docker:?}")
-            }))
+            Ok(Observation::when(
+                is_known && is_reported == expected,
+                || format!("{docker:?}"),
+            ))
         },
     )
     .await

@@ -17,7 +17,7 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
         eprintln!("skipped: WEFT_ENGINE_ROOT, the output of .ci/engines, is missing");
         return Ok(());
     }
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(());
     }
     let mut engines = Engines::start(WEFT, 2).await?;

@@ -11,7 +11,7 @@ const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readme_commands_work_as_printed() -> anyhow::Result<()> {
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(());
     }
     let engines = Engines::start(WEFT, 2).await?;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use cluster_tests::cluster::{DEADLINE, EngineHost, Engines, IMAGE, Seen, until, until_within};
+use cluster_tests::cluster::{
+    DEADLINE, EngineHost, Engines, IMAGE, Observation, until, until_within,
+};
 use tokio::time::Instant;
 use weft::api::http::types::EndpointState;
 
@@ -20,7 +22,7 @@ const REACHED_WITHIN: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_come_back_after_restarts_and_reboots() -> anyhow::Result<()> {
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(());
     }
     let mut engines = Engines::start(WEFT, 3).await?;
@@ -58,7 +60,7 @@ async fn fixed_address_is_reachable_after_restart_and_move(
             if started.is_err() {
                 to.docker(&["rm", "--force", FIXED]).await?;
             }
-            started.map(Seen::Good)
+            started.map(Observation::Satisfied)
         })
         .await?;
         until_reached(engines, REACHED_WITHIN).await?;
@@ -131,7 +133,7 @@ async fn first_host_that_boots_starts_its_containers(engines: &mut Engines) -> a
             let format = "{{.State.Status}} {{.State.Error}}";
             let state = first.docker(&["inspect", "--format", format, name]).await?;
             let is_running = state.done()?.starts_with("running");
-            Ok(Seen::when(is_running, || state.stdout.clone()))
+            Ok(Observation::when(is_running, || state.stdout.clone()))
         })
         .await?;
     }
@@ -170,7 +172,7 @@ async fn until_reached(engines: &Engines, within: Duration) -> anyhow::Result<()
         until_within(within.saturating_sub(begun.elapsed()), &what, async || {
             let ping = ["exec", CLIENT, "ping", "-c", "1", "-W", "1", ADDRESS];
             let answered = host.docker(&ping).await?;
-            Ok(Seen::when(answered.done().is_ok(), || {
+            Ok(Observation::when(answered.done().is_ok(), || {
                 answered.stdout.clone()
             }))
         })

@@ -10,7 +10,7 @@ use super::WEFT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_get_the_dns_server_that_setup_has_configured() -> anyhow::Result<()> {
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(());
     }
     let mut engines = Engines::start(WEFT, 1).await?;

@@ -16,7 +16,7 @@ const DURATION: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_work_after_everyday_operations() -> anyhow::Result<()> {
-    if !Engines::can_be()? {
+    if !Engines::is_available()? {
         return Ok(());
     }
     let logs = tempfile::tempdir()?;

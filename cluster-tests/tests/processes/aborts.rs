@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::cluster::{Cluster, Node, Seen, python};
+use cluster_tests::cluster::{Cluster, Node, Observation, python};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft::{
     api::{
@@ -200,7 +200,9 @@ async fn die_at(
     cluster
         .until_on(&[at], "the network is set up", async |node| {
             let setup = node.client().network("app").await?.setup;
-            Ok(Seen::when(setup == Setup::Ready, || format!("{setup:?}")))
+            Ok(Observation::when(setup == Setup::Ready, || {
+                format!("{setup:?}")
+            }))
         })
         .await?;
 
@@ -288,7 +290,9 @@ async fn until_set_up(cluster: &Cluster) -> anyhow::Result<()> {
         .until_on(&[DIES], "the network is set up", async |node| {
             let detail = node.client().network("app").await?;
             let is_ready = detail.setup == Setup::Ready;
-            Ok(Seen::when(is_ready, || format!("{:?}", detail.setup)))
+            Ok(Observation::when(is_ready, || {
+                format!("{:?}", detail.setup)
+            }))
         })
         .await
 }
@@ -313,12 +317,12 @@ async fn until_consistent(cluster: &Cluster) -> anyhow::Result<()> {
                 let theirs = entries.iter().filter(|entry| entry.owner == id);
                 let seen: BTreeSet<Vec<u8>> = theirs.map(|entry| entry.key.0.to_vec()).collect();
                 if seen != wanted {
-                    return Ok(Seen::NotYet(format!(
+                    return Ok(Observation::NotYet(format!(
                         "{table}: {seen:?}, expected {wanted:?}"
                     )));
                 }
             }
-            Ok(Seen::Good(()))
+            Ok(Observation::Satisfied(()))
         })
         .await
 }

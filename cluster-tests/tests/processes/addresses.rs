@@ -1,7 +1,7 @@
 //! Address allocation without a leader, and the addresses of a permanently lost node.
 
 use anyhow::Context;
-use cluster_tests::cluster::{Cluster, Profile, Seen, until};
+use cluster_tests::cluster::{Cluster, Observation, Profile, until};
 use nix::sys::signal::Signal;
 use weft::{api::http::types::Endpoint, core::model::NodeId};
 
@@ -17,7 +17,7 @@ async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -
 {
     let mut cluster = Cluster::start_with(WEFT, 3, Profile::Wan).await?;
     cluster.create_network(0, "app").await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let alone = cluster.others(leader)[0];
     let others = cluster.others(alone);
     cluster[alone]
@@ -37,7 +37,7 @@ async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -
                 let is_alone = status.leader.is_none()
                     && status.members.alive == 1
                     && status.members.suspect == 0;
-                Ok(Seen::when(is_alone, || format!("{status:?}")))
+                Ok(Observation::when(is_alone, || format!("{status:?}")))
             },
         )
         .await?;
@@ -82,7 +82,7 @@ async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -
     for at in &others {
         cluster[*at].signal(Signal::SIGCONT)?;
     }
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster[alone].run(&create).await?.done()?;
     cluster[alone].run(&fixed).await?.done()?;
     cluster.end().await
@@ -92,7 +92,7 @@ async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -
 async fn blocks_of_removed_node_are_released_after_a_cool_down() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 4).await?;
     cluster.create_network(0, "app").await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     let lost = cluster.create_endpoint(3, "app", "web").await?;
     let id = cluster[3].id().await?;
     let address = lost.address.expect("the network has a subnet").0.addr();
@@ -130,7 +130,9 @@ async fn addresses_that_another_node_has_leased_can_be_used() -> anyhow::Result<
     cluster
         .until_on(&[0, 1, 2], "the network is listed", async |node| {
             let networks = node.client().networks().await?;
-            Ok(Seen::when(!networks.is_empty(), || "none".to_owned()))
+            Ok(Observation::when(!networks.is_empty(), || {
+                "none".to_owned()
+            }))
         })
         .await?;
     let mut addresses = Vec::new();
@@ -186,8 +188,8 @@ async fn addresses_that_another_node_has_leased_can_be_used() -> anyhow::Result<
 async fn until_created(cluster: &Cluster, at: usize, name: &str) -> anyhow::Result<Endpoint> {
     until("an address is free", async || {
         Ok(match cluster.create_endpoint(at, "app", name).await {
-            Ok(endpoint) => Seen::Good(endpoint),
-            Err(error) => Seen::NotYet(format!("{error:#}")),
+            Ok(endpoint) => Observation::Satisfied(endpoint),
+            Err(error) => Observation::NotYet(format!("{error:#}")),
         })
     })
     .await
@@ -201,7 +203,7 @@ async fn until_blocks(cluster: &Cluster, of: NodeId, there: bool) -> anyhow::Res
             let pools = node.client().ipam().await?;
             let mut blocks = pools.iter().flat_map(|pool| &pool.blocks);
             let has = blocks.any(|block| block.node == Some(of));
-            Ok(Seen::when(has == there, || format!("{pools:?}")))
+            Ok(Observation::when(has == there, || format!("{pools:?}")))
         })
         .await
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::cluster::{Cluster, Seen, run};
+use cluster_tests::cluster::{Cluster, Observation, run};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::WEFT;
 async fn new_leader_serves_requests_through_any_node() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 4).await?;
     let mut made = vec![cluster.create_network(0, "before").await?];
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let others = cluster.others(leader);
     let voters = cluster[leader].client().status().await?.raft.voters;
 
@@ -32,7 +32,7 @@ async fn new_leader_serves_requests_through_any_node() -> anyhow::Result<()> {
     cluster[leader].start()?;
     cluster[leader].until_ready().await?;
     cluster.until_members(4).await?;
-    let next = cluster.until_led().await?;
+    let next = cluster.until_leader().await?;
     let again = cluster.create_network(leader, after.name.as_str());
     assert_eq!(again.await?, after);
     assert!(cluster.running().contains(&next));
@@ -43,7 +43,7 @@ async fn new_leader_serves_requests_through_any_node() -> anyhow::Result<()> {
 async fn non_voter_lists_networks_without_a_leader() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 4).await?;
     cluster.create_network(3, "app").await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let voters = cluster[leader].client().status().await?.raft.voters;
     let mut silent = None;
     for at in 0..4 {
@@ -98,7 +98,7 @@ async fn non_voter_lists_networks_without_a_leader() -> anyhow::Result<()> {
 async fn non_voters_reject_proposals_immediately_when_all_voters_have_failed() -> anyhow::Result<()>
 {
     let mut cluster = Cluster::start(WEFT, 5).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     let voters = cluster[0].client().status().await?.raft.voters;
     for at in 0..5 {
         if voters.contains(&cluster[at].id().await?) {
@@ -117,7 +117,7 @@ async fn non_voters_reject_proposals_immediately_when_all_voters_have_failed() -
                 let refused = node.run(&["network", "create", "app"]).await?;
                 let took = begun.elapsed();
                 refused.refused(6, &["no leader"])?;
-                Ok(Seen::when(took < Duration::from_secs(5), || {
+                Ok(Observation::when(took < Duration::from_secs(5), || {
                     format!("after {took:?}")
                 }))
             },
@@ -129,7 +129,7 @@ async fn non_voters_reject_proposals_immediately_when_all_voters_have_failed() -
 #[tokio::test]
 async fn leader_without_majority_steps_down() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let others = cluster.others(leader);
 
     for at in &others {
@@ -151,7 +151,7 @@ async fn leader_without_majority_steps_down() -> anyhow::Result<()> {
         cluster[*at].until_ready().await?;
     }
     cluster.until_members(3).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.create_network(leader, "app").await?;
     cluster.end().await
 }
@@ -162,7 +162,7 @@ async fn until_leaderless(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
             let checked = node.run(&["status", "--check"]).await?;
             let leader = node.client().status().await?.leader;
             let good = leader.is_none() && checked.code == Some(6);
-            Ok(Seen::when(good, || {
+            Ok(Observation::when(good, || {
                 format!("{leader:?}, exit {:?}", checked.code)
             }))
         })

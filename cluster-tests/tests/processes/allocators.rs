@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use cluster_tests::cluster::{Cluster, Node, Plugin, Profile, Seen, python};
+use cluster_tests::cluster::{Cluster, Node, Observation, Plugin, Profile, python};
 use serde_json::{Value, json};
 use weft::core::model::NodeId;
 
@@ -69,7 +69,7 @@ async fn failed_allocation_creates_no_network() -> anyhow::Result<()> {
         return Ok(());
     };
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let node = &cluster[0];
     let lanes = start(&python, node, &json!({})).await?;
     create(node, "a", &["-o", "lane=7"]).await?.done()?;
@@ -171,7 +171,7 @@ async fn create(
     node: &Node,
     name: &str,
     more: &[&str],
-) -> anyhow::Result<cluster_tests::cluster::Ran> {
+) -> anyhow::Result<cluster_tests::cluster::CommandOutput> {
     let line = [&["network", "create", name, "-d", "lanes"], more].concat();
     node.run(&line).await
 }
@@ -210,7 +210,7 @@ async fn until_new_leader(cluster: &Cluster, former: NodeId) -> anyhow::Result<(
         .until_on(&running, "another node leads", async |node| {
             let leader = node.client().status().await?.leader;
             let another = leader.is_some_and(|leader| leader != former);
-            Ok(Seen::when(another, || format!("{leader:?}")))
+            Ok(Observation::when(another, || format!("{leader:?}")))
         })
         .await
 }

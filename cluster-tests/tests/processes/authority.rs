@@ -1,7 +1,7 @@
 //! Replacement of the certificate authority while the cluster runs: under load, with stopped members, and with a failing
 //! leader.
 
-use cluster_tests::cluster::{Cluster, DEADLINE, Node, Seen, run, until, until_within};
+use cluster_tests::cluster::{Cluster, DEADLINE, Node, Observation, run, until, until_within};
 use nix::sys::signal::Signal;
 use tokio::task::JoinSet;
 use weft::api::http::authority::Authority;
@@ -41,7 +41,9 @@ async fn authority_is_replaced_twice_under_load_without_loss() -> anyhow::Result
     cluster
         .until_on(&ALL, "all entries have arrived", async |node| {
             let entries = node.client().entries("app", "load").await?.len();
-            Ok(Seen::when(entries == 200, || format!("{entries} entries")))
+            Ok(Observation::when(entries == 200, || {
+                format!("{entries} entries")
+            }))
         })
         .await?;
     for at in ALL {
@@ -69,7 +71,9 @@ async fn authority_is_replaced_twice_under_load_without_loss() -> anyhow::Result
     let expected = "its token belongs to another cluster or to a replaced certificate authority";
     until("the seed has logged the reason", async || {
         let logged = cluster[1].logged();
-        Ok(Seen::when(logged.contains(expected), || logged.clone()))
+        Ok(Observation::when(logged.contains(expected), || {
+            logged.clone()
+        }))
     })
     .await?;
     let token = cluster[2].client().token().await?.token;
@@ -95,7 +99,9 @@ async fn authority_rotation_waits_for_a_stopped_member() -> anyhow::Result<()> {
             "the stopped node is marked as down",
             async |node| {
                 let members = node.client().status().await?.members;
-                Ok(Seen::when(members.down == 1, || format!("{members:?}")))
+                Ok(Observation::when(members.down == 1, || {
+                    format!("{members:?}")
+                }))
             },
         )
         .await?;
@@ -107,7 +113,7 @@ async fn authority_rotation_waits_for_a_stopped_member() -> anyhow::Result<()> {
         let authority = asked.authority().await?;
         let waits = authority.waits_for.iter().map(|name| name.as_str());
         let is_so = authority.former.is_some() && waits.eq([name.as_str()]);
-        Ok(Seen::when(is_so, || format!("{authority:?}")))
+        Ok(Observation::when(is_so, || format!("{authority:?}")))
     })
     .await?;
     cluster[away].start()?;
@@ -142,7 +148,9 @@ async fn node_stopped_during_the_whole_rotation_rejoins_with_a_token() -> anyhow
     let expected = "has replaced the one that this node trusts";
     until("the log explains what to do", async || {
         let logged = cluster[sleeper].logged();
-        Ok(Seen::when(logged.contains(expected), || logged.clone()))
+        Ok(Observation::when(logged.contains(expected), || {
+            logged.clone()
+        }))
     })
     .await?;
     cluster[sleeper].stop().await?;
@@ -175,7 +183,7 @@ async fn node_stopped_during_the_whole_rotation_rejoins_with_a_token() -> anyhow
 #[tokio::test]
 async fn next_leader_continues_an_interrupted_authority_rotation() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 4).await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let slow = voterless(&cluster).await?;
     let next = (0..4).find(|at| ![leader, slow].contains(at)).unwrap_or(0);
     let before = cluster[next].client().authority().await?;
@@ -188,8 +196,8 @@ async fn next_leader_continues_an_interrupted_authority_rotation() -> anyhow::Re
     let announced = until("the next authority is announced", async || {
         let authority = cluster[next].client().authority().await?;
         Ok(match authority.next.is_some() {
-            true => Seen::Good(authority),
-            false => Seen::NotYet(format!("{authority:?}")),
+            true => Observation::Satisfied(authority),
+            false => Observation::NotYet(format!("{authority:?}")),
         })
     });
     let announced = announced.await?;
@@ -224,8 +232,8 @@ async fn until_settled(cluster: &Cluster, asked: usize) -> anyhow::Result<Author
     until_within(2 * DEADLINE, "only one authority is trusted", async || {
         let authority = cluster[asked].client().authority().await?;
         Ok(match is_settled(&authority) {
-            true => Seen::Good(authority),
-            false => Seen::NotYet(format!("{authority:?}")),
+            true => Observation::Satisfied(authority),
+            false => Observation::NotYet(format!("{authority:?}")),
         })
     })
     .await

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use cluster_tests::cluster::{Cluster, Node, Seen, until};
+use cluster_tests::cluster::{Cluster, Node, Observation, until};
 use weft::api::http::{Exit, types::Certificate};
 
 use crate::{WEFT, trust::voterless};
@@ -12,7 +12,7 @@ const SHORT_LIVED: &[(&str, &str)] = &[("WEFT_CERTIFICATE_LIFE", "12s")];
 
 #[tokio::test]
 async fn certificates_are_renewed_under_load_without_restart_or_rejection() -> anyhow::Result<()> {
-    let cluster = Cluster::start_set(WEFT, 4, SHORT_LIVED).await?;
+    let cluster = Cluster::start_with_env(WEFT, 4, SHORT_LIVED).await?;
     cluster.create_network(0, "app").await?;
     let mut first = Vec::new();
     for at in 0..4 {
@@ -35,10 +35,13 @@ async fn certificates_are_renewed_under_load_without_restart_or_rejection() -> a
                 cluster[at].name()
             );
             if now.expires < first[at] + 14 {
-                return Ok(Seen::NotYet(format!("{}: {now:?}", cluster[at].name())));
+                return Ok(Observation::NotYet(format!(
+                    "{}: {now:?}",
+                    cluster[at].name()
+                )));
             }
         }
-        Ok(Seen::Good(()))
+        Ok(Observation::Satisfied(()))
     })
     .await?;
 
@@ -46,7 +49,7 @@ async fn certificates_are_renewed_under_load_without_restart_or_rejection() -> a
     cluster
         .until_on(&all, "all entries have arrived", async |node| {
             let entries = node.client().entries("app", "load").await?.len();
-            Ok(Seen::when(entries == written, || {
+            Ok(Observation::when(entries == written, || {
                 format!("{entries} entries")
             }))
         })
@@ -65,7 +68,7 @@ async fn certificates_are_renewed_under_load_without_restart_or_rejection() -> a
 
 #[tokio::test]
 async fn node_with_expired_certificate_rejoins_with_a_token() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_set(WEFT, 4, SHORT_LIVED).await?;
+    let mut cluster = Cluster::start_with_env(WEFT, 4, SHORT_LIVED).await?;
     let sleeper = voterless(&cluster).await?;
     let id = cluster[sleeper].id().await?;
     let other = (sleeper + 1) % 4;
@@ -97,7 +100,7 @@ async fn node_with_expired_certificate_rejoins_with_a_token() -> anyhow::Result<
 
 #[tokio::test]
 async fn cluster_starts_after_all_certificates_have_expired() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_set(WEFT, 3, SHORT_LIVED).await?;
+    let mut cluster = Cluster::start_with_env(WEFT, 3, SHORT_LIVED).await?;
     let expires = certificate(&cluster[2]).await?.expires;
     for at in 0..3 {
         cluster[at].stop().await?;
@@ -112,11 +115,11 @@ async fn cluster_starts_after_all_certificates_have_expired() -> anyhow::Result<
     }
 
     cluster.until_members(3).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster
         .until_on(&[0, 1, 2], "the certificate is valid", async |node| {
             let left_s = certificate(node).await?.left_s;
-            Ok(Seen::when(left_s > 0, || format!("{left_s} s left")))
+            Ok(Observation::when(left_s > 0, || format!("{left_s} s left")))
         })
         .await?;
     cluster.end().await
@@ -138,7 +141,7 @@ async fn until_expired(expires: u64) -> anyhow::Result<()> {
         )]
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
         let over = now > Duration::from_secs(expires + 1);
-        Ok(Seen::when(over, || format!("the time is {now:?}")))
+        Ok(Observation::when(over, || format!("the time is {now:?}")))
     })
     .await
 }

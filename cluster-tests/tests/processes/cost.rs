@@ -34,17 +34,17 @@ async fn system_calls_are_the_same_with_ten_thousand_endpoints() -> anyhow::Resu
 
 /// Compares the cost on these nodes: 0 creates the endpoints, 1 receives them.
 async fn compare(sizes: [usize; 2], nodes: &[usize]) -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
-    if !Strace::can_be().await? {
+    if !Strace::is_available().await? {
         return Ok(());
     }
     let mut cluster = Cluster::empty_on(WEFT, underlay)?;
     // The creating node has no data plane: a bridge has 1,023 ports.
     let first = cluster.add()?;
-    cluster[first].carry_nothing();
-    cluster.found_at(first).await?;
+    cluster[first].disable_dataplane();
+    cluster.init_at(first).await?;
     cluster.join().await?;
     let create_network = ["network", "create", "app", "--subnet", "10.64.0.0/16"];
     cluster[0].run(&create_network).await?.done()?;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Ran, run};
+use cluster_tests::cluster::{CommandOutput, run};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, geteuid},
@@ -152,7 +152,7 @@ impl Place {
         command
     }
 
-    async fn demo(&self, starter: &[&str]) -> anyhow::Result<Ran> {
+    async fn demo(&self, starter: &[&str]) -> anyhow::Result<CommandOutput> {
         run(self.command(starter), b"").await
     }
 
@@ -190,7 +190,7 @@ async fn allows_namespaces(starter: &[&str]) -> bool {
 }
 
 /// Returns the steps of a demo that succeeded as a whole.
-fn successful_steps(ran: &Ran) -> anyhow::Result<Vec<String>> {
+fn successful_steps(ran: &CommandOutput) -> anyhow::Result<Vec<String>> {
     let mut steps = Vec::new();
     for line in ran.done()?.lines() {
         let step: Value = serde_json::from_str(line)?;

@@ -1,7 +1,7 @@
 //! Full disks: the daemon continues to run, writes are rejected with an error that tells the operator what to do, and the
 //! node recovers automatically when there is free space.
 
-use cluster_tests::cluster::{Cluster, OnDisk, Seen, until};
+use cluster_tests::cluster::{Cluster, Observation, OnDisk, until};
 use serde_json::Value;
 use weft::{api::http::types::CreateNetwork, core::model::Name};
 
@@ -15,7 +15,7 @@ async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> any
     let Some(cluster) = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await? else {
         return Ok(());
     };
-    let full = cluster.until_led().await?;
+    let full = cluster.until_leader().await?;
     let others = cluster.others(full);
     cluster.create_network(full, "app").await?;
     let web = cluster.create_endpoint(full, "app", "web").await?;
@@ -29,7 +29,7 @@ async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> any
         .until_on(&cluster.running(), "another node leads", async |node| {
             let leader = node.client().status().await?.leader;
             let led = leader.is_some() && leader != Some(cluster[full].id().await?);
-            Ok(Seen::when(led, || format!("{leader:?}")))
+            Ok(Observation::when(led, || format!("{leader:?}")))
         })
         .await?;
     let listed = cluster[full].run(&["endpoint", "ls", "app", "--json"]);
@@ -37,8 +37,8 @@ async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> any
     cluster.until_peer(&others, "app", web.id, true).await?;
     reports_full_disk(&cluster, full).await?;
 
-    cluster[full].make_room()?;
-    cluster.until_led().await?;
+    cluster[full].free_disk()?;
+    cluster.until_leader().await?;
     cluster.create_endpoint(full, "app", "more").await?;
     let status = cluster[full].client().status().await?;
     assert!(!status.disk.full, "{status:?}");
@@ -74,7 +74,7 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
     cluster[0].stop().await?;
     // The daemon either waits for free space or finds enough to start.
     cluster[0].start()?;
-    cluster[0].make_room()?;
+    cluster[0].free_disk()?;
 
     cluster[0].until_ready().await?;
     cluster.create_network(0, "more").await?;
@@ -91,7 +91,7 @@ async fn until_disk_full(cluster: &Cluster, (full, asked): (usize, usize)) -> an
         let requested = CreateNetwork::overlay(Name::new(&format!("filler{made}"))?);
         let created = cluster[asked].client().network_create(&requested).await;
         let role = cluster[full].client().status().await?.raft.role;
-        Ok(Seen::when(role == "disk_full", || {
+        Ok(Observation::when(role == "disk_full", || {
             format!("{role}, network {made}: {created:?}")
         }))
     })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::cluster::{CheckedWatch, Cluster, Seen, until};
+use cluster_tests::cluster::{CheckedWatch, Cluster, Observation, until};
 use tokio::time::Instant;
 use weft::api::http::types::Status;
 
@@ -37,8 +37,8 @@ async fn put_latency_and_idle_cost_are_within_limits() -> anyhow::Result<()> {
         let (status, sent) = counted(&cluster).await?;
         let passed = Duration::from_millis(status.uptime_ms - before.uptime_ms);
         Ok(match passed >= IDLE {
-            true => Seen::Good((status, sent)),
-            false => Seen::NotYet(format!("{passed:?}")),
+            true => Observation::Satisfied((status, sent)),
+            false => Observation::NotYet(format!("{passed:?}")),
         })
     })
     .await?;

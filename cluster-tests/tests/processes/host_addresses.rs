@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Namespace, Seen, Underlay, until};
+use cluster_tests::cluster::{Cluster, Namespace, Observation, Underlay, until};
 use nix::sys::signal::Signal;
 use tokio::{net::UdpSocket, time::timeout};
 use weft::{
@@ -21,7 +21,7 @@ const ANSWER: Duration = Duration::from_millis(100);
 /// The hosts have their default route on another interface with the same address, like virtual machines behind NAT.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_and_containers_follow_the_addresses_of_their_hosts() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let [first, second] = [0, 1].map(|at| underlay.address(at).to_string());
@@ -57,7 +57,7 @@ async fn nodes_and_containers_follow_the_addresses_of_their_hosts() -> anyhow::R
     cluster[1].stop().await?;
     cluster[1].start()?;
     until_addresses(&cluster, [&first, &second]).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster[1].run(&["status", "--check"]).await?.done()?;
 
     cluster.create_network(0, "app").await?;
@@ -90,11 +90,11 @@ async fn nodes_and_containers_follow_the_addresses_of_their_hosts() -> anyhow::R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_and_missing_addresses_are_reported() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let own = underlay.address(1).to_string();
-    let cluster = Cluster::start_bare_on(WEFT, (underlay, None), 2);
+    let cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 2);
     let mut cluster = cluster.await?;
 
     cluster[1].stop().await?;
@@ -105,7 +105,9 @@ async fn wrong_and_missing_addresses_are_reported() -> anyhow::Result<()> {
     until("the node reports its wrong address", async || {
         let status = cluster[1].client().status().await?;
         let is_reported = status.problems.iter().any(|text| text.contains(&help));
-        Ok(Seen::when(is_reported, || format!("{:?}", status.problems)))
+        Ok(Observation::when(is_reported, || {
+            format!("{:?}", status.problems)
+        }))
     })
     .await?;
     let checked = cluster[1].run(&["status", "--check"]).await?;
@@ -113,7 +115,7 @@ async fn wrong_and_missing_addresses_are_reported() -> anyhow::Result<()> {
     until("the other node reports it, too", async || {
         let warnings = cluster[0].client().status().await?.warnings;
         let is_reported = |text: &String| text.starts_with("n2 ") && text.contains(&help);
-        Ok(Seen::when(warnings.iter().any(is_reported), || {
+        Ok(Observation::when(warnings.iter().any(is_reported), || {
             format!("{warnings:?}")
         }))
     })
@@ -131,14 +133,16 @@ async fn wrong_and_missing_addresses_are_reported() -> anyhow::Result<()> {
     until("the node reports the missing address", async || {
         let problems = cluster[1].client().status().await?.problems;
         let is_reported = problems.iter().any(|text| text.contains(&own));
-        Ok(Seen::when(is_reported, || format!("{problems:?}")))
+        Ok(Observation::when(is_reported, || format!("{problems:?}")))
     })
     .await?;
     ip(&format!("address add {own}/24 dev u0"))?;
     cluster.until_members(2).await?;
     until("the problem is solved", async || {
         let problems = cluster[1].client().status().await?.problems;
-        Ok(Seen::when(problems.is_empty(), || format!("{problems:?}")))
+        Ok(Observation::when(problems.is_empty(), || {
+            format!("{problems:?}")
+        }))
     })
     .await?;
     cluster.end().await
@@ -146,7 +150,7 @@ async fn wrong_and_missing_addresses_are_reported() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leave_is_completed_although_the_address_changes() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(4)? else {
+    let Some(underlay) = Underlay::create(4)? else {
         return Ok(());
     };
     let mut cluster = Cluster::empty_on(WEFT, underlay)?;
@@ -154,7 +158,7 @@ async fn leave_is_completed_although_the_address_changes() -> anyhow::Result<()>
         cluster.add()?;
         cluster[at].listen_at(ANY.parse()?);
         if at == 0 {
-            cluster.found_at(at).await?;
+            cluster.init_at(at).await?;
             continue;
         }
         let seed = cluster[0].client();
@@ -165,7 +169,7 @@ async fn leave_is_completed_although_the_address_changes() -> anyhow::Result<()>
         cluster[at].start_as(up)?;
         cluster[at].until_ready().await?;
     }
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
 
     // Without a leader, the leave takes longer than the detection of the new address.
     for paused in [0, 1] {
@@ -196,7 +200,7 @@ async fn until_addresses(cluster: &Cluster, addresses: [&str; 2]) -> anyhow::Res
                 .iter()
                 .map(|member| member.address.ip().to_string())
                 .collect();
-            Ok(Seen::when(seen == addresses, || format!("{seen:?}")))
+            Ok(Observation::when(seen == addresses, || format!("{seen:?}")))
         })
         .await
 }
@@ -209,7 +213,7 @@ struct Container {
 
 impl Container {
     async fn join(cluster: &Cluster, at: usize, name: &str) -> anyhow::Result<Self> {
-        let sandbox = Namespace::make()?;
+        let sandbox = Namespace::create()?;
         let requested = CreateEndpoint::new(Name::new(name)?);
         let client = cluster[at].client();
         client.endpoint_create("app", &requested).await?;
@@ -241,7 +245,7 @@ impl Container {
 async fn until_connected(one: &Container, other: &Container) -> anyhow::Result<()> {
     until("the containers reach each other", async || {
         let directions = (one.sends_to(other).await?, other.sends_to(one).await?);
-        Ok(Seen::when(directions == (true, true), || {
+        Ok(Observation::when(directions == (true, true), || {
             format!("{directions:?}")
         }))
     })

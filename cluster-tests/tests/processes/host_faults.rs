@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use cluster_tests::{
     chaos::{HostOperation, HostPlan, run_on_hosts},
-    cluster::{Cluster, FakeClock, Seen, Underlay, inside},
+    cluster::{Cluster, FakeClock, Observation, Underlay, inside},
 };
 
 use crate::WEFT;
@@ -14,10 +14,10 @@ const HOUR: i64 = 3_600;
 #[tokio::test]
 async fn node_with_a_closed_udp_port_receives_entries_and_all_nodes_report_it() -> anyhow::Result<()>
 {
-    let Some(underlay) = Underlay::make(3)? else {
+    let Some(underlay) = Underlay::create(3)? else {
         return Ok(());
     };
-    let mut cluster = Cluster::start_bare_on(WEFT, (underlay, None), 3).await?;
+    let mut cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 3).await?;
     cluster.create_network(0, "app").await?;
     cluster.create_endpoint(1, "app", "before").await?;
     let closed = cluster.underlay()?.host(1).path();
@@ -78,7 +78,7 @@ async fn wrong_clock_hides_no_entries_and_is_reported() -> anyhow::Result<()> {
         )
         .await?;
         until_problem(&cluster, &[0, 2], &format!("the clock of n2 is {fault}")).await?;
-        cluster.until_led().await?;
+        cluster.until_leader().await?;
     }
 
     clock.set(0)?;
@@ -86,7 +86,7 @@ async fn wrong_clock_hides_no_entries_and_is_reported() -> anyhow::Result<()> {
     cluster
         .until_peer(&[0, 2], "app", endpoint.id, true)
         .await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.end().await
 }
 
@@ -124,7 +124,7 @@ async fn until_problem(cluster: &Cluster, nodes: &[usize], text: &str) -> anyhow
                 true => problems.is_empty(),
                 false => problems.iter().any(|problem| problem.contains(text)),
             };
-            Ok(Seen::when(is_reported, || format!("{problems:?}")))
+            Ok(Observation::when(is_reported, || format!("{problems:?}")))
         })
         .await
 }

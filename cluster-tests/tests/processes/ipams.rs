@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, DEADLINE, Node, Plugin, Profile, Seen, Underlay, python, until,
+    Cluster, DEADLINE, Node, Observation, Plugin, Profile, Underlay, python, until,
 };
 use serde_json::{Value, json};
 use weft::{
@@ -22,7 +22,7 @@ async fn ipam_plugin_allocates_and_releases_pools_and_addresses() -> anyhow::Res
         return Ok(());
     };
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let node = &cluster[0];
     // Weft's allocator uses the pool that the plugin would offer first.
     node.run(&["network", "create", "first"]).await?.done()?;
@@ -84,7 +84,7 @@ async fn ipam_driver_is_listed_and_its_errors_are_shown() -> anyhow::Result<()> 
         return Ok(());
     };
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let node = &cluster[0];
     let _pools = Plugin::start(&python, node, "pools", &[]).await?;
     let shown: Value = node
@@ -119,7 +119,7 @@ async fn ipam_plugin_receives_ip_range_reserved_addresses_and_ipv6_pool() -> any
         return Ok(());
     };
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let node = &cluster[0];
     let pools = Plugin::start(&python, node, "pools", &[]).await?;
 
@@ -162,7 +162,7 @@ async fn ipam_plugin_receives_ip_range_reserved_addresses_and_ipv6_pool() -> any
 /// Allocated pools do not overlap the routes of any host, unless the user requested the pool.
 #[tokio::test]
 async fn pool_that_overlaps_a_route_is_used_only_on_request() -> anyhow::Result<()> {
-    let (Some(python), Some(underlay)) = (python()?, Underlay::make(2)?) else {
+    let (Some(python), Some(underlay)) = (python()?, Underlay::create(2)?) else {
         return Ok(());
     };
     for (at, routed) in ["10.0.0.0/24", "10.0.1.0/24"].into_iter().enumerate() {
@@ -187,9 +187,9 @@ async fn pool_that_overlaps_a_route_is_used_only_on_request() -> anyhow::Result<
                     "the pool {taken} overlaps a route of its own host"
                 );
                 node.client().network_remove("app").await?;
-                return Ok(Seen::NotYet(taken));
+                return Ok(Observation::NotYet(taken));
             }
-            Ok(Seen::Good(()))
+            Ok(Observation::Satisfied(()))
         },
     )
     .await?;
@@ -223,9 +223,9 @@ async fn pool_that_overlaps_a_route_is_used_only_on_request() -> anyhow::Result<
         if taken != "10.0.4.0/24" {
             ensure!(taken == "10.0.3.0/24", "unexpected pool {taken}");
             node.client().network_remove("later").await?;
-            return Ok(Seen::NotYet(taken));
+            return Ok(Observation::NotYet(taken));
         }
-        Ok(Seen::Good(()))
+        Ok(Observation::Satisfied(()))
     })
     .await?;
     // Weft's own allocator considers them too.
@@ -246,7 +246,7 @@ async fn address_requested_before_a_crash_is_released() -> anyhow::Result<()> {
         return Ok(());
     };
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let pools = Plugin::start(&python, &cluster[0], "pools", &["by-mac".into()]).await?;
     let create = ["network", "create", "app", "--ipam-driver", "pools"];
     cluster[0].run(&create).await?.done()?;
@@ -293,7 +293,7 @@ async fn unrecoverable_plugin_address_is_logged() -> anyhow::Result<()> {
         return Ok(());
     };
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let pools = Plugin::start(&python, &cluster[0], "pools", &["keeps".into()]).await?;
     let create = ["network", "create", "app", "--ipam-driver", "pools"];
     cluster[0].run(&create).await?.done()?;
@@ -306,7 +306,7 @@ async fn unrecoverable_plugin_address_is_logged() -> anyhow::Result<()> {
     let expected = "may have reserved an unused address";
     until("the log reports the address", async || {
         let logged = cluster[0].logged();
-        Ok(Seen::when(logged.contains(expected), || logged))
+        Ok(Observation::when(logged.contains(expected), || logged))
     })
     .await?;
     // No second address is allocated.
@@ -325,7 +325,7 @@ async fn docker_engine_gets_addresses_from_the_networks_ipam_plugin() -> anyhow:
         return Ok(());
     };
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let pools = Plugin::start(&python, &cluster[0], "pools", &["keeps".into()]).await?;
     let create = ["network", "create", "app", "--ipam-driver", "pools"];
     cluster[0].run(&create).await?.done()?;
@@ -382,7 +382,9 @@ async fn until_set_up(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster
         .until_on(&[0], "the network is set up", async |node| {
             let setup = node.client().network("app").await?.setup;
-            Ok(Seen::when(setup == Setup::Ready, || format!("{setup:?}")))
+            Ok(Observation::when(setup == Setup::Ready, || {
+                format!("{setup:?}")
+            }))
         })
         .await
 }

@@ -28,7 +28,7 @@ const SHORT: Duration = Duration::from_secs(3);
 #[expect(clippy::print_stdout, reason = "the figures are the report")]
 async fn joins_with_valid_token_are_not_rate_limited() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 4).await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let token: JoinToken = cluster[0].client().token().await?.token.parse()?;
     let wrong = JoinToken {
         secret: [0; 16],

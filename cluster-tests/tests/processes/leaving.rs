@@ -1,7 +1,7 @@
 //! Voters leave the cluster. The other nodes must be able to elect a leader and to change the voters afterwards.
 
 use anyhow::Context;
-use cluster_tests::cluster::{Cluster, Seen};
+use cluster_tests::cluster::{Cluster, Observation};
 use nix::sys::signal::Signal;
 
 use crate::WEFT;
@@ -16,14 +16,14 @@ async fn cluster_can_make_decisions_after_its_voters_have_left() -> anyhow::Resu
     // The only voter leaves. The other node has just joined and has no vote yet.
     cluster[0].run(&LEAVE).await?.done()?;
     assert!(cluster[0].until_ended().await?.success());
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.create_network(1, "one").await?;
 
     // Two of three voters leave at the same time, and one of them is the leader.
     cluster.join_through(1).await?;
     cluster.join_through(1).await?;
     cluster.until_members(3).await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let others = cluster.others(leader);
     let left = tokio::join!(cluster[leader].run(&LEAVE), cluster[others[0]].run(&LEAVE));
     left.0?.done()?;
@@ -31,7 +31,7 @@ async fn cluster_can_make_decisions_after_its_voters_have_left() -> anyhow::Resu
     for at in [leader, others[0]] {
         assert!(cluster[at].until_ended().await?.success());
     }
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.create_network(others[1], "two").await?;
     cluster.end().await
 }
@@ -54,10 +54,10 @@ async fn addresses_of_a_node_that_left_can_be_assigned_immediately() -> anyhow::
 #[tokio::test]
 async fn leave_is_rejected_while_the_leader_has_no_majority() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let followers = cluster.others(leader);
     cluster.join().await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     for at in &followers {
         cluster[*at].signal(Signal::SIGSTOP)?;
     }
@@ -82,7 +82,9 @@ async fn forced_leave_without_live_members_reports_that_the_name_stays_in_use() 
     cluster
         .until_on(&[1], "the other member is down", async |node| {
             let members = node.client().status().await?.members;
-            Ok(Seen::when(members.down == 1, || format!("{members:?}")))
+            Ok(Observation::when(members.down == 1, || {
+                format!("{members:?}")
+            }))
         })
         .await?;
 

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use cluster_tests::cluster::{CheckedWatch, Cluster, Node, Profile, Seen, run, until};
+use cluster_tests::cluster::{CheckedWatch, Cluster, Node, Observation, Profile, run, until};
 use nix::sys::signal::Signal;
 use tokio::time::sleep;
 use weft::{
@@ -45,7 +45,9 @@ async fn entry_exists_exactly_as_long_as_its_endpoint_is_joined() -> anyhow::Res
     cluster
         .until_on(&[0, 1, 2], "the network is removed", async |node| {
             let listed = node.client().networks().await?;
-            Ok(Seen::when(listed.is_empty(), || format!("{listed:?}")))
+            Ok(Observation::when(listed.is_empty(), || {
+                format!("{listed:?}")
+            }))
         })
         .await?;
     cluster.end().await
@@ -107,7 +109,9 @@ async fn quick_restart_causes_no_events() -> anyhow::Result<()> {
     let mut watch = CheckedWatch::begin(cluster[0].client(), "app").await?;
     until("both tables have arrived", async || {
         let tables = cluster[0].client().tables("app").await?;
-        Ok(Seen::when(tables.len() >= 2, || format!("{tables:?}")))
+        Ok(Observation::when(tables.len() >= 2, || {
+            format!("{tables:?}")
+        }))
     })
     .await?;
 
@@ -152,7 +156,7 @@ async fn node_can_leave_and_join_again() -> anyhow::Result<()> {
             let stays = members
                 .iter()
                 .find(|member| member.node == left && !gone(member.state));
-            Ok(Seen::when(stays.is_none(), || format!("{stays:?}")))
+            Ok(Observation::when(stays.is_none(), || format!("{stays:?}")))
         })
         .await?;
     let token = cluster[0].client().token().await?.token;
@@ -179,7 +183,9 @@ async fn node_can_leave_and_join_again() -> anyhow::Result<()> {
     cluster[2].signal(Signal::SIGHUP)?;
     until("the signal is logged", async || {
         let logged = cluster[2].logged();
-        Ok(Seen::when(logged.contains("SIGHUP ignored"), || logged))
+        Ok(Observation::when(logged.contains("SIGHUP ignored"), || {
+            logged
+        }))
     })
     .await?;
     cluster[2].client().status().await?;
@@ -216,7 +222,7 @@ async fn host_that_was_installed_again_replaces_its_node_only_if_that_is_down() 
     assert_ne!(status.node, former);
     cluster.until_members(3).await?;
     // The vote of the former node is free for the new one.
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     let members = cluster[0].client().members().await?;
     let stays = |state| !matches!(state, MemberState::Left);
     assert!(
@@ -263,7 +269,7 @@ async fn cluster_recovers_when_all_nodes_are_killed() -> anyhow::Result<()> {
     }
 
     cluster.until_members(3).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.until_peer(&[0, 2], "app", web.id, true).await?;
     assert_eq!(cluster.create_network(2, "app").await?, network);
     let next = cluster.create_network(2, "next").await?;
@@ -294,7 +300,7 @@ async fn nodes_with_new_addresses_find_each_other_through_a_seed() -> anyhow::Re
     }
 
     cluster.until_members(3).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.until_peer(&[0, 2], "app", web.id, true).await?;
     cluster.create_network(2, "next").await?;
     cluster.end().await

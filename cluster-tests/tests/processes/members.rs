@@ -3,7 +3,7 @@
 use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Node, Profile, Seen, run};
+use cluster_tests::cluster::{Cluster, Node, Observation, Profile, run};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -69,7 +69,7 @@ async fn labels_reach_all_nodes_and_are_removed_with_their_node() -> anyhow::Res
         .until_on(&[0, 1], "the labels are removed", async |node| {
             let left = of_n3(node).await?.map(|member| member.labels);
             let gone = left.as_ref().is_none_or(Labels::is_empty);
-            Ok(Seen::when(gone, || format!("{left:?}")))
+            Ok(Observation::when(gone, || format!("{left:?}")))
         })
         .await?;
     let ended = cluster[2].until_ended().await?;
@@ -82,7 +82,7 @@ async fn until_labels(cluster: &Cluster, wanted: &str) -> anyhow::Result<()> {
     cluster
         .until_on(&[0, 1, 2], &what, async |node| {
             let labels = of_n3(node).await?.map(|member| member.labels.to_string());
-            Ok(Seen::when(labels.as_deref() == Some(wanted), || {
+            Ok(Observation::when(labels.as_deref() == Some(wanted), || {
                 format!("{labels:?}")
             }))
         })
@@ -232,7 +232,7 @@ async fn members_are_listed_with_their_round_trip_time() -> anyhow::Result<()> {
             let other = other.context("the node knows no other member")?;
             let probed = other.rtt_us.is_some_and(|rtt| rtt > 0) && other.health.direct > 0;
             assert!(other.since_ms > 0 && other.version.is_some());
-            Ok(Seen::when(probed, || format!("{other:?}")))
+            Ok(Observation::when(probed, || format!("{other:?}")))
         })
         .await?;
     cluster.end().await

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Node, Plugin, Profile, Seen, python, until};
+use cluster_tests::cluster::{Cluster, Node, Observation, Plugin, Profile, python, until};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use weft::{
@@ -141,7 +141,7 @@ async fn endpoints_and_network_can_be_removed_without_their_plugin() -> anyhow::
         .until_on(&[0], "the loss of the plugin is detected", async |node| {
             let setup = node.client().network("app").await?.setup;
             let is_pending = matches!(setup, Setup::Pending { .. });
-            Ok(Seen::when(is_pending, || format!("{setup:?}")))
+            Ok(Observation::when(is_pending, || format!("{setup:?}")))
         })
         .await?;
     // It is retried several times a second at first, and each reason is logged once.
@@ -243,9 +243,10 @@ async fn until_agreed(cluster: &Cluster, near: &Wire, far: &Wire) -> anyhow::Res
             let far = network_of(&far.state()?).clone();
             let at_far = far["heard"].as_object().into_iter().flatten();
             let at_far: BTreeSet<String> = at_far.map(|(id, _)| id.clone()).collect();
-            Ok(Seen::when(joined == at_near && joined == at_far, || {
-                format!("node: {joined:?}, its plugin: {near}, the other: {far}")
-            }))
+            Ok(Observation::when(
+                joined == at_near && joined == at_far,
+                || format!("node: {joined:?}, its plugin: {near}, the other: {far}"),
+            ))
         },
     )
     .await
@@ -368,7 +369,7 @@ async fn endpoint_is_shown_with_its_table_entries() -> anyhow::Result<()> {
 #[tokio::test]
 async fn network_with_unknown_driver_is_rejected() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
 
     let refused = cluster[0].run(&["network", "create", "app", "--driver", "wire"]);
 
@@ -391,7 +392,9 @@ async fn until_ready(cluster: &Cluster) -> anyhow::Result<()> {
     cluster
         .until_on(&running, "the network is set up", async |node| {
             let setup = node.client().network("app").await?.setup;
-            Ok(Seen::when(setup == Setup::Ready, || format!("{setup:?}")))
+            Ok(Observation::when(setup == Setup::Ready, || {
+                format!("{setup:?}")
+            }))
         })
         .await
 }

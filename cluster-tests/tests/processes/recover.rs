@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cluster_tests::cluster::{Cluster, Seen, run};
+use cluster_tests::cluster::{Cluster, Observation, run};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft::{
@@ -54,7 +54,7 @@ async fn last_voter_recovers_the_cluster_with_all_data() -> anyhow::Result<()> {
             async |node| {
                 let ours = node.client().keys().await?;
                 let good = ours.version > keys.version && ours.keys == keys.keys;
-                Ok(Seen::when(good, || format!("{ours:?}")))
+                Ok(Observation::when(good, || format!("{ours:?}")))
             },
         )
         .await?;
@@ -78,7 +78,7 @@ async fn last_voter_recovers_the_cluster_with_all_data() -> anyhow::Result<()> {
 
     cluster.join_through(survivor).await?;
     cluster.until_members(3).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.create_network(silent, "grown").await?;
     cluster.end().await
 }
@@ -114,7 +114,9 @@ async fn an_address_that_nobody_has_is_leased(
     cluster
         .until_on(&[survivor], "new addresses can be leased", async |node| {
             let ran = node.run(&create).await?;
-            Ok(Seen::when(ran.code == Some(0), || format!("{ran:?}")))
+            Ok(Observation::when(ran.code == Some(0), || {
+                format!("{ran:?}")
+            }))
         })
         .await?;
     let endpoints = cluster[survivor].client().endpoints(Some("app")).await?;
@@ -143,7 +145,7 @@ async fn until_both_are_there(
                     .map(|endpoint| (endpoint.id, endpoint.address))
                     .collect();
                 let good = found == [(far.id, far.address), (kept.id, kept.address)];
-                Ok(Seen::when(good, || format!("{there:?}")))
+                Ok(Observation::when(good, || format!("{there:?}")))
             },
         )
         .await
@@ -153,7 +155,7 @@ async fn until_both_are_there(
 async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 4).await?;
     let silent = voterless(&cluster).await?;
-    let leader = cluster.until_led().await?;
+    let leader = cluster.until_leader().await?;
     let down = (0..4)
         .find(|at| ![silent, leader].contains(at))
         .expect("four nodes");
@@ -163,7 +165,7 @@ async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()>
         .until_on(&[silent], "all voters are ready", async |node| {
             let voters = node.client().voters().await?;
             let good = (voters.wanted, voters.waits.what) == (3, WaitCondition::Nothing);
-            Ok(Seen::when(good, || format!("{voters:?}")))
+            Ok(Observation::when(good, || format!("{voters:?}")))
         })
         .await?;
     let voters = cluster[silent].client().voters().await?;
@@ -198,7 +200,7 @@ async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()>
     for name in ["first", "second"] {
         cluster.create_network(silent, name).await?;
     }
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster[down].kill().await?;
     let name = cluster[down].name().to_owned();
     cluster
@@ -214,7 +216,7 @@ async fn voters_are_listed_with_the_reason_of_their_role() -> anyhow::Result<()>
                     .nodes
                     .iter()
                     .any(|voter| voter.why == RoleReason::Down && !voter.up);
-            Ok(Seen::when(says, || format!("{voters:?}")))
+            Ok(Observation::when(says, || format!("{voters:?}")))
         })
         .await?;
     let status = cluster[silent].run(&["status"]).await?;
@@ -231,7 +233,7 @@ async fn back_up(cluster: &mut Cluster, at: usize) -> anyhow::Result<Vec<u8>> {
     let backup = fs::read(cluster[at].data_dir().join(FILE_NAME))?;
     cluster[at].start()?;
     cluster[at].until_ready().await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     Ok(backup)
 }
 
@@ -244,10 +246,12 @@ async fn restore(cluster: &mut Cluster, at: usize, backup: &[u8]) -> anyhow::Res
         .until_on(&[at], "the older data is detected", async |node| {
             let logged = node.logged();
             let detected = logged.contains("the data directory was restored or rolled back");
-            Ok(Seen::when(detected, || "it is not logged".to_owned()))
+            Ok(Observation::when(detected, || {
+                "it is not logged".to_owned()
+            }))
         })
         .await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     Ok(())
 }
 
@@ -255,7 +259,7 @@ async fn recover(
     cluster: &Cluster,
     at: usize,
     more: &[&str],
-) -> anyhow::Result<cluster_tests::cluster::Ran> {
+) -> anyhow::Result<cluster_tests::cluster::CommandOutput> {
     let mut command = cluster[at].weft();
     command
         .args(["cluster", "recover", "--data-dir"])

@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Node, Profile, Seen, run, until_within};
+use cluster_tests::cluster::{Cluster, Node, Observation, Profile, run, until_within};
 use serde_json::Value;
 
 use crate::WEFT;
@@ -98,7 +98,7 @@ async fn existing_and_missing_objects_have_different_errors() -> anyhow::Result<
 async fn endpoint_that_cannot_join_is_removed_by_the_command_that_created_it() -> anyhow::Result<()>
 {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     cluster.create_network(0, "app").await?;
     let create = ["endpoint", "create", "app", "web", "--join"];
     let nowhere = ["--netns", "/run/netns/none"];
@@ -114,7 +114,7 @@ async fn endpoint_that_cannot_join_is_removed_by_the_command_that_created_it() -
 #[tokio::test]
 async fn refused_connection_to_a_seed_is_logged_at_once_and_only_once() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let token = cluster[0].client().token().await?.token;
     let seed = cluster[0].address().to_string();
     cluster[0].kill().await?;
@@ -127,7 +127,7 @@ async fn refused_connection_to_a_seed_is_logged_at_once_and_only_once() -> anyho
     let reported = |node: &Node| node.logged().matches("Connection refused").count();
     let soon = Duration::from_secs(5);
     until_within(soon, "the refused connection is logged", async || {
-        Ok(Seen::when(reported(&cluster[at]) > 0, || {
+        Ok(Observation::when(reported(&cluster[at]) > 0, || {
             cluster[at].logged()
         }))
     })
@@ -143,7 +143,7 @@ async fn refused_connection_to_a_seed_is_logged_at_once_and_only_once() -> anyho
 #[tokio::test]
 async fn too_long_key_or_value_is_rejected_without_data_loss() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     cluster.create_network(0, "app").await?;
     let (key, long_key) = ("k".repeat(256), "k".repeat(257));
     let (value, long_value) = (vec![b'v'; 64 * 1024], vec![b'v'; 64 * 1024 + 1]);
@@ -271,7 +271,7 @@ async fn copied_data_directory_of_a_running_node_is_rejected() -> anyhow::Result
 #[tokio::test]
 async fn address_or_path_in_use_is_reported() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let at = cluster.add()?;
     let taken = cluster[0].address();
     let found = |command: &mut Command| {
@@ -376,7 +376,7 @@ async fn node_without_a_data_plane_fails_its_health_check() -> anyhow::Result<()
     let up = up_without_rights(&cluster[at]);
     cluster[at].start_as(up)?;
     cluster[at].until_ready().await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
 
     let checked = cluster[at].run(&["status", "--check"]).await?;
     let shown: Value = cluster[at].run(&["--json", "status"]).await?.json()?;
@@ -385,7 +385,7 @@ async fn node_without_a_data_plane_fails_its_health_check() -> anyhow::Result<()
     up.args(["--dataplane", "none"]);
     cluster[at].start_as(up)?;
     cluster[at].until_ready().await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     let disabled = cluster[at].run(&["status", "--check"]).await?;
 
     ensure!(checked.code == Some(6), "{checked:?}");

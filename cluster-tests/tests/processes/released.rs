@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Profile, Seen};
+use cluster_tests::cluster::{Cluster, Observation, Profile};
 use serde_json::{Value, json};
 
 use crate::WEFT;
@@ -36,7 +36,7 @@ async fn data_of_0_1_0_opens_completely() -> anyhow::Result<()> {
         cluster[at].until_ready().await?;
     }
     cluster.until_members(3).await?;
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
 
     let listed = fs::read(Path::new(RELEASE).join("listed.json"))?;
     let listed: Value = serde_json::from_slice(&listed)?;
@@ -48,7 +48,7 @@ async fn data_of_0_1_0_opens_completely() -> anyhow::Result<()> {
                 found.push(serde_json::from_str::<Value>(listed.done()?)?);
             }
             let found = json!({ "networks": found[0], "endpoints": found[1] });
-            Ok(Seen::when(contains(&found, &listed), || {
+            Ok(Observation::when(contains(&found, &listed), || {
                 format!("{found:#}")
             }))
         })
@@ -86,10 +86,10 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
         cluster.add()?;
         cluster[at].run_program(program);
         match at {
-            0 => cluster.found_at(0).await?,
+            0 => cluster.init_at(0).await?,
             _ => cluster.join_at(at, at - 1).await?,
         }
-        cluster.until_led().await?;
+        cluster.until_leader().await?;
     }
     cluster.until_members(3).await?;
 
@@ -118,7 +118,7 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
         cluster[at].start()?;
         cluster[at].until_ready().await?;
         cluster.until_members(3).await?;
-        cluster.until_led().await?;
+        cluster.until_leader().await?;
     }
     for (others, endpoint) in endpoints {
         cluster.until_peer(&others, "net0", endpoint, true).await?;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster_tests::cluster::{Cluster, DEADLINE, Node, Seen, until, until_within};
+use cluster_tests::cluster::{Cluster, DEADLINE, Node, Observation, until, until_within};
 use nix::sys::signal::Signal;
 use tokio::task::JoinSet;
 use weft::api::{
@@ -47,7 +47,9 @@ async fn key_rotation_under_load_rejects_no_datagram() -> anyhow::Result<()> {
     cluster
         .until_on(&all, "all entries have arrived", async |node| {
             let entries = node.client().entries("app", "load").await?.len();
-            Ok(Seen::when(entries == 300, || format!("{entries} entries")))
+            Ok(Observation::when(entries == 300, || {
+                format!("{entries} entries")
+            }))
         })
         .await?;
     for at in all {
@@ -71,7 +73,7 @@ async fn new_key_is_used_only_when_all_live_members_have_it() -> anyhow::Result<
     let check = async {
         let added = until("the new key is in the keyring", async || {
             let ring = asked.keys().await?;
-            Ok(Seen::when(ring.version > before.version, || {
+            Ok(Observation::when(ring.version > before.version, || {
                 format!("{ring:?}")
             }))
         });
@@ -97,13 +99,13 @@ async fn new_key_is_used_only_when_all_live_members_have_it() -> anyhow::Result<
 
 #[tokio::test]
 async fn leader_rotates_keys_at_the_configured_interval() -> anyhow::Result<()> {
-    let cluster = Cluster::start_set(WEFT, 3, &[("WEFT_KEY_ROTATION", "5s")]).await?;
+    let cluster = Cluster::start_with_env(WEFT, 3, &[("WEFT_KEY_ROTATION", "5s")]).await?;
 
     let all = [0, 1, 2];
     cluster
         .until_on(&all, "three key rotations are complete", async |node| {
             let ring = node.client().keys().await?;
-            Ok(Seen::when(ring.version >= 6, || format!("{ring:?}")))
+            Ok(Observation::when(ring.version >= 6, || format!("{ring:?}")))
         })
         .await?;
 
@@ -116,8 +118,8 @@ async fn leader_rotates_keys_at_the_configured_interval() -> anyhow::Result<()> 
 
 #[tokio::test]
 async fn next_leader_continues_an_interrupted_key_rotation() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_set(WEFT, 4, &[("WEFT_KEY_ROTATION", "150s")]).await?;
-    let leader = cluster.until_led().await?;
+    let mut cluster = Cluster::start_with_env(WEFT, 4, &[("WEFT_KEY_ROTATION", "150s")]).await?;
+    let leader = cluster.until_leader().await?;
     let slow = voterless(&cluster).await?;
     let next = (0..4).find(|at| ![leader, slow].contains(at)).unwrap_or(0);
     let before = cluster[leader].client().keys().await?;
@@ -130,8 +132,8 @@ async fn next_leader_continues_an_interrupted_key_rotation() -> anyhow::Result<(
     let added = until("another node has the new key", async || {
         let ring = cluster[next].client().keys().await?;
         Ok(match ring.keys.len() > before.keys.len() {
-            true => Seen::Good(ring),
-            false => Seen::NotYet(format!("{ring:?}")),
+            true => Observation::Satisfied(ring),
+            false => Observation::NotYet(format!("{ring:?}")),
         })
     });
     let added = added.await?;
@@ -147,8 +149,8 @@ async fn next_leader_continues_an_interrupted_key_rotation() -> anyhow::Result<(
         async || {
             let ring = cluster[next].client().keys().await?;
             Ok(match ring.primary != before.primary {
-                true => Seen::Good(ring),
-                false => Seen::NotYet(format!("{ring:?}")),
+                true => Observation::Satisfied(ring),
+                false => Observation::NotYet(format!("{ring:?}")),
             })
         },
     );
@@ -172,7 +174,9 @@ async fn node_paused_during_three_key_rotations_returns_automatically() -> anyho
     cluster
         .until_on(&awake, "the paused node is marked as down", async |node| {
             let members = node.client().status().await?.members;
-            Ok(Seen::when(members.down == 1, || format!("{members:?}")))
+            Ok(Observation::when(members.down == 1, || {
+                format!("{members:?}")
+            }))
         })
         .await?;
 
@@ -191,7 +195,9 @@ async fn node_paused_during_three_key_rotations_returns_automatically() -> anyho
             "the node has received the missed entry",
             async |node| {
                 let entries = node.client().entries("app", "news").await?.len();
-                Ok(Seen::when(entries == 1, || format!("{entries} entries")))
+                Ok(Observation::when(entries == 1, || {
+                    format!("{entries} entries")
+                }))
             },
         )
         .await?;
@@ -250,7 +256,7 @@ async fn removed_node_is_excluded_and_logs_the_reason() -> anyhow::Result<()> {
 async fn leader_can_be_removed_repeatedly() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 5).await?;
     for round in 0..2 {
-        let leader = cluster.until_led().await?;
+        let leader = cluster.until_leader().await?;
         let node = cluster[leader].id().await?;
         let asked = cluster.others(leader)[0];
 
@@ -271,7 +277,7 @@ async fn leader_can_be_removed_repeatedly() -> anyhow::Result<()> {
             "{logged}"
         );
         assert!(!logged.contains("panicked"), "{logged}");
-        let next = cluster.until_led().await?;
+        let next = cluster.until_leader().await?;
         assert_ne!(next, leader);
         cluster
             .until_on(
@@ -279,7 +285,7 @@ async fn leader_can_be_removed_repeatedly() -> anyhow::Result<()> {
                 "the removed node is no longer a voter",
                 async |asked| {
                     let voters = asked.client().status().await?.raft.voters;
-                    Ok(Seen::when(!voters.contains(&node), || {
+                    Ok(Observation::when(!voters.contains(&node), || {
                         format!("{voters:?}")
                     }))
                 },

@@ -1,6 +1,6 @@
 //! Nodes with two wire protocol versions in one cluster, and an upgrade and downgrade one node at a time.
 
-use cluster_tests::cluster::{Cluster, Node, Seen};
+use cluster_tests::cluster::{Cluster, Node, Observation};
 
 use crate::WEFT;
 
@@ -10,7 +10,7 @@ const NEW: &str = "3";
 
 #[tokio::test]
 async fn each_pair_of_nodes_uses_the_newest_common_protocol_version() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_set(WEFT, 4, &[("WEFT_WIRE_VERSION", OLD)]).await?;
+    let mut cluster = Cluster::start_with_env(WEFT, 4, &[("WEFT_WIRE_VERSION", OLD)]).await?;
     until_negotiated(&cluster, &ALL, [(OLD, 3), (NEW, 0)]).await?;
     for at in [0, 1] {
         restart(&mut cluster, at, NEW).await?;
@@ -35,7 +35,7 @@ async fn each_pair_of_nodes_uses_the_newest_common_protocol_version() -> anyhow:
 
 #[tokio::test]
 async fn cluster_is_upgraded_and_downgraded_one_node_at_a_time() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_set(WEFT, 4, &[("WEFT_WIRE_VERSION", OLD)]).await?;
+    let mut cluster = Cluster::start_with_env(WEFT, 4, &[("WEFT_WIRE_VERSION", OLD)]).await?;
     cluster.create_network(0, "app").await?;
 
     for (version, table) in [(NEW, "up"), (OLD, "down")] {
@@ -47,7 +47,7 @@ async fn cluster_is_upgraded_and_downgraded_one_node_at_a_time() -> anyhow::Resu
         until_negotiated(&cluster, &ALL, [(version, 3), (other, 0)]).await?;
     }
 
-    cluster.until_led().await?;
+    cluster.until_leader().await?;
     cluster.end().await
 }
 
@@ -76,10 +76,10 @@ async fn until_negotiated(
                     if negotiated != peers {
                         let seen =
                             format!("version {version} with {negotiated} peers, expected {peers}");
-                        return Ok(Seen::NotYet(seen));
+                        return Ok(Observation::NotYet(seen));
                     }
                 }
-                Ok(Seen::Good(()))
+                Ok(Observation::Satisfied(()))
             },
         )
         .await?;
@@ -101,7 +101,9 @@ async fn write(cluster: &Cluster, table: &str) -> anyhow::Result<()> {
     cluster
         .until_on(&ALL, "all entries have arrived", async |node| {
             let entries = node.client().entries("app", table).await?.len();
-            Ok(Seen::when(entries == 4, || format!("{entries} entries")))
+            Ok(Observation::when(entries == 4, || {
+                format!("{entries} entries")
+            }))
         })
         .await?;
     Ok(())

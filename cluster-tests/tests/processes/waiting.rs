@@ -1,6 +1,6 @@
 //! Commands with `--wait`: until all members have received a removal, and until a returned node has all entries.
 
-use cluster_tests::cluster::{Cluster, Profile, Seen, Underlay, inside};
+use cluster_tests::cluster::{Cluster, Observation, Profile, Underlay, inside};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft::api::http::types::SyncState;
@@ -108,7 +108,9 @@ async fn returned_node_reports_when_it_has_all_entries() -> anyhow::Result<()> {
     cluster
         .until_on(&[2], "the node has attached to the network", async |node| {
             let detail = node.client().network("app").await?;
-            Ok(Seen::when(detail.sync.is_some(), || "not yet".to_owned()))
+            Ok(Observation::when(detail.sync.is_some(), || {
+                "not yet".to_owned()
+            }))
         })
         .await?;
     let early = cluster[2]
@@ -139,11 +141,11 @@ async fn returned_node_reports_when_it_has_all_entries() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(3)? else {
+    let Some(underlay) = Underlay::create(3)? else {
         return Ok(());
     };
     let host = underlay.host(2).path();
-    let mut cluster = Cluster::start_bare_on(WEFT, (underlay, None), 3).await?;
+    let mut cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 3).await?;
     cluster.create_network(0, "app").await?;
     // Too large for datagrams, so it needs a stream.
     let large = "v".repeat(4_000);
@@ -161,7 +163,7 @@ async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
         .until_on(&[2], "the node reports missing entries", async |node| {
             let shown = node.client().network("app").await?.sync;
             let degraded = shown == Some(SyncState::Degraded);
-            Ok(Seen::when(degraded, || format!("{shown:?}")))
+            Ok(Observation::when(degraded, || format!("{shown:?}")))
         })
         .await?;
     let waited = cluster[2].run(&["network", "inspect", "app"]).await?;

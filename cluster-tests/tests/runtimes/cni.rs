@@ -1,7 +1,9 @@
 //! The CNI plugin, called as by a runtime.
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Namespace, Node, Ran, Seen, Underlay, run, until};
+use cluster_tests::cluster::{
+    Cluster, CommandOutput, Namespace, Node, Observation, Underlay, run, until,
+};
 use serde_json::{Value, json};
 use weft::{
     api::http::types::{CreateEndpoint, Endpoint, JoinQuery},
@@ -18,7 +20,7 @@ const LONG: [&str; 2] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cni_attachments_are_independent() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
@@ -68,7 +70,7 @@ async fn pod_has_the_requested_name_address_and_mac(cluster: &Cluster) -> anyhow
     until("the other node knows the pod's name", async || {
         let seen = endpoints(&cluster[1]).await?;
         let named = seen.iter().any(|seen| seen.name.as_str() == "web-0");
-        Ok(Seen::when(named, || format!("{seen:?}")))
+        Ok(Observation::when(named, || format!("{seen:?}")))
     })
     .await?;
     // Another pod of that name, in another namespace.
@@ -115,7 +117,7 @@ async fn container_is_attached_again_after_a_reboot(
     until("the endpoint leaves with its namespace", async || {
         let all = endpoints(node).await?;
         let is_joined = all.iter().any(|one| one.state.as_str() == "joined");
-        Ok(Seen::when(!is_joined, || format!("{all:?}")))
+        Ok(Observation::when(!is_joined, || format!("{all:?}")))
     })
     .await?;
     let after = Container::new(node, "default-web")?;
@@ -155,7 +157,7 @@ struct Container<'a> {
 
 impl<'a> Container<'a> {
     fn new(node: &'a Node, id: &'a str) -> anyhow::Result<Self> {
-        let sandbox = Namespace::make()?;
+        let sandbox = Namespace::create()?;
         Ok(Self { node, id, sandbox })
     }
 
@@ -164,7 +166,12 @@ impl<'a> Container<'a> {
         Ok(path.to_str().context("no text")?.to_owned())
     }
 
-    async fn call(&self, command: &str, args: &str, configuration: &Value) -> anyhow::Result<Ran> {
+    async fn call(
+        &self,
+        command: &str,
+        args: &str,
+        configuration: &Value,
+    ) -> anyhow::Result<CommandOutput> {
         let mut called = self.node.weft();
         called
             .env("CNI_COMMAND", command)

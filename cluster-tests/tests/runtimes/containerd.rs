@@ -17,7 +17,7 @@ async fn containerd_container_reaches_other_hosts_and_the_outside() -> anyhow::R
     if !has_plugins {
         return skip_without("the package containernetworking-plugins");
     }
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;

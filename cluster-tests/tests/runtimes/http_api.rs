@@ -17,7 +17,7 @@ async fn responses_conform_to_the_openapi_document() -> anyhow::Result<()> {
         return skip_without(program);
     }
     let mut cluster = configured().await?;
-    cluster.found_at(0).await?;
+    cluster.init_at(0).await?;
     cluster.create_network(0, "app").await?;
     cluster.create_endpoint(0, "app", "web").await?;
     let put = ["table", "put", "app", "notes", "note", "text"];
@@ -46,7 +46,7 @@ async fn only_clients_of_the_current_ca_are_served() -> anyhow::Result<()> {
         return skip_without(program);
     }
     let mut cluster = configured().await?;
-    cluster.found_at(0).await?;
+    cluster.init_at(0).await?;
     let (place, url) = (cluster.place(), logged_url(&cluster[0])?);
     let get = async |options: &str| {
         let script = format!("curl -sS --cacert ca.pem {options} {url}/v1/status");

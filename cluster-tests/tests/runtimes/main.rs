@@ -11,7 +11,7 @@ mod virtual_machines;
 use std::{path::Path, process::Command};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Namespace, Node, Ran, run};
+use cluster_tests::cluster::{Cluster, CommandOutput, Namespace, Node, run};
 use weft::{
     api::http::types::{CreateEndpoint, JoinQuery},
     core::model::Name,
@@ -36,7 +36,7 @@ fn missing<'a>(programs: &[&'a str]) -> Option<&'a str> {
 }
 
 /// Runs a script in a directory.
-async fn shell(directory: &Path, script: &str) -> anyhow::Result<Ran> {
+async fn shell(directory: &Path, script: &str) -> anyhow::Result<CommandOutput> {
     let mut shell = Command::new("sh");
     shell.current_dir(directory).env("no_proxy", "*");
     shell.args(["-ec", script]);
@@ -63,7 +63,7 @@ async fn endpoint(
     node: usize,
     name: &str,
 ) -> anyhow::Result<(Namespace, String)> {
-    let sandbox = Namespace::make()?;
+    let sandbox = Namespace::create()?;
     let client = cluster[node].client();
     let requested = CreateEndpoint::new(Name::new(name)?);
     client.endpoint_create("app", &requested).await?;

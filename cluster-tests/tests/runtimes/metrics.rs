@@ -3,7 +3,7 @@
 use std::{fs, net::TcpListener};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Profile, Seen, Underlay, run, until};
+use cluster_tests::cluster::{Cluster, Observation, Profile, Underlay, run, until};
 use serde_json::{Value, json};
 
 use super::{WEFT, code_block, logged_url, missing, shell, skip_without};
@@ -19,7 +19,7 @@ async fn scrape_has_all_metrics_of_the_dashboard_the_alerts_and_the_docs() -> an
         return skip_without(program);
     }
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
-    cluster.found().await?;
+    cluster.init_node().await?;
     let at = cluster.add()?;
     cluster[at].set("WEFT_METRICS", "127.0.0.1:0");
     cluster.join_at(at, 0).await?;
@@ -31,7 +31,7 @@ async fn scrape_has_all_metrics_of_the_dashboard_the_alerts_and_the_docs() -> an
     until("the metrics show the loss of the leader", async || {
         let ran = shell(&place, &format!("curl -sSf {url} | tee scrape")).await?;
         let is_lost = ran.stdout.contains("\nweft_has_leader 0");
-        Ok(Seen::when(is_lost, || format!("{ran:?}")))
+        Ok(Observation::when(is_lost, || format!("{ran:?}")))
     })
     .await?;
 
@@ -93,13 +93,13 @@ async fn metrics_are_served_once_the_host_has_the_address() -> anyhow::Result<()
     if let Some(program) = missing(&["curl"]) {
         return skip_without(program);
     }
-    let Some(underlay) = Underlay::make(1)? else {
+    let Some(underlay) = Underlay::create(1)? else {
         return Ok(());
     };
     let mut cluster = Cluster::on(WEFT, Profile::Lan, underlay)?;
     let at = cluster.add()?;
     cluster[at].set("WEFT_METRICS", "10.1.0.1:9339");
-    cluster.found_at(at).await?;
+    cluster.init_at(at).await?;
 
     let host = cluster.underlay()?.host(at);
     host.ip(&["address", "add", "10.1.0.1/32", "dev", "lo"])?;

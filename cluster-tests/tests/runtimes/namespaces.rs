@@ -14,7 +14,7 @@ async fn nspawn_and_lxc_containers_reach_other_hosts() -> anyhow::Result<()> {
             return skip_without(program);
         }
     }
-    let Some(underlay) = Underlay::make(2)? else {
+    let Some(underlay) = Underlay::create(2)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;

@@ -15,7 +15,7 @@ async fn podman_containers_use_a_network_of_the_cluster() -> anyhow::Result<()> 
         return skip_without("WEFT_PODMAN_ROOT, the output of .ci/engines,");
     };
     // Podman runs on the third host, with a node of its own: both need the same directory of network namespaces.
-    let Some(underlay) = Underlay::make(3)? else {
+    let Some(underlay) = Underlay::create(3)? else {
         return Ok(());
     };
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;

@@ -3,7 +3,9 @@
 use std::{fs, path::Path, process::Stdio};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Namespace, Node, Ran, Seen, Underlay, inside, until};
+use cluster_tests::cluster::{
+    Cluster, CommandOutput, Namespace, Node, Observation, Underlay, inside, until,
+};
 use tokio::process::Command;
 use weft::api::http::types::EndpointState;
 
@@ -131,7 +133,7 @@ async fn start(hosts: u8) -> anyhow::Result<Option<Cluster>> {
     if !Path::new("/dev/net/tun").exists() {
         return skip_without("/dev/net/tun").map(|()| None);
     }
-    let Some(underlay) = Underlay::make(hosts)? else {
+    let Some(underlay) = Underlay::create(hosts)? else {
         return Ok(None);
     };
     let cluster = Cluster::start_on(WEFT, underlay, hosts.into()).await?;
@@ -139,7 +141,7 @@ async fn start(hosts: u8) -> anyhow::Result<Option<Cluster>> {
     Ok(Some(cluster))
 }
 
-async fn weft(node: &Node, line: &str) -> anyhow::Result<Ran> {
+async fn weft(node: &Node, line: &str) -> anyhow::Result<CommandOutput> {
     node.run(&line.split(' ').collect::<Vec<_>>()).await
 }
 
@@ -152,7 +154,7 @@ fn ip(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
 async fn until_reachable(from: &Namespace) -> anyhow::Result<()> {
     let ping = ["busybox", "ping", "-c1", "-W1", "-s1422", "10.0.0.50"];
     until("the guest responds", async || {
-        inside(&from.path(), &ping).map(|_output| Seen::Good(()))
+        inside(&from.path(), &ping).map(|_output| Observation::Satisfied(()))
     })
     .await
 }

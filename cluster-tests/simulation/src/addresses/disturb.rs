@@ -25,7 +25,7 @@ impl World {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         let id = ids[self.rng.random_range(0..ids.len())];
         match self.rng.random_range(0..10) {
-            0..=2 => self.part(),
+            0..=2 => self.partition(),
             3 | 4 => self.heal(),
             5 | 6 => {
                 self.tally.restarts += 1;
@@ -37,7 +37,7 @@ impl World {
                 let made = self.new_network();
                 self.propose_at_leader(made);
             }
-            8 => self.remove_some_network(),
+            8 => self.remove_random_network(),
             _ => {
                 if id.0 > VOTERS && self.rng.random_bool(0.5) {
                     self.exclude_node(id);
@@ -80,7 +80,7 @@ impl World {
         self.after(delay, Event::Arrive { from: id, command });
     }
 
-    fn part(&mut self) {
+    fn partition(&mut self) {
         self.tally.partitions += 1;
         for node in self.nodes.values_mut() {
             let part = self.rng.random_range(0..2);
@@ -102,7 +102,7 @@ impl World {
     fn elect(&mut self) {
         let voters: Vec<NodeId> = (1..=VOTERS).map(NodeId).collect();
         let reaches_most = |id: &NodeId| {
-            let reached = voters.iter().filter(|other| self.reach(*id, **other));
+            let reached = voters.iter().filter(|other| self.can_reach(*id, **other));
             reached.count() as u64 > VOTERS / 2
         };
         let able: Vec<NodeId> = voters.iter().copied().filter(reaches_most).collect();
@@ -144,7 +144,7 @@ impl World {
         self.gossip.forget(id);
     }
 
-    fn remove_some_network(&mut self) {
+    fn remove_random_network(&mut self) {
         let networks: Vec<NetworkId> = self.log.state.networks().keys().copied().collect();
         if networks.len() > 2 {
             let id = networks[self.rng.random_range(0..networks.len())];

@@ -47,7 +47,7 @@ impl Log {
     pub(super) fn commit(&mut self) -> Vec<Committed> {
         let open = std::mem::take(&mut self.open).into_iter();
         let apply = |(from, command): (NodeId, Proposal)| {
-            let before = Before::of(&self.state, &command);
+            let before = BlocksBefore::of(&self.state, &command);
             let applied = self.state.apply(&command);
             let is_new = !self.state.take_new_entries().is_empty();
             let cut_short = match &applied {
@@ -103,12 +103,12 @@ impl Log {
 }
 
 /// The leased blocks and the blocks in cool-down of a network, before a further block was leased.
-struct Before {
+struct BlocksBefore {
     leased: Vec<Prefix>,
     quarantined: Vec<Prefix>,
 }
 
-impl Before {
+impl BlocksBefore {
     fn of(state: &Allocator, command: &Proposal) -> Option<Self> {
         let Action::LeaseIdleBlock { network, .. } = command.action else {
             return None;

@@ -56,7 +56,7 @@ impl Defect {
 
 /// Number of events in a run. Over many runs none may be zero.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Tally {
+pub struct AddressCounts {
     /// Endpoints with a dynamically assigned address.
     pub dynamic: u64,
     /// Endpoints with an address that the user requested.
@@ -99,7 +99,7 @@ pub struct Tally {
     pub networks: u64,
 }
 
-impl std::ops::AddAssign<&Self> for Tally {
+impl std::ops::AddAssign<&Self> for AddressCounts {
     fn add_assign(&mut self, other: &Self) {
         self.dynamic += other.dynamic;
         self.named += other.named;
@@ -125,7 +125,7 @@ impl std::ops::AddAssign<&Self> for Tally {
 }
 
 /// Runs one seed for [`RUN_SECONDS`] of virtual time.
-pub fn run(seed: u64, defect: Option<Defect>) -> Result<Tally, Violation> {
+pub fn run(seed: u64, defect: Option<Defect>) -> Result<AddressCounts, Violation> {
     let mut world = World::new(seed, defect, Scale::default());
     world.run(RUN_SECONDS)?;
     Ok(world.tally)

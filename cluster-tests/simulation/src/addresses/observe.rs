@@ -36,11 +36,11 @@ impl World {
         at: (NetworkId, IpAddr),
     ) -> Result<(), Violation> {
         let viewers = self.nodes.keys().copied();
-        let viewers = viewers.filter(|viewer| *viewer == id || self.is_together(*viewer, id));
+        let viewers = viewers.filter(|viewer| *viewer == id || self.is_connected(*viewer, id));
         let shown = viewers.flat_map(|viewer| self.gossip.holders(viewer, at));
         let is_member = |id: &NodeId| self.nodes.get(id).is_some_and(Node::is_member);
         let counts = |(viewer, holder): &(NodeId, NodeId)| {
-            is_member(holder) && self.is_together(*viewer, *holder)
+            is_member(holder) && self.is_connected(*viewer, *holder)
         };
         check::removal_received(at, id, shown.filter(counts))
     }
@@ -60,11 +60,11 @@ impl World {
         check::leases(&self.log.state, owned)
     }
 
-    fn is_together(&self, a: NodeId, b: NodeId) -> bool {
+    fn is_connected(&self, a: NodeId, b: NodeId) -> bool {
         let is_settled = |id| {
             let node = self.nodes.get(&id);
             node.is_some_and(|node| self.now - node.part.1 > SYNC_MILLIS)
         };
-        self.reach(a, b) && is_settled(a) && is_settled(b)
+        self.can_reach(a, b) && is_settled(a) && is_settled(b)
     }
 }

@@ -195,14 +195,17 @@ impl World {
         network: NetworkId,
         transfer: Transfer,
     ) -> Result<(), Violation> {
-        if !self.reach(id, transfer.to) {
+        if !self.can_reach(id, transfer.to) {
             return Ok(());
         }
         let node = self.nodes.get(&id);
         let network_state = node.and_then(|node| node.network_states.get(&network));
         let is_busy = network_state.is_some_and(|network_state| network_state.operation.is_some());
         let has_propagated = self.defect == Some(Defect::SkipBarrier) || self.has_propagated(id);
-        let is_led = self.log.leader.is_some_and(|leader| self.reach(id, leader));
+        let is_led = self
+            .log
+            .leader
+            .is_some_and(|leader| self.can_reach(id, leader));
         if is_busy || !has_propagated || !is_led {
             self.reply((id, network), transfer, TransferReply::Retry);
             return Ok(());

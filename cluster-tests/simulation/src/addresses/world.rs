@@ -12,7 +12,7 @@ use weft_core::{
 };
 
 use super::{
-    Checks, Defect, Tally, Violation, check,
+    AddressCounts, Checks, Defect, Violation, check,
     check::CoolDown,
     event::Event,
     genesis::founded,
@@ -65,7 +65,7 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<NodeId, Node>,
     pub(super) checks: Checks,
     pub(super) defect: Option<Defect>,
-    pub(super) tally: Tally,
+    pub(super) tally: AddressCounts,
     scale: Scale,
 }
 
@@ -84,7 +84,7 @@ impl World {
             nodes: BTreeMap::new(),
             checks: Checks::default(),
             defect,
-            tally: Tally::default(),
+            tally: AddressCounts::default(),
             scale,
         };
         for id in 1..=scale.nodes {
@@ -117,7 +117,7 @@ impl World {
             Event::Act(id) => self.act(id),
             Event::Tick(id) => self.tick(id),
             Event::Receive { to, owner } => {
-                if self.reach(to, owner) {
+                if self.can_reach(to, owner) {
                     self.gossip.sync(to, owner);
                 }
                 Ok(())
@@ -195,7 +195,7 @@ impl World {
             return Ok(());
         }
         let requested = match self.rng.random_bool(0.35) {
-            true => LeaseRequest::Specific(self.some_address(id, network)),
+            true => LeaseRequest::Specific(self.random_address(id, network)),
             false => LeaseRequest::Any(Family::V4),
         };
         self.begin(id, network, requested)
@@ -217,12 +217,16 @@ impl World {
         let others: Vec<NodeId> = self.nodes.keys().copied().collect();
         for other in others
             .into_iter()
-            .filter(|other| self.reach(id, *other))
+            .filter(|other| self.can_reach(id, *other))
             .collect::<Vec<_>>()
         {
             self.gossip.sync(id, other);
         }
-        if self.log.leader.is_some_and(|leader| self.reach(id, leader)) {
+        if self
+            .log
+            .leader
+            .is_some_and(|leader| self.can_reach(id, leader))
+        {
             self.receive_networks(id);
             self.claim(id);
         }
@@ -309,7 +313,10 @@ impl World {
             CoolDown::check(at, cool_down)?;
         }
         self.check_propagated(id, at)?;
-        let is_isolated = !self.log.leader.is_some_and(|leader| self.reach(id, leader));
+        let is_isolated = !self
+            .log
+            .leader
+            .is_some_and(|leader| self.can_reach(id, leader));
         self.tally.reused += u64::from(cool_down.is_some());
         self.tally.cut_short += u64::from(is_cut_short);
         self.tally.named += u64::from(is_named);
@@ -375,7 +382,10 @@ impl World {
                 node.take_for_new(&record, (lease.prefix, u64::MAX), now);
             }
             node.unanswered(network);
-            let is_isolated = !self.log.leader.is_some_and(|leader| self.reach(id, leader));
+            let is_isolated = !self
+                .log
+                .leader
+                .is_some_and(|leader| self.can_reach(id, leader));
             self.tally.refused_isolated += u64::from(is_isolated);
             return;
         }
@@ -412,7 +422,7 @@ impl World {
             return;
         };
         // It may have been in flight when its sender was partitioned.
-        if !self.reach(from, leader) && self.rng.random_bool(0.9) {
+        if !self.can_reach(from, leader) && self.rng.random_bool(0.9) {
             return;
         }
         command.at = Hlc(self.now << 16);
@@ -486,7 +496,10 @@ impl World {
         applied: &Applied,
     ) -> Result<(), Violation> {
         let (now, defect) = (self.instant(), self.defect);
-        let is_reached = self.log.leader.is_some_and(|leader| self.reach(id, leader));
+        let is_reached = self
+            .log
+            .leader
+            .is_some_and(|leader| self.can_reach(id, leader));
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.life == life) else {
             return Ok(());
         };
@@ -558,7 +571,7 @@ impl World {
         })
     }
 
-    fn some_address(&mut self, id: NodeId, network: NetworkId) -> IpAddr {
+    fn random_address(&mut self, id: NodeId, network: NetworkId) -> IpAddr {
         let record = self
             .nodes
             .get(&id)
@@ -582,7 +595,7 @@ impl World {
         }
     }
 
-    pub(super) fn reach(&self, a: NodeId, b: NodeId) -> bool {
+    pub(super) fn can_reach(&self, a: NodeId, b: NodeId) -> bool {
         let part = |id| self.nodes.get(&id).map(|node| node.part.0);
         part(a).is_some() && part(a) == part(b)
     }

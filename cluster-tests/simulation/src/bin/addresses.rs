@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use simulation::addresses::{RUN_SECONDS, Tally, run};
+use simulation::addresses::{AddressCounts, RUN_SECONDS, run};
 
 /// Simulates address allocation for one hour of virtual time per seed, and prints the seeds that violate a property
 #[derive(Parser)]
@@ -20,7 +20,7 @@ struct Args {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let (mut total, mut failed) = (Tally::default(), 0);
+    let (mut total, mut failed) = (AddressCounts::default(), 0);
     for seed in args.from..args.from + args.seeds {
         match run(seed, None) {
             Ok(tally) => total += &tally,

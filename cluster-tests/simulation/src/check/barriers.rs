@@ -14,7 +14,7 @@ const PROPERTY: &str = "a completed barrier means that all nodes have the write"
 
 /// A barrier, and the nodes that must have the write when it completes.
 #[derive(Debug)]
-struct Asked {
+struct RequestedBarrier {
     at: usize,
     id: BarrierId,
     version: WriteId,
@@ -26,7 +26,7 @@ struct Asked {
 /// The requested barriers.
 #[derive(Default, Debug)]
 pub struct Barriers {
-    asked: Vec<Asked>,
+    asked: Vec<RequestedBarrier>,
     /// Barriers that completed because all nodes had the write, if at least one node had to have it.
     pub everywhere: u64,
     /// Barriers that timed out.
@@ -35,7 +35,7 @@ pub struct Barriers {
 
 impl Barriers {
     /// Records a barrier when it is requested.
-    pub fn store_intent(world: &mut Simulation, at: usize, asked: (BarrierId, WriteId)) {
+    pub fn record_request(world: &mut Simulation, at: usize, asked: (BarrierId, WriteId)) {
         let (id, version) = asked;
         let network = version.log.network;
         let Some(node) = &world.machines[at].node else {
@@ -60,7 +60,7 @@ impl Barriers {
             .filter(|(_, machine)| is_known(machine).unwrap_or(false))
             .map(|(other, machine)| (other, machine.disk.boot))
             .collect();
-        world.observer.barriers.asked.push(Asked {
+        world.observer.barriers.asked.push(RequestedBarrier {
             at,
             id,
             version,
@@ -118,7 +118,7 @@ impl Barriers {
         let asked = std::mem::take(&mut world.observer.barriers.asked);
         let (ended, waiting) = asked.into_iter().partition(|asked| asked.is_everywhere);
         world.observer.barriers.asked = waiting;
-        let ended: Vec<Asked> = ended;
+        let ended: Vec<RequestedBarrier> = ended;
         for asked in ended {
             for (member, boot) in &asked.members {
                 check_member(world, &asked, (*member, *boot))?;
@@ -128,7 +128,11 @@ impl Barriers {
     }
 }
 
-fn check_member(world: &Simulation, asked: &Asked, member: (usize, Boot)) -> Result<(), Violation> {
+fn check_member(
+    world: &Simulation,
+    asked: &RequestedBarrier,
+    member: (usize, Boot),
+) -> Result<(), Violation> {
     let (member, boot) = member;
     let machine = &world.machines[member];
     let Some(node) = machine.node.as_ref().filter(|_| machine.disk.boot == boot) else {

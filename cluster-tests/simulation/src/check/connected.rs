@@ -47,7 +47,7 @@ impl Connections {
         let now = world.now();
         let is_slow = world.links.loss > 0.0 || world.links.delay.end > DELAY_MAX;
         let well: Vec<Option<NodeId>> = (0..world.machines.len())
-            .map(|at| well(world, at))
+            .map(|at| active_node(world, at))
             .collect();
         let mut apart = BTreeSet::new();
         for one in 0..well.len() {
@@ -128,13 +128,13 @@ impl Connections {
 
     /// Checks both properties.
     pub fn check(&self) -> Result<(), Violation> {
-        Violation::unless_none(PROPERTY, self.violation.as_ref())?;
-        Violation::unless_none(NO_MEMBER_MISSING, self.missing.as_ref())
+        Violation::fail_if_some(PROPERTY, self.violation.as_ref())?;
+        Violation::fail_if_some(NO_MEMBER_MISSING, self.missing.as_ref())
     }
 }
 
 /// Returns the node of a machine if it runs and has not left the cluster.
-fn well(world: &Simulation, at: usize) -> Option<NodeId> {
+fn active_node(world: &Simulation, at: usize) -> Option<NodeId> {
     let machine = &world.machines[at];
     let node = machine.node.as_ref()?;
     node.membership().is_alive(machine.id).then_some(machine.id)

@@ -92,7 +92,7 @@ impl Histories {
 
     /// Checks the property.
     pub fn check(&self) -> Result<(), Violation> {
-        Violation::unless_none(PROPERTY, self.violation.as_ref())
+        Violation::fail_if_some(PROPERTY, self.violation.as_ref())
     }
 }
 

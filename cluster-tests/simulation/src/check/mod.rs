@@ -41,10 +41,10 @@ pub use mirrored::{Mirror, mirrored};
 pub use nonces::Nonces;
 pub use renewed::Renewals;
 pub use resurrected::no_entry_reappears;
-pub use synced::Claims;
-pub use visible::only_the_living_show;
+pub use synced::SyncClaims;
+pub use visible::only_live_owners_are_visible;
 pub use well_formed::nothing_is_malformed;
-pub use written::Written;
+pub use written::WriteHistory;
 
 /// A violated property.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub struct Violation {
 
 impl Violation {
     /// Returns an error with the observation, or `Ok` if there is none.
-    fn unless_none(property: &'static str, seen: Option<&String>) -> Result<(), Self> {
+    fn fail_if_some(property: &'static str, seen: Option<&String>) -> Result<(), Self> {
         let violation = |seen: &String| Self {
             property,
             seen: seen.clone(),
@@ -79,11 +79,11 @@ pub struct Checkers {
     /// Nonces of all sent datagrams.
     pub nonces: Nonces,
     /// All writes of the owners.
-    pub written: Written,
+    pub written: WriteHistory,
     /// All requested barriers.
     pub barriers: Barriers,
     /// Reports that a network is synced.
-    pub claims: Claims,
+    pub claims: SyncClaims,
     /// Connection times of all pairs of nodes.
     pub connections: Connections,
     /// Nodes that were marked as down, and nodes that rejoined.

@@ -36,7 +36,7 @@ impl Nonces {
     /// Checks the property.
     pub fn check(&self) -> Result<(), Violation> {
         let twice = |head| format!("two different datagrams have the header {head:02x?}");
-        Violation::unless_none("no nonce is reused", self.twice.map(twice).as_ref())
+        Violation::fail_if_some("no nonce is reused", self.twice.map(twice).as_ref())
     }
 
     /// Returns the number of recorded datagrams.

@@ -17,7 +17,7 @@ const PROPERTY: &str = "a node that reports a network as synced has all its entr
 
 /// An attached node, and the entries that it must have when it reports `Synced`.
 #[derive(Debug)]
-struct Attached {
+struct AttachedNode {
     at: usize,
     boot: Boot,
     network: NetworkId,
@@ -29,13 +29,13 @@ struct Attached {
 
 /// Reports that a network is synced.
 #[derive(Default, Debug)]
-pub struct Claims {
-    attached: Vec<Attached>,
+pub struct SyncClaims {
+    attached: Vec<AttachedNode>,
     /// Number of reports that were compared with required entries.
     pub checked: u64,
 }
 
-impl Claims {
+impl SyncClaims {
     /// Records a machine that has just attached to a network.
     pub fn note_attached(world: &mut Simulation, at: usize, network: NetworkId) {
         let machine = &world.machines[at];
@@ -69,7 +69,7 @@ impl Claims {
                 *prefix > 0
             });
         }
-        let attached = Attached {
+        let attached = AttachedNode {
             at,
             boot: machine.disk.boot,
             network,
@@ -127,7 +127,7 @@ impl Claims {
     }
 }
 
-fn check_claim(world: &Simulation, claim: &Attached) -> Result<(), Violation> {
+fn check_claim(world: &Simulation, claim: &AttachedNode) -> Result<(), Violation> {
     let machine = &world.machines[claim.at];
     let node = machine.node.as_ref();
     let Some(node) = node.filter(|_| machine.disk.boot == claim.boot) else {

@@ -8,7 +8,7 @@ use crate::Simulation;
 const PROPERTY: &str = "only entries of live, attached nodes are visible";
 
 /// Checks all running machines. The property must hold at any time.
-pub fn only_the_living_show(world: &Simulation) -> Result<(), Violation> {
+pub fn only_live_owners_are_visible(world: &Simulation) -> Result<(), Violation> {
     for at in world.running() {
         let node = world.machines[at].node.as_ref().expect("it runs");
         let alive: Vec<NodeId> = node.membership().alive().collect();

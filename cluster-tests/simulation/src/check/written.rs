@@ -17,12 +17,12 @@ pub(super) type Write = (EntryAddress, Option<Value>);
 
 /// All writes of the owners.
 #[derive(Default, Debug)]
-pub struct Written {
+pub struct WriteHistory {
     logs: BTreeMap<LogId, BTreeMap<u64, Write>>,
     twice: Option<String>,
 }
 
-impl Written {
+impl WriteHistory {
     /// Records a write of an owner.
     pub fn note(&mut self, version: WriteId, address: &EntryAddress, value: Option<&Value>) {
         let log = self.logs.entry(version.log).or_default();
@@ -39,6 +39,6 @@ impl Written {
 
     /// Checks the property.
     pub fn check(&self) -> Result<(), Violation> {
-        Violation::unless_none(PROPERTY, self.twice.as_ref())
+        Violation::fail_if_some(PROPERTY, self.twice.as_ref())
     }
 }

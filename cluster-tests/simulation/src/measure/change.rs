@@ -65,7 +65,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     wait_until_idle(&mut world);
     let mut samples = Vec::new();
     for _ in seeds {
-        let mut scene = Scene::draw(&mut world);
+        let mut scene = SampleSetup::draw(&mut world);
         for case in CASES {
             scene.prepare(&mut world, case);
             let seen = observe(&mut world, LIMIT, |world| scene.act(world, case));
@@ -80,7 +80,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
 }
 
 /// The nodes and entries of one sample.
-struct Scene {
+struct SampleSetup {
     /// The node that writes.
     writer: usize,
     /// The node that leaves and joins the network.
@@ -91,7 +91,7 @@ struct Scene {
     left: EntryAddress,
 }
 
-impl Scene {
+impl SampleSetup {
     fn draw(world: &mut Watched) -> Self {
         let nodes = world.machines.len();
         let writer = draw(&mut world.rng, nodes);

@@ -32,7 +32,7 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     let before = TrafficCounters::of(&world);
 
     for step in 0..STEPS {
-        junk(&mut world, step % cell.nodes);
+        write_untracked(&mut world, step % cell.nodes);
         if step % STEPS_A_MOVE == 0 && movers > 0 {
             let at = stable + step / STEPS_A_MOVE % movers;
             if world.machines[at].disk.attached.contains(&NETWORK) {
@@ -62,7 +62,7 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
 }
 
 /// Creates entries that are not tracked. A machine that is not attached creates none.
-fn junk(world: &mut Watched, at: usize) {
+fn write_untracked(world: &mut Watched, at: usize) {
     for _ in 0..WRITES_A_STEP {
         let (address, value) = world.draw_entry(NETWORK);
         world.put(at, address, value);

@@ -39,13 +39,13 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
     });
 
     Sample {
-        diverged: Some(!is_one(&world, &address)),
+        diverged: Some(!has_converged(&world, &address)),
         ..seen.sample("", cell.nodes)
     }
 }
 
 /// Returns whether all machines show the same value.
-fn is_one(world: &Watched, (network, table, key): &EntryAddress) -> bool {
+fn has_converged(world: &Watched, (network, table, key): &EntryAddress) -> bool {
     let shown = |machine: &weft_sim::Machine| -> Option<Value> {
         let node = machine.node.as_ref()?;
         Some(

@@ -11,7 +11,7 @@ use weft_sim::{
 use super::{
     Cell, NETWORK, Sample, Watched,
     observe::{rest, wait_until_idle},
-    starved::Starved,
+    starved::PausedNodes,
 };
 
 /// Duration of the measurement of the idle traffic.
@@ -38,7 +38,7 @@ fn sample(world: &mut Watched) -> Sample {
     let before = TrafficCounters::of(world);
     world.run_for(COUNT_FOR);
     let sent = TrafficCounters::of(world).since(&before).bytes as f64;
-    let mut starved = Starved::draw(world, Some(at));
+    let mut starved = PausedNodes::draw(world, Some(at));
 
     world.observer.forget_delays();
     let others = (0..nodes).filter(|other| *other != at && !starved.has(*other));

@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use weft_sim::{TrafficCounters, world::machine_of};
 
-use super::{Cell, Sample, starved::Starved};
+use super::{Cell, Sample, starved::PausedNodes};
 
 /// Duration of the observation, and its step.
 const OBSERVE_FOR: Duration = Duration::from_secs(600);
@@ -16,7 +16,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
 
 fn sample(cell: &Cell, seed: u64) -> Sample {
     let mut world = cell.world(seed, 0);
-    let mut starved = Starved::draw(&mut world, None);
+    let mut starved = PausedNodes::draw(&mut world, None);
     let before = TrafficCounters::of(&world);
     let end = world.now() + OBSERVE_FOR;
     let mut false_downs = 0;

@@ -27,7 +27,7 @@ const OVER_AFTER: Duration = Duration::from_secs(2);
 
 /// A fault that affects some of the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Hardship {
+enum RepeatedFault {
     /// Up to a third of the nodes pause, each for a different time.
     Starved,
     /// A node receives no packets, but can send.
@@ -40,7 +40,7 @@ enum Hardship {
     Apart,
 }
 
-impl Hardship {
+impl RepeatedFault {
     const ALL: [Self; 5] = [
         Self::Starved,
         Self::Deaf,
@@ -62,10 +62,10 @@ impl Hardship {
 
 /// Takes one sample of each fault per seed, and one with all faults.
 pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
-    let each = Hardship::ALL.map(|one| (one.name(), vec![one]));
+    let each = RepeatedFault::ALL.map(|one| (one.name(), vec![one]));
     let kinds: Vec<_> = each
         .into_iter()
-        .chain([("any", Hardship::ALL.to_vec())])
+        .chain([("any", RepeatedFault::ALL.to_vec())])
         .collect();
     let of_seed = |seed| kinds.iter().map(move |kind| (seed, kind));
     seeds
@@ -74,7 +74,7 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
         .collect()
 }
 
-fn sample(cell: &Cell, seed: u64, (case, kinds): (&'static str, &[Hardship])) -> Sample {
+fn sample(cell: &Cell, seed: u64, (case, kinds): (&'static str, &[RepeatedFault])) -> Sample {
     let mut world = cell.world(seed, 0);
     wait_until_idle(&mut world);
     world.observer.take_downs();
@@ -110,13 +110,13 @@ struct DownObserver {
 }
 
 impl DownObserver {
-    fn begin(&mut self, world: &mut Watched, kind: Hardship) {
+    fn begin(&mut self, world: &mut Watched, kind: RepeatedFault) {
         let nodes = world.machines.len();
         match kind {
-            Hardship::Starved => {
+            RepeatedFault::Starved => {
                 let count = 1 + draw(&mut world.rng, (nodes / 3).max(1));
-                for at in some(world, count) {
-                    let pause = drawn(world, LASTS);
+                for at in draw_machines(world, count) {
+                    let pause = draw_duration(world, LASTS);
                     world.pause(at, pause);
                     // Its own pause gives it no reason to mark others as down.
                     for other in 0..nodes {
@@ -124,25 +124,25 @@ impl DownObserver {
                     }
                 }
             }
-            Hardship::Deaf => {
+            RepeatedFault::Deaf => {
                 let at = draw(&mut world.rng, nodes);
                 self.cut
                     .extend((0..nodes).filter(|o| *o != at).map(|o| (o, at)));
             }
-            Hardship::Mute => {
+            RepeatedFault::Mute => {
                 let at = draw(&mut world.rng, nodes);
                 self.cut
                     .extend((0..nodes).filter(|o| *o != at).map(|o| (at, o)));
             }
-            Hardship::OneWay => {
+            RepeatedFault::OneWay => {
                 for _ in 0..=draw(&mut world.rng, nodes) {
                     let pair = (draw(&mut world.rng, nodes), draw(&mut world.rng, nodes));
                     self.cut.insert(pair);
                 }
             }
-            Hardship::Apart => {
+            RepeatedFault::Apart => {
                 let count = 1 + draw(&mut world.rng, (nodes / 8).max(1));
-                let side = some(world, count);
+                let side = draw_machines(world, count);
                 for &inside in &side {
                     for outside in (0..nodes).filter(|other| !side.contains(other)) {
                         self.cut.extend([(inside, outside), (outside, inside)]);
@@ -170,7 +170,7 @@ impl DownObserver {
     }
 
     fn watch_for(&mut self, world: &mut Watched, range: Range<f64>) {
-        let duration = drawn(world, range);
+        let duration = draw_duration(world, range);
         self.observe(world, duration);
     }
 
@@ -193,7 +193,7 @@ impl DownObserver {
 }
 
 /// Draws the given number of different machines.
-fn some(world: &mut Watched, count: usize) -> BTreeSet<usize> {
+fn draw_machines(world: &mut Watched, count: usize) -> BTreeSet<usize> {
     let nodes = world.machines.len();
     let mut drawn = BTreeSet::new();
     while drawn.len() < count {
@@ -203,7 +203,7 @@ fn some(world: &mut Watched, count: usize) -> BTreeSet<usize> {
 }
 
 /// Draws a duration with a logarithmic distribution.
-fn drawn(world: &mut Watched, range: Range<f64>) -> Duration {
+fn draw_duration(world: &mut Watched, range: Range<f64>) -> Duration {
     let exponent = world.rng.random_range(range.start.ln()..range.end.ln());
     Duration::from_secs_f64(exponent.exp())
 }

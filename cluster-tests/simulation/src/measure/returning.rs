@@ -26,13 +26,13 @@ const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 
 /// Reason of the absence.
 #[derive(Clone, Copy)]
-enum Away {
+enum AbsenceReason {
     Crash,
     Partition,
     Pause,
 }
 
-impl Away {
+impl AbsenceReason {
     fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Crash => ("crash hidden", "crash back"),
@@ -48,14 +48,18 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     wait_until_idle(&mut world);
     let mut samples = Vec::new();
     for _ in seeds {
-        for away in [Away::Crash, Away::Partition, Away::Pause] {
+        for away in [
+            AbsenceReason::Crash,
+            AbsenceReason::Partition,
+            AbsenceReason::Pause,
+        ] {
             samples.extend(sample(&mut world, away, cell.entries));
         }
     }
     samples
 }
 
-fn sample(world: &mut Watched, away: Away, entries: usize) -> [Sample; 2] {
+fn sample(world: &mut Watched, away: AbsenceReason, entries: usize) -> [Sample; 2] {
     let at = draw(&mut world.rng, world.machines.len());
     let (address, value) = world.draw_entry(NETWORK);
     world.put(at, address.clone(), value.clone());
@@ -69,12 +73,12 @@ fn sample(world: &mut Watched, away: Away, entries: usize) -> [Sample; 2] {
         at,
         (&address, None),
         (hidden, |world| match away {
-            Away::Crash => world.crash(at),
-            Away::Partition => {
+            AbsenceReason::Crash => world.crash(at),
+            AbsenceReason::Partition => {
                 let nodes = world.machines.len();
                 world.links.partition(&BTreeSet::from([at]), nodes);
             }
-            Away::Pause => world.pause(at, AWAY_FOR),
+            AbsenceReason::Pause => world.pause(at, AWAY_FOR),
         }),
     );
     let was_away = world.now().saturating_duration_since(gone_at);
@@ -87,9 +91,9 @@ fn sample(world: &mut Watched, away: Away, entries: usize) -> [Sample; 2] {
         at,
         (&address, Some(value)),
         (back, |world| match away {
-            Away::Crash => world.start(at),
-            Away::Partition => world.links.heal(),
-            Away::Pause => {}
+            AbsenceReason::Crash => world.start(at),
+            AbsenceReason::Partition => world.links.heal(),
+            AbsenceReason::Pause => {}
         }),
     );
     world.run_for(CATCH_UP_FOR);

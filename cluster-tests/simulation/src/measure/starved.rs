@@ -17,12 +17,12 @@ const DRAW_EVERY: Duration = Duration::from_millis(500);
 const AGAIN: f64 = 0.2;
 
 /// The set of nodes that pause, each with the end of its pause.
-pub(super) struct Starved {
+pub(super) struct PausedNodes {
     until: Vec<(usize, Instant)>,
     drawn: Instant,
 }
 
-impl Starved {
+impl PausedNodes {
     /// Draws the set, without the machine `but`.
     pub(super) fn draw(world: &mut Watched, but: Option<usize>) -> Self {
         let nodes = world.machines.len();

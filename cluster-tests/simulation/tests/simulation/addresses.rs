@@ -1,6 +1,6 @@
 //! Address allocation in simulated clusters: no address is used twice, and deliberate defects are detected.
 
-use simulation::addresses::{Defect, Tally, fill, run};
+use simulation::addresses::{AddressCounts, Defect, fill, run};
 
 /// A defect must be detected within this number of seeds.
 const SEEDS_TO_CATCH: u64 = 20;
@@ -10,7 +10,7 @@ const FOUND: [u64; 2] = [2308, 3022];
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
 fn no_address_is_used_twice_and_all_faults_occur() {
-    let mut total = Tally::default();
+    let mut total = AddressCounts::default();
     for seed in (0..10).chain(FOUND) {
         match run(seed, None) {
             Ok(tally) => total += &tally,

@@ -9,7 +9,7 @@ mod tables;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use simulation::{Chaos, Report, Seen, SimulationCounters, Violation, schedule::Size};
+use simulation::{Chaos, EventCounts, Report, SimulationCounters, Violation, schedule::Size};
 use weft_core::model::{Key, Mutation, NetworkId, TableName, Value};
 use weft_sim::{NoObserver, Simulation, SimulationSettings, world::machine_of};
 
@@ -54,7 +54,7 @@ fn nodes_converge_after_chaos_and_all_faults_occur() {
     assert!(total(|c| c.rotations) > 10);
     assert!(total(|c| c.unknown_records) > 20);
     assert!(total(|c| c.requests) > 1_000);
-    let mut seen = Seen::default();
+    let mut seen = EventCounts::default();
     for report in &reports {
         seen += report.seen.clone();
     }

@@ -10,7 +10,7 @@ use crate::{
     Args,
     net::{self, LOCAL, SWARM, WEFT},
     probe::Probe,
-    report::{Goal, Line, Of, Report, Spread},
+    report::{Distribution, Goal, Line, Report, Statistic},
 };
 
 /// Limits for the appearance and removal of a name, in milliseconds.
@@ -54,13 +54,13 @@ pub(crate) async fn measure(
     for (at, what) in WHAT.iter().enumerate() {
         let [weft, swarm, beside] = systems
             .each_ref()
-            .map(|system| Spread::of_times(&system.times[at]));
+            .map(|system| Distribution::of_times(&system.times[at]));
         let local = beside.as_ref().map_or(0.0, |local| local.median);
         let goal = match at {
-            0 => Goal::at_most(Of::Median, RESOLVED_MAX),
-            1 => Goal::at_most(Of::Median, local + BEHIND_LOCAL),
-            3 => Goal::at_most(Of::Median, GONE_MAX),
-            4 => Goal::at_most(Of::Median, SILENT_MAX),
+            0 => Goal::at_most(Statistic::Median, RESOLVED_MAX),
+            1 => Goal::at_most(Statistic::Median, local + BEHIND_LOCAL),
+            3 => Goal::at_most(Statistic::Median, GONE_MAX),
+            4 => Goal::at_most(Statistic::Median, SILENT_MAX),
             _ => None,
         };
         report.add(Line {
@@ -95,9 +95,9 @@ pub(crate) async fn measure_among_others(
     report.add(Line {
         what: format!("`docker run` returns in a bridge network, {condition}"),
         unit: "ms",
-        weft: Spread::of_times(&bridge),
+        weft: Distribution::of_times(&bridge),
         swarm: None,
-        beside: Spread::of_times(&bridge_alone),
+        beside: Distribution::of_times(&bridge_alone),
         goal: None,
     });
     for other in &others {
@@ -167,7 +167,7 @@ async fn take_turns(
 fn compare(measured: &System, reference: &System, condition: &str, report: &mut Report) {
     for (at, what) in WHAT.iter().enumerate() {
         let [weft, beside] =
-            [measured, reference].map(|system| Spread::of_times(&system.times[at]));
+            [measured, reference].map(|system| Distribution::of_times(&system.times[at]));
         let limit = beside.as_ref().map_or(0.0, |alone| alone.median) + BEHIND_EMPTY;
         report.add(Line {
             what: format!("{what}, {condition}"),
@@ -176,7 +176,7 @@ fn compare(measured: &System, reference: &System, condition: &str, report: &mut 
             swarm: None,
             beside,
             goal: (at == 1)
-                .then(|| Goal::at_most(Of::Median, limit))
+                .then(|| Goal::at_most(Statistic::Median, limit))
                 .flatten(),
         });
     }

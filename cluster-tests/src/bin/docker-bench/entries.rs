@@ -12,7 +12,7 @@ use weft::{
     dataplane::{Dataplane, Kernel, Step, reconcile, steps},
 };
 
-use crate::report::{Goal, Line, Of, Report, Spread};
+use crate::report::{Distribution, Goal, Line, Report, Statistic};
 
 const NETWORK: NetworkId = NetworkId(1);
 /// Number of peers of the network.
@@ -40,7 +40,7 @@ pub(crate) async fn measure(report: &mut Report) -> anyhow::Result<()> {
         (
             format!("add {PEERS} forwarding entries to the kernel"),
             fdb,
-            Goal::at_most(Of::Median, ENTRIES_MAX),
+            Goal::at_most(Statistic::Median, ENTRIES_MAX),
         ),
         (
             format!("{PEERS} peers: add neighbours and VTEP filter, and list all entries"),
@@ -51,7 +51,7 @@ pub(crate) async fn measure(report: &mut Report) -> anyhow::Result<()> {
         report.add(Line {
             what,
             unit: "ms",
-            weft: Spread::of(times),
+            weft: Distribution::of(times),
             swarm: None,
             beside: None,
             goal,

@@ -13,7 +13,7 @@ use tokio::{
 use crate::{
     net::{self, SWARM, WEFT},
     probe::Probe,
-    report::{Goal, Line, Of, Report, Spread},
+    report::{Distribution, Goal, Line, Report, Statistic},
 };
 
 /// The index of the disconnected host, and of the observing one.
@@ -94,10 +94,10 @@ pub(crate) async fn measure(
         report.add(Line {
             what: what.to_owned(),
             unit: "ms",
-            weft: Spread::of_times(weft),
-            swarm: Spread::of_times(swarm),
+            weft: Distribution::of_times(weft),
+            swarm: Distribution::of_times(swarm),
             beside: None,
-            goal: Goal::at_most(Of::Every, goal),
+            goal: Goal::at_most(Statistic::Every, goal),
         });
     }
     Ok(())
@@ -133,7 +133,7 @@ impl System {
     /// Starts a process that waits on the observing host for the removal of the container's forwarding entry.
     async fn watch_route(&self, hosts: &[EngineHost]) -> anyhow::Result<Child> {
         let mac = "{{range .NetworkSettings.Networks}}{{.MacAddress}}{{end}}";
-        let mac = net::about(&hosts[CUT], &self.name, mac).await?;
+        let mac = net::inspect_field(&hosts[CUT], &self.name, mac).await?;
         let host = &hosts[SEES];
         let mut command = match self.network {
             SWARM => {

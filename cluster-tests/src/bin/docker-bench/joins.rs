@@ -12,7 +12,7 @@ use crate::{
     Args,
     net::{self, WEFT},
     probe::Probe,
-    report::{Goal, Line, Of, Report, Spread},
+    report::{Distribution, Goal, Line, Report, Statistic},
 };
 
 /// The calls of an engine for one container, in their order.
@@ -40,7 +40,7 @@ pub(crate) struct PluginClient {
 }
 
 /// An endpoint that is created with these calls.
-pub(crate) struct Asked<'a> {
+pub(crate) struct RequestedEndpoint<'a> {
     plugin_client: &'a PluginClient,
     request: Value,
 }
@@ -68,8 +68,8 @@ pub(crate) async fn measure(
     for (step, times) in STEPS.into_iter().zip(times) {
         let goals = match step {
             "NetworkDriver.Join" => [
-                Goal::at_most(Of::Median, JOIN_MEDIAN),
-                Goal::at_most(Of::P99, JOIN_P99),
+                Goal::at_most(Statistic::Median, JOIN_MEDIAN),
+                Goal::at_most(Statistic::P99, JOIN_P99),
             ],
             _ => [None, None],
         };
@@ -81,7 +81,7 @@ pub(crate) async fn measure(
             report.add(Line {
                 what: step.to_owned(),
                 unit: "ms",
-                weft: Spread::of_times(&times),
+                weft: Distribution::of_times(&times),
                 swarm: None,
                 beside: None,
                 goal: goal.1,
@@ -91,10 +91,10 @@ pub(crate) async fn measure(
     report.add(Line {
         what: "NetworkDriver.Join: the name resolves on another host".to_owned(),
         unit: "ms",
-        weft: Spread::of_times(&resolved),
+        weft: Distribution::of_times(&resolved),
         swarm: None,
         beside: None,
-        goal: Goal::at_most(Of::Median, RESOLVED_MAX),
+        goal: Goal::at_most(Statistic::Median, RESOLVED_MAX),
     });
     Ok(())
 }
@@ -139,7 +139,7 @@ impl PluginClient {
         })
     }
 
-    pub(crate) fn ask(&self, number: usize) -> Asked<'_> {
+    pub(crate) fn ask(&self, number: usize) -> RequestedEndpoint<'_> {
         let request = json!({
             "PoolID": self.pool["PoolID"],
             "Address": "",
@@ -147,14 +147,14 @@ impl PluginClient {
             // The first 12 characters are the name of an endpoint without a known container, and part of the link's name.
             "EndpointID": format!("{:08x}{:056x}", number + 1, 0),
         });
-        Asked {
+        RequestedEndpoint {
             plugin_client: self,
             request,
         }
     }
 }
 
-impl Asked<'_> {
+impl RequestedEndpoint<'_> {
     /// The name of the endpoint while its container is not known.
     fn name(&self) -> String {
         let id = self.request["EndpointID"].as_str().unwrap_or_default();

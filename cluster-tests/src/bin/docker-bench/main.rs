@@ -98,7 +98,7 @@ async fn main() -> anyhow::Result<()> {
         return Ok(());
     }
     ensure!(
-        Engines::can_be()?,
+        Engines::is_available()?,
         "cannot start Docker engines on this machine"
     );
     let rows = match args.rows.is_empty() {
@@ -127,7 +127,7 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
     };
     let mut engines = Engines::start(&program.to_string_lossy(), 3).await?;
     engines.start_weft().await?;
-    net::make(engines.hosts()).await?;
+    net::create(engines.hosts()).await?;
     for row in rows {
         report.begin(*row);
         match row {

@@ -21,17 +21,17 @@ const PORT: &str = "4799";
 const MTU: &str = "1450";
 
 /// One end of the tunnel. Dropping it removes everything except the container.
-pub(crate) struct End {
+pub(crate) struct TunnelEnd {
     bridge: Namespace,
     container: PathBuf,
     number: u8,
 }
 
 /// Creates both ends.
-pub(crate) async fn make(hosts: &[EngineHost]) -> anyhow::Result<[End; 2]> {
+pub(crate) async fn create(hosts: &[EngineHost]) -> anyhow::Result<[TunnelEnd; 2]> {
     let ends = [
-        End::make(&hosts[0], 0).await?,
-        End::make(&hosts[1], 1).await?,
+        TunnelEnd::create(&hosts[0], 0).await?,
+        TunnelEnd::create(&hosts[1], 1).await?,
     ];
     for (end, (host, other)) in ends.iter().zip([(0, 1), (1, 0)]) {
         end.connect(&hosts[host], hosts[other].address()).await?;
@@ -48,14 +48,14 @@ pub(crate) async fn remove(hosts: &[EngineHost]) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl End {
-    async fn make(host: &EngineHost, number: u8) -> anyhow::Result<Self> {
+impl TunnelEnd {
+    async fn create(host: &EngineHost, number: u8) -> anyhow::Result<Self> {
         host.docker(&["network", "create", ORDINARY])
             .await?
             .done()?;
         net::until_run(host, ORDINARY, CONTAINER).await?;
         Ok(Self {
-            bridge: Namespace::make()?,
+            bridge: Namespace::create()?,
             container: net::namespace(host, CONTAINER).await?,
             number,
         })
@@ -73,7 +73,7 @@ impl End {
     async fn connect(&self, host: &EngineHost, far: &str) -> anyhow::Result<()> {
         let bridge = self.bridge.path();
         let bridge_name = bridge.file_name().context("no name")?.to_string_lossy();
-        let pid = net::about(host, CONTAINER, "{{.State.Pid}}").await?;
+        let pid = net::inspect_field(host, CONTAINER, "{{.State.Pid}}").await?;
         let tunnel = format!(
             "ip link add vx0 type vxlan id {VNI} dstport {PORT} local {} nolearning proxy",
             host.address()

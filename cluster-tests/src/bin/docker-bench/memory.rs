@@ -3,11 +3,11 @@
 use std::fs;
 
 use anyhow::Context;
-use cluster_tests::cluster::{EngineHost, Seen, until};
+use cluster_tests::cluster::{EngineHost, Observation, until};
 
 use crate::{
     joins::PluginClient,
-    report::{Goal, Line, Of, Report, Spread},
+    report::{Distribution, Goal, Line, Report, Statistic},
 };
 
 /// A network with enough addresses for all endpoints.
@@ -32,10 +32,12 @@ pub(crate) async fn measure(
     host.weft(&create).await?.done()?;
     until("the engine has the network", async || {
         let there = host.docker(&["network", "inspect", LARGE_NETWORK]).await?;
-        Ok(Seen::when(there.code == Some(0), || there.stderr.clone()))
+        Ok(Observation::when(there.code == Some(0), || {
+            there.stderr.clone()
+        }))
     })
     .await?;
-    let before = weigh(host.weft_pid(), "VmRSS")?;
+    let before = measure_memory(host.weft_pid(), "VmRSS")?;
     let plugin_client = PluginClient::open(host, LARGE_NETWORK).await?;
     let mut brought = Vec::new();
     for number in 0..endpoints {
@@ -45,14 +47,18 @@ pub(crate) async fn measure(
     }
     let beside = format!("with {endpoints} endpoints");
     for (what, field, goal) in [
-        ("resident", "VmRSS", Goal::at_most(Of::Every, RESIDENT_MAX)),
+        (
+            "resident",
+            "VmRSS",
+            Goal::at_most(Statistic::Every, RESIDENT_MAX),
+        ),
         ("resident heap and stacks", "RssAnon", None),
     ] {
         report.add(Line {
             what: format!("daemon, {what}, {beside}"),
             unit: "MB",
-            weft: weigh(host.weft_pid(), field)?,
-            swarm: weigh(host.engine_pid(), field)?,
+            weft: measure_memory(host.weft_pid(), field)?,
+            swarm: measure_memory(host.engine_pid(), field)?,
             beside: None,
             goal,
         });
@@ -71,7 +77,7 @@ pub(crate) async fn measure(
     Ok(())
 }
 
-fn weigh(pid: Option<u32>, field: &str) -> anyhow::Result<Option<Spread>> {
+fn measure_memory(pid: Option<u32>, field: &str) -> anyhow::Result<Option<Distribution>> {
     let pid = pid.context("the process does not run")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field));
@@ -79,5 +85,5 @@ fn weigh(pid: Option<u32>, field: &str) -> anyhow::Result<Option<Spread>> {
     let kilobytes: f64 = kilobytes
         .context("no such line in /proc/PID/status")?
         .parse()?;
-    Ok(Spread::of(vec![kilobytes * 1.024 / 1_000.0]))
+    Ok(Distribution::of(vec![kilobytes * 1.024 / 1_000.0]))
 }

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::Stdio};
 
 use anyhow::Context;
-use cluster_tests::cluster::{EngineHost, IMAGE, Seen, until};
+use cluster_tests::cluster::{EngineHost, IMAGE, Observation, until};
 use tokio::process::Command;
 
 /// Weft's network.
@@ -14,7 +14,7 @@ pub(crate) const SWARM: &str = "swarmed";
 pub(crate) const LOCAL: &str = "local";
 
 /// Creates all of them.
-pub(crate) async fn make(hosts: &[EngineHost]) -> anyhow::Result<()> {
+pub(crate) async fn create(hosts: &[EngineHost]) -> anyhow::Result<()> {
     let [first, others @ ..] = hosts else {
         anyhow::bail!("no hosts")
     };
@@ -48,7 +48,9 @@ pub(crate) async fn until_run(host: &EngineHost, network: &str, name: &str) -> a
         if ran.done().is_err() {
             remove(host, name).await?;
         }
-        Ok(Seen::when(ran.code == Some(0), || ran.stderr.clone()))
+        Ok(Observation::when(ran.code == Some(0), || {
+            ran.stderr.clone()
+        }))
     })
     .await
 }
@@ -66,19 +68,23 @@ pub(crate) async fn remove(host: &EngineHost, name: &str) -> anyhow::Result<()> 
 }
 
 /// Returns one field of `docker inspect` for a container.
-pub(crate) async fn about(host: &EngineHost, name: &str, what: &str) -> anyhow::Result<String> {
+pub(crate) async fn inspect_field(
+    host: &EngineHost,
+    name: &str,
+    what: &str,
+) -> anyhow::Result<String> {
     let asked = host.docker(&["inspect", "--format", what, name]).await?;
     Ok(asked.done()?.trim().to_owned())
 }
 
 /// Returns the path of a container's network namespace.
 pub(crate) async fn namespace(host: &EngineHost, name: &str) -> anyhow::Result<PathBuf> {
-    let pid = about(host, name, "{{.State.Pid}}").await?;
+    let pid = inspect_field(host, name, "{{.State.Pid}}").await?;
     Ok(format!("/proc/{pid}/ns/net").into())
 }
 
 /// Returns a command that runs this program in a network namespace.
-pub(crate) fn ourselves(namespace: &std::path::Path, args: &[&str]) -> anyhow::Result<Command> {
+pub(crate) fn own_command(namespace: &std::path::Path, args: &[&str]) -> anyhow::Result<Command> {
     let mut command = Command::new("nsenter");
     command
         .arg(format!("--net={}", namespace.display()))

@@ -42,7 +42,7 @@ impl Probe {
         name: &str,
     ) -> anyhow::Result<Self> {
         let namespace = net::namespace(host, container).await?;
-        let mut child = net::ourselves(&namespace, &["--probe", name])?.spawn()?;
+        let mut child = net::own_command(&namespace, &["--probe", name])?.spawn()?;
         let stdin = child.stdin.take().context("no standard input")?;
         let stdout = child.stdout.take().context("no standard output")?;
         let mut probe = Self {

@@ -47,7 +47,7 @@ impl Row {
 
 /// Summary of repeated measurements.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Spread {
+pub(crate) struct Distribution {
     pub(crate) median: f64,
     least: f64,
     most: f64,
@@ -55,7 +55,7 @@ pub(crate) struct Spread {
     count: usize,
 }
 
-impl Spread {
+impl Distribution {
     /// Summarises values; `None` if there are none.
     pub(crate) fn of(mut values: Vec<f64>) -> Option<Self> {
         values.sort_by(f64::total_cmp);
@@ -80,7 +80,7 @@ impl Spread {
     }
 }
 
-impl fmt::Display for Spread {
+impl fmt::Display for Distribution {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = match self.median.abs() {
             small if small < 10.0 => 2,
@@ -100,7 +100,7 @@ impl fmt::Display for Spread {
 /// The statistic to which a target applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Of {
+pub(crate) enum Statistic {
     Median,
     P99,
     Every,
@@ -109,13 +109,13 @@ pub(crate) enum Of {
 /// A target of a measurement.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Goal {
-    of: Of,
+    of: Statistic,
     limit: f64,
     is_least: bool,
 }
 
 impl Goal {
-    pub(crate) fn at_most(of: Of, limit: f64) -> Option<Self> {
+    pub(crate) fn at_most(of: Statistic, limit: f64) -> Option<Self> {
         Some(Self {
             of,
             limit,
@@ -123,7 +123,7 @@ impl Goal {
         })
     }
 
-    pub(crate) fn at_least(of: Of, limit: f64) -> Option<Self> {
+    pub(crate) fn at_least(of: Statistic, limit: f64) -> Option<Self> {
         Some(Self {
             of,
             limit,
@@ -131,13 +131,13 @@ impl Goal {
         })
     }
 
-    fn is_met(self, by: &Spread) -> bool {
+    fn is_met(self, by: &Distribution) -> bool {
         match (self.of, self.is_least) {
-            (Of::Median, false) => by.median <= self.limit,
-            (Of::P99, false) => by.p99 <= self.limit,
-            (Of::Every, false) => by.most <= self.limit,
-            (Of::Median, true) => by.median >= self.limit,
-            (Of::P99 | Of::Every, true) => by.least >= self.limit,
+            (Statistic::Median, false) => by.median <= self.limit,
+            (Statistic::P99, false) => by.p99 <= self.limit,
+            (Statistic::Every, false) => by.most <= self.limit,
+            (Statistic::Median, true) => by.median >= self.limit,
+            (Statistic::P99 | Statistic::Every, true) => by.least >= self.limit,
         }
     }
 }
@@ -145,9 +145,9 @@ impl Goal {
 impl fmt::Display for Goal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let of = match self.of {
-            Of::Median => "",
-            Of::P99 => "p99 ",
-            Of::Every => "each ",
+            Statistic::Median => "",
+            Statistic::P99 => "p99 ",
+            Statistic::Every => "each ",
         };
         let sign = if self.is_least { "≥" } else { "≤" };
         let digits = if self.limit < 10.0 { 2 } else { 0 };
@@ -160,10 +160,10 @@ impl fmt::Display for Goal {
 pub(crate) struct Line {
     pub(crate) what: String,
     pub(crate) unit: &'static str,
-    pub(crate) weft: Option<Spread>,
-    pub(crate) swarm: Option<Spread>,
+    pub(crate) weft: Option<Distribution>,
+    pub(crate) swarm: Option<Distribution>,
     /// A reference for both: a local bridge, or a manually configured VXLAN.
-    pub(crate) beside: Option<Spread>,
+    pub(crate) beside: Option<Distribution>,
     pub(crate) goal: Option<Goal>,
 }
 
@@ -210,7 +210,7 @@ impl Report {
             );
             return;
         }
-        let shown = |spread: &Option<Spread>| match spread {
+        let shown = |spread: &Option<Distribution>| match spread {
             Some(spread) => spread.to_string(),
             None => "–".to_owned(),
         };

@@ -19,7 +19,7 @@ use tokio::{
 use crate::{
     manual_vxlan,
     net::{self, SWARM, WEFT},
-    report::{Goal, Line, Of, Report, Spread},
+    report::{Distribution, Goal, Line, Report, Statistic},
 };
 
 const PORT: u16 = 7077;
@@ -50,7 +50,7 @@ pub(crate) async fn measure(
     flows: usize,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let ends = manual_vxlan::make(hosts).await?;
+    let ends = manual_vxlan::create(hosts).await?;
     let manual = (ends[0].namespace(), ends[1].namespace(), ends[1].address());
     let mut paths = [
         Path::open(manual).await?,
@@ -78,13 +78,13 @@ pub(crate) async fn measure(
         report,
         ("TCP between containers", "Gbit/s"),
         [&manual_vxlan.gigabits, &weft.gigabits, &swarm.gigabits],
-        Goal::at_least(Of::Median, THROUGHPUT_MIN),
+        Goal::at_least(Statistic::Median, THROUGHPUT_MIN),
     );
     add(
         report,
         ("round trip between containers", "µs"),
         [&manual_vxlan.trips, &weft.trips, &swarm.trips],
-        Goal::at_most(Of::Median, ROUND_TRIP_MAX),
+        Goal::at_most(Statistic::Median, ROUND_TRIP_MAX),
     );
     Ok(())
 }
@@ -99,14 +99,14 @@ fn add(
     report.add(Line {
         what: what.to_owned(),
         unit,
-        weft: Spread::of(weft.clone()),
-        swarm: Spread::of(swarm.clone()),
-        beside: Spread::of(manual_vxlan.clone()),
+        weft: Distribution::of(weft.clone()),
+        swarm: Distribution::of(swarm.clone()),
+        beside: Distribution::of(manual_vxlan.clone()),
         goal: None,
     });
     let share = |of: &[f64]| {
         let pairs = of.iter().zip(manual_vxlan);
-        Spread::of(
+        Distribution::of(
             pairs
                 .map(|(one, manual_vxlan)| one / manual_vxlan)
                 .collect(),
@@ -136,7 +136,7 @@ async fn between(
         net::until_run(host, network, &name).await?;
     }
     let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-    let address = net::about(&hosts[1], &name, address).await?;
+    let address = net::inspect_field(&hosts[1], &name, address).await?;
     let from = net::namespace(&hosts[0], &name).await?;
     let to = net::namespace(&hosts[1], &name).await?;
     Ok((from, to, address.parse()?))
@@ -144,7 +144,7 @@ async fn between(
 
 impl Path {
     async fn open((from, to, address): (PathBuf, PathBuf, Ipv4Addr)) -> anyhow::Result<Self> {
-        let mut answers = net::ourselves(&to, &["--answer"])?.spawn()?;
+        let mut answers = net::own_command(&to, &["--answer"])?.spawn()?;
         let stdout = answers.stdout.take().context("no standard output")?;
         let ready = BufReader::new(stdout).lines().next_line().await?;
         ensure!(ready.is_some(), "the responder did not start");
@@ -161,7 +161,7 @@ impl Path {
     }
 
     async fn ask(&mut self, what: &str) -> anyhow::Result<f64> {
-        let mut command = net::ourselves(&self.from, &[what, &self.to.to_string()])?;
+        let mut command = net::own_command(&self.from, &[what, &self.to.to_string()])?;
         let output = timeout(LIMIT, command.output()).await;
         let output = output.with_context(|| format!("{what}: timeout"))??;
         ensure!(output.status.success(), "{what}: {}", output.status);
@@ -232,7 +232,7 @@ pub(crate) fn ping(to: SocketAddr) -> anyhow::Result<()> {
             times.push(sent.elapsed().as_secs_f64() * 1e6);
         }
     }
-    let spread = Spread::of(times.split_off(WARM)).context("no responses")?;
+    let spread = Distribution::of(times.split_off(WARM)).context("no responses")?;
     println!("{}", spread.median);
     Ok(())
 }

@@ -17,16 +17,20 @@ use weft::{api::client::Client, core::model::NetworkId, plugin};
 
 use super::{ANSWERED_WITHIN, DAEMON_MAX, EngineHost, Engines, STARTED_WITHIN, connect};
 use crate::cluster::{
-    command::{Ran, run},
+    command::{CommandOutput, run},
     host_mounts::keep_mounts,
     host_processes::{ended, is_running, logged_to, processes_in, stop},
-    refusing::Refusing,
+    refusing::RejectingPlugin,
     underlay::udp_in,
-    until::{Seen, until, until_within},
+    until::{Observation, until, until_within},
 };
 
 impl EngineHost {
-    pub(super) async fn make(program: &str, number: u8, engines: &Engines) -> anyhow::Result<Self> {
+    pub(super) async fn create(
+        program: &str,
+        number: u8,
+        engines: &Engines,
+    ) -> anyhow::Result<Self> {
         let name = format!("h{number}");
         let directory = engines.place.path().join(&name);
         let address = format!("10.77.0.{number}");
@@ -67,7 +71,7 @@ impl EngineHost {
         until("the engine has reloaded its configuration", async || {
             let text = ["info", "--format", "{{.LiveRestoreEnabled}}"];
             let text = self.docker(&text).await?;
-            Ok(Seen::when(text.done()?.trim() == wanted, || {
+            Ok(Observation::when(text.done()?.trim() == wanted, || {
                 text.stdout.clone()
             }))
         })
@@ -124,26 +128,26 @@ impl EngineHost {
 
     /// Serves the plugin socket instead of the daemon, which must be stopped, and rejects all requests of the engine
     /// until the returned value is dropped.
-    pub fn refuse_engine(&self) -> anyhow::Result<Refusing> {
-        Refusing::at(self.directory.join("plugins/weft.sock"))
+    pub fn refuse_engine(&self) -> anyhow::Result<RejectingPlugin> {
+        RejectingPlugin::at(self.directory.join("plugins/weft.sock"))
     }
 
     /// Runs `docker` with the host's engine.
-    pub async fn docker(&self, args: &[&str]) -> anyhow::Result<Ran> {
+    pub async fn docker(&self, args: &[&str]) -> anyhow::Result<CommandOutput> {
         let mut command = Command::new("docker");
         command.args(["-H", &self.engine_socket()]).args(args);
         run(command.into(), b"").await
     }
 
     /// Runs a `weft` command with the host's daemon.
-    pub async fn weft(&self, args: &[&str]) -> anyhow::Result<Ran> {
+    pub async fn weft(&self, args: &[&str]) -> anyhow::Result<CommandOutput> {
         let mut command = Command::new(&self.program);
         command.arg("--socket").arg(self.client.socket()).args(args);
         run(command.into(), b"").await
     }
 
     /// Runs a command in the host's network namespace.
-    pub async fn command(&self, words: &[&str]) -> anyhow::Result<Ran> {
+    pub async fn command(&self, words: &[&str]) -> anyhow::Result<CommandOutput> {
         let mut command = self.namespace.enter();
         command.args(words);
         run(command.into(), b"").await
@@ -214,12 +218,12 @@ impl EngineHost {
     pub async fn until_up(&mut self) -> anyhow::Result<()> {
         until("the daemon is up", async || {
             if let Some(status) = ended(&mut self.weft)? {
-                return Ok(Seen::Good(Err(status)));
+                return Ok(Observation::Satisfied(Err(status)));
             }
             let ready = self.client.status().await?.ready;
             Ok(match ready {
-                true => Seen::Good(Ok(())),
-                false => Seen::NotYet("the daemon is not ready".to_owned()),
+                true => Observation::Satisfied(Ok(())),
+                false => Observation::NotYet("the daemon is not ready".to_owned()),
             })
         })
         .await?
@@ -230,8 +234,8 @@ impl EngineHost {
     pub async fn until_weft_ended(&mut self) -> anyhow::Result<bool> {
         until("the daemon has ended", async || {
             Ok(match ended(&mut self.weft)? {
-                Some(status) => Seen::Good(status.success()),
-                None => Seen::NotYet("it is still running".to_owned()),
+                Some(status) => Observation::Satisfied(status.success()),
+                None => Observation::NotYet("it is still running".to_owned()),
             })
         })
         .await
@@ -278,7 +282,7 @@ impl EngineHost {
     pub async fn until_engine(&self) -> anyhow::Result<()> {
         until_within(STARTED_WITHIN, "the engine responds", async || {
             let version = self.docker(&["version"]).await?;
-            Ok(Seen::when(version.done().is_ok(), || version.stderr))
+            Ok(Observation::when(version.done().is_ok(), || version.stderr))
         })
         .await
     }
@@ -310,7 +314,7 @@ impl EngineHost {
         until("all processes of the host have ended", async || {
             let mut left = ended.iter().filter(|pid| is_running(**pid));
             let left = left.next().copied();
-            Ok(Seen::when(left.is_none(), || format!("{left:?}")))
+            Ok(Observation::when(left.is_none(), || format!("{left:?}")))
         })
         .await
     }

@@ -90,7 +90,7 @@ impl Engines {
     ///
     /// With `WEFT_REQUIRE_DOCKER=1` it returns an error instead of `false`.
     #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    pub fn can_be() -> anyhow::Result<bool> {
+    pub fn is_available() -> anyhow::Result<bool> {
         let Err(missing) = check() else {
             return Ok(true);
         };
@@ -107,7 +107,7 @@ impl Engines {
     pub async fn start(program: &str, count: u8) -> anyhow::Result<Self> {
         // The path of a unix socket is limited to 107 bytes, so the names are short.
         let place = tempfile::Builder::new().prefix("wd").tempdir()?;
-        let underlay = Namespace::make("u").await?;
+        let underlay = Namespace::create("u").await?;
         underlay.ip("link add name shared type bridge").await?;
         underlay.ip("link set shared up").await?;
         let mut engines = Self {
@@ -118,7 +118,7 @@ impl Engines {
         };
         let image = image(engines.place.path()).await?;
         for number in 1..=count {
-            let host = EngineHost::make(program, number, &engines).await?;
+            let host = EngineHost::create(program, number, &engines).await?;
             engines.hosts.push(host);
         }
         for host in &mut engines.hosts {
@@ -246,7 +246,7 @@ impl Drop for Engines {
 async fn connect(underlay: &Namespace, number: u8, address: &str) -> anyhow::Result<Namespace> {
     // After a reboot, the kernel removes the old link with its namespace, but only some time later.
     let _ = underlay.ip(&format!("link delete v{number}")).await;
-    let namespace = Namespace::make(&number.to_string()).await?;
+    let namespace = Namespace::create(&number.to_string()).await?;
     let inside = &namespace.name;
     // A host keeps its MAC address over a reboot.
     let mac = format!("02:77:00:00:00:{number:02x}");
