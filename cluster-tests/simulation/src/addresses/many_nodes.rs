@@ -1,9 +1,6 @@
 //! Many nodes in one small network: every address can be used, on any node.
 
-use super::{
-    Violation,
-    world::{Scale, World},
-};
+use super::{Violation, scale::Scale, world::World};
 
 /// Time limit of a run, in seconds of virtual time.
 const FILL_SECONDS: u64 = 300;

@@ -16,12 +16,14 @@ mod many_nodes;
 mod node;
 mod observe;
 mod operation;
+mod scale;
 mod transfer;
 mod world;
 
 use check::Checks;
 pub use many_nodes::fill;
-use world::{Scale, World};
+use scale::Scale;
+use world::World;
 
 use super::Violation;
 

@@ -20,6 +20,7 @@ use super::{
     log::{Applied, Log},
     node::Node,
     operation::{Operation, of, unnumbered},
+    scale::Scale,
 };
 
 /// Number of voters: the first nodes.
@@ -27,28 +28,6 @@ pub(super) const VOTERS: u64 = 3;
 /// How long a node waits for a response, and the interval of its retries.
 const PROPOSE_MILLIS: u64 = 10_000;
 const RETRY_MILLIS: u64 = 1_000;
-
-/// The size of a run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Scale {
-    pub(super) nodes: u64,
-    pub(super) networks: u64,
-    /// Limit of endpoints of a node.
-    pub(super) endpoints_max: usize,
-    /// Whether faults occur and endpoints are removed. Otherwise nodes only create endpoints, in subnets of length 24.
-    pub(super) is_disturbed: bool,
-}
-
-impl Default for Scale {
-    fn default() -> Self {
-        Self {
-            nodes: 5,
-            networks: 3,
-            endpoints_max: 12,
-            is_disturbed: true,
-        }
-    }
-}
 
 /// The state of a run.
 #[derive(Debug)]
