@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::{
-    measure::{Sample, ResourceUse},
+    measure::{ResourceUse, Sample},
     systems::Contender,
 };
 

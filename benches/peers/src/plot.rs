@@ -72,7 +72,11 @@ fn limits(rows: &[SystemResults]) -> (f64, f64) {
     )
 }
 
-fn draw_panel(area: &Area<'_>, rows: &[&SystemResults], (least, most): (f64, f64)) -> anyhow::Result<()> {
+fn draw_panel(
+    area: &Area<'_>,
+    rows: &[&SystemResults],
+    (least, most): (f64, f64),
+) -> anyhow::Result<()> {
     let nodes = rows.first().map_or(0, |row| row.nodes);
     write(area, &format!("{nodes} nodes"), (16, 10), (16, INK))?;
     let mut chart = ChartBuilder::on(area)

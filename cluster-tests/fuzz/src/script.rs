@@ -92,7 +92,7 @@ fn take(world: &mut World, step: &Step) {
             let reply = reply.encode(&world.node.netdb().view_logs());
             drop(world.node.handle_stream_reply(
                 now,
-                CallId::foreign(peer(*from), now.instant),
+                CallId::external(peer(*from), now.instant),
                 &reply,
             ));
         }

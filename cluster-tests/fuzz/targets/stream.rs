@@ -19,7 +19,7 @@ fuzz_target!(|bytes: &[u8]| {
     world.brought += 2 * bytes.len();
     drop(world.node.handle_stream_reply(
         world.now,
-        CallId::foreign(peer(2), world.now.instant),
+        CallId::external(peer(2), world.now.instant),
         bytes,
     ));
     while let Some(call) = world.calls.pop_front() {

@@ -17,8 +17,8 @@ use weft::{
         wire::keyring::{ClusterKey, KeyId, Keyring},
     },
     runtime::{
-        self, Handle, Sockets, WatcherEvent, Watcher, clock,
-        streams::{self, Caller, Dialer, Handler, Limits, CallRejection, Service, Tls},
+        self, Handle, Sockets, Watcher, WatcherEvent, clock,
+        streams::{self, CallRejection, Caller, Dialer, Handler, Limits, Service, Tls},
         trust::{Ca, CertifiedName, NodeKey, VALID_FOR},
     },
 };
@@ -184,7 +184,9 @@ impl Handler for SyncHandler {
                 return Err(CallRejection(format!("{service} is for members")));
             };
             let answer = async { anyhow::Ok(self.0.answer(from, request).await??) };
-            let answer = answer.await.map_err(|error| CallRejection(error.to_string()))?;
+            let answer = answer
+                .await
+                .map_err(|error| CallRejection(error.to_string()))?;
             Ok(answer.into())
         }
         .boxed()
