@@ -222,19 +222,15 @@ impl CniConfig {
         })
     }
 
-    /// Returns the requested addresses: the capability `ips`, else `args.cni.ips`, else `IP` in `CNI_ARGS`.
+    /// Returns the requested addresses: the capability `ips`, else `args.cni.ips`. `IP` in `CNI_ARGS` applies to the families that
+    /// these lack, because nerdctl passes `--ip` there and `--ip6` in the capability.
     fn addresses(&self, arg: Option<&str>) -> Result<Vec<IpAddr>, CniError> {
         let lists = [&self.runtime.ips, &self.args.cni.ips];
         let given = lists.into_iter().find(|list| !list.is_empty());
-        let given: Vec<&str> = match given {
-            Some(given) => given.iter().map(String::as_str).collect(),
-            None => arg.into_iter().flat_map(|arg| arg.split(',')).collect(),
-        };
-        let parse = |text: &&str| text.trim().split('/').next().unwrap_or_default().parse();
-        let parsed: Result<Vec<IpAddr>, _> = given.iter().map(parse).collect();
-        let parsed = parsed.map_err(|_no_address| {
-            CniError::Configuration("a requested address is not an IP address")
-        })?;
+        let mut parsed = parse_addresses(given.into_iter().flatten().map(String::as_str))?;
+        let mut further = parse_addresses(arg.into_iter().flat_map(|arg| arg.split(',')))?;
+        further.retain(|new| parsed.iter().all(|old| old.is_ipv4() != new.is_ipv4()));
+        parsed.extend(further);
         match parsed.len() {
             0..=2 => Ok(parsed),
             _ => Err(CniError::Configuration(
@@ -260,6 +256,14 @@ impl CniConfig {
         let names = all.filter_map(|name| DnsName::new(&name).ok());
         names.take(NAMES_MAX).collect()
     }
+}
+
+/// Parses addresses, with or without a prefix length.
+fn parse_addresses<'a>(texts: impl Iterator<Item = &'a str>) -> Result<Vec<IpAddr>, CniError> {
+    let parsed = texts.map(|text| text.trim().split('/').next().unwrap_or_default().parse());
+    parsed
+        .collect::<Result<_, _>>()
+        .map_err(|_no_address| CniError::Configuration("a requested address is not an IP address"))
 }
 
 /// Derives a container's name from its id, for runtimes that do not pass a name.
@@ -333,6 +337,16 @@ mod tests {
         for refused in ["IP=web", "MAC=1", "IP=10.0.0.1,10.0.0.2,10.0.0.3"] {
             assert!(plain.wanted("c1", refused).is_err(), "{refused}");
         }
+    }
+
+    #[test]
+    fn address_in_cni_args_is_used_if_the_runtime_requests_only_the_other_family() {
+        let only_ipv6 = read(json!({"name": "app", "runtimeConfig": {"ips": ["fd00::9"]}}));
+
+        let wanted = only_ipv6.wanted("c1", "IP=10.0.0.7").unwrap();
+
+        let expected = ["fd00::9", "10.0.0.7"].map(|text| text.parse::<IpAddr>().unwrap());
+        assert_eq!(wanted.addresses, expected);
     }
 
     #[test]
