@@ -1,4 +1,4 @@
-//! A container of `ctr`, configured by `weft cni install`.
+//! A container of `ctr`, and the calls of `nerdctl`, with the configuration of `weft cni install`.
 
 use std::{path::Path, process::Command};
 
@@ -43,7 +43,12 @@ async fn containerd_container_reaches_other_hosts_and_the_outside() -> anyhow::R
     for expected in [&there, &outside] {
         ensure!(output.contains(&format!("reached {expected}")), "{ran:?}");
     }
-    for expected in ["eth0    inet 10.0.0.", "uplink0    inet 172.30."] {
+    for expected in [
+        "eth0    inet 10.0.0.",
+        "uplink0    inet 172.30.",
+        "listed shop ",
+        "page of shop",
+    ] {
         ensure!(output.contains(expected), "{ran:?}");
     }
     ensure!(

@@ -1,4 +1,5 @@
 # Starts containerd on the host of this network namespace, and runs a container that pings the addresses in the arguments.
+# Then attaches a web server with the calls of nerdctl, and requests its page through a published port.
 # usage: sh -e containerd.sh DIRECTORY WEFT ADDRESS…
 at=$1 weft=$2
 shift 2
@@ -33,5 +34,28 @@ cp "$(command -v busybox)" "$at/web/bin/busybox"
 ctr --address "$at/containerd.sock" run --rm --cni --rootfs "$at/web" web /bin/busybox sh -ec '
     for address; do busybox ping -c 1 -W 5 "$address" >/dev/null && echo "reached $address"; done
     busybox ip -o -4 address' ping "$@"
-# The address of the uplink is free again.
+
+# The calls of `nerdctl run --hostname shop --ip 10.0.0.80 --publish 8080:80`. It always detaches without a namespace.
+call() {
+    python3 -c '
+import json, sys
+network = json.load(sys.stdin)
+ports = [{"HostPort": 8080, "ContainerPort": 80, "Protocol": "tcp", "HostIP": "0.0.0.0"}]
+plugin = network.pop("plugins")[0]
+print(json.dumps(network | plugin | {"runtimeConfig": {"portMappings": ports}}))' </etc/cni/net.d/10-weft-app.conflist |
+        CNI_COMMAND=$1 CNI_NETNS=$2 CNI_CONTAINERID=default-$(printf %064d 1) CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin \
+            CNI_ARGS='IgnoreUnknown=1;IP=10.0.0.80;NERDCTL_CNI_DHCP_HOSTNAME=shop' /opt/cni/bin/weft >/dev/null
+}
+echo "page of shop" >"$at/web/index.html"
+unshare --net busybox httpd -f -h "$at/web" &
+server=$!
+trap 'kill $server $containerd; wait || true' EXIT
+until grep -qs httpd /proc/$server/cmdline && ! grep -qs unshare /proc/$server/cmdline; do sleep 0.05; done
+call DEL ""
+call ADD /proc/$server/ns/net
+"$weft" endpoint ls app | grep '^shop .* 10.0.0.80/' | sed 's/^/listed /'
+busybox wget -Y off -q -O - http://172.30.0.1:8080/
+call DEL ""
+
+# The addresses of the uplinks are free again.
 ls /var/lib/cni/networks/weft-uplink
