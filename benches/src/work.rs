@@ -27,7 +27,7 @@ const DATAGRAMS: usize = 1_000;
 const LARGE: usize = 1_300;
 const SMALL: usize = 100;
 /// Number of pushes between two flushes when entries are forwarded.
-pub const PUSHES_A_FLUSH: usize = 16;
+pub const PUSHES_PER_FLUSH: usize = 16;
 /// Number of nodes among which they are forwarded.
 pub const NODES: u64 = 8;
 
@@ -201,7 +201,7 @@ impl Work {
 /// Applies pushes, and forwards them once per millisecond.
 pub fn forward(reader: &mut NetDb, pushes: &[Vec<u8>]) {
     let mut now = now();
-    for pushes in pushes.chunks(PUSHES_A_FLUSH) {
+    for pushes in pushes.chunks(PUSHES_PER_FLUSH) {
         take(reader, pushes);
         now = later(now);
         reader.handle_timeout(now);

@@ -28,11 +28,11 @@ async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()
 
     cluster.demo().await?.done()?;
     containers_beside_nodes_find_each_other_by_name(&mut cluster).await?;
-    an_endpoint_joins_and_leaves(&cluster).await?;
+    endpoint_joins_and_leaves(&cluster).await?;
     keys_rotate_under_load(&cluster).await?;
-    a_killed_container_takes_its_entries_and_brings_them_back(&cluster).await?;
-    a_paused_container_is_hidden_until_it_goes_on(&cluster).await?;
-    a_parted_network_heals(&cluster).await?;
+    entries_of_a_killed_node_are_hidden_until_it_restarts(&cluster).await?;
+    paused_node_is_hidden_until_it_continues(&cluster).await?;
+    nodes_converge_after_a_partition(&cluster).await?;
     // The nodes find each other by name, although their addresses have changed.
     cluster.recreate().await?;
     until_alive(&cluster, &[N1, N2, N3], 3).await?;
@@ -91,7 +91,7 @@ fn enter(name: &str) -> [&str; 7] {
     ["endpoint", "create", "told", name, "--join", "--netns", own]
 }
 
-async fn an_endpoint_joins_and_leaves(cluster: &Compose) -> anyhow::Result<()> {
+async fn endpoint_joins_and_leaves(cluster: &Compose) -> anyhow::Result<()> {
     let network: Network = cluster.ask(N2, &["network", "create", "app"]).await?;
     until_listed(cluster, &network).await?;
     let mut watch = cluster.watch(N2, "app").await?;
@@ -195,7 +195,7 @@ async fn rejected(cluster: &Compose, nodes: [Service; 3]) -> anyhow::Result<u64>
     Ok(sum)
 }
 
-async fn a_killed_container_takes_its_entries_and_brings_them_back(
+async fn entries_of_a_killed_node_are_hidden_until_it_restarts(
     cluster: &Compose,
 ) -> anyhow::Result<()> {
     let db = join(cluster, N3, "db").await?;
@@ -214,7 +214,7 @@ async fn a_killed_container_takes_its_entries_and_brings_them_back(
     Ok(())
 }
 
-async fn a_paused_container_is_hidden_until_it_goes_on(cluster: &Compose) -> anyhow::Result<()> {
+async fn paused_node_is_hidden_until_it_continues(cluster: &Compose) -> anyhow::Result<()> {
     join(cluster, N2, "cache").await?;
     until_peers(cluster, &[N1, N3], 3).await?;
 
@@ -226,7 +226,7 @@ async fn a_paused_container_is_hidden_until_it_goes_on(cluster: &Compose) -> any
     until_alive(cluster, &[N1, N2, N3], 3).await
 }
 
-async fn a_parted_network_heals(cluster: &Compose) -> anyhow::Result<()> {
+async fn nodes_converge_after_a_partition(cluster: &Compose) -> anyhow::Result<()> {
     cluster.disconnect(N3).await?;
     until_peers(cluster, &[N1, N2], 2).await?;
     until_peers(cluster, &[N3], 1).await?;

@@ -87,7 +87,7 @@ async fn main() -> anyhow::Result<()> {
         join_beside_a_hanging_plugin_ms: joins.beside * 1e3,
         ratio: joins.ratio,
         events_in_process_per_s: in_process(&events, args.drivers).await?,
-        events_to_a_plugin_per_s: to_a_plugin(&events).await?,
+        events_to_a_plugin_per_s: through_plugin(&events).await?,
     };
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
@@ -256,7 +256,7 @@ async fn in_process(events: &[TableEvent], count: usize) -> anyhow::Result<f64> 
 }
 
 /// Sends all events to a plugin that accepts them immediately. Returns the number of events per second.
-async fn to_a_plugin(events: &[TableEvent]) -> anyhow::Result<f64> {
+async fn through_plugin(events: &[TableEvent]) -> anyhow::Result<f64> {
     let place = tempfile::tempdir()?;
     let socket = place.path().join("quick.sock");
     serve(&socket, Arc::default())?;

@@ -81,8 +81,8 @@ fn main() -> anyhow::Result<()> {
         serde_json::to_writer(io::stdout(), &store_entries(entries)?)?;
         return Ok(());
     }
-    let few = in_a_process(args.entries)?;
-    let many = in_a_process(2 * args.entries)?;
+    let few = in_child_process(args.entries)?;
+    let many = in_child_process(2 * args.entries)?;
     let each = |few: i64, many: i64| {
         (many - few) as f64 / args.entries as f64 - (KEY_LEN + VALUE_LEN) as f64
     };
@@ -129,7 +129,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn in_a_process(entries: usize) -> anyhow::Result<MemoryUse> {
+fn in_child_process(entries: usize) -> anyhow::Result<MemoryUse> {
     let output = Command::new(std::env::current_exe()?)
         .args(["--hold", &entries.to_string()])
         .output()?;

@@ -19,7 +19,7 @@ use crate::{
 /// Environment variable with the directory of the corpora. If it is set, a target first writes the real messages there.
 pub(crate) const DIRECTORY: &str = "WEFT_FUZZ_SEEDS";
 /// Maximum number of messages of each type, with different lengths.
-const A_KIND_MAX: usize = 6;
+const PER_KIND_MAX: usize = 6;
 /// Duration of the exchange, in milliseconds.
 const RUN_FOR: u16 = 4_000;
 
@@ -83,7 +83,7 @@ impl Pair {
 
     fn note(&mut self, input_kind: InputKind, bytes: &[u8]) {
         let of_kind = self.received.keys().filter(|(kind, _)| *kind == input_kind);
-        if of_kind.count() < A_KIND_MAX {
+        if of_kind.count() < PER_KIND_MAX {
             self.received
                 .insert((input_kind, bytes.len()), bytes.to_vec());
         }

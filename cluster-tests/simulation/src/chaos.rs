@@ -178,7 +178,7 @@ impl Run {
         check::logs_are_valid(world, at)?;
         check::no_entry_reappears(world, at)?;
         check::queues_are_short(world, at)?;
-        check::nothing_is_malformed(world, at)
+        check::no_message_is_malformed(world, at)
     }
 
     fn act(&mut self, action: &Action) {

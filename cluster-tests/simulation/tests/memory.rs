@@ -11,9 +11,9 @@ use weft_sim::{NoObserver, SyncedCluster};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Limit of the bytes per pair of nodes: the member entries of foca and Weft, and the positions on one or two rings.
-const BYTES_A_PAIR: usize = 250;
+const BYTES_PER_PAIR: usize = 250;
 /// Limit of the other bytes per node.
-const BYTES_A_NODE: usize = 64 * 1024;
+const BYTES_PER_NODE: usize = 64 * 1024;
 
 #[test]
 fn memory_per_node_and_per_pair_of_nodes_is_within_limits() {
@@ -22,8 +22,8 @@ fn memory_per_node_and_per_pair_of_nodes_is_within_limits() {
     // The total is a·n + b·n² bytes.
     let pair = (many - 2 * few) / (2 * 100 * 100);
     let node = few / 100 - 100 * pair;
-    assert!(pair <= BYTES_A_PAIR, "{pair} bytes per pair");
-    assert!(node <= BYTES_A_NODE, "{node} bytes per node");
+    assert!(pair <= BYTES_PER_PAIR, "{pair} bytes per pair");
+    assert!(node <= BYTES_PER_NODE, "{node} bytes per node");
 }
 
 /// Returns the memory use of a simulated cluster, in bytes.

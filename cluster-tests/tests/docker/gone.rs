@@ -58,15 +58,15 @@ pub(super) async fn removed_node_leaves_no_network_state(
     remove(engines, away).await?;
     let host = engines.host(away);
     host.start_weft(&[])?;
-    until_nothing_is_left(host, false).await?;
+    until_cleaned_up(host, false).await?;
 
     engines.hosts()[leaves].weft(&["leave"]).await?.done()?;
-    until_nothing_is_left(engines.host(leaves), true).await?;
+    until_cleaned_up(engines.host(leaves), true).await?;
 
     engines.enter(leaves).await?;
     run_in_last(&engines.hosts()[leaves]).await?;
     remove(engines, leaves).await?;
-    until_nothing_is_left(engines.host(leaves), false).await?;
+    until_cleaned_up(engines.host(leaves), false).await?;
 
     // Host 1 is the only remaining voter.
     let first = &engines.hosts()[0];
@@ -109,7 +109,7 @@ async fn remove(engines: &Engines, at: usize) -> anyhow::Result<()> {
 
 /// Waits until the daemon has exited, with or without an error. Checks that its container still runs and that the host has no
 /// network state of Weft.
-async fn until_nothing_is_left(host: &mut EngineHost, in_peace: bool) -> anyhow::Result<()> {
+async fn until_cleaned_up(host: &mut EngineHost, in_peace: bool) -> anyhow::Result<()> {
     let ended = host.until_weft_ended().await?;
     anyhow::ensure!(ended == in_peace, "{}", host.name());
     until_listed(host, false).await?;

@@ -48,7 +48,7 @@ pub(super) async fn containers_connect_and_disconnect(engines: &Engines) -> anyh
     first.docker(&gone).await?.done()?;
     let manual = ["network", "rm", "inside"];
     first.docker(&manual).await?.done()?;
-    until_nothing_is_left(engines).await
+    until_cleaned_up(engines).await
 }
 
 /// Creates a second engine network for the same Weft network.
@@ -106,7 +106,7 @@ pub(super) async fn containers_restart_after_engine_and_daemon_were_killed(
     };
     first.docker(&["rm", "--force", "always"]).await?.done()?;
     second.docker(&["rm", "--force", CLIENT]).await?.done()?;
-    until_nothing_is_left(engines).await
+    until_cleaned_up(engines).await
 }
 
 /// With `live-restore`, an engine sends no plugin calls when it stops and starts.
@@ -154,7 +154,7 @@ pub(super) async fn live_restored_containers_keep_their_endpoints(
     first.live_restore(false).await?;
     first.docker(&["rm", "--force", "steady"]).await?.done()?;
     second.docker(&["rm", "--force", CLIENT]).await?.done()?;
-    until_nothing_is_left(engines).await
+    until_cleaned_up(engines).await
 }
 
 /// A process with the right privileges can delete the interface in its container. Weft restores the connection.
@@ -183,7 +183,7 @@ pub(super) async fn deleted_interface_is_recreated(engines: &Engines) -> anyhow:
     for (host, name) in [(first, "careless"), (second, CLIENT)] {
         host.docker(&["rm", "--force", name]).await?.done()?;
     }
-    until_nothing_is_left(engines).await
+    until_cleaned_up(engines).await
 }
 
 async fn run_client_container(host: &EngineHost) -> anyhow::Result<()> {
@@ -232,7 +232,7 @@ pub(super) async fn concurrent_containers_are_removed_completely(
     })
     .await?;
     tokio::try_join!(remove_many(first), remove_many(second), remove_many(third),)?;
-    until_nothing_is_left(engines).await
+    until_cleaned_up(engines).await
 }
 
 /// Creates [`AT_ONCE`] containers, and starts them concurrently.
@@ -271,7 +271,7 @@ async fn remove_many(host: &EngineHost) -> anyhow::Result<()> {
 }
 
 /// Waits until the network has no containers and no reserved addresses in Weft, the engines and the kernel.
-async fn until_nothing_is_left(engines: &Engines) -> anyhow::Result<()> {
+async fn until_cleaned_up(engines: &Engines) -> anyhow::Result<()> {
     for host in engines.hosts() {
         let what = format!(
             "{} has no endpoints, addresses or interfaces left",

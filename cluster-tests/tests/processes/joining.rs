@@ -16,7 +16,7 @@ use weft::{
 use crate::{WEFT, trust::voterless};
 
 /// Number of concurrent joins with a valid token: far more than the limit without one.
-const NEWCOMERS: u64 = 300;
+const JOINING_NODES: u64 = 300;
 /// Number of concurrent joins with an invalid token.
 const UNAUTHORISED: u64 = 200;
 /// Time limit of a join with a valid token.
@@ -45,12 +45,16 @@ async fn joins_with_valid_token_are_not_rate_limited() -> anyhow::Result<()> {
         let arrived = join_all_at(
             node.address(),
             &token,
-            first + 1..first + NEWCOMERS,
+            first + 1..first + JOINING_NODES,
             TIME_LIMIT,
         )
         .await?;
-        println!("{NEWCOMERS} through {}: {:?}", node.name(), begun.elapsed());
-        first += NEWCOMERS;
+        println!(
+            "{JOINING_NODES} through {}: {:?}",
+            node.name(),
+            begun.elapsed()
+        );
+        first += JOINING_NODES;
         assert!(arrived.iter().all(Result::is_ok), "{arrived:?}");
         assert_eq!(refused(node).await?, before, "by {}", node.name());
 

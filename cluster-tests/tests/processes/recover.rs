@@ -41,7 +41,7 @@ async fn last_voter_recovers_the_cluster_with_all_data() -> anyhow::Result<()> {
     cluster[survivor].start()?;
     cluster[survivor].until_ready().await?;
     cluster.until_members(2).await?;
-    an_address_that_nobody_has_is_leased(&cluster, survivor, [&far, &kept]).await?;
+    unused_address_is_leased(&cluster, survivor, [&far, &kept]).await?;
     let more = cluster.create_network(silent, "more").await?;
     assert!(more.id > app.id && more.subnets != app.subnets);
     let status = cluster[survivor].client().status().await?;
@@ -59,7 +59,7 @@ async fn last_voter_recovers_the_cluster_with_all_data() -> anyhow::Result<()> {
         )
         .await?;
     assert!(cluster[silent].client().token().await? == token);
-    until_both_are_there(&cluster, (survivor, silent), (&far, &kept)).await?;
+    until_both_are_listed(&cluster, (survivor, silent), (&far, &kept)).await?;
 
     // They are a majority of the previous voters, and start with their old data.
     for at in &voters {
@@ -104,7 +104,7 @@ async fn recover_from_its_disk(cluster: &Cluster, survivor: usize) -> anyhow::Re
     Ok(())
 }
 
-async fn an_address_that_nobody_has_is_leased(
+async fn unused_address_is_leased(
     cluster: &Cluster,
     survivor: usize,
     had: [&Endpoint; 2],
@@ -128,7 +128,7 @@ async fn an_address_that_nobody_has_is_leased(
     Ok(())
 }
 
-async fn until_both_are_there(
+async fn until_both_are_listed(
     cluster: &Cluster,
     (survivor, silent): (usize, usize),
     (far, kept): (&Endpoint, &Endpoint),

@@ -357,7 +357,7 @@ fn copy_files(from: &Path, to: &Path) -> anyhow::Result<()> {
 async fn missing_kernel_capabilities_are_reported() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     let at = cluster.add()?;
-    let mut up = up_without_rights(&cluster[at]);
+    let mut up = up_without_privileges(&cluster[at]);
     up.args(["--dataplane", "kernel", "--log", "error"]);
 
     let refused = run(up.into(), b"").await?;
@@ -373,7 +373,7 @@ async fn missing_kernel_capabilities_are_reported() -> anyhow::Result<()> {
 async fn node_without_a_data_plane_fails_its_health_check() -> anyhow::Result<()> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     let at = cluster.add()?;
-    let up = up_without_rights(&cluster[at]);
+    let up = up_without_privileges(&cluster[at]);
     cluster[at].start_as(up)?;
     cluster[at].until_ready().await?;
     cluster.until_leader().await?;
@@ -381,7 +381,7 @@ async fn node_without_a_data_plane_fails_its_health_check() -> anyhow::Result<()
     let checked = cluster[at].run(&["status", "--check"]).await?;
     let shown: Value = cluster[at].run(&["--json", "status"]).await?.json()?;
     cluster[at].stop().await?;
-    let mut up = up_without_rights(&cluster[at]);
+    let mut up = up_without_privileges(&cluster[at]);
     up.args(["--dataplane", "none"]);
     cluster[at].start_as(up)?;
     cluster[at].until_ready().await?;
@@ -396,7 +396,7 @@ async fn node_without_a_data_plane_fails_its_health_check() -> anyhow::Result<()
 }
 
 /// Returns the command that founds a cluster as root without the rights that a data plane needs, or as a user who has none.
-fn up_without_rights(node: &Node) -> Command {
+fn up_without_privileges(node: &Node) -> Command {
     let weft = node.weft();
     let mut up = Command::new("setpriv");
     up.args(["--bounding-set=-net_admin,-sys_admin", "--inh-caps=-all"]);

@@ -11,7 +11,7 @@ const PROPERTY: &str = "queues and memory stay within their limits";
 
 /// Maximum queued messages per other node during faults. The total work of a run is smaller than the limit of one queue,
 /// so a queue near the limit grows without a cause.
-const WAITING_A_NODE: u64 = 1024;
+const WAITING_PER_NODE: u64 = 1024;
 
 /// Checks the queue lengths of one machine, if it runs.
 pub fn queues_are_short(world: &Simulation, at: usize) -> Result<(), Violation> {
@@ -19,7 +19,7 @@ pub fn queues_are_short(world: &Simulation, at: usize) -> Result<(), Violation> 
         return Ok(());
     };
     let waiting = node.stats().netdb.queued;
-    if waiting > WAITING_A_NODE * world.machines.len() as u64 {
+    if waiting > WAITING_PER_NODE * world.machines.len() as u64 {
         return Err(violation(
             at,
             format!("{waiting} entries and messages are queued"),

@@ -19,7 +19,7 @@ const PROPERTY: &str = "no node marks a reachable, healthy node as down";
 const NO_MEMBER_MISSING: &str = "no node lacks a reachable member for longer than one repair round";
 
 /// How long two nodes must have been healthy and connected, so that effects of earlier faults have ended.
-const WELL_FOR: Duration = Duration::from_secs(2);
+const HEALTHY_FOR: Duration = Duration::from_secs(2);
 /// Duration of a repair round: two consecutive acks with a member list different from ours, then the members of the
 /// sender of the second.
 const REPAIRED_WITHIN: Duration = Duration::from_secs(2);
@@ -115,7 +115,7 @@ impl Connections {
         let faulted = self.faulted.get(&pair).copied().unwrap_or_default();
         let well_for = now.saturating_duration_since(faulted);
         let is_gone = self.apart.contains(&pair) || !self.running.contains(node);
-        if is_gone || well_for < WELL_FOR {
+        if is_gone || well_for < HEALTHY_FOR {
             self.explained += 1;
             return;
         }

@@ -43,7 +43,7 @@ pub use renewed::Renewals;
 pub use resurrected::no_entry_reappears;
 pub use synced::SyncClaims;
 pub use visible::only_live_owners_are_visible;
-pub use well_formed::nothing_is_malformed;
+pub use well_formed::no_message_is_malformed;
 pub use written::WriteHistory;
 
 /// A violated property.

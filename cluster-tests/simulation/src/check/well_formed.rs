@@ -14,7 +14,7 @@ const NEVER: [RejectReason; 3] = [
 ];
 
 /// Checks that one machine, if it runs, has not rejected a message as malformed or inconsistent since its start.
-pub fn nothing_is_malformed(world: &Simulation, at: usize) -> Result<(), Violation> {
+pub fn no_message_is_malformed(world: &Simulation, at: usize) -> Result<(), Violation> {
     let Some(node) = &world.machines[at].node else {
         return Ok(());
     };

@@ -20,7 +20,7 @@ use super::{
 /// Above this number of machines, several samples share a simulated cluster, because large ones are slow to create.
 const OWN_WORLD_MAX: usize = 200;
 /// Number of samples that share a large cluster.
-const SAMPLES_A_WORLD: u64 = 10;
+const SAMPLES_PER_WORLD: u64 = 10;
 
 /// What is measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -145,7 +145,7 @@ impl Cell {
             Measure::Change | Measure::Return | Measure::Crash
         );
         let step = if shares && self.nodes > OWN_WORLD_MAX {
-            SAMPLES_A_WORLD
+            SAMPLES_PER_WORLD
         } else {
             1
         };

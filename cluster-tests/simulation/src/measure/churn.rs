@@ -12,8 +12,8 @@ use super::{Cell, NETWORK, Sample, Watched, observe::wait_until_idle};
 
 const STEP: Duration = Duration::from_millis(20);
 const STEPS: usize = 250;
-const WRITES_A_STEP: usize = 8;
-const STEPS_A_MOVE: usize = 5;
+const WRITES_PER_STEP: usize = 8;
+const STEPS_PER_MOVE: usize = 5;
 /// One in this many nodes leaves and joins.
 const MOVERS: usize = 5;
 /// Time limit for the tracked write after the churn, and then for convergence.
@@ -33,8 +33,8 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
 
     for step in 0..STEPS {
         write_untracked(&mut world, step % cell.nodes);
-        if step % STEPS_A_MOVE == 0 && movers > 0 {
-            let at = stable + step / STEPS_A_MOVE % movers;
+        if step % STEPS_PER_MOVE == 0 && movers > 0 {
+            let at = stable + step / STEPS_PER_MOVE % movers;
             if world.machines[at].disk.attached.contains(&NETWORK) {
                 world.detach(at, NETWORK);
             } else {
@@ -63,7 +63,7 @@ fn sample(cell: &Cell, seed: u64) -> Sample {
 
 /// Creates entries that are not tracked. A machine that is not attached creates none.
 fn write_untracked(world: &mut Watched, at: usize) {
-    for _ in 0..WRITES_A_STEP {
+    for _ in 0..WRITES_PER_STEP {
         let (address, value) = world.draw_entry(NETWORK);
         world.put(at, address, value);
     }

@@ -23,7 +23,7 @@ const STEP: Duration = Duration::from_millis(100);
 const LASTS: Range<f64> = 0.1..10.0;
 const RESTS: Range<f64> = 0.1..5.0;
 /// Effects of a fault are accepted until this time after its end.
-const OVER_AFTER: Duration = Duration::from_secs(2);
+const ENDED_AFTER: Duration = Duration::from_secs(2);
 
 /// A fault that affects some of the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,7 +88,7 @@ fn sample(cell: &Cell, seed: u64, (case, kinds): (&'static str, &[RepeatedFault]
         observer.watch_for(&mut world, LASTS);
         observer.end(&mut world);
     }
-    observer.observe(&mut world, OVER_AFTER);
+    observer.observe(&mut world, ENDED_AFTER);
     let sent = TrafficCounters::of(&world).since(&before).bytes as f64;
     Sample {
         case,
@@ -166,7 +166,7 @@ impl DownObserver {
     /// Accepts a down report until the effects of the fault have ended.
     fn exempt(&mut self, pair: (usize, usize), until: Instant) {
         let known = self.exempted.entry(pair).or_default();
-        *known = (until + OVER_AFTER).max(*known);
+        *known = (until + ENDED_AFTER).max(*known);
     }
 
     fn watch_for(&mut self, world: &mut Watched, range: Range<f64>) {
