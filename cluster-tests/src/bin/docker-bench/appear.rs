@@ -3,7 +3,13 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use cluster_tests::cluster::EngineHost;
+use nix::{
+    sys::signal::{Signal, kill},
+    time::clock_getcpuclockid,
+    unistd::Pid,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -84,22 +90,34 @@ pub(crate) async fn measure_among_others(
     net::until_run(&hosts[1], WEFT, &watcher(WEFT)).await?;
     // The first container of a host also creates the interfaces of the network.
     net::until_run(&hosts[0], WEFT, "first").await?;
-    let (alone, bridge_alone) = beside_bridge(hosts, args.rounds).await?;
+    let alone = StartCosts::measure(hosts, args.rounds).await?;
     let others: Vec<String> = (0..args.others).map(|at| format!("other{at}")).collect();
     for other in &others {
         net::until_run(&hosts[0], WEFT, other).await?;
     }
-    let (among_others, bridge) = beside_bridge(hosts, args.rounds).await?;
+    let among_others = StartCosts::measure(hosts, args.rounds).await?;
     let condition = format!("{} other containers", args.others);
-    compare(&among_others, &alone, &condition, report);
-    report.add(Line {
-        what: format!("`docker run` returns in a bridge network, {condition}"),
-        unit: "ms",
-        weft: Distribution::of_times(&bridge),
-        swarm: None,
-        beside: Distribution::of_times(&bridge_alone),
-        goal: None,
-    });
+    compare(&among_others.weft, &alone.weft, &condition, report);
+    let mut add = |what: &str, measured: &[Duration], reference: &[Duration]| {
+        report.add(Line {
+            what: format!("{what}, {condition}"),
+            unit: "ms",
+            weft: Distribution::of_times(measured),
+            swarm: None,
+            beside: Distribution::of_times(reference),
+            goal: None,
+        });
+    };
+    add(
+        "`docker run` returns in a bridge network while Weft is paused",
+        &among_others.bridge,
+        &alone.bridge,
+    );
+    add(
+        "processor time of Weft for `docker run` and `docker rm -f`",
+        &among_others.processor,
+        &alone.processor,
+    );
     for other in &others {
         net::remove(&hosts[0], other).await?;
     }
@@ -108,21 +126,47 @@ pub(crate) async fn measure_among_others(
     Ok(())
 }
 
-/// Measures the Weft network, and in turn `docker run` in a bridge network with the same containers: the engine itself becomes
-/// slower with each container.
-async fn beside_bridge(
-    hosts: &[EngineHost],
-    rounds: usize,
-) -> anyhow::Result<(System, Vec<Duration>)> {
-    let (mut weft, mut bridge) = (System::new(WEFT, 0), Vec::new());
-    for round in 0..rounds {
-        weft.round(hosts, round).await?;
-        let begun = Instant::now();
-        net::until_run(&hosts[0], GATEWAY_BRIDGE, "bridged").await?;
-        bridge.push(begun.elapsed());
-        net::remove(&hosts[0], "bridged").await?;
+/// The measurements with one number of containers on the first host.
+struct StartCosts {
+    weft: System,
+    /// Processor time of that host's daemon in each round.
+    processor: Vec<Duration>,
+    /// Duration of `docker run` without Weft: the engine itself becomes slower with each container.
+    bridge: Vec<Duration>,
+}
+
+impl StartCosts {
+    async fn measure(hosts: &[EngineHost], rounds: usize) -> anyhow::Result<Self> {
+        let daemon = hosts[0].weft_pid().context("the daemon does not run")?;
+        let daemon = Pid::from_raw(daemon.try_into()?);
+        let clock = clock_getcpuclockid(daemon)?;
+        let (mut weft, mut processor) = (System::new(WEFT, 0), Vec::new());
+        for round in 0..rounds {
+            let before = clock.now()?;
+            weft.round(hosts, round).await?;
+            processor.push(Duration::from(clock.now()? - before));
+        }
+        kill(daemon, Signal::SIGSTOP)?;
+        let bridge = run_in_bridge(&hosts[0], rounds).await;
+        kill(daemon, Signal::SIGCONT)?;
+        Ok(Self {
+            weft,
+            processor,
+            bridge: bridge?,
+        })
     }
-    Ok((weft, bridge))
+}
+
+/// Returns the durations of `docker run` in a bridge network.
+async fn run_in_bridge(host: &EngineHost, rounds: usize) -> anyhow::Result<Vec<Duration>> {
+    let mut times = Vec::new();
+    for _ in 0..rounds {
+        let begun = Instant::now();
+        net::until_run(host, GATEWAY_BRIDGE, "bridged").await?;
+        times.push(begun.elapsed());
+        net::remove(host, "bridged").await?;
+    }
+    Ok(times)
 }
 
 /// Measures the same in an encrypted network, and in a plain one as the reference.
