@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Observation, Profile};
+use cluster_tests::cluster::{Cluster, Node, Observation, Profile, run};
 use serde_json::{Value, json};
 
 use crate::WEFT;
@@ -105,6 +105,8 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
         endpoints.push((others, endpoint.id));
     }
 
+    released_client_reads_the_api(&released, &cluster[1]).await?;
+
     let encrypt = ["network", "encrypt", "net2"];
     cluster[1]
         .run(&encrypt)
@@ -124,6 +126,35 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
         cluster.until_peer(&others, "net0", endpoint, true).await?;
     }
     cluster.end().await
+}
+
+/// The command line of the release fails if a response lacks a field or has an unknown value.
+async fn released_client_reads_the_api(released: &Path, node: &Node) -> anyhow::Result<()> {
+    for command in [
+        "status",
+        "members",
+        "network ls",
+        "network inspect net0",
+        "endpoint ls",
+        "endpoint inspect net0 db",
+        "driver ls",
+        "plugin ls",
+        "ipam status",
+        "ipam pools",
+        "table ls net0",
+        "table ls net0 overlay_peers",
+        "keys ls",
+        "cluster voters",
+        "cluster authority",
+        "debug member n1",
+        "debug membership",
+    ] {
+        let mut client = Command::new(released);
+        client.env("WEFT_SOCKET", node.client().socket());
+        client.args(command.split(' '));
+        run(client.into(), b"").await?.done()?;
+    }
+    Ok(())
 }
 
 /// Returns whether a JSON value has all fields of another one. It may have more.
