@@ -128,7 +128,7 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
     cluster.end().await
 }
 
-/// The command line of the release fails if a response lacks a field or has an unknown value.
+/// The command line of the release fails if a response lacks a field, and prints new values as `unknown`.
 async fn released_client_reads_the_api(released: &Path, node: &Node) -> anyhow::Result<()> {
     for command in [
         "status",
@@ -151,8 +151,9 @@ async fn released_client_reads_the_api(released: &Path, node: &Node) -> anyhow::
     ] {
         let mut client = Command::new(released);
         client.env("WEFT_SOCKET", node.client().socket());
-        client.args(command.split(' '));
-        run(client.into(), b"").await?.done()?;
+        client.arg("--json").args(command.split(' '));
+        let output = run(client.into(), b"").await?;
+        ensure!(!output.done()?.contains("\"unknown\""), "{output:?}");
     }
     Ok(())
 }
