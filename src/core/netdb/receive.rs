@@ -62,9 +62,8 @@ impl NetDb {
         }
         self.store.check_log(&log)?;
         let entries = read_entries(&body[used..])?;
-        for entry in &entries {
-            self.gossip.queues().mark_received(from, log, entry.seq);
-        }
+        let seqs = entries.iter().map(|entry| entry.seq);
+        self.gossip.queues().mark_received(from, log, seqs);
         let (through, floor) = self.store.position(&log);
         let known = entries.partition_point(|entry| entry.seq <= through);
         self.store.stats.duplicates += known as u64;

@@ -300,13 +300,21 @@ impl SendQueues {
         }
     }
 
-    /// Records that a node has sent a log entry, so that it is not sent back.
-    pub(crate) fn mark_received(&mut self, from: NodeId, log: LogId, seq: u64) {
+    /// Records that a node has sent these log entries, so that they are not sent back.
+    pub(crate) fn mark_received(
+        &mut self,
+        from: NodeId,
+        log: LogId,
+        seqs: impl Iterator<Item = u64>,
+    ) {
         if let Some(queue) = self.queues.get_mut(&from)
             && queue.entries > 0
-            && queue.received.len() < QUEUE_MAX
         {
-            queue.received.insert((log, seq));
+            for seq in seqs {
+                if queue.received.len() < QUEUE_MAX {
+                    queue.received.insert((log, seq));
+                }
+            }
         }
     }
 
@@ -537,8 +545,7 @@ mod tests {
         for seq in 1..=4 {
             queues.push(PEER, log(3, 1), seq).unwrap();
         }
-        queues.mark_received(PEER, log(3, 1), 1);
-        queues.mark_received(PEER, log(3, 1), 3);
+        queues.mark_received(PEER, log(3, 1), [1, 3].into_iter());
 
         let (_, item) = queues.pop().unwrap();
 
