@@ -12,7 +12,7 @@ use crate::core::model::NetworkId;
 /// The networks that another program has probably changed.
 #[derive(Default)]
 pub(super) struct ChangedNetworks {
-    /// Whether the change is certain, or [`Expected`](super::expected::Expected) must still differ.
+    /// Whether the change is certain, or [`Expected`](super::expected::ExpectedObjects) must still differ.
     networks: Mutex<BTreeMap<NetworkId, bool>>,
     some: Notify,
 }
