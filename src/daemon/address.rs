@@ -1,7 +1,7 @@
 //! The address that this node advertises: chosen at the start, then followed.
 //!
 //! An address from the configuration is fixed. Otherwise a restarted node keeps its last address while the host has it. A new one is
-//! the source address of the route to a seed, to other members, or to the default gateway.
+//! the source address of the route to a seed, to other members, to the last address, or to the default gateway.
 //!
 //! Datagrams of other members confirm the address. Without any, a member is asked to connect to this node. If that fails at the
 //! advertised address and succeeds at another one, the node moves: the daemon restarts with the new address, because other nodes
@@ -103,7 +103,7 @@ pub(super) async fn choose(
         let last_if_present = last.filter(|ip| is_own(*ip));
         let found = match last_if_present {
             Some(ip) => Some((ip, "the address of the last run")),
-            None => route((config, &log), &others, accepts).await,
+            None => route((config, &log), (&others, last), accepts).await,
         };
         if let Some((ip, reason)) = found {
             tracing::info!(address = %ip, reason, "selected the address of this node");
@@ -124,10 +124,11 @@ pub(super) async fn choose(
     advertised(SocketAddr::new(ip, listening.port()), None)
 }
 
-/// Returns the address from which the host reaches a seed, most members, or the default gateway; else any address.
+/// Returns the address from which the host reaches a seed, most members, its `last` address, or the default gateway; else any
+/// address.
 async fn route(
     (config, log): (&Config, &RetryLog),
-    others: &[IpAddr],
+    (others, last): (&[IpAddr], Option<IpAddr>),
     accepts: impl Fn(&IpAddr) -> bool,
 ) -> Option<(IpAddr, &'static str)> {
     let source = |to: IpAddr| {
@@ -142,6 +143,10 @@ async fn route(
     let towards_others = others.iter().take(MEMBERS_MAX).filter_map(|to| source(*to));
     if let Some(ip) = most_frequent(towards_others) {
         return Some((ip, "it has the route to the other members"));
+    }
+    // Two hosts that have exchanged their addresses have no route to each other's former address, which is their own now.
+    if let Some(ip) = last.and_then(source) {
+        return Some((ip, "it has the route to the address of the last run"));
     }
     if let Some(ip) = FAR.into_iter().find_map(source) {
         return Some((ip, "it has the default route"));

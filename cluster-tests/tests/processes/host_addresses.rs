@@ -82,6 +82,9 @@ async fn nodes_and_containers_follow_the_addresses_of_their_hosts() -> anyhow::R
         host.ip(&["address", "add", address, "dev", "u0"])?;
         cluster[at].start()?;
     }
+    // If both selected the interface with the default route, they could lose each other during their restarts.
+    let selected = cluster[1].until_ready().await?.address;
+    assert_eq!(selected.ip().to_string(), first);
     until_addresses(&cluster, ["192.0.2.22", &first]).await?;
     until_connected(&here, &there).await?;
 
