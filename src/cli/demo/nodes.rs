@@ -334,14 +334,15 @@ fn last_lines(log: &Path) -> io::Result<String> {
 }
 
 /// Creates a temporary directory with a short path: the path of a socket has at most 108 bytes (`sun_path` of unix(7)).
+///
+/// In a container with a read-only root or another user than root, only `/dev/shm` may be writable.
 fn short_directory() -> io::Result<TempDir> {
-    let name = "weft-demo-";
-    let default = std::env::temp_dir();
-    if default.as_os_str().len() < 60 {
-        tempfile::Builder::new().prefix(name).tempdir_in(default)
-    } else {
-        tempfile::Builder::new().prefix(name).tempdir_in("/tmp")
+    let mut parent = std::env::temp_dir();
+    if parent.as_os_str().len() >= 60 {
+        parent = PathBuf::from("/tmp");
     }
+    let create = |parent: PathBuf| TempDir::with_prefix_in("weft-demo-", parent);
+    create(parent).or_else(|error| create("/dev/shm".into()).or(Err(error)))
 }
 
 /// Quotes a path for a shell, if it needs that.
