@@ -26,7 +26,7 @@ mod transitions;
 mod trust;
 mod up;
 
-use std::process::ExitCode;
+use std::{io, path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory, Parser};
 
@@ -60,10 +60,12 @@ pub fn run() -> ExitCode {
         Err(refused) => return report_usage(&refused),
     };
     let json = args.global.json;
-    // Before the runtime starts threads: only a process with one thread can enter a user namespace.
     let is_demo = matches!(args.command, Command::Demo { .. });
     let is_service =
         matches!(args.command, Command::Up(_)) && Supervisor::find() == Some(Supervisor::Systemd);
+    // Before the demo leaves its mount namespace: if that ends, the kernel reports the path without its mount point.
+    let program = std::env::current_exe();
+    // Before the runtime starts threads: only a process with one thread can enter a user namespace.
     let isolated = if is_demo { demo::isolate() } else { Ok(()) };
     let done = tokio::runtime::Builder::new_multi_thread()
         .max_blocking_threads(BLOCKING_MAX)
@@ -71,7 +73,7 @@ pub fn run() -> ExitCode {
         .build()
         .map_err(CliError::Output)
         // Boxed: otherwise the runtime contains three copies of all commands, 0.3 MB.
-        .and_then(|runtime| runtime.block_on(Box::pin(dispatch(args, isolated))));
+        .and_then(|runtime| runtime.block_on(Box::pin(dispatch(args, program, isolated))));
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -86,7 +88,11 @@ pub fn run() -> ExitCode {
     }
 }
 
-async fn dispatch(args: Args, isolated: Result<(), String>) -> Result<(), CliError> {
+async fn dispatch(
+    args: Args,
+    program: io::Result<PathBuf>,
+    isolated: Result<(), String>,
+) -> Result<(), CliError> {
     let global = args.global;
     let output = Output::new(global.json);
     let socket = || {
@@ -117,7 +123,7 @@ async fn dispatch(args: Args, isolated: Result<(), String>) -> Result<(), CliErr
         Command::Cluster(command) => cluster::run(&client(), output, command).await,
         Command::Debug(command) => debug::run(&client(), output, command).await,
         Command::Sim(args) => sim::run(args, output).await,
-        Command::Demo { nodes, keep } => demo::run(output, nodes, keep, isolated).await,
+        Command::Demo { nodes, keep } => demo::run(output, nodes, keep, program?, isolated).await,
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             let value = serde_json::json!({ "version": version });

@@ -99,6 +99,24 @@ async fn demo_names_the_setting_that_forbids_traffic() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn demo_finds_its_program_as_the_only_process_of_a_mount_namespace() -> anyhow::Result<()> {
+    let place = Place::new()?;
+    if !allows_namespaces(&[]).await {
+        return skip("user namespaces are forbidden here");
+    }
+    let unshare = ["unshare", "--user", "--map-root-user", "--mount"];
+    // The program is on a separate mount, like one that is mounted into a container.
+    let mount = r#"mount --bind "${1%/*}" "${1%/*}" && exec "$@""#;
+
+    let ran = place
+        .demo(&[&unshare[..], &["sh", "-c", mount, "sh"]].concat())
+        .await?;
+
+    assert!(successful_steps(&ran)?.starts_with(&CONTROL_STEPS.map(String::from)));
+    place.assert_empty()
+}
+
+#[tokio::test]
 async fn interrupted_demo_leaves_nothing_behind() -> anyhow::Result<()> {
     let place = Place::new()?;
     let mut demo = place.command(&[]);
@@ -129,7 +147,9 @@ impl Place {
         let directory = tempfile::tempdir()?;
         fs::set_permissions(directory.path(), Permissions::from_mode(0o755))?;
         let program = directory.path().join("weft");
-        fs::copy(WEFT, &program)?;
+        // In another process: children of concurrent tests would inherit the open file, and executing it would fail (ETXTBSY).
+        let mut copy = std::process::Command::new("install");
+        ensure!(copy.arg(WEFT).arg(&program).status()?.success());
         let files = directory.path().join("tmp");
         fs::create_dir(&files)?;
         fs::set_permissions(&files, Permissions::from_mode(0o1777))?;

@@ -14,9 +14,11 @@ const ALL: [usize; 3] = [0, 1, 2];
 /// Unpacks a file of the release.
 fn unpack(name: &str, to: &Path) -> anyhow::Result<()> {
     let packed = Path::new(RELEASE).join(format!("{name}.gz"));
-    let unpacked = Command::new("gzip").arg("-dc").arg(packed).output()?;
+    // The shell opens the file: children of concurrent tests would inherit it, and executing it would fail (ETXTBSY).
+    let gzip = ["-c", r#"gzip -dc "$1" > "$2""#, "sh"];
+    let unpacked = Command::new("sh").args(gzip).arg(packed).arg(to).output()?;
     ensure!(unpacked.status.success(), "{unpacked:?}");
-    Ok(fs::write(to, unpacked.stdout)?)
+    Ok(())
 }
 
 #[tokio::test]

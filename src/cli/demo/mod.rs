@@ -11,7 +11,7 @@ mod report;
 mod scenario;
 mod traffic;
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -67,18 +67,19 @@ pub(super) enum StepError {
     },
 }
 
-/// Runs the demo. `isolated` is the result of [`isolate`].
+/// Runs the demo with `program` as the nodes. `isolated` is the result of [`isolate`].
 pub(super) async fn run(
     output: Output,
     count: u8,
     keep: bool,
+    program: PathBuf,
     isolated: Result<(), String>,
 ) -> Result<(), CliError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut report = DemoReport::new(output);
     report.title(count)?;
-    let mut nodes = DemoCluster::new(usize::from(count), keep)?;
+    let mut nodes = DemoCluster::new(program, usize::from(count), keep)?;
     let connected = match isolated {
         Ok(()) => nodes.connect().await.map_err(|error| format!("{error:#}")),
         Err(reason) => Err(reason),

@@ -71,8 +71,7 @@ pub(super) struct DemoCluster {
 
 impl DemoCluster {
     /// Creates the directory. Starts no node.
-    pub(super) fn new(count: usize, keep: bool) -> io::Result<Self> {
-        let program = std::env::current_exe()?;
+    pub(super) fn new(program: PathBuf, count: usize, keep: bool) -> io::Result<Self> {
         let temporary = short_directory()?;
         let directory = temporary.path().to_owned();
         let node = |number: usize| {
@@ -373,7 +372,7 @@ mod tests {
 
     #[test]
     fn files_are_removed_unless_they_are_kept() {
-        let nodes = DemoCluster::new(3, false).unwrap();
+        let nodes = DemoCluster::new("weft".into(), 3, false).unwrap();
         let directory = nodes.directory.clone();
         assert!(directory.join("n3").exists());
 
