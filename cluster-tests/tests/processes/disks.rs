@@ -1,14 +1,19 @@
 //! Full disks: the daemon continues to run, writes are rejected with an error that tells the operator what to do, and the
 //! node recovers automatically when there is free space.
 
+use std::time::Duration;
+
 use cluster_tests::cluster::{Cluster, Observation, OnDisk, until};
 use serde_json::Value;
+use tokio::time::sleep;
 use weft::{api::http::types::CreateNetwork, core::model::Name};
 
 use crate::WEFT;
 
 /// Disk size in bytes, several times the minimum that a node needs to start.
 const DISK: u64 = 16 * 1024 * 1024;
+/// Time after which a node has repeated a failed write of its member list.
+const MEMBERS_RETRIED_WITHIN: Duration = Duration::from_secs(12);
 
 #[tokio::test]
 async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> anyhow::Result<()> {
@@ -80,6 +85,34 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
     cluster.create_network(0, "more").await?;
     let listed = cluster[0].run(&["endpoint", "ls", "app", "--json"]);
     assert_eq!(listed.await?.json::<Value>()?[0]["name"], "web");
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
+async fn member_that_joined_while_the_disk_was_full_is_stored_later() -> anyhow::Result<()> {
+    let Some(mut cluster) = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await? else {
+        return Ok(());
+    };
+    cluster.until_leader().await?;
+    cluster[2].fill_disk()?;
+    until_disk_full(&cluster, (2, 0)).await?;
+    cluster.join().await?;
+    cluster.until_members(4).await?;
+    let newest = cluster[3].id().await?;
+
+    cluster[2].free_disk()?;
+    sleep(MEMBERS_RETRIED_WITHIN).await;
+    for at in [2, 0, 1, 3] {
+        cluster[at].kill().await?;
+    }
+    cluster[2].start()?;
+    cluster[2].until_ready().await?;
+
+    assert!(cluster[2].logged().contains("cannot store the member list"));
+    let members = cluster[2].client().members().await?;
+    let is_known = members.iter().any(|member| member.node == newest);
+    assert!(is_known, "{members:?}");
     cluster.end().await
 }
 
