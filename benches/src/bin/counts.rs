@@ -205,6 +205,7 @@ mod tests {
 
     /// A single test, because the allocator counts all threads of the process.
     #[test]
+    #[ignore = "slow; .ci/run runs it"]
     fn allocations_do_not_exceed_the_report() {
         let report = read_report().unwrap();
 

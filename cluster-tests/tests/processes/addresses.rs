@@ -13,6 +13,7 @@ const FIRST_BLOCK: usize = 14;
 const SMALL_NETWORK: usize = 13;
 
 #[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -> anyhow::Result<()>
 {
     let mut cluster = Cluster::start_with(WEFT, 3, Profile::Wan).await?;

@@ -117,6 +117,7 @@ async fn leader_rotates_keys_at_the_configured_interval() -> anyhow::Result<()> 
 }
 
 #[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn next_leader_continues_an_interrupted_key_rotation() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_with_env(WEFT, 4, &[("WEFT_KEY_ROTATION", "150s")]).await?;
     let leader = cluster.until_leader().await?;

@@ -8,7 +8,7 @@ const SEEDS_TO_CATCH: u64 = 20;
 const FOUND: [u64; 2] = [2308, 3022];
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn no_address_is_used_twice_and_all_faults_occur() {
     let mut total = AddressCounts::default();
     for seed in (0..10).chain(FOUND) {
@@ -44,7 +44,7 @@ fn same_seed_gives_same_result() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn return_without_lease_number_is_detected() {
     is_caught(Defect::ReturnUnnumbered);
 }

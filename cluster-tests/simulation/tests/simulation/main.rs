@@ -23,18 +23,14 @@ const KEPT: &[u64] = &[
 const SEEDS_TO_CATCH: u64 = 60;
 
 #[test]
-fn nodes_converge_after_chaos_and_all_faults_occur() {
-    let run = |seed| match Chaos::new(seed).run() {
-        Ok(report) => report,
-        Err(violation) => panic!("seed {seed}: {violation}"),
-    };
+fn nodes_converge_after_chaos() {
+    (0..5).map(run_chaos).for_each(drop);
+}
 
-    // Debug builds are many times slower. The gate runs all seeds in a release build.
-    if cfg!(debug_assertions) {
-        (0..5).map(run).for_each(drop);
-        return;
-    }
-    let reports: Vec<Report> = KEPT.iter().copied().chain(0..50).map(run).collect();
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
+fn nodes_converge_after_chaos_and_all_faults_occur() {
+    let reports: Vec<Report> = KEPT.iter().copied().chain(0..50).map(run_chaos).collect();
 
     let total = |count: fn(&SimulationCounters) -> u64| {
         reports.iter().map(|r| count(&r.counts)).sum::<u64>()
@@ -114,13 +110,13 @@ fn truncated_response_that_skips_entries_is_detected() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn missing_snapshot_below_floor_is_detected() {
     is_caught(Mutation::SkipSnapshot);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn ignored_order_of_owners_is_detected() {
     is_caught(Mutation::IgnoreOrder);
 }
@@ -201,4 +197,12 @@ fn is_caught(mutation: Mutation) {
         valid.is_ok(),
         "seed {seed} fails without the defect: {valid:?}"
     );
+}
+
+/// Runs the schedule of a seed, and panics if it violates an invariant.
+fn run_chaos(seed: u64) -> Report {
+    match Chaos::new(seed).run() {
+        Ok(report) => report,
+        Err(violation) => panic!("seed {seed}: {violation}"),
+    }
 }

@@ -73,7 +73,7 @@ fn change_is_not_delayed_by_crashed_nodes() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn burst_reaches_all_nodes_within_limits() {
     for (nodes, entries, loss_pct) in [(5, 1000, 0.0), (25, 1000, 0.0), (25, 300, 30.0)] {
         let row = measure(Cell {
@@ -87,7 +87,7 @@ fn burst_reaches_all_nodes_within_limits() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn write_reaches_all_remaining_nodes_during_churn() {
     assert_good(&measure(cell(Measure::Churn, 10, 2)));
 }
@@ -106,7 +106,7 @@ fn crash_is_detected_in_time_without_false_positives() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn healthy_nodes_are_not_marked_down_while_others_pause() {
     let row = measure(cell(Measure::FalseDown, 10, 1));
 
@@ -115,7 +115,7 @@ fn healthy_nodes_are_not_marked_down_while_others_pause() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it with --release")]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
 fn reports_of_faulty_nodes_mark_no_healthy_node_as_down() {
     let without = |without| {
         measure(Cell {
