@@ -67,6 +67,7 @@ async fn certificates_are_renewed_under_load_without_restart_or_rejection() -> a
 }
 
 #[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn node_with_expired_certificate_rejoins_with_a_token() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_with_env(WEFT, 4, SHORT_LIVED).await?;
     let sleeper = voterless(&cluster).await?;
@@ -99,6 +100,7 @@ async fn node_with_expired_certificate_rejoins_with_a_token() -> anyhow::Result<
 }
 
 #[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn cluster_starts_after_all_certificates_have_expired() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_with_env(WEFT, 3, SHORT_LIVED).await?;
     let expires = certificate(&cluster[2]).await?.expires;

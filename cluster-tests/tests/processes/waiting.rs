@@ -8,6 +8,7 @@ use weft::api::http::types::SyncState;
 use crate::WEFT;
 
 #[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn leave_with_wait_reports_members_that_may_lack_it() -> anyhow::Result<()> {
     // The other nodes must not detect the paused node during the test.
     let cluster = Cluster::start_with(WEFT, 3, Profile::Wan).await?;
@@ -82,6 +83,7 @@ async fn leave_with_wait_reports_members_that_may_lack_it() -> anyhow::Result<()
 }
 
 #[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn returned_node_reports_when_it_has_all_entries() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_with(WEFT, 3, Profile::Wan).await?;
     cluster.create_network(0, "app").await?;
