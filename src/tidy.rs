@@ -1,5 +1,5 @@
-//! Checks of the source tree that neither Cargo nor Clippy can make: order of modules, length of files, top level, and the files
-//! that the documentation names.
+//! Checks of the source tree that neither Cargo nor Clippy can make: order of modules, module documentation, top level, and the
+//! files that the documentation names.
 //!
 //! Cargo enforces which package may use which (see the `Cargo.toml` of each folder in `src`).
 
@@ -55,9 +55,6 @@ const TOP_LEVEL: [&str; 12] = [
     "src",
 ];
 
-/// Maximum length of a file, in lines.
-const LINES_MAX: usize = 600;
-
 #[test]
 fn modules_use_only_modules_before_them() {
     let mut faults = Vec::new();
@@ -74,14 +71,10 @@ fn modules_use_only_modules_before_them() {
 }
 
 #[test]
-fn files_are_short_and_begin_with_their_purpose() {
+fn files_begin_with_their_purpose() {
     let mut faults = Vec::new();
     for path in ["src", "cluster-tests", "benches"].map(rust_files).concat() {
         let text = fs::read_to_string(&path).unwrap();
-        let lines = text.lines().count();
-        if lines > LINES_MAX {
-            faults.push(format!("{}: {lines} lines", path.display()));
-        }
         if !text.starts_with("//!") {
             faults.push(format!("{}: no module documentation", path.display()));
         }

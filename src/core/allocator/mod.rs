@@ -111,7 +111,6 @@ impl Allocator {
         reply
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each action")]
     fn apply_new(
         &mut self,
         Proposal { at, action, .. }: &Proposal,

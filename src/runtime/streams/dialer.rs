@@ -64,7 +64,6 @@ impl Dialer {
     ///
     /// If a reused connection breaks, the request is sent again on a new one. So the service must tolerate duplicate
     /// requests. If the limit of concurrent calls to the service is reached, the call waits.
-    #[expect(clippy::too_many_arguments, reason = "five, and the dialer")]
     pub async fn call(
         &self,
         to: NodeId,

@@ -58,7 +58,6 @@ fn machine(boot: u32) -> Membership {
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn each_change_has_a_transition_type() {
     use MemberStatus::{Alive, Down, Left, Suspect};
     let first = |incarnation, state| member((1, 0), incarnation, state);
