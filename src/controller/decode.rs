@@ -5,11 +5,13 @@ use std::vec;
 use bincode::{Decode, Encode};
 
 use super::{
-    authority::{AuthoritiesReply, CaRotationReply},
-    certificate::CertifyReply,
-    joins::{TokenAnswer, WholeTokenAnswer},
-    keys::{TrustRequest, VoterReply},
-    reachability::{Reachability, ReachabilityRequest},
+    members::reachability::{Reachability, ReachabilityRequest},
+    trust::{
+        authority::{AuthoritiesReply, CaRotationReply},
+        certificate::CertifyReply,
+        joins::{TokenAnswer, WholeTokenAnswer},
+        keys::{TrustRequest, VoterReply},
+    },
 };
 use crate::{
     core::{

@@ -7,58 +7,22 @@
 //! **Invariant:** an endpoint is stored on disk before it is published. An operation runs to its end even if its caller has stopped
 //! waiting.
 
-mod address_leases;
-mod address_transfers;
-mod allocation;
-mod allocator_errors;
-mod attachment;
-mod authority;
-mod barrier;
-mod certificate;
+mod addresses;
+mod attachments;
 mod context;
-mod dataplane_warnings;
 mod decode;
-mod default_pools;
-mod encryption;
-mod endpoint;
-mod endpoint_names;
-mod engine;
+mod drivers;
+mod endpoints;
 mod error;
-mod error_names;
-mod faults;
-mod feed;
-mod inspect;
 mod ipam;
-mod ipam_journal;
-mod join_batches;
-mod joins;
-mod keys;
-mod labels;
-mod lease_reports;
-mod lookups;
 mod members;
-mod network;
-mod network_locks;
-mod network_tasks;
-mod node_records;
-mod node_removal;
-mod pending_removals;
-mod pools;
-mod publish;
-mod reachability;
-mod removed_networks;
-mod routes;
+mod networks;
 mod run;
-mod sandboxes;
-mod services;
 mod status;
-mod table_names;
+mod stream_handlers;
 mod tables;
-mod taps;
-mod trust_client;
-mod underlays;
+mod trust;
 mod view;
-mod voters;
 
 #[cfg(test)]
 mod tests;
@@ -68,38 +32,49 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use authority::Authority;
-pub use barrier::{Applied, Freshness, LaggingMember, LogPosition};
-pub use certificate::{Certificate, Lifetimes};
+pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use decode::{MessageDirection, decode_any};
-pub use default_pools::PoolInUse;
-pub use endpoint_names::EndpointNames;
+pub use endpoints::names::EndpointNames;
 pub use error::{ControllerError, OwnerNode};
-pub use faults::Faults;
-pub use keys::{KeyRotationReport, Keys};
-pub use labels::reads_actions;
+pub use members::faults::Faults;
+pub use members::labels::reads_actions;
+pub use members::reachability::Reachability;
+pub use members::voters::{
+    VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait,
+};
 pub use members::{MemberWatch, MemberWatchEvent, MemberWithHistory, NamedTransition};
-pub use node_removal::RemovedMember;
-pub use pools::{BlockUsage, SubnetUsage};
-pub use reachability::Reachability;
-pub use services::{RaftStreams, is_removal_error};
+pub use networks::default_pools::PoolInUse;
+pub use networks::usage::{BlockUsage, SubnetUsage};
 pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine};
+pub use stream_handlers::{RaftStreams, is_removal_error};
+pub use trust::authority::Authority;
+pub use trust::certificate::{Certificate, Lifetimes};
+pub use trust::keys::{KeyRotationReport, Keys};
+pub use trust::node_removal::RemovedMember;
 pub use view::{
     CreateIpam, CreateNetwork, DriverInfo, DriverKind, EndpointDetailView, EndpointRequest,
     EndpointState, EndpointView, EngineEndpoint, EngineView, EntryDetail, ListedNetwork,
     NamedMember, NetworkView, ReservedAddress, Sandbox, SandboxRequest, Setup, StatusView,
     SubnetRequest, TableSummary,
 };
-pub use voters::{VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait};
 
 pub use self::{
-    address_leases::AddressLeases, attachment::NetworkAttachments, authority::AuthorityRotation,
-    certificate::Certificates, context::Context, endpoint::Endpoints, engine::EngineEndpoints,
-    inspect::DriverReports, joins::JoinService, keys::DatagramKeys, members::MemberDirectory,
-    network::Networks, node_removal::NodeRemoval, publish::EntryPublisher,
-    reachability::PeerReachability, tables::NetworkTables,
+    addresses::AddressLeases,
+    attachments::NetworkAttachments,
+    context::Context,
+    drivers::DriverReports,
+    endpoints::{Endpoints, engine::EngineEndpoints, publish::EntryPublisher},
+    members::{MemberDirectory, reachability::PeerReachability},
+    networks::Networks,
+    tables::NetworkTables,
+    trust::{
+        authority::AuthorityRotation, certificate::Certificates, joins::JoinService,
+        keys::DatagramKeys, node_removal::NodeRemoval,
+    },
 };
-use self::{allocation::NetworkAllocators, ipam::IpamDrivers, trust_client::TrustClient};
+use self::{
+    ipam::IpamDrivers, networks::allocation::NetworkAllocators, trust::client::TrustClient,
+};
 use crate::{
     core::model::{ClusterId, Labels, Name, NodeId},
     driver::Registry,

@@ -10,9 +10,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Controller, ControllerError,
-    pending_removals::FIRST_RETRY,
+    context::{
+        pending_removals::FIRST_RETRY,
+        table_names::{cluster_table, node_key, nodes_table},
+    },
     status::VERSION,
-    table_names::{cluster_table, node_key, nodes_table},
 };
 use crate::{
     core::{

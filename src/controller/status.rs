@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Controller, ControllerError, EngineView, StatusView, encryption};
+use super::{Controller, ControllerError, EngineView, StatusView, networks::encryption};
 use crate::{
     core::model::{Name, NetworkId},
     driver::DataplaneHealth,

@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use super::{
     Context, ControllerError, TableSummary,
-    publish::{entry_keys, is_names_table},
-    table_names::endpoints_table,
+    context::table_names::endpoints_table,
+    endpoints::publish::{entry_keys, is_names_table},
 };
 use crate::{
     core::{

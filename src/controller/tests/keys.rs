@@ -9,9 +9,9 @@ use tempfile::tempdir;
 use super::cluster::{Node, Spy, TestCluster};
 use crate::{
     controller::{
-        authority::AuthoritiesReply,
         context::entropy,
-        keys::{TrustRequest, VoterReply},
+        trust::authority::AuthoritiesReply,
+        trust::keys::{TrustRequest, VoterReply},
     },
     core::{
         allocator::Action,

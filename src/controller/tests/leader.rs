@@ -6,7 +6,7 @@ use tempfile::tempdir;
 
 use super::cluster::{Node, SECRET, SOON, Spy, TIMINGS, TestCluster, key, name};
 use crate::{
-    controller::{ControllerError, CreateIpam, CreateNetwork, certificate::CertifyReply},
+    controller::{ControllerError, CreateIpam, CreateNetwork, trust::certificate::CertifyReply},
     core::{
         allocator::Action,
         model::{ClusterId, NetworkId, NodeId, TableName},

@@ -1,0 +1,386 @@
+//! Transfer of addresses between nodes, when a network has no free address that the leader could lease.
+//!
+//! The node that needs an address asks the others without holding the lock of the network. So two nodes can ask each other at the
+//! same time.
+//!
+//! **Invariant:** a node transfers an address only after every live node has received the removal of its last endpoint.
+
+use std::{cmp::Reverse, collections::BTreeMap, future::Future, net::IpAddr, time::Duration};
+
+use bincode::{Decode, Encode};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    controller::{
+        AddressLeases, ControllerError, EngineEndpoints,
+        addresses::APPLIED_WITHIN,
+        context::{lookups::has_address, table_names::blocks_table},
+        trust::keys::TrustRequest,
+    },
+    core::{
+        allocator::{
+            AddressSearch, AllocatorError, LeaseRequest, SearchStep, Transfer, TransferReply,
+            WantedAddress,
+        },
+        ipam::AddressBlock,
+        model::{BlockRecord, Family, NetworkId, NetworkRecord, NodeId},
+        wire::codec,
+    },
+    runtime::streams::{Service, StreamError},
+};
+
+/// Time limit for the search for a free address.
+const SEARCH_MAX: Duration = Duration::from_secs(10);
+/// Time limit for the answer of one node.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// How long a request of another node waits for an operation in the same network.
+const LOCK_WITHIN: Duration = Duration::from_secs(2);
+/// Nodes that support this version of [actions](crate::core::allocator::ACTIONS_VERSION) can transfer addresses.
+const TRANSFER_VERSION: u8 = 5;
+/// Pause before a request is repeated.
+const RETRY_EVERY: Duration = Duration::from_millis(100);
+
+/// A request to a node for an address of its leases.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub(crate) struct AddressQuery {
+    network: NetworkId,
+    wanted: WantedAddress,
+}
+
+impl AddressLeases {
+    /// Executes an operation that needs addresses of a network. If other nodes have leased all free addresses, requests one from them
+    /// and repeats the operation.
+    pub(crate) async fn with_free_address<T, F>(
+        &self,
+        network: &NetworkRecord,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ControllerError>
+    where
+        F: Future<Output = Result<T, ControllerError>>,
+    {
+        let begun = self.context.now();
+        loop {
+            let refused = match attempt().await {
+                Ok(done) => return Ok(done),
+                Err(refused) => refused,
+            };
+            let ControllerError::Refused(reason) = cause(&refused) else {
+                return Err(refused);
+            };
+            let is_late = self.context.now().saturating_duration_since(begun) >= SEARCH_MAX;
+            let may_repeat = if let AllocatorError::NoFreeAddress(_) = reason {
+                !is_late && self.find_exhausted(network).await?
+            } else if let AllocatorError::AddressLeased { address, holder } = reason {
+                let leased = (*address, *holder);
+                self.request_leased(network, leased, is_late).await?;
+                true
+            } else {
+                false
+            };
+            if !may_repeat {
+                return Err(refused);
+            }
+        }
+    }
+
+    /// Requests an address from the node that has leased it. After success, or if the node may not have it any more, the address can
+    /// be requested from the leader again.
+    async fn request_leased(
+        &self,
+        network: &NetworkRecord,
+        (address, holder): (IpAddr, NodeId),
+        is_late: bool,
+    ) -> Result<(), ControllerError> {
+        let wanted = WantedAddress::Specific(address);
+        let reason = match self.request_address(network.id, holder, wanted).await {
+            Ok(TransferReply::Transferred(_)) => {
+                // The next request confirms the leases, and finds this one.
+                self.context.locks.lock(network.id).await.invalidate();
+                return Ok(());
+            }
+            Ok(TransferReply::InUse) => {
+                let by = self.endpoint_with(network.id, address).await?;
+                let by = by.unwrap_or_else(|| "another endpoint".to_owned());
+                return Err(ControllerError::Named {
+                    text: format!("address {address} is in use by {by}; choose another address"),
+                    error: Box::new(ControllerError::AddressInUse { address }),
+                });
+            }
+            Ok(TransferReply::NotFound { .. } | TransferReply::Retry) if !is_late => {
+                sleep(RETRY_EVERY).await;
+                return Ok(());
+            }
+            Ok(TransferReply::NotFound { .. } | TransferReply::Retry) => {
+                "other nodes do not answer: try again".to_owned()
+            }
+            Err(reason) => reason,
+        };
+        let node = self.node_name(holder).await?;
+        let refused = AllocatorError::AddressLeased { address, holder };
+        Err(ControllerError::Named {
+            text: format!(
+                "address {address} is leased to node {node}, which cannot transfer it: {reason}"
+            ),
+            error: Box::new(ControllerError::Refused(refused)),
+        })
+    }
+
+    /// Returns the name of a member, or else its id.
+    async fn node_name(&self, node: NodeId) -> Result<String, ControllerError> {
+        let name = self.context.admitted_names().await?.remove(&node);
+        Ok(name.map_or_else(|| node.to_string(), |name| name.to_string()))
+    }
+
+    /// Returns the endpoint that has an address, as far as this node knows.
+    async fn endpoint_with(
+        &self,
+        network: NetworkId,
+        address: IpAddr,
+    ) -> Result<Option<String>, ControllerError> {
+        let endpoints = self.context.endpoints_of(network).await?;
+        let mut endpoints = endpoints.into_iter();
+        let found = endpoints.find(|endpoint| has_address(&endpoint.record, network, address));
+        let Some(found) = found else { return Ok(None) };
+        let node = self.node_name(found.node).await?;
+        Ok(Some(format!(
+            "endpoint {} on node {node}",
+            found.record.name
+        )))
+    }
+
+    /// Obtains an address of the family for which the leader had none. Returns whether the request can be repeated.
+    async fn find_exhausted(&self, network: &NetworkRecord) -> Result<bool, ControllerError> {
+        let exhausted = self.context.locks.lock(network.id).await.exhausted();
+        let Some(family) = exhausted else {
+            return Ok(false);
+        };
+        let (this, network) = (self.clone(), network.clone());
+        self.context
+            .finish(async move { this.find_address(&network, family).await })
+            .await
+    }
+
+    /// Obtains a free address of a family for this node. Returns whether a request for any address can succeed now.
+    async fn find_address(
+        &self,
+        network: &NetworkRecord,
+        family: Family,
+    ) -> Result<bool, ControllerError> {
+        let released = self
+            .context
+            .locks
+            .lock(network.id)
+            .await
+            .oldest_release(family);
+        let released = released.map(|since| self.context.now().saturating_duration_since(since));
+        let nodes = self.nodes_with_leases(network, family).await?;
+        let mut search = AddressSearch::new(family, nodes, released);
+        loop {
+            match search.step() {
+                SearchStep::Ask(node, wanted) => {
+                    match self.request_address(network.id, node, wanted).await {
+                        Ok(TransferReply::Transferred(address)) => {
+                            let adopt = LeaseRequest::Adopt(address);
+                            return self.extend_leases(network, adopt).await;
+                        }
+                        Ok(reply) => search.handle_reply(node, reply),
+                        Err(reason) => {
+                            tracing::debug!(network = %network.name, %node, reason, "node transfers no address");
+                        }
+                    }
+                }
+                SearchStep::LeaseIdleBlock(idle) => {
+                    let lease = LeaseRequest::IdleBlock(family, idle);
+                    if self.extend_leases(network, lease).await? {
+                        return Ok(true);
+                    }
+                }
+                SearchStep::CutShort => {
+                    self.context.locks.lock(network.id).await.allow_cut_short();
+                    return Ok(true);
+                }
+                SearchStep::Failed if search.is_incomplete() => {
+                    sleep(RETRY_EVERY).await;
+                    return Ok(true);
+                }
+                SearchStep::Failed => return Ok(false),
+            }
+        }
+    }
+
+    /// Adds a lease to those of this node. Returns `false` if the leader has none.
+    async fn extend_leases(
+        &self,
+        network: &NetworkRecord,
+        requested: LeaseRequest,
+    ) -> Result<bool, ControllerError> {
+        let mut leases = self.context.locks.lock(network.id).await;
+        match self.execute_request(&mut leases, network, requested).await {
+            Ok(_) => Ok(true),
+            Err(ControllerError::Refused(AllocatorError::NoFreeAddress(_))) => Ok(false),
+            Err(error) => {
+                leases.invalidate();
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns the other live nodes that have leased addresses of a family, the one with the most free addresses first.
+    ///
+    /// Nodes without free addresses are included, because this node may not have received the removal of an endpoint yet.
+    async fn nodes_with_leases(
+        &self,
+        network: &NetworkRecord,
+        family: Family,
+    ) -> Result<Vec<NodeId>, ControllerError> {
+        let handle = &self.context.parts.handle;
+        let table = Some(blocks_table());
+        let listed = handle.list(NetworkId::CLUSTER, table).await?.into_iter();
+        let blocks = listed.filter_map(|entry| codec::decode(entry.value.as_bytes()).ok());
+        let blocks = blocks.filter(|block: &BlockRecord| block.network == network.id);
+        let mut free: BTreeMap<NodeId, u128> = BTreeMap::new();
+        for BlockRecord { prefix, node, .. } in blocks {
+            let mut subnets = network.subnets.iter();
+            let subnet = subnets.find(|subnet| subnet.prefix.0.contains(&prefix.0));
+            if let Some(subnet) = subnet.filter(|subnet| Family::of(subnet.gateway) == family) {
+                let block = AddressBlock::new(prefix, subnet.prefix, Some(subnet.gateway));
+                *free.entry(node).or_default() += block.capacity();
+            }
+        }
+        for endpoint in self.context.endpoints_of(network.id).await? {
+            let addresses = endpoint.record.addresses();
+            let addresses = addresses.filter(|prefix| Family::of(prefix.0.addr()) == family);
+            if let Some(free) = free.get_mut(&endpoint.node) {
+                *free = free.saturating_sub(addresses.count() as u128);
+            }
+        }
+        let members = handle.members().await?.into_iter();
+        let alive = members
+            .filter(|member| member.state.is_alive() && member.node != self.context.parts.node);
+        let mut nodes: Vec<(u128, NodeId)> = alive
+            .filter_map(|member| Some((*free.get(&member.node)?, member.node)))
+            .collect();
+        nodes.sort_unstable_by_key(|(free, _)| Reverse(*free));
+        Ok(nodes.into_iter().map(|(_, node)| node).collect())
+    }
+
+    /// Requests an address from another node. Returns the reason if the node cannot transfer any.
+    async fn request_address(
+        &self,
+        network: NetworkId,
+        node: NodeId,
+        wanted: WantedAddress,
+    ) -> Result<TransferReply, String> {
+        let members = self.context.parts.handle.members().await;
+        let members = members.map_err(|stopped| stopped.to_string())?;
+        let mut alive = members.iter().filter(|member| member.state.is_alive());
+        let Some(member) = alive.find(|member| member.node == node) else {
+            return Err("it is down: start it, or remove it with `weft node rm`".to_owned());
+        };
+        if let Err(older) = self.members.check_versions(TRANSFER_VERSION).await {
+            return Err(self.context.with_names(older).await.to_string());
+        }
+        let query = TrustRequest::TransferAddress(AddressQuery { network, wanted });
+        let (dialer, query) = (&self.context.parts.dialer, codec::encode(&query).into());
+        let call = dialer.call(node, member.addr, Service::Keys, query, ANSWER_WITHIN);
+        let reply = match call.await {
+            Ok(answer) => codec::decode(&answer).map_err(|error| error.to_string())?,
+            Err(
+                StreamError::Late { .. } | StreamError::Lost { .. } | StreamError::Overdue { .. },
+            ) => TransferReply::Retry,
+            Err(error) => return Err(error.to_string()),
+        };
+        if reply == TransferReply::Retry {
+            // The address may have been transferred.
+            self.context.locks.lock(network).await.invalidate();
+        }
+        Ok(reply)
+    }
+}
+
+impl EngineEndpoints {
+    /// Answers the request of another node for an address.
+    pub(crate) async fn answer_addresses(
+        &self,
+        from: NodeId,
+        query: AddressQuery,
+    ) -> Result<TransferReply, ControllerError> {
+        let this = self.clone();
+        self.context
+            .finish(async move { this.transfer(from, query).await })
+            .await
+    }
+
+    async fn transfer(
+        &self,
+        to: NodeId,
+        AddressQuery { network, wanted }: AddressQuery,
+    ) -> Result<TransferReply, ControllerError> {
+        let record = self.context.network_by_id(network).await?;
+        if let WantedAddress::Specific(address) = wanted {
+            self.free_if_abandoned(&record, address).await?;
+        }
+        // A block is not used until the leader has answered.
+        self.members.check_versions(TRANSFER_VERSION).await?;
+        if self.context.parts.raft.leader().is_none() {
+            return Ok(TransferReply::Retry);
+        }
+        let applied = self.context.now();
+        if !self
+            .context
+            .barrier(network, APPLIED_WITHIN)
+            .await?
+            .lacking
+            .is_empty()
+        {
+            return Ok(TransferReply::Retry);
+        }
+        let Ok(mut leases) = timeout(LOCK_WITHIN, self.context.locks.lock(network)).await else {
+            return Ok(TransferReply::Retry);
+        };
+        let requested = LeaseRequest::Transfer(Transfer {
+            to,
+            wanted,
+            applied,
+        });
+        match self
+            .addresses
+            .execute_request(&mut leases, &record, requested)
+            .await
+        {
+            Ok(Some(address)) => {
+                tracing::debug!(network = %record.name, %address, node = %to, "address transferred to another node");
+                Ok(TransferReply::Transferred(address))
+            }
+            Ok(None) => {
+                let family = match wanted {
+                    WantedAddress::Specific(address) => Family::of(address),
+                    WantedAddress::Idle(family) | WantedAddress::Released(family) => family,
+                };
+                let released = leases.oldest_release(family);
+                let age = |since| {
+                    self.context
+                        .now()
+                        .saturating_duration_since(since)
+                        .as_millis()
+                };
+                Ok(TransferReply::NotFound {
+                    released: released.map(|since| u64::try_from(age(since)).unwrap_or(u64::MAX)),
+                })
+            }
+            Err(ControllerError::AddressInUse { .. }) => Ok(TransferReply::InUse),
+            Err(ControllerError::Timeout(_) | ControllerError::NoLeader) => {
+                Ok(TransferReply::Retry)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns the error without the text that contains names.
+fn cause(error: &ControllerError) -> &ControllerError {
+    if let ControllerError::Named { error, .. } = error {
+        return cause(error);
+    }
+    error
+}

@@ -1,0 +1,508 @@
+//! Lifecycle of one network on this node: setup, event feed, removal.
+
+pub(super) mod feed;
+pub(super) mod removed;
+pub(super) mod tasks;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Context, ControllerError, Endpoints, EngineEndpoints, EntryPublisher, IpamDrivers,
+    NetworkAllocators, NetworkTables, Setup,
+    attachments::feed::{Feed, FeedPositions},
+    error::ignore_refusal,
+    ipam::{NetworkIpam, for_driver, journal::ReleaseScope},
+    networks::encryption,
+};
+use crate::{
+    core::{
+        model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
+        netdb::WriteError,
+    },
+    driver::{Driver, NodePlace, Registry, RegistryKind, Scope, TableInterest},
+    runtime::{Backoff, PutError, RetryLog, Stopped},
+    store::{NetworkIntent, StoredEndpoint},
+};
+
+/// First and maximum delay before a retry.
+const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+
+/// Delay before the list of nodes is sent to a driver again.
+const RESEND_NODES_AFTER: Duration = Duration::from_secs(5);
+
+/// Attaches this node to networks: creates them in their drivers, and sends the drivers the entries of other nodes.
+#[derive(Clone)]
+pub struct NetworkAttachments {
+    pub(super) context: Context,
+    pub(super) publisher: EntryPublisher,
+    pub(super) ipam: IpamDrivers,
+    pub(super) allocators: NetworkAllocators,
+    pub(super) endpoints: Arc<Endpoints>,
+    pub(super) engine: Arc<EngineEndpoints>,
+    pub(super) tables: NetworkTables,
+    /// For each network, the events that its driver has received.
+    pub(super) feed_positions: FeedPositions,
+}
+
+impl NetworkAttachments {
+    /// Sets up a network and keeps it until `removed`, then removes it. Both steps are retried until they succeed.
+    pub(super) async fn serve_network(
+        self,
+        record: watch::Receiver<NetworkRecord>,
+        removed: CancellationToken,
+    ) {
+        let network = record.borrow().clone();
+        let id = network.id;
+        let mut used = AcquiredDrivers::default();
+        tokio::select! {
+            () = self.serve(record, &mut used) => {}
+            () = removed.cancelled() => {}
+        }
+        self.context.show(id, Setup::Removing);
+        // Steps that end are boxed: otherwise the task of each network keeps their memory.
+        Box::pin(self.tear_down_with_retries(&network)).await;
+        used.release(&self.context.parts.registry);
+        self.context.setups.send_modify(|setups| {
+            setups.remove(&id);
+        });
+        self.feed_positions.send_modify(|feed_positions| {
+            feed_positions.remove(&id);
+        });
+        self.tables.driver_tables.send_modify(|of| {
+            of.remove(&id);
+        });
+        self.engine.report_problem(id, None);
+        tracing::info!(network = %network.name, "network removed from this node");
+    }
+
+    /// Sets up the network and feeds its driver. Repeats this whenever the driver has lost its state or the record has changed.
+    /// Ends only with the removal.
+    async fn serve(&self, mut record: watch::Receiver<NetworkRecord>, used: &mut AcquiredDrivers) {
+        let mut feed = Feed::new(
+            self.context.parts.handle.clone(),
+            record.borrow().id,
+            self.feed_positions.clone(),
+        );
+        loop {
+            let network = &record.borrow_and_update().clone();
+            let mut has_changed = false;
+            let ready = Box::pin(self.set_up_with_retries(network)).await;
+            used.acquire(&self.context.parts.registry, network).await;
+            let tables = ready
+                .interests
+                .iter()
+                .map(|interest| interest.table.clone());
+            let tables = tables.collect();
+            self.tables.driver_tables.send_modify(|of| {
+                of.insert(network.id, tables);
+            });
+            let (initial_sync, all_delivered) = oneshot::channel();
+            let feed_positions = async {
+                if ready.interests.is_empty() {
+                    drop(initial_sync);
+                } else {
+                    // Ends with the node.
+                    let _ = feed
+                        .run(&*ready.driver, &ready.interests, initial_sync)
+                        .await;
+                }
+                std::future::pending::<()>().await;
+            };
+            let feed_positions = async {
+                tokio::select! {
+                    () = feed_positions => {}
+                    () = ready.session.cancelled() => {}
+                    () = ready.driver.watch_over() => {}
+                    Ok(()) = record.changed() => {
+                        has_changed = true;
+                        ready.session.cancel();
+                    }
+                    // Ends with the node.
+                    _stopped = self.send_node_changes(&*ready.driver) => std::future::pending().await,
+                }
+            };
+            let completed = Box::pin(self.complete_setup(&ready, network, all_delivered));
+            let sandboxes = async {
+                tokio::select! {
+                    () = self.leave_with_sandboxes(&*ready.driver, network) => {}
+                    () = ready.session.cancelled() => {}
+                }
+            };
+            tokio::join!(feed_positions, completed, sandboxes);
+            if has_changed {
+                tracing::info!(network = %network.name, "turning on the encryption of the network");
+                continue;
+            }
+            let reason = Some("its driver was restarted or has stopped".to_owned());
+            self.context.show(network.id, Setup::Pending { reason });
+            tracing::info!(network = %network.name, "setting up network again: its driver has lost its state");
+        }
+    }
+
+    async fn set_up_with_retries(&self, network: &NetworkRecord) -> ReadyDriver {
+        let mut backoff = Backoff::new(RETRY);
+        let log = RetryLog::default();
+        loop {
+            match self.set_up(network).await {
+                Ok(answer) => return answer,
+                Err(error) => {
+                    if log.is_new(&error) {
+                        tracing::warn!(network = %network.name, %error, "network setup failed, retrying");
+                    }
+                    let reason = Some(error.to_string());
+                    self.context.show(network.id, Setup::Pending { reason });
+                }
+            }
+            backoff.wait().await;
+        }
+    }
+
+    async fn set_up(&self, network: &NetworkRecord) -> Result<ReadyDriver, ControllerError> {
+        self.context.parts.handle.attach(network.id).await?;
+        let driver = self.context.driver(network).await?;
+        // Read the session before the first call, so that a later loss of the driver's state is detected.
+        let session = driver.session().child_token();
+        if driver.outlives_daemon() {
+            let (id, name) = (network.id, network.driver.clone());
+            self.context
+                .disk(move |store| store.put_network_intent((NetworkIntent::SetUp, id), &name))
+                .await?;
+        }
+        let record = encryption::pin(&self.context, network.clone()).await?;
+        let interests = driver.create_network(&for_driver(record)).await?;
+        let interests = match driver.capability().connectivity_scope {
+            Scope::Global => interests,
+            Scope::Local => Vec::new(),
+        };
+        Ok(ReadyDriver {
+            driver,
+            session,
+            interests,
+        })
+    }
+
+    /// Restores the stored endpoints in the driver. Notifies the driver when it also has all entries of other nodes. Ends at the
+    /// latest with the driver's session.
+    async fn complete_setup(
+        &self,
+        ready: &ReadyDriver,
+        network: &NetworkRecord,
+        all_delivered: oneshot::Receiver<()>,
+    ) {
+        self.restore_with_retries(ready, network).await;
+        let completed = async {
+            // A driver without tables of interest receives no entries.
+            let _ = all_delivered.await;
+            report_initial_sync(&*ready.driver, network).await;
+        };
+        tokio::select! {
+            () = completed => {}
+            () = ready.session.cancelled() => {}
+        }
+    }
+
+    /// Restores the stored endpoints in the driver. The network is ready after the first attempt. Ends at the latest with the
+    /// driver's session, but never within a step.
+    async fn restore_with_retries(&self, ready: &ReadyDriver, network: &NetworkRecord) {
+        let mut backoff = Backoff::new(RETRY);
+        let log = RetryLog::default();
+        let mut all = self.restore_endpoints(&*ready.driver, network, &log).await;
+        if !ready.session.is_cancelled() {
+            self.context.show(network.id, Setup::Ready);
+            tracing::info!(network = %network.name, "network ready");
+        }
+        while !all {
+            tokio::select! {
+                () = backoff.wait() => {}
+                () = ready.session.cancelled() => return,
+            }
+            all = self.restore_endpoints(&*ready.driver, network, &log).await;
+        }
+    }
+
+    /// Restores each stored endpoint in the driver. Returns whether all succeeded; a failure does not affect the others.
+    async fn restore_endpoints(
+        &self,
+        driver: &dyn Driver,
+        network: &NetworkRecord,
+        log: &RetryLog,
+    ) -> bool {
+        let _lock = self.context.locks.lock(network.id).await;
+        let endpoints = match self.context.own_endpoints(network.id).await {
+            Ok(endpoints) => endpoints,
+            Err(error) => {
+                if log.is_new(&error) {
+                    tracing::warn!(network = %network.name, %error, "cannot read the stored endpoints");
+                }
+                return false;
+            }
+        };
+        let mut all = match self
+            .delete_unfinished_endpoints(Some(driver), network)
+            .await
+        {
+            Ok(()) => true,
+            Err(error) => {
+                if log.is_new(&error) {
+                    tracing::warn!(network = %network.name, %error, "cannot revert the incomplete operations of an earlier run, retrying");
+                }
+                false
+            }
+        };
+        for endpoint in endpoints {
+            let name = endpoint.record.name.clone();
+            if let Err(error) = self.restore_endpoint(driver, endpoint).await {
+                if log.is_new(format_args!("{name}: {error}")) {
+                    tracing::warn!(network = %network.name, endpoint = %name, %error, "cannot restore the endpoint, retrying");
+                }
+                all = false;
+            }
+        }
+        all
+    }
+
+    async fn restore_endpoint(
+        &self,
+        driver: &dyn Driver,
+        endpoint: StoredEndpoint,
+    ) -> Result<(), ControllerError> {
+        let EndpointRecord { id, network, .. } = endpoint.record;
+        if !endpoint.joined && driver.outlives_daemon() {
+            // An earlier daemon may have died during a join or leave.
+            driver.forget_join(network, id).await?;
+        }
+        // An endpoint with an address from its driver keeps it: the driver receives the complete record.
+        driver.create_endpoint(&endpoint.record).await?;
+        if endpoint.joined {
+            self.endpoints.join_on_driver(driver, endpoint).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes endpoints that an earlier daemon created in the driver but did not store.
+    async fn delete_unfinished_endpoints(
+        &self,
+        driver: Option<&dyn Driver>,
+        network: &NetworkRecord,
+    ) -> Result<(), ControllerError> {
+        let intended = self.context.disk(|store| store.endpoint_intents()).await?;
+        for record in intended.into_iter().filter(|of| of.network == network.id) {
+            let id = record.id;
+            if let Some(driver) = driver {
+                ignore_refusal(driver.forget_endpoint(network.id, id).await)?;
+            }
+            self.context
+                .disk(move |store| store.remove_endpoint_intent(id))
+                .await?;
+            tracing::info!(network = %network.name, endpoint = %record.name, "deleted an incomplete endpoint of an earlier run");
+        }
+        self.ipam.release_intents(network, ReleaseScope::All).await
+    }
+
+    /// Disconnects endpoints when their sandbox is deleted. Does not end.
+    async fn leave_with_sandboxes(&self, driver: &dyn Driver, network: &NetworkRecord) {
+        loop {
+            let endpoint = driver.next_lost_sandbox(network.id).await.to_string();
+            let mut backoff = Backoff::new(RETRY);
+            let log = RetryLog::default();
+            while let Err(error) =
+                Box::pin(self.endpoints.leave(network.name.as_str(), &endpoint)).await
+            {
+                if matches!(
+                    error,
+                    ControllerError::NoSuchEndpoint { .. } | ControllerError::Stopped
+                ) {
+                    break;
+                }
+                if log.is_new(&error) {
+                    tracing::warn!(network = %network.name, %endpoint, %error, "cannot disconnect an endpoint without sandbox, retrying");
+                }
+                backoff.wait().await;
+            }
+        }
+    }
+
+    async fn tear_down_with_retries(&self, network: &NetworkRecord) {
+        let mut backoff = Backoff::new(RETRY);
+        let log = RetryLog::default();
+        while let Err(error) = self.tear_down(network).await {
+            if matches!(error, ControllerError::Stopped) {
+                return;
+            }
+            if log.is_new(&error) {
+                tracing::warn!(network = %network.name, %error, "cannot remove the network from this node, retrying");
+            }
+            backoff.wait().await;
+        }
+    }
+
+    /// Removes the local endpoints of a removed network, then the network.
+    ///
+    /// The endpoints are withdrawn from other nodes even if the driver fails. An endpoint that the driver cannot delete does not
+    /// affect the others.
+    async fn tear_down(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
+        let leases = self.context.locks.lock(network.id).await;
+        for endpoint in self.context.own_endpoints(network.id).await? {
+            self.publisher.unpublish(endpoint).await?;
+        }
+        self.forget_entries(network.id).await?;
+        let driver = self.context.installed_driver(network).await?;
+        let mut failed = None;
+        for StoredEndpoint { record, .. } in self.context.own_endpoints(network.id).await? {
+            if let Some(driver) = &driver
+                && let Err(error) =
+                    ignore_refusal(driver.delete_endpoint(network.id, record.id).await)
+            {
+                failed = Some(error);
+                continue;
+            }
+            if let Some(ipam) = NetworkIpam::of(network) {
+                let leaving: Vec<Prefix> = record.addresses().collect();
+                let address_owner = (record.id, Some(record.mac));
+                self.ipam
+                    .store_release_intents(&ipam, network, (address_owner, &leaving))
+                    .await?;
+            }
+            self.context
+                .disk(move |store| store.remove_endpoint(record.id))
+                .await?;
+        }
+        let intended = self
+            .delete_unfinished_endpoints(driver.as_deref(), network)
+            .await;
+        if let Some(error) = failed {
+            return Err(error.into());
+        }
+        intended?;
+        if let Some(driver) = &driver {
+            ignore_refusal(driver.delete_network(network.id).await)?;
+        }
+        let id = network.id;
+        self.context
+            .disk(move |store| {
+                store.remove_network_intent(NetworkIntent::Encrypt, id)?;
+                store.remove_network_intent(NetworkIntent::SetUp, id)
+            })
+            .await?;
+        self.allocators.free_allocation(network.id).await?;
+        self.detach(network.id).await?;
+        drop(leases);
+        self.context.locks.forget(network.id);
+        Ok(())
+    }
+
+    /// Detaches this node from a network. Succeeds if the node was not attached.
+    pub(super) async fn detach(&self, network: NetworkId) -> Result<(), ControllerError> {
+        match self.context.parts.handle.detach(network).await {
+            Ok(()) | Err(PutError::Write(WriteError::NotAttached(_))) => Ok(()),
+            Err(refused) => Err(refused.into()),
+        }
+    }
+
+    /// Deletes a network's user entries and the addresses that an engine has reserved from disk.
+    pub(super) async fn forget_entries(&self, network: NetworkId) -> Result<(), ControllerError> {
+        self.context
+            .disk(move |store| {
+                for (of, entry) in store.entries()? {
+                    if of == network {
+                        store.remove_entry(network, &entry.table, &entry.key)?;
+                    }
+                }
+                for (of, address) in store.engine_addresses()? {
+                    if of == network {
+                        store.remove_engine_address(network, address)?;
+                    }
+                }
+                store.forget_former(network, None)
+            })
+            .await
+    }
+
+    /// For each network, follows the position in this node's history up to which its driver has received the entries of other
+    /// nodes. Networks are missing if their driver has no tables of interest.
+    pub fn feed_positions(&self) -> watch::Receiver<BTreeMap<NetworkId, u64>> {
+        self.feed_positions.subscribe()
+    }
+
+    /// Notifies a driver with cluster-wide connectivity of each node that joins, leaves or fails. Ends only with the node.
+    pub(super) async fn send_node_changes(&self, driver: &dyn Driver) -> Result<(), Stopped> {
+        if driver.capability().connectivity_scope == Scope::Local {
+            std::future::pending::<()>().await;
+        }
+        let mut changed = self.context.parts.handle.members_changed();
+        let mut log = RetryLog::default();
+        loop {
+            // Changes after this line wake the loop again.
+            changed.mark_unchanged();
+            let members = self.context.parts.handle.members().await?;
+            let there = members.iter().filter(|member| member.state.is_alive());
+            let nodes: Vec<NodePlace> = there
+                .map(|member| NodePlace {
+                    address: member.addr.ip(),
+                    is_self: member.ours,
+                })
+                .collect();
+            if let Err(error) = driver.nodes(&nodes).await {
+                if log.is_new(&error) {
+                    tracing::warn!(%error, "cannot send the list of nodes to a driver, retrying");
+                }
+                tokio::time::sleep(RESEND_NODES_AFTER).await;
+                continue;
+            }
+            log = RetryLog::default();
+            changed.changed().await.map_err(|_gone| Stopped)?;
+        }
+    }
+}
+
+/// A driver that has created the network, and its session at that time.
+struct ReadyDriver {
+    driver: Arc<dyn Driver>,
+    session: CancellationToken,
+    interests: Vec<TableInterest>,
+}
+
+/// The drivers that are counted as used by a network.
+#[derive(Default)]
+struct AcquiredDrivers(Vec<(RegistryKind, Name)>);
+
+impl AcquiredDrivers {
+    /// Registers the network as a user of its driver and its IPAM driver, once each.
+    async fn acquire(&mut self, registry: &Registry, network: &NetworkRecord) {
+        let ipam = NetworkIpam::of(network).map(|ipam| (RegistryKind::Ipam, ipam.driver));
+        let all = [Some((RegistryKind::Network, network.driver.clone())), ipam];
+        for (kind, name) in all.into_iter().flatten() {
+            if self.0.contains(&(kind, name.clone())) {
+                continue;
+            }
+            match registry.acquire(kind, &name).await {
+                Ok(()) => self.0.push((kind, name)),
+                Err(error) => {
+                    tracing::warn!(network = %network.name, driver = %name, %error, "cannot register the network as a user of its driver");
+                }
+            }
+        }
+    }
+
+    fn release(self, registry: &Registry) {
+        for (kind, name) in self.0 {
+            registry.release(kind, &name);
+        }
+    }
+}
+
+/// Notifies a driver that it has received all existing entries.
+async fn report_initial_sync(driver: &dyn Driver, network: &NetworkRecord) {
+    let mut backoff = Backoff::new(RETRY);
+    let log = RetryLog::default();
+    while let Err(error) = driver.initial_sync_done(network.id).await {
+        if log.is_new(&error) {
+            tracing::warn!(network = %network.name, %error, "cannot delete the driver's state of an earlier run, retrying");
+        }
+        backoff.wait().await;
+    }
+    tracing::debug!(network = %network.name, "initial sync of the driver completed");
+}

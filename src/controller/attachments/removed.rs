@@ -1,0 +1,198 @@
+//! Cleanup of endpoints in networks that were removed while this node was not running.
+
+use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
+
+use crate::{
+    controller::{ControllerError, NetworkAttachments, error::ignore_refusal},
+    core::model::{EndpointId, NetworkId},
+    driver::RegistryError,
+    runtime::Stopped,
+    store::NetworkIntent,
+};
+
+/// Interval of the check. It is long enough for existing networks to be synced before.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// Time limit for this node's database to reach the state that the leader confirms.
+const CONFIRM_MAX: Duration = Duration::from_secs(5);
+/// Time limit for drivers to delete the networks of a node that has left the cluster.
+const WITHDRAW_MAX: Duration = Duration::from_secs(5);
+
+impl NetworkAttachments {
+    /// Searches for such endpoints periodically, and deletes them from disk.
+    pub(crate) async fn sweep(self) -> Result<(), Stopped> {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let swept = async {
+                self.sweep_now().await?;
+                self.ipam.release_all_intents().await
+            };
+            match swept.await {
+                Ok(()) => {}
+                Err(ControllerError::Stopped) => return Err(Stopped),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot check for endpoints of removed networks");
+                }
+            }
+        }
+    }
+
+    pub(crate) async fn sweep_now(&self) -> Result<(), ControllerError> {
+        let of_networks = self.context.disk(|store| {
+            let endpoints = store.endpoints()?.into_iter();
+            let intended = store.endpoint_intents()?.into_iter();
+            let set_up = store.network_intents(NetworkIntent::SetUp)?.into_iter();
+            let allocated = store.network_intents(NetworkIntent::Allocate)?.into_iter();
+            let asked = set_up.chain(allocated).map(|(network, _)| network);
+            let addresses = store.address_intents()?.into_iter();
+            let asked = asked.chain(addresses.map(|address| address.network));
+            let of_endpoints = endpoints.map(|endpoint| endpoint.record).chain(intended);
+            let networks = of_endpoints.map(|endpoint| endpoint.network).chain(asked);
+            Ok(networks.collect::<BTreeSet<NetworkId>>())
+        });
+        let networks: BTreeSet<NetworkId> = of_networks
+            .await?
+            .into_iter()
+            .filter(|network| !self.context.setups.borrow().contains_key(network))
+            .collect();
+        for network in networks {
+            if self.was_removed(network).await {
+                self.forget_network(network).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a network was removed. A network that is missing in this node's database counts only if the leader confirms
+    /// that the database is up to date.
+    pub async fn was_removed(&self, network: NetworkId) -> bool {
+        let Ok(fresh) = self.context.confirm(CONFIRM_MAX).await else {
+            return false;
+        };
+        let is_fresh = fresh.agreed.is_some_and(|agreed| fresh.here >= agreed);
+        let networks = self.context.network_list().await;
+        is_fresh && networks.is_ok_and(|known| known.iter().all(|known| known.id != network))
+    }
+
+    /// Deletes the networks of this node from drivers that outlive the daemon. Called when the node is no longer a member.
+    pub async fn withdraw_from_drivers(&self) {
+        match tokio::time::timeout(WITHDRAW_MAX, self.withdraw_now()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot delete this node's networks from a driver after the node has left the cluster");
+            }
+            Err(_late) => tracing::warn!(
+                "timeout while deleting this node's networks from drivers after the node has left the cluster: drivers may keep them"
+            ),
+        }
+    }
+
+    async fn withdraw_now(&self) -> Result<(), ControllerError> {
+        let set_up = self
+            .context
+            .disk(|store| store.network_intents(NetworkIntent::SetUp));
+        for (network, _) in set_up.await? {
+            let _lock = self.context.locks.lock(network).await;
+            let endpoints = self.known_to_drivers(network).await?;
+            self.delete_from_driver(network, &endpoints).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the endpoints of a network that a driver may know.
+    async fn known_to_drivers(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<EndpointId>, ControllerError> {
+        let mut known = self.context.disk(|store| store.endpoint_intents()).await?;
+        known.retain(|endpoint| endpoint.network == network);
+        let own = self.context.own_records(network).await?;
+        Ok(own.iter().chain(&known).map(|of| of.id).collect())
+    }
+
+    /// Deletes a network from a driver that may have known it before this daemon started. The driver's name is stored on disk.
+    async fn delete_from_driver(
+        &self,
+        network: NetworkId,
+        endpoints: &[EndpointId],
+    ) -> Result<(), ControllerError> {
+        if let Some(name) = self
+            .allocators
+            .intended_driver(NetworkIntent::SetUp, network)
+            .await?
+        {
+            let driver = self
+                .context
+                .parts
+                .registry
+                .get(&name, self.context.now())
+                .await;
+            match driver {
+                Ok(driver) => {
+                    for endpoint in endpoints {
+                        ignore_refusal(driver.forget_join(network, *endpoint).await)?;
+                        ignore_refusal(driver.forget_endpoint(network, *endpoint).await)?;
+                    }
+                    ignore_refusal(driver.forget_network(network).await)?;
+                }
+                // The driver is not installed any more, and its state is gone with it.
+                Err(RegistryError::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+            self.context
+                .disk(move |store| store.remove_network_intent(NetworkIntent::SetUp, network))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a network and its endpoints from all drivers. Drivers without stored calls know the network only from this process,
+    /// if at all.
+    async fn forget_in_drivers(
+        &self,
+        network: NetworkId,
+        endpoints: &[EndpointId],
+    ) -> Result<(), ControllerError> {
+        self.delete_from_driver(network, endpoints).await?;
+        self.allocators.free_allocation(network).await?;
+        let mut drivers = Vec::new();
+        self.context.parts.registry.walk(|_, driver| {
+            drivers.push(driver.clone());
+            ControlFlow::Continue(())
+        });
+        for driver in drivers {
+            if let Err(error) = driver.delete_network(network).await {
+                tracing::debug!(%network, %error, "a driver failed to delete a removed network");
+            }
+        }
+        Ok(())
+    }
+
+    async fn forget_network(&self, network: NetworkId) -> Result<(), ControllerError> {
+        let _lock = self.context.locks.lock(network).await;
+        let mut intended = self.context.disk(|store| store.endpoint_intents()).await?;
+        intended.retain(|endpoint| endpoint.network == network);
+        let all = self.known_to_drivers(network).await?;
+        for endpoint in self.context.own_endpoints(network).await? {
+            tracing::info!(endpoint = %endpoint.record.name, %network, "endpoint deleted with its network");
+            let stored = self.publisher.unpublish(endpoint).await?;
+            let id = stored.record.id;
+            self.context
+                .disk(move |store| store.remove_endpoint(id))
+                .await?;
+        }
+        self.forget_entries(network).await?;
+        self.forget_in_drivers(network, &all).await?;
+        for endpoint in intended {
+            self.context
+                .disk(move |store| store.remove_endpoint_intent(endpoint.id))
+                .await?;
+        }
+        // Their addresses were released with the pools.
+        for asked in self.context.disk(|store| store.address_intents()).await? {
+            if asked.network == network {
+                self.ipam.remove_intent(asked).await?;
+            }
+        }
+        self.detach(network).await
+    }
+}

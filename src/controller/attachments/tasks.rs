@@ -1,0 +1,164 @@
+//! One task for each network: it waits for the options of the network's allocator, or attaches this node.
+
+use std::collections::BTreeMap;
+
+use tokio::{sync::watch, task::JoinSet};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    controller::{
+        NetworkAttachments,
+        context::table_names::{cluster_table, networks_table},
+        networks::allocation,
+    },
+    core::{
+        model::{NetworkId, NetworkRecord, Value},
+        netdb::EntryView,
+        overlay::is_encrypted,
+        watch::RevisedChange,
+        wire::codec,
+    },
+    runtime::{Stopped, WatcherEvent},
+};
+
+impl NetworkAttachments {
+    pub(crate) async fn follow_networks(self) -> Result<(), Stopped> {
+        let mut networks = NetworkTasks {
+            attachments: self.clone(),
+            known: BTreeMap::new(),
+            tasks: JoinSet::new(),
+        };
+        let mut watcher = self
+            .context
+            .parts
+            .handle
+            .watch(cluster_table(networks_table()), None);
+        loop {
+            let event = tokio::select! {
+                event = watcher.next() => event?,
+                Some(ended) = networks.tasks.join_next() => {
+                    if let Err(error) = ended {
+                        tracing::error!(%error, "the task of a network failed");
+                    }
+                    continue;
+                }
+            };
+            match event {
+                WatcherEvent::Snapshot { entries, .. } => networks.handle_list(&entries),
+                WatcherEvent::Change(RevisedChange { change, .. }) => {
+                    match (change.value, change.previous) {
+                        (Some(now), _) => networks.handle_record(&now),
+                        (None, Some(before)) => networks.handle_removal(&before),
+                        (None, None) => {}
+                    }
+                }
+                // Missing entries arrive as changes. After a lag, a snapshot follows.
+                WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
+            }
+        }
+    }
+}
+
+/// The networks that this node knows, with their tasks.
+struct NetworkTasks {
+    attachments: NetworkAttachments,
+    known: BTreeMap<NetworkId, NetworkTask>,
+    tasks: JoinSet<()>,
+}
+
+/// A network with a task.
+struct NetworkTask {
+    /// Whether the setup waits for an allocation by the network's driver.
+    waits: bool,
+    /// Stops the task.
+    over: CancellationToken,
+    /// The current record.
+    record: watch::Sender<NetworkRecord>,
+}
+
+impl NetworkTasks {
+    fn handle_list(&mut self, listed: &[EntryView]) {
+        let records: Vec<NetworkRecord> = listed
+            .iter()
+            .filter_map(|entry| read(&entry.value))
+            .collect();
+        let listed = |id: &NetworkId| records.iter().any(|record| record.id == *id);
+        let gone: Vec<NetworkId> = self
+            .known
+            .keys()
+            .copied()
+            .filter(|id| !listed(id))
+            .collect();
+        for network in gone {
+            self.remove(network);
+        }
+        for record in records {
+            self.add(record);
+        }
+    }
+
+    fn handle_record(&mut self, value: &Value) {
+        if let Some(record) = read(value) {
+            self.add(record);
+        }
+    }
+
+    fn handle_removal(&mut self, previous: &Value) {
+        if let Some(record) = read(previous) {
+            self.remove(record.id);
+        }
+    }
+
+    fn add(&mut self, record: NetworkRecord) {
+        match self.known.get(&record.id) {
+            Some(known) if known.waits => known.over.cancel(),
+            // After the setup, the only possible change is the encryption.
+            Some(known) => {
+                if is_encrypted(&record.options) && !is_encrypted(&known.record.borrow().options) {
+                    known.record.send_replace(record);
+                }
+                return;
+            }
+            None => {}
+        }
+        let known = NetworkTask {
+            waits: allocation::awaits_allocator(&record),
+            over: CancellationToken::new(),
+            record: watch::Sender::new(record.clone()),
+        };
+        let (attachments, over) = (self.attachments.clone(), known.over.clone());
+        match known.waits {
+            true => self.tasks.spawn(
+                attachments
+                    .allocators
+                    .allocate_with_retries(record.clone(), over),
+            ),
+            false => self
+                .tasks
+                .spawn(attachments.serve_network(known.record.subscribe(), over)),
+        };
+        self.known.insert(record.id, known);
+    }
+
+    fn remove(&mut self, network: NetworkId) {
+        let Some(known) = self.known.remove(&network) else {
+            return;
+        };
+        known.over.cancel();
+        if known.waits {
+            let attachments = self.attachments.clone();
+            self.tasks
+                .spawn(attachments.allocators.release_with_retries(network));
+        }
+    }
+}
+
+fn read(value: &Value) -> Option<NetworkRecord> {
+    match codec::decode(value.as_bytes()) {
+        Ok(record) => Some(record),
+        Err(malformed) => {
+            tracing::error!(%malformed, "cannot decode a network record, ignored: upgrade this node");
+            None
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Barrier: waits until all live members of a network have applied the changes of this node.
+
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    controller::{Context, ControllerError},
+    core::{
+        model::{Generation, Name, NetworkId, NodeId},
+        netdb::BarrierResult,
+    },
+};
+
+/// `POST /v1/networks/{network}/applied`: whether all live members have applied the changes that this node had written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Applied {
+    /// The network.
+    pub network: NetworkId,
+    /// The last of these changes.
+    pub version: LogPosition,
+    /// Whether all live members have applied it.
+    pub applied: bool,
+    /// Live members that have not confirmed it in time.
+    pub lacking: Vec<LaggingMember>,
+}
+
+/// Position in the log of a node.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+pub struct LogPosition {
+    /// Generation: one start of the node's process.
+    pub generation: Generation,
+    /// Attach epoch: one attachment of the node to the network.
+    pub epoch: u64,
+    /// Number of the log entry: 1, 2, 3 …; 0 if there is none.
+    pub seq: u64,
+}
+
+/// A member that may lack a change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LaggingMember {
+    /// The node.
+    pub node: NodeId,
+    /// Name of the node, if known.
+    pub name: Option<Name>,
+}
+
+/// `POST /v1/cluster/confirm`: waits until this node has applied all changes that were committed before the request, or until
+/// `wait_ms` has passed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Freshness {
+    /// The leader that confirmed the number; `null` if there is none.
+    pub leader: Option<NodeId>,
+    /// Number of committed changes that this node has applied.
+    pub here: u64,
+    /// Number of committed changes in the cluster; `null` if there is no leader.
+    pub agreed: Option<u64>,
+}
+
+impl Freshness {
+    /// Returns whether this node has applied all changes that were committed before the request.
+    pub fn is_confirmed(&self) -> bool {
+        self.agreed.is_some_and(|agreed| self.here >= agreed)
+    }
+}
+
+impl Context {
+    /// Waits at most `limit` until every live member of a network has applied all changes of this node.
+    pub async fn applied(
+        &self,
+        network: &str,
+        limit: Duration,
+    ) -> Result<Applied, ControllerError> {
+        let network = self.network(network).await?;
+        self.barrier(network.id, limit).await
+    }
+
+    /// Waits for all earlier changes. While a removal is still pending, no member counts as up to date.
+    pub(crate) async fn barrier(
+        &self,
+        network: NetworkId,
+        limit: Duration,
+    ) -> Result<Applied, ControllerError> {
+        let began = self.now();
+        let until_done = self.removals.until_done(network);
+        let until_done = tokio::time::timeout(limit, until_done).await.is_ok();
+        let left = limit.saturating_sub(self.now().saturating_duration_since(began));
+        let (version, applied) = self.parts.handle.applied(network, left).await?;
+        let lacking: Vec<NodeId> = match applied {
+            BarrierResult::Everywhere if until_done => Vec::new(),
+            BarrierResult::Everywhere => self.other_members(network).await?,
+            BarrierResult::TimedOut(nodes) => nodes.into_iter().collect(),
+        };
+        let mut names = self.node_names().await?;
+        let named = |node| LaggingMember {
+            node,
+            name: names.remove(&node),
+        };
+        Ok(Applied {
+            network,
+            version: LogPosition {
+                generation: version.log.generation,
+                epoch: version.log.epoch,
+                seq: version.seq,
+            },
+            applied: lacking.is_empty(),
+            lacking: lacking.into_iter().map(named).collect(),
+        })
+    }
+
+    async fn other_members(&self, network: NetworkId) -> Result<Vec<NodeId>, ControllerError> {
+        let mut members = self.parts.handle.attached(network).await?;
+        members.retain(|member| *member != self.parts.node);
+        Ok(members)
+    }
+
+    /// Asks the leader for the committed position, and waits at most `limit` until this node has applied it. Later reads are at
+    /// least as fresh.
+    pub async fn confirm(&self, limit: Duration) -> Result<Freshness, ControllerError> {
+        let (raft, handle) = (&self.parts.raft, &self.parts.handle);
+        let confirmed = raft.confirmed().await;
+        let agreed = confirmed.map(|confirmed| confirmed.last_entry_seq);
+        let mut revision = handle.revision();
+        let reached = async {
+            loop {
+                revision.borrow_and_update();
+                let here = handle.cluster_log_position().await?;
+                if agreed.is_none_or(|agreed| here >= agreed) || revision.changed().await.is_err() {
+                    return Ok::<u64, ControllerError>(here);
+                }
+            }
+        };
+        let here = match tokio::time::timeout(limit, reached).await {
+            Ok(here) => here?,
+            Err(_late) => handle.cluster_log_position().await?,
+        };
+        Ok(Freshness {
+            leader: confirmed.map(|confirmed| confirmed.leader),
+            here,
+            agreed,
+        })
+    }
+}

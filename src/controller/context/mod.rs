@@ -1,0 +1,207 @@
+//! The context of all services: dependencies, the shared state of networks, and the execution of operations.
+
+pub(super) mod barrier;
+pub(super) mod error_names;
+pub(super) mod lookups;
+pub(super) mod network_locks;
+pub(super) mod node_records;
+pub(super) mod pending_removals;
+pub(super) mod table_names;
+
+use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use rand::{SeedableRng, rngs::StdRng};
+use tokio::{
+    sync::{oneshot, watch},
+    task::{JoinHandle, spawn_blocking},
+};
+use tokio_util::task::TaskTracker;
+
+use super::{
+    ControllerError, Dependencies, Setup,
+    context::{network_locks::NetworkLocks, pending_removals::PendingRemovals},
+};
+use crate::{
+    core::{
+        allocator::{Action, ActionResult, AllocatorError},
+        model::{Instant, Name, NetworkId, NetworkRecord},
+    },
+    raft::ProposeError,
+    runtime::clock,
+    store::{Store, StoreError},
+};
+
+/// How long other operations wait for the setup of a network.
+const SETUP_DEADLINE: Duration = Duration::from_secs(5);
+
+/// What the services share. It can be restored from the disk and the database.
+#[derive(Clone)]
+pub struct Context {
+    pub(super) parts: Arc<Dependencies>,
+    pub(super) locks: Arc<NetworkLocks>,
+    pub(super) removals: Arc<PendingRemovals>,
+    pub(super) setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
+    /// A cache of the ids of networks by name. An entry may be stale.
+    pub(super) network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
+    /// The running operations.
+    pub(super) tasks: TaskTracker,
+}
+
+impl Context {
+    pub(super) fn new(parts: Dependencies) -> Self {
+        Self {
+            parts: Arc::new(parts),
+            locks: Arc::default(),
+            removals: Arc::default(),
+            setups: watch::Sender::default(),
+            network_ids: watch::Sender::default(),
+            tasks: TaskTracker::new(),
+        }
+    }
+
+    pub(super) fn show(&self, network: NetworkId, setup: Setup) {
+        self.setups.send_modify(|setups| {
+            setups.insert(network, setup);
+        });
+    }
+
+    /// Follows the setup state of each network on this node.
+    pub fn setups(&self) -> watch::Receiver<BTreeMap<NetworkId, Setup>> {
+        self.setups.subscribe()
+    }
+
+    /// Returns the name of this node.
+    pub fn own_name(&self) -> &Name {
+        &self.parts.name
+    }
+
+    /// Reads the monotonic clock.
+    pub(super) fn now(&self) -> Instant {
+        self.parts.clock.now().instant
+    }
+
+    /// Runs `work` to its end even if the caller stops waiting.
+    pub(super) async fn finish<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, ControllerError>> + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        let (sender, result) = oneshot::channel();
+        let work = work.map(|result| drop(sender.send(result)));
+        let task = self.tasks.spawn(work.boxed());
+        match result_of(task, result, "an operation of the controller panicked").await? {
+            Ok(answer) => Ok(answer),
+            Err(refused) => Err(self.with_names(refused).boxed().await),
+        }
+    }
+
+    /// Accesses the data file in a thread that may block.
+    pub(super) async fn disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        let store = self.parts.store.clone();
+        let (sender, result) = oneshot::channel();
+        let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(work(&store))));
+        let task = spawn_blocking(work);
+        Ok(result_of(task, result, "an access to the data file panicked").await??)
+    }
+
+    /// Proposes an action to the Raft leader.
+    pub(super) async fn propose(&self, action: Action) -> Result<ActionResult, ControllerError> {
+        let proposed = self.parts.raft.propose(action).await;
+        proposed.map_err(|refused| match refused {
+            ProposeError::NoLeader => ControllerError::NoLeader,
+            late @ ProposeError::Timeout => ControllerError::Timeout(late),
+            ProposeError::Stopped => ControllerError::Stopped,
+            full @ ProposeError::DiskFull => ControllerError::DiskFull(full.to_string()),
+            ProposeError::Older(node) => ControllerError::Older(node.into()),
+            ProposeError::Refused(AllocatorError::NetworkExists { name, .. }) => {
+                ControllerError::NetworkExists(name)
+            }
+            ProposeError::Refused(AllocatorError::NoSuchNetwork(id)) => {
+                ControllerError::NoSuchNetwork(id.to_string())
+            }
+            ProposeError::Refused(other) => ControllerError::Refused(other),
+        })
+    }
+
+    /// Finds a network, and waits until it is set up on this node.
+    pub(super) async fn ready_network(
+        &self,
+        wanted: &str,
+    ) -> Result<NetworkRecord, ControllerError> {
+        let record = self.network(wanted).await?;
+        self.ready(record).await
+    }
+
+    /// Waits until a network is set up on this node. Returns `false` after the time limit.
+    pub(super) async fn until_ready(&self, network: NetworkId) -> bool {
+        let is_ready = |setup: Option<&Setup>| setup == Some(&Setup::Ready);
+        self.until(network, SETUP_DEADLINE, is_ready).await
+    }
+
+    /// Waits until a network is set up on this node.
+    pub(super) async fn ready(
+        &self,
+        record: NetworkRecord,
+    ) -> Result<NetworkRecord, ControllerError> {
+        if self.until_ready(record.id).await {
+            return Ok(record);
+        }
+        let reason = match self.setup(record.id) {
+            Setup::Pending { reason } => {
+                reason.unwrap_or_else(|| "the setup is in progress".to_owned())
+            }
+            Setup::Removing => "the network is being removed".to_owned(),
+            Setup::Ready => return Ok(record),
+        };
+        Err(ControllerError::NetworkNotReady {
+            network: record.name,
+            reason,
+        })
+    }
+
+    pub(super) fn setup(&self, network: NetworkId) -> Setup {
+        let setups = self.setups.borrow();
+        let setup = setups.get(&network).cloned();
+        setup.unwrap_or(Setup::Pending { reason: None })
+    }
+
+    /// Waits until the setup state of a network fulfils a condition. Returns `false` after the time limit.
+    pub(super) async fn until(
+        &self,
+        network: NetworkId,
+        deadline: Duration,
+        wanted: impl Fn(Option<&Setup>) -> bool,
+    ) -> bool {
+        let mut setups = self.setups.subscribe();
+        let reached = setups.wait_for(|setups| wanted(setups.get(&network)));
+        matches!(tokio::time::timeout(deadline, reached).await, Ok(Ok(_)))
+    }
+}
+
+/// Waits for a task, and returns the result that it has sent.
+///
+/// Tasks are boxed and return no value, because the compiler copies tokio's task code for each type of task and result.
+async fn result_of<T>(
+    task: JoinHandle<()>,
+    mut result: oneshot::Receiver<T>,
+    panicked: &'static str,
+) -> Result<T, ControllerError> {
+    if task.await.is_err_and(|error| error.is_panic()) {
+        return Err(ControllerError::Broken(panicked));
+    }
+    result
+        .try_recv()
+        .map_err(|_cancelled| ControllerError::Stopped)
+}
+
+/// Creates a random number generator for secrets, seeded by the operating system.
+pub(super) fn entropy() -> StdRng {
+    let mut seed = [0; 32];
+    for part in seed.chunks_exact_mut(size_of::<u64>()) {
+        part.copy_from_slice(&clock::seed().to_le_bytes());
+    }
+    StdRng::from_seed(seed)
+}

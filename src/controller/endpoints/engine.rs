@@ -1,0 +1,498 @@
+//! Endpoints of a container engine. The engine first requests an address, then names and creates the endpoint. It releases both
+//! separately, and does not repeat its requests after a restart.
+//!
+//! **Invariant:** a reserved address is stored on disk until the engine releases it, so no other endpoint can get it. Only a new
+//! address block and a requested address need the leader.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    sync::{Arc, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::sleep};
+
+use crate::{
+    controller::{
+        AddressLeases, Context, ControllerError, EndpointView, Endpoints, EngineEndpoint,
+        EngineView, EntryPublisher, IpamDrivers, MemberDirectory, Networks, ReservedAddress,
+        addresses::{needs_leader, requests, with_length},
+        context::{entropy, lookups::has_address},
+        endpoints::mac_of,
+        ipam::{NetworkIpam, journal::ReleaseScope},
+    },
+    core::model::{
+        EndpointId, EndpointRecord, Family, Instant, Name, NetworkId, NetworkRecord, Prefix,
+    },
+    store::StoredEndpoint,
+};
+
+/// How long after its start a node expects other nodes to boot: until then an engine's request waits for a leader.
+const BOOT_MAX: Duration = Duration::from_secs(120);
+/// How long an engine's request waits for a leader later on.
+const ELECTION_MAX: Duration = Duration::from_secs(10);
+/// How often a waiting request is tried again.
+const RETRY_EVERY: Duration = Duration::from_millis(250);
+
+/// How long the stop of a container may wait until other nodes know of it, so that they send no packets to a removed address.
+const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+
+/// The networks, addresses and endpoints of the container engine on this host.
+#[derive(Clone)]
+pub struct EngineEndpoints {
+    pub(crate) context: Context,
+    pub(crate) publisher: EntryPublisher,
+    pub(crate) members: MemberDirectory,
+    pub(crate) ipam: IpamDrivers,
+    pub(crate) addresses: AddressLeases,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) endpoints: Arc<Endpoints>,
+    /// Addresses that the engine has requested since this daemon started.
+    pub(crate) reserved_since_start: Arc<std::sync::Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
+    /// The state of the engine, after the first check.
+    pub(crate) state: watch::Sender<Option<EngineView>>,
+}
+
+impl EngineEndpoints {
+    /// Returns the Weft network for each network of the engine.
+    pub async fn networks(&self) -> Result<BTreeMap<String, NetworkId>, ControllerError> {
+        self.context.disk(|store| store.engine_networks()).await
+    }
+
+    /// Stores which Weft network belongs to a network of the engine.
+    pub async fn put_network(&self, id: &str, network: NetworkId) -> Result<(), ControllerError> {
+        let id = id.to_owned();
+        self.context
+            .disk(move |store| store.put_engine_network(&id, network))
+            .await
+    }
+
+    /// Deletes the record of an engine's network.
+    pub async fn remove_network(&self, id: &str) -> Result<(), ControllerError> {
+        let id = id.to_owned();
+        self.context
+            .disk(move |store| store.remove_engine_network(&id))
+            .await
+    }
+
+    /// Records why a network is missing in the engine; `None` if there is no problem.
+    pub fn report_problem(&self, network: NetworkId, problem: Option<String>) {
+        self.networks.engine_problems.send_modify(|problems| {
+            match problem {
+                Some(problem) => problems.insert(network, problem),
+                None => problems.remove(&network),
+            };
+        });
+    }
+
+    /// Records the state of the engine.
+    pub fn set_state(&self, engine: EngineView) {
+        self.state.send_replace(Some(engine));
+    }
+
+    /// Reserves an address of a family for a later endpoint: the wanted one, or any.
+    ///
+    /// An engine does not repeat a request that failed, and a container that it restarts would stay stopped. So a request that only
+    /// lacks a leader waits for one.
+    pub async fn reserve_address(
+        &self,
+        network: NetworkId,
+        wanted: (Family, Option<IpAddr>),
+    ) -> Result<Prefix, ControllerError> {
+        let is_fixed = wanted.1.is_some();
+        self.reserve(network, wanted, is_fixed).await
+    }
+
+    /// Reserves the address that a restarted container had before, although a user has not chosen it.
+    pub async fn reserve_last_address(
+        &self,
+        network: NetworkId,
+        address: IpAddr,
+    ) -> Result<Prefix, ControllerError> {
+        let wanted = (Family::of(address), Some(address));
+        self.reserve(network, wanted, false).await
+    }
+
+    async fn reserve(
+        &self,
+        network: NetworkId,
+        wanted: (Family, Option<IpAddr>),
+        is_fixed: bool,
+    ) -> Result<Prefix, ControllerError> {
+        let network = self.ready_by_id(network).await?;
+        if let Some(address) = wanted.1 {
+            self.free_if_abandoned(&network, address).await?;
+        }
+        let begun = self.context.now();
+        let attempt = || {
+            let (this, of) = (self.clone(), network.clone());
+            self.context
+                .finish(async move { this.reserve_now(&of, wanted, is_fixed).await })
+        };
+        loop {
+            match self.addresses.with_free_address(&network, attempt).await {
+                Err(error) if needs_leader(&error) && self.may_wait_since(begun) => {
+                    tracing::debug!(network = %network.name, %error, "request for an address waits for a leader");
+                }
+                other => return other,
+            }
+            sleep(RETRY_EVERY).await;
+        }
+    }
+
+    fn may_wait_since(&self, begun: Instant) -> bool {
+        let now = self.context.now();
+        now.saturating_duration_since(begun) < ELECTION_MAX || now.since_start() < BOOT_MAX
+    }
+
+    /// Returns the address that a removed endpoint of this node had last, for each name and the endpoint removed last first.
+    pub async fn last_addresses(
+        &self,
+        network: NetworkId,
+        family: Family,
+    ) -> Result<Vec<(Name, IpAddr)>, ControllerError> {
+        let mut last: Vec<(Name, IpAddr)> = Vec::new();
+        let former = self.addresses.former_addresses(network, family).await?;
+        for former in former.into_iter().rev() {
+            if last.iter().all(|(name, _)| *name != former.endpoint) {
+                last.push((former.endpoint, former.address));
+            }
+        }
+        Ok(last)
+    }
+
+    /// Frees an address that an engine held before this daemon started, if its container has ended since.
+    ///
+    /// The engine does not repeat the calls that it made while the daemon was stopped.
+    pub(crate) async fn free_if_abandoned(
+        &self,
+        network: &NetworkRecord,
+        address: IpAddr,
+    ) -> Result<(), ControllerError> {
+        let is_new = self.reserved_since_start().contains(&(network.id, address));
+        if is_new || !self.context.is_reserved(network.id, address).await? {
+            return Ok(());
+        }
+        // An address without an endpoint may be an auxiliary address of the engine's network.
+        let holder = self.context.own_endpoint_at(network.id, address);
+        let Some(holder) = holder.await? else {
+            return Ok(());
+        };
+        if !self.is_without_sandbox(&holder).await? {
+            return Ok(());
+        }
+        self.remove(network.id, holder.record.id).await?;
+        tracing::info!(network = %network.name, %address, "address freed: its container ended while this daemon was stopped");
+        self.free_address(network.id, address).await
+    }
+
+    fn reserved_since_start(&self) -> MutexGuard<'_, BTreeSet<(NetworkId, IpAddr)>> {
+        // Every change is one insert or remove.
+        let reserved = self.reserved_since_start.lock();
+        reserved.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Releases a reserved address. Has no effect on other addresses. Rejects an address that an endpoint uses.
+    pub async fn free_address(
+        &self,
+        network: NetworkId,
+        address: IpAddr,
+    ) -> Result<(), ControllerError> {
+        let this = self.clone();
+        self.context
+            .finish(async move { this.free_now(network, address).await })
+            .await
+    }
+
+    /// Returns all reserved addresses, with the endpoints that use them.
+    pub async fn reserved(&self) -> Result<Vec<ReservedAddress>, ControllerError> {
+        self.context
+            .disk(|store| {
+                let reserved = store
+                    .engine_addresses()?
+                    .into_iter()
+                    .map(|(network, address)| {
+                        let endpoint = store
+                            .query_endpoints(|own| Some(own.at(network, address)?.record.id))?;
+                        Ok(ReservedAddress {
+                            network,
+                            address,
+                            endpoint,
+                        })
+                    });
+                reserved.collect()
+            })
+            .await
+    }
+
+    /// Creates an endpoint with reserved addresses. Repeating the call returns the same result.
+    pub async fn create(
+        &self,
+        network: NetworkId,
+        requested: EngineEndpoint,
+    ) -> Result<EndpointView, ControllerError> {
+        let network = self.ready_by_id(network).await?;
+        let this = self.clone();
+        self.context
+            .finish(async move { this.create_now(&network, requested).await })
+            .await
+    }
+
+    /// Connects an endpoint and publishes its location. `sandbox` is the path to which the engine will move the interface, if
+    /// known.
+    pub async fn join(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        sandbox: Option<PathBuf>,
+    ) -> Result<EndpointView, ControllerError> {
+        let network = self.ready_by_id(network).await?;
+        let this = self.clone();
+        self.context
+            .finish(async move {
+                this.endpoints
+                    .join_now(&network, &endpoint.to_string(), sandbox.as_deref())
+                    .await
+            })
+            .await
+    }
+
+    /// Withdraws an endpoint from the database after its container was killed. The driver keeps it connected until it leaves.
+    pub async fn hide(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+    ) -> Result<(), ControllerError> {
+        let this = self.clone();
+        self.context
+            .finish(async move {
+                let _lock = this.context.locks.lock(network).await;
+                match this.context.own_endpoint_by_id(network, endpoint).await? {
+                    Some(stored) => this.publisher.unpublish(stored).await.map(drop),
+                    None => Ok(()),
+                }
+            })
+            .await
+    }
+
+    /// Disconnects an endpoint when all live members of its network know that it leaves, or after 100 ms. Succeeds if the endpoint
+    /// or its network does not exist.
+    pub async fn leave(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+    ) -> Result<(), ControllerError> {
+        let Some(network) = self.network_of_own(network, endpoint).await? else {
+            return Ok(());
+        };
+        let this = self.clone();
+        let left = self.context.finish(async move {
+            this.endpoints
+                .leave_applied_now(&network, &endpoint.to_string(), APPLIED_WITHIN)
+                .await
+                .map(drop)
+        });
+        ignore_missing(left.await)
+    }
+
+    /// Disconnects and deletes an endpoint; its address remains reserved. Succeeds if the endpoint does not exist.
+    pub async fn remove(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+    ) -> Result<(), ControllerError> {
+        let Some(network) = self.network_of_own(network, endpoint).await? else {
+            return Ok(());
+        };
+        let this = self.clone();
+        let removed = self.context.finish(async move {
+            this.endpoints
+                .remove_now(&network, &endpoint.to_string())
+                .await
+        });
+        ignore_missing(removed.await)
+    }
+
+    async fn reserve_now(
+        &self,
+        network: &NetworkRecord,
+        wanted: (Family, Option<IpAddr>),
+        is_fixed: bool,
+    ) -> Result<Prefix, ControllerError> {
+        let mut leases = self.context.locks.lock(network.id).await;
+        let ipam = NetworkIpam::of(network);
+        let taken = match &ipam {
+            Some(ipam) => {
+                // The endpoint has no id yet, so use a random one.
+                let address_owner = (EndpointId::random(&mut entropy()), None);
+                self.ipam
+                    .ask_address(ipam, network, (wanted, address_owner))
+                    .await?
+            }
+            None => {
+                self.addresses
+                    .take_address(&mut leases, network, wanted)
+                    .await?
+            }
+        };
+        let Some(prefix) = taken else {
+            return Err(ControllerError::NoAddresses(network.name.clone()));
+        };
+        let (id, address) = (network.id, prefix.0.addr());
+        let written = self
+            .context
+            .disk(move |store| store.put_engine_address(id, address, is_fixed));
+        let written = written.await;
+        if ipam.is_some() {
+            // Reserved addresses are not released.
+            self.ipam
+                .release_intents(network, ReleaseScope::Given)
+                .await?;
+        } else if written.is_err() {
+            self.addresses.release_address(&mut leases, prefix);
+        }
+        written?;
+        self.reserved_since_start().insert((id, address));
+        Ok(prefix)
+    }
+
+    async fn free_now(&self, network: NetworkId, address: IpAddr) -> Result<(), ControllerError> {
+        let mut leases = self.context.locks.lock(network).await;
+        if !self.context.is_reserved(network, address).await? {
+            return Ok(());
+        }
+        let own = self.context.own_endpoint_at(network, address).await?;
+        if own.is_some() {
+            return Err(ControllerError::AddressInUse { address });
+        }
+        self.reserved_since_start().remove(&(network, address));
+        if let Ok(record) = self.context.network_by_id(network).await
+            && let Some(ipam) = NetworkIpam::of(&record)
+        {
+            let no_owner = (EndpointId::random(&mut entropy()), None);
+            if let Some(asked) = ipam.intent_for(&record, no_owner, address) {
+                self.ipam.store_intent(asked).await?;
+            }
+            self.context
+                .disk(move |store| store.remove_engine_address(network, address))
+                .await?;
+            return self
+                .ipam
+                .release_intents(&record, ReleaseScope::Given)
+                .await;
+        }
+        self.context
+            .disk(move |store| store.remove_engine_address(network, address))
+            .await?;
+        // The lease of a single address is returned to the leader in the background: the engine does not wait for it.
+        let this = self.clone();
+        self.context.tasks.spawn(async move {
+            this.addresses
+                .release_address(&mut leases, Prefix(address.into()));
+        });
+        Ok(())
+    }
+
+    async fn create_now(
+        &self,
+        network: &NetworkRecord,
+        requested: EngineEndpoint,
+    ) -> Result<EndpointView, ControllerError> {
+        let _lock = self.context.locks.lock(network.id).await;
+        let EngineEndpoint {
+            id,
+            name,
+            addresses,
+            mac,
+        } = requested;
+        let same_id = self.context.own_endpoint_by_id(network.id, id).await?;
+        let same = |stored: &&StoredEndpoint| {
+            let record = &stored.record;
+            record.addresses().count() == addresses.len()
+                && addresses
+                    .iter()
+                    .all(|ip| has_address(record, network.id, *ip))
+                && mac.is_none_or(|mac| mac == record.mac)
+        };
+        if let Some(there) = same_id.as_ref().filter(same) {
+            return Ok(self.context.view(there, None));
+        }
+        let same_name = self.context.own_endpoint_named(network.id, name.clone());
+        if same_id.is_some() || same_name.await?.is_some() {
+            let network = network.name.clone();
+            return Err(ControllerError::EndpointExists { network, name });
+        }
+        let mut prefixes = Vec::new();
+        for (_, address) in requests(network, &addresses)? {
+            let Some(address) = address else { continue };
+            let own = self.context.own_endpoint_at(network.id, address).await?;
+            if own.is_some() {
+                return Err(ControllerError::AddressInUse { address });
+            }
+            match with_length(network, address) {
+                Some(prefix) if self.context.is_reserved(network.id, address).await? => {
+                    prefixes.push(prefix);
+                }
+                Some(_) | None => return Err(ControllerError::NotReserved { address }),
+            }
+        }
+        let mac = mac.unwrap_or_else(|| mac_of(prefixes.first()));
+        let mut prefixes = prefixes.into_iter();
+        let record = EndpointRecord {
+            id,
+            network: network.id,
+            name,
+            address: prefixes.next(),
+            second: prefixes.next(),
+            mac,
+        };
+        let endpoint = StoredEndpoint {
+            record,
+            joined: false,
+            entries: Vec::new(),
+        };
+        self.endpoints.create_on_driver(network, endpoint).await
+    }
+
+    /// Returns the network of a local endpoint; `None` if the endpoint does not exist.
+    async fn network_of_own(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+    ) -> Result<Option<NetworkRecord>, ControllerError> {
+        let own = self.context.own_endpoint_by_id(network, endpoint).await?;
+        if own.is_none() {
+            return Ok(None);
+        }
+        self.ready_by_id(network).await.map(Some)
+    }
+
+    /// Returns a network once it is set up on this node. A node that does not vote learns its networks from other nodes, so after a
+    /// start it waits for these.
+    pub async fn ready_by_id(&self, network: NetworkId) -> Result<NetworkRecord, ControllerError> {
+        loop {
+            self.context.until_ready(network).await;
+            let found = match self.context.network_by_id(network).await {
+                Ok(record) => self.context.ready(record).await,
+                Err(error) => Err(error),
+            };
+            let is_alone = self.context.parts.raft.leader().is_none()
+                && self.context.now().since_start() < BOOT_MAX;
+            match found {
+                Err(
+                    ControllerError::NoSuchNetwork(_) | ControllerError::NetworkNotReady { .. },
+                ) if is_alone => sleep(RETRY_EVERY).await,
+                other => return other,
+            }
+        }
+    }
+}
+
+fn ignore_missing(outcome: Result<(), ControllerError>) -> Result<(), ControllerError> {
+    match outcome {
+        Err(ControllerError::NoSuchEndpoint { .. }) => Ok(()),
+        other => other,
+    }
+}

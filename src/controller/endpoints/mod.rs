@@ -1,0 +1,554 @@
+//! Endpoints: created, joined, left and removed on their node; visible on all nodes after the join.
+
+pub(super) mod engine;
+pub(super) mod names;
+pub(super) mod publish;
+pub(super) mod sandboxes;
+pub(super) mod taps;
+
+use std::{net::IpAddr, path::Path, time::Duration, vec};
+
+use super::{
+    AddressLeases, Applied, Context, ControllerError, EndpointRequest, EndpointView,
+    EntryPublisher, IpamDrivers, SandboxRequest,
+    context::entropy,
+    endpoints::{names::with_aliases, publish::is_names_table, sandboxes::remember_sandbox},
+    ipam::{NetworkIpam, journal::ReleaseScope},
+};
+use crate::{
+    core::{
+        allocator::LeaseClient,
+        model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
+    },
+    driver::{Driver, DriverError, Joined, Scope},
+    store::StoredEndpoint,
+};
+
+/// Creates endpoints, and joins them to sandboxes.
+#[derive(Clone)]
+pub struct Endpoints {
+    pub(super) context: Context,
+    pub(super) publisher: EntryPublisher,
+    pub(super) ipam: IpamDrivers,
+    pub(super) addresses: AddressLeases,
+}
+
+impl Endpoints {
+    /// Creates an endpoint with one address for each family of the network, including the addresses in `wanted`. Other nodes do not
+    /// see it before it joins.
+    pub async fn create(
+        &self,
+        network: &str,
+        name: Name,
+        wanted: impl IntoIterator<Item = IpAddr>,
+    ) -> Result<EndpointView, ControllerError> {
+        let request = EndpointRequest {
+            name,
+            aliases: Vec::new(),
+            addresses: wanted.into_iter().collect(),
+            mac: None,
+            id: None,
+        };
+        self.create_with(network, request).await
+    }
+
+    /// As [`Self::create`], with all properties that a caller can choose.
+    pub async fn create_with(
+        &self,
+        network: &str,
+        request: EndpointRequest,
+    ) -> Result<EndpointView, ControllerError> {
+        let network = self.context.ready_network(network).await?;
+        let attempt = || {
+            let (this, of, request) = (self.clone(), network.clone(), request.clone());
+            self.context
+                .finish(async move { this.create_now(&of, request).await })
+        };
+        self.addresses.with_free_address(&network, attempt).await
+    }
+
+    /// Connects an endpoint and publishes its location. Repeating the call returns the same result.
+    pub async fn join(
+        &self,
+        network: &str,
+        endpoint: &str,
+    ) -> Result<EndpointView, ControllerError> {
+        let network = self.context.ready_network(network).await?;
+        let (this, endpoint) = (self.clone(), endpoint.to_owned());
+        self.context
+            .finish(async move { this.join_now(&network, &endpoint, None).await })
+            .await
+    }
+
+    /// As [`Self::join`], and moves the endpoint's interface into a sandbox.
+    ///
+    /// On failure, restores the previous state of the endpoint.
+    pub async fn enter(
+        &self,
+        network: &str,
+        endpoint: &str,
+        sandbox: SandboxRequest,
+    ) -> Result<EndpointView, ControllerError> {
+        let network = self.context.ready_network(network).await?;
+        let (this, endpoint) = (self.clone(), endpoint.to_owned());
+        self.context
+            .finish(async move { this.enter_now(&network, &endpoint, sandbox).await })
+            .await
+    }
+
+    /// Disconnects an endpoint, which keeps its address. Has no effect on an endpoint that has not joined.
+    pub async fn leave(
+        &self,
+        network: &str,
+        endpoint: &str,
+    ) -> Result<EndpointView, ControllerError> {
+        let network = self.context.network(network).await?;
+        let (this, endpoint) = (self.clone(), endpoint.to_owned());
+        self.context
+            .finish(async move { this.leave_now(&network, &endpoint).await })
+            .await
+    }
+
+    /// As [`Self::leave`], but the driver keeps the endpoint connected until all live members of the network know that it
+    /// leaves, at most for `limit`.
+    pub async fn leave_applied(
+        &self,
+        network: &str,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<(EndpointView, Applied), ControllerError> {
+        let network = self.context.network(network).await?;
+        let (this, endpoint) = (self.clone(), endpoint.to_owned());
+        self.context
+            .finish(async move { this.leave_applied_now(&network, &endpoint, limit).await })
+            .await
+    }
+
+    /// Disconnects and deletes an endpoint, and releases its address.
+    pub async fn remove(&self, network: &str, endpoint: &str) -> Result<(), ControllerError> {
+        let network = self.context.network(network).await?;
+        let (this, endpoint) = (self.clone(), endpoint.to_owned());
+        self.context
+            .finish(async move { this.remove_now(&network, &endpoint).await })
+            .await
+    }
+
+    /// Lists the endpoints of one network or of all: joined endpoints of all nodes, and all endpoints of this node.
+    pub async fn list(&self, network: Option<&str>) -> Result<Vec<EndpointView>, ControllerError> {
+        let networks = match network {
+            Some(network) => vec![self.context.network(network).await?],
+            None => self.context.network_list().await?,
+        };
+        let mut endpoints = Vec::new();
+        for network in networks {
+            endpoints.extend(self.context.endpoints_of(network.id).await?);
+        }
+        Ok(endpoints)
+    }
+
+    async fn create_now(
+        &self,
+        network: &NetworkRecord,
+        request: EndpointRequest,
+    ) -> Result<EndpointView, ControllerError> {
+        let mut leases = self.context.locks.lock(network.id).await;
+        let name = request.name.clone();
+        let same_name = self.context.own_endpoint_named(network.id, name).await?;
+        let exists = match request.id {
+            // An id belongs to one endpoint in all networks.
+            Some(id) => {
+                let same_id = self
+                    .context
+                    .query_endpoints(move |own| own.get(id).is_some());
+                same_id.await?
+            }
+            None => same_name.is_some(),
+        };
+        if exists {
+            return Err(ControllerError::EndpointExists {
+                network: network.name.clone(),
+                name: request.name,
+            });
+        }
+        let wanted = &request.addresses[..];
+        let id = request.id;
+        let id = id.unwrap_or_else(|| EndpointId::random(&mut entropy()));
+        let mut mac = request.mac;
+        let taken = match NetworkIpam::of(network) {
+            Some(ipam) => {
+                let driver = self.ipam.ipam_driver(&ipam.driver).await?;
+                if driver.capability().requires_mac {
+                    mac = mac.or_else(|| Some(Mac::random(&mut entropy())));
+                }
+                let requested = (wanted, (id, mac));
+                self.ipam
+                    .request_addresses(&ipam, network, requested)
+                    .await?
+            }
+            None => {
+                self.addresses
+                    .take_addresses(&mut leases, network, wanted)
+                    .await?
+            }
+        };
+        let mut addresses = taken.iter().copied();
+        let record = EndpointRecord {
+            id,
+            network: network.id,
+            name: request.name,
+            mac: mac.unwrap_or_else(|| mac_of(taken.first())),
+            address: addresses.next(),
+            second: addresses.next(),
+        };
+        let named = with_aliases(record, request.aliases, same_name.is_some());
+        let outcome = self.create_on_driver(network, named).await;
+        if outcome.is_err() {
+            self.release_addresses(&mut leases, network, taken).await?;
+        }
+        outcome
+    }
+
+    /// Creates an endpoint, which has no entries but those with its names, in the driver and on disk.
+    pub(super) async fn create_on_driver(
+        &self,
+        network: &NetworkRecord,
+        endpoint: StoredEndpoint,
+    ) -> Result<EndpointView, ControllerError> {
+        let StoredEndpoint {
+            record, entries, ..
+        } = endpoint;
+        let driver = self.context.driver(network).await?;
+        let is_older = driver.outlives_daemon();
+        if is_older {
+            // The driver outlives this daemon. The intent lets the next daemon delete the endpoint if this one dies now.
+            let intended = record.clone();
+            self.context
+                .disk(move |store| store.put_endpoint_intent(&intended))
+                .await?;
+        }
+        let id = record.id;
+        let given = match driver.create_endpoint(&record).await {
+            Ok(given) => given,
+            Err(refused) => {
+                if is_older {
+                    self.finish_intent(&*driver, record, &refused).await?;
+                }
+                return Err(refused.into());
+            }
+        };
+        let stored = StoredEndpoint {
+            record: record.with(&given),
+            joined: false,
+            entries,
+        };
+        let written = stored.clone();
+        if let Err(refused) = self
+            .context
+            .disk(move |store| store.put_endpoint(&written))
+            .await
+        {
+            // If this write fails too, the next start deletes the endpoint.
+            if forget(&*driver, &stored.record).await && is_older {
+                let _ = self
+                    .context
+                    .disk(move |store| store.remove_endpoint_intent(id))
+                    .await;
+            }
+            return Err(refused);
+        }
+        tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint created");
+        Ok(self.context.view(&stored, None))
+    }
+
+    /// Handles a failed creation of an endpoint. If the driver may have created it and cannot delete it now, the intent is kept
+    /// without the address, which is released immediately.
+    async fn finish_intent(
+        &self,
+        driver: &dyn Driver,
+        record: EndpointRecord,
+        refused: &DriverError,
+    ) -> Result<(), ControllerError> {
+        let EndpointRecord { id, network, .. } = record;
+        let is_clear = matches!(
+            refused,
+            DriverError::Refused { .. } | DriverError::Protocol { .. }
+        );
+        let is_undone = is_clear || driver.forget_endpoint(network, id).await.is_ok();
+        self.context
+            .disk(move |store| match is_undone {
+                true => store.remove_endpoint_intent(id),
+                false => store.put_endpoint_intent(&EndpointRecord {
+                    address: None,
+                    ..record
+                }),
+            })
+            .await
+    }
+
+    /// Joins an endpoint. `engines` is the sandbox to which a container engine will move it.
+    pub(super) async fn join_now(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &str,
+        engines: Option<&Path>,
+    ) -> Result<EndpointView, ControllerError> {
+        let _lock = self.context.locks.lock(network.id).await;
+        let stored = self.context.own_endpoint(network, endpoint).await?;
+        let driver = self.context.driver(network).await?;
+        if let Some(path) = engines {
+            remember_sandbox(&self.context, stored.record.id, path).await?;
+        }
+        let (now, joined) = self.join_on_driver(&*driver, stored).await?;
+        if let Some(sandbox) = engines {
+            driver.moved_by_engine(&now.record, &joined, sandbox).await;
+        }
+        tracing::info!(network = %network.name, endpoint = %now.record.name, "endpoint joined");
+        Ok(self.context.view(&now, Some(joined)))
+    }
+
+    async fn enter_now(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &str,
+        request: SandboxRequest,
+    ) -> Result<EndpointView, ControllerError> {
+        let SandboxRequest {
+            place: sandbox,
+            has_default_route,
+        } = request;
+        let _lock = self.context.locks.lock(network.id).await;
+        let before = self.context.own_endpoint(network, endpoint).await?;
+        let driver = self.context.driver(network).await?;
+        // A joined endpoint stays in its sandbox if it cannot be moved.
+        if !before.joined {
+            remember_sandbox(&self.context, before.record.id, &sandbox.path).await?;
+        }
+        let (now, mut joined) = self.join_on_driver(&*driver, before.clone()).await?;
+        if !has_default_route {
+            joined.gateways.clear();
+        }
+        let path = sandbox.path.display();
+        match driver.move_to_sandbox(&now.record, &joined, &sandbox).await {
+            Ok(name) => {
+                if before.joined {
+                    self.release_tap(before.record.id).await?;
+                    remember_sandbox(&self.context, before.record.id, &sandbox.path).await?;
+                }
+                tracing::info!(network = %network.name, endpoint = %now.record.name, sandbox = %path, %name, "endpoint joined in a sandbox");
+                let mut view = self.context.view(&now, Some(joined));
+                if let Some(sandbox) = &mut view.sandbox {
+                    sandbox.name = Some(name);
+                }
+                Ok(view)
+            }
+            Err(refused) => {
+                if !before.joined {
+                    let left = self.publisher.unpublish(now).await?;
+                    driver.leave(network.id, left.record.id).await?;
+                }
+                Err(refused.into())
+            }
+        }
+    }
+
+    /// Connects the endpoint in its driver, and publishes it. On failure, reverts both.
+    pub(super) async fn join_on_driver(
+        &self,
+        driver: &dyn Driver,
+        before: StoredEndpoint,
+    ) -> Result<(StoredEndpoint, Joined), ControllerError> {
+        let joined = driver.join(&before.record).await?;
+        if !joined.gateways.is_empty()
+            && let Err(refused) = driver.connect_outside(&before.record).await
+        {
+            if !before.joined {
+                driver
+                    .leave(before.record.network, before.record.id)
+                    .await?;
+            }
+            return Err(refused.into());
+        }
+        let now = StoredEndpoint {
+            record: before.record.clone(),
+            joined: true,
+            entries: published(driver, &joined)
+                .into_iter()
+                .chain(names_of(&before))
+                .collect(),
+        };
+        if before == now {
+            return Ok((now, joined));
+        }
+        if let Err(refused) = self.publisher.publish(&before, now.clone()).await {
+            let EndpointRecord { id, network, .. } = now.record;
+            if let Err(error) = driver.leave(network, id).await {
+                tracing::warn!(%network, endpoint = %id, %error, "a driver failed to revert a failed join");
+            }
+            return Err(refused);
+        }
+        Ok((now, joined))
+    }
+
+    pub(super) async fn leave_now(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &str,
+    ) -> Result<EndpointView, ControllerError> {
+        let _lock = self.context.locks.lock(network.id).await;
+        let stored = self.context.own_endpoint(network, endpoint).await?;
+        let stored = self.publisher.unpublish(stored).await?;
+        self.release_tap(stored.record.id).await?;
+        if let Some(driver) = self.context.installed_driver(network).await? {
+            driver.leave(network.id, stored.record.id).await?;
+        }
+        tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint left");
+        Ok(self.context.view(&stored, None))
+    }
+
+    pub(super) async fn leave_applied_now(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<(EndpointView, Applied), ControllerError> {
+        let stored = {
+            let _lock = self.context.locks.lock(network.id).await;
+            let stored = self.context.own_endpoint(network, endpoint).await?;
+            self.publisher.unpublish(stored).await?
+        };
+        // Other endpoints of the network can change during the wait. Afterwards, the driver disconnects the endpoint in any case.
+        let applied = self.context.barrier(network.id, limit).await;
+        let left = self.disconnect(network, stored).await?;
+        Ok((left, applied?))
+    }
+
+    /// Disconnects an endpoint in its driver after its leave, unless it was joined again or removed in the meantime.
+    async fn disconnect(
+        &self,
+        network: &NetworkRecord,
+        left: StoredEndpoint,
+    ) -> Result<EndpointView, ControllerError> {
+        let _lock = self.context.locks.lock(network.id).await;
+        let id = left.record.id;
+        match self.context.own_endpoint_by_id(network.id, id).await? {
+            Some(again) if again.joined => return Ok(self.context.view(&again, None)),
+            None => return Ok(self.context.view(&left, None)),
+            Some(_) => {}
+        }
+        self.release_tap(id).await?;
+        if let Some(driver) = self.context.installed_driver(network).await? {
+            driver.leave(network.id, left.record.id).await?;
+        }
+        tracing::info!(network = %network.name, endpoint = %left.record.name, "endpoint left");
+        Ok(self.context.view(&left, None))
+    }
+
+    pub(super) async fn remove_now(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &str,
+    ) -> Result<(), ControllerError> {
+        let mut leases = self.context.locks.lock(network.id).await;
+        let stored = self.context.own_endpoint(network, endpoint).await?;
+        let stored = self.publisher.unpublish(stored).await?;
+        let driver = self.context.installed_driver(network).await?;
+        let mut leaving = Vec::new();
+        for address in stored.record.addresses() {
+            if !self
+                .context
+                .is_reserved(network.id, address.0.addr())
+                .await?
+            {
+                leaving.push(address);
+            }
+        }
+        if let Some(ipam) = NetworkIpam::of(network) {
+            let address_owner = (stored.record.id, Some(stored.record.mac));
+            self.ipam
+                .store_release_intents(&ipam, network, (address_owner, &leaving))
+                .await?;
+        }
+        self.erase(driver.as_deref(), network, &stored.record)
+            .await?;
+        self.release_addresses(&mut leases, network, leaving)
+            .await?;
+        tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint removed");
+        Ok(())
+    }
+
+    /// Deletes an unpublished endpoint from its driver, if it has one, and then from disk.
+    pub(super) async fn erase(
+        &self,
+        driver: Option<&dyn Driver>,
+        network: &NetworkRecord,
+        record: &EndpointRecord,
+    ) -> Result<(), ControllerError> {
+        let id = record.id;
+        self.release_tap(id).await?;
+        if let Some(driver) = driver {
+            driver.leave(network.id, id).await?;
+            driver.delete_endpoint(network.id, id).await?;
+        }
+        if NetworkIpam::of(network).is_some() {
+            return self
+                .context
+                .disk(move |store| store.remove_endpoint(id))
+                .await;
+        }
+        let (record, now) = (record.clone(), self.context.parts.clock.now().wall);
+        self.context
+            .disk(move |store| store.retire_endpoint(&record, now))
+            .await
+    }
+
+    /// Releases addresses without an endpoint. An external IPAM driver gets back all addresses that were requested from it.
+    async fn release_addresses(
+        &self,
+        leases: &mut LeaseClient,
+        network: &NetworkRecord,
+        addresses: Vec<Prefix>,
+    ) -> Result<(), ControllerError> {
+        if NetworkIpam::of(network).is_some() {
+            return self
+                .ipam
+                .release_intents(network, ReleaseScope::Given)
+                .await;
+        }
+        for address in addresses {
+            self.addresses.release_address(leases, address);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the MAC address of an endpoint whose first address this is. An endpoint without an address gets a random one.
+pub(super) fn mac_of(first: Option<&Prefix>) -> Mac {
+    first.map_or_else(
+        || Mac::random(&mut entropy()),
+        |address| Mac::from_ip(address.0.addr()),
+    )
+}
+
+/// Returns the entries to publish for an endpoint. A driver with local scope publishes none.
+fn published(driver: &dyn Driver, joined: &Joined) -> Vec<TableEntry> {
+    match driver.capability().connectivity_scope {
+        Scope::Global => joined.entries.clone(),
+        Scope::Local => Vec::new(),
+    }
+}
+
+/// Returns the entries with the endpoint's names. They do not belong to its driver, and survive a join.
+fn names_of(stored: &StoredEndpoint) -> impl Iterator<Item = TableEntry> {
+    let names = stored.entries.iter();
+    names.filter(|entry| is_names_table(&entry.table)).cloned()
+}
+
+/// Deletes an endpoint from a driver. Returns whether it succeeded.
+async fn forget(driver: &dyn Driver, record: &EndpointRecord) -> bool {
+    let EndpointRecord { id, network, .. } = *record;
+    let forgotten = driver.delete_endpoint(network, id).await;
+    if let Err(error) = &forgotten {
+        tracing::warn!(%network, endpoint = %id, %error, "a driver failed to delete an endpoint after its creation failed");
+    }
+    forgotten.is_ok()
+}

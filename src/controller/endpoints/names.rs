@@ -1,0 +1,187 @@
+//! Names of the endpoints of this node: their own, and aliases.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    controller::{
+        ControllerError, Endpoints,
+        endpoints::publish::{endpoint_key, is_names_table},
+    },
+    core::{
+        model::{
+            DNS_NAMES_TABLE, DnsName, DnsNamesRecord, EndpointId, EndpointRecord, NAMES_TABLE,
+            Name, NamesRecord, NetworkId, TableEntry, TableName, Value,
+        },
+        wire::codec,
+    },
+    store::StoredEndpoint,
+};
+
+/// Number of digits of an endpoint's id in a name that is derived from it.
+const SHORT_ID: usize = 12;
+
+/// The names of an endpoint, as its engine lists them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct EndpointNames {
+    /// The endpoint.
+    pub endpoint: EndpointId,
+    /// The names, the container's first.
+    pub names: Vec<DnsName>,
+    /// Whether these are all names. If not, the endpoint keeps the other ones that it has.
+    pub is_complete: bool,
+}
+
+impl Endpoints {
+    /// Changes the names of endpoints of one network, and returns the endpoints that now have them.
+    ///
+    /// An endpoint is missing in the result if it does not exist yet, or if its first name belongs to an endpoint that is not in `all`.
+    /// Endpoints that exchange their names must be changed together. After an error, the other endpoints are changed all the same.
+    pub async fn rename(
+        &self,
+        network: NetworkId,
+        all: Vec<EndpointNames>,
+    ) -> Result<BTreeSet<EndpointId>, ControllerError> {
+        let this = self.clone();
+        self.context
+            .finish(async move { this.rename_now(network, all).await })
+            .await
+    }
+
+    async fn rename_now(
+        &self,
+        network: NetworkId,
+        all: Vec<EndpointNames>,
+    ) -> Result<BTreeSet<EndpointId>, ControllerError> {
+        let _lock = self.context.locks.lock(network).await;
+        let renamed: BTreeSet<EndpointId> = all.iter().map(|names| names.endpoint).collect();
+        let mut taken = BTreeSet::new();
+        let (mut named, mut failure) = (BTreeSet::new(), None);
+        for names in all {
+            let id = names.endpoint;
+            let Some(before) = &self.context.own_endpoint_by_id(network, id).await? else {
+                continue;
+            };
+            for name in names.names.iter().chain(&aliases(before)).filter_map(short) {
+                let wanted = name.clone();
+                let holders = self.context.query_endpoints(move |own| {
+                    let holders = own.named(network, &wanted);
+                    holders
+                        .map(|holder| holder.record.id)
+                        .collect::<BTreeSet<_>>()
+                });
+                if !holders.await?.is_subset(&renamed) {
+                    taken.insert(name);
+                }
+            }
+            let first = names.names.first().cloned();
+            let now = with_names(before, names, &taken);
+            let name = now.record.name.clone();
+            if now != *before {
+                if let Err(error) = self.publisher.publish_names(before, now).await {
+                    taken.insert(before.record.name.clone());
+                    failure.get_or_insert(error);
+                    continue;
+                }
+                tracing::info!(%network, endpoint = %id, %name, "endpoint named");
+            }
+            // A name that does not fit the record is in the table of long names.
+            if first.is_none_or(|first| short(&first).is_none_or(|first| first == name)) {
+                named.insert(id);
+            }
+            taken.insert(name);
+        }
+        failure.map_or(Ok(named), Err)
+    }
+}
+
+/// Returns a new endpoint with aliases. If its name is taken, that is an alias too, and the first digits of its id are the name.
+pub(crate) fn with_aliases(
+    record: EndpointRecord,
+    mut aliases: Vec<DnsName>,
+    is_taken: bool,
+) -> StoredEndpoint {
+    let mut new = StoredEndpoint {
+        record,
+        joined: false,
+        entries: Vec::new(),
+    };
+    if is_taken {
+        aliases.extend(DnsName::new(new.record.name.as_str()));
+        let id = new.record.id.to_string();
+        new.record.name = Name::new(&id[..SHORT_ID]).expect("hexadecimal digits are a name");
+    }
+    put_aliases(&mut new, aliases);
+    new
+}
+
+/// Returns an endpoint with other names. The first one that is not taken becomes the name in its record.
+fn with_names(
+    before: &StoredEndpoint,
+    names: EndpointNames,
+    taken: &BTreeSet<Name>,
+) -> StoredEndpoint {
+    let mut now = before.clone();
+    let mut all = names.names;
+    if !names.is_complete {
+        all.extend(aliases(before));
+    }
+    let mut candidates = all.iter().filter_map(short);
+    if let Some(free) = candidates.find(|name| !taken.contains(name)) {
+        now.record.name = free;
+    }
+    put_aliases(&mut now, all);
+    now
+}
+
+/// Replaces the aliases of an endpoint. Its name is no alias.
+fn put_aliases(endpoint: &mut StoredEndpoint, mut all: Vec<DnsName>) {
+    all.retain(|name| name.as_str() != endpoint.record.name.as_str());
+    all.sort();
+    all.dedup();
+    let (short, long): (Vec<DnsName>, Vec<DnsName>) =
+        all.into_iter().partition(|name| short(name).is_some());
+    let key = endpoint_key(endpoint.record.id);
+    let entries = &mut endpoint.entries;
+    entries.retain(|entry| !is_names_table(&entry.table));
+    let mut put = |table: &str, record: Vec<u8>| {
+        entries.push(TableEntry {
+            table: TableName::new(table).expect("the constant is a table name"),
+            key: key.clone(),
+            value: Value::new(record).expect("callers limit the number of names"),
+        });
+    };
+    if !short.is_empty() {
+        let names = short.iter().filter_map(self::short).collect();
+        put(NAMES_TABLE, codec::encode(&NamesRecord { names }));
+    }
+    if !long.is_empty() {
+        put(
+            DNS_NAMES_TABLE,
+            codec::encode(&DnsNamesRecord { names: long }),
+        );
+    }
+}
+
+/// Returns a name as version 0.1.0 can read it; `None` if it is too long for that.
+fn short(name: &DnsName) -> Option<Name> {
+    Name::new(name.as_str()).ok()
+}
+
+/// Returns the names of an endpoint except for the one in its record.
+fn aliases(endpoint: &StoredEndpoint) -> Vec<DnsName> {
+    let record = |table: &str| {
+        let mut entries = endpoint.entries.iter();
+        entries.find(|entry| entry.table.as_str() == table)
+    };
+    let short = record(NAMES_TABLE)
+        .and_then(|entry| codec::decode::<NamesRecord>(entry.value.as_bytes()).ok())
+        .map(|record| record.names);
+    let short = short.unwrap_or_default();
+    let short = short
+        .iter()
+        .filter_map(|name| DnsName::new(name.as_str()).ok());
+    let long = record(DNS_NAMES_TABLE)
+        .and_then(|entry| codec::decode::<DnsNamesRecord>(entry.value.as_bytes()).ok())
+        .map(|record| record.names);
+    short.chain(long.unwrap_or_default()).collect()
+}

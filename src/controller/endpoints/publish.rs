@@ -1,0 +1,223 @@
+//! Publishes and withdraws endpoints: on disk first, then in the network database.
+
+use crate::{
+    controller::{
+        Context, ControllerError,
+        context::{
+            pending_removals::{FIRST_RETRY, LAST_RETRY, Place},
+            table_names::endpoints_table,
+        },
+    },
+    core::{
+        model::{DNS_NAMES_TABLE, EndpointId, Key, NAMES_TABLE, TableEntry, TableName, Value},
+        netdb::WriteError,
+        wire::codec,
+    },
+    runtime::{Backoff, PutError, Stopped},
+    store::StoredEndpoint,
+};
+
+/// Publishes the table entries of this node, and removes them.
+#[derive(Clone)]
+pub struct EntryPublisher {
+    pub(crate) context: Context,
+}
+
+impl EntryPublisher {
+    /// Withdraws an endpoint: first on disk, so that a restart does not publish it again, then in the database.
+    pub(crate) async fn unpublish(
+        &self,
+        stored: StoredEndpoint,
+    ) -> Result<StoredEndpoint, ControllerError> {
+        if !stored.joined {
+            return Ok(stored);
+        }
+        let now = created(stored.clone());
+        let written = now.clone();
+        self.context
+            .disk(move |store| store.put_endpoint(&written))
+            .await?;
+        self.retract(&stored).await;
+        Ok(now)
+    }
+
+    /// Stores an endpoint that has joined, then writes its entries to the database and removes its outdated ones.
+    ///
+    /// If an entry is rejected, all are removed again, and the endpoint is stored as not joined.
+    pub(crate) async fn publish(
+        &self,
+        before: &StoredEndpoint,
+        now: StoredEndpoint,
+    ) -> Result<(), ControllerError> {
+        check_tables(&now)?;
+        let record = now.clone();
+        self.context
+            .disk(move |store| store.put_endpoint(&record))
+            .await?;
+        if let Err(refused) = self.write(&now).await {
+            self.retract(before).await;
+            self.retract(&now).await;
+            let created = created(now);
+            self.context
+                .disk(move |store| store.put_endpoint(&created))
+                .await?;
+            return Err(refused);
+        }
+        self.remove_stale(before, &now).await;
+        Ok(())
+    }
+
+    /// Removes the outdated entries of an endpoint from the database.
+    async fn remove_stale(&self, before: &StoredEndpoint, now: &StoredEndpoint) {
+        let wanted = entry_keys(now);
+        let stale = entry_keys(before)
+            .into_iter()
+            .filter(|place| !wanted.contains(place));
+        self.remove_all(stale.collect()).await;
+    }
+
+    /// Writes an endpoint with new names. If they are rejected, it keeps the previous ones.
+    pub(crate) async fn publish_names(
+        &self,
+        before: &StoredEndpoint,
+        now: StoredEndpoint,
+    ) -> Result<(), ControllerError> {
+        let record = now.clone();
+        self.context
+            .disk(move |store| store.put_endpoint(&record))
+            .await?;
+        if let Err(refused) = self.write(&now).await {
+            let record = before.clone();
+            self.context
+                .disk(move |store| store.put_endpoint(&record))
+                .await?;
+            return Err(refused);
+        }
+        self.remove_stale(before, &now).await;
+        Ok(())
+    }
+
+    /// Writes the entries of a joined endpoint to the database.
+    pub(crate) async fn write(&self, endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
+        let network = endpoint.record.network;
+        let entries = entries(endpoint);
+        for entry in &entries {
+            let place = (network, entry.table.clone(), entry.key.clone());
+            self.context.removals.cancel(&place);
+        }
+        let more_follow = self.context.locks.has_waiters(network);
+        let handle = &self.context.parts.handle;
+        Ok(handle.put_all(network, entries, more_follow).await?)
+    }
+
+    /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.
+    pub(crate) async fn retract(&self, endpoint: &StoredEndpoint) {
+        self.remove_all(entry_keys(endpoint)).await;
+    }
+
+    /// Removes each of these entries. A failure does not affect the others.
+    async fn remove_all(&self, places: Vec<Place>) {
+        let mut failed = Vec::new();
+        for place in places {
+            if !self.remove(&place).await {
+                failed.push(place);
+            }
+        }
+        self.context.removals.add(failed);
+    }
+
+    /// Removes an entry. Returns `false` if it must be retried.
+    pub(crate) async fn remove(&self, place: &Place) -> bool {
+        let (network, table, key) = place.clone();
+        let Err(refused) = self.context.parts.handle.delete(network, table, key).await else {
+            return true;
+        };
+        match refused {
+            // The entry is gone, or belongs to another node. When a node stops, its entries are removed.
+            PutError::Write(
+                WriteError::NotFound | WriteError::NotAttached(_) | WriteError::NotOwner { .. },
+            )
+            | PutError::Stopped(_) => true,
+            PutError::Write(
+                error @ (WriteError::AlreadyExists { .. }
+                | WriteError::Limit(_)
+                | WriteError::Backpressure),
+            ) => {
+                tracing::warn!(?place, %error, "cannot remove a table entry, retrying");
+                false
+            }
+        }
+    }
+
+    /// Retries failed removals with increasing delays.
+    pub(crate) async fn retry_removals(self) -> Result<(), Stopped> {
+        let removals = &self.context.removals;
+        loop {
+            removals.until_pending().await;
+            let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));
+            while removals.len() > 0 {
+                backoff.wait().await;
+                for place in removals.pending() {
+                    let _lock = self.context.locks.lock(place.0).await;
+                    // A join may have written the entry again while this task waited for the lock.
+                    if removals.contains(&place) && self.remove(&place).await {
+                        removals.cancel(&place);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns the same endpoint in the state before the join. It keeps its names.
+pub(crate) fn created(mut endpoint: StoredEndpoint) -> StoredEndpoint {
+    endpoint
+        .entries
+        .retain(|entry| is_names_table(&entry.table));
+    StoredEndpoint {
+        joined: false,
+        ..endpoint
+    }
+}
+
+/// Returns the database entries of a joined endpoint: its record and the entries of its driver.
+fn entries(endpoint: &StoredEndpoint) -> Vec<TableEntry> {
+    if !endpoint.joined {
+        return Vec::new();
+    }
+    let record = TableEntry {
+        table: endpoints_table(),
+        key: endpoint_key(endpoint.record.id),
+        value: Value::new(codec::encode(&endpoint.record))
+            .expect("an endpoint's record is far below the limit"),
+    };
+    // Publish the record with the name last: a node that resolves the name then has the forwarding entry.
+    let others = endpoint.entries.iter().cloned();
+    others.chain([record]).collect()
+}
+
+/// Returns the keys of an endpoint's entries in the order of their removal: the record with the name first.
+pub(crate) fn entry_keys(endpoint: &StoredEndpoint) -> Vec<Place> {
+    let network = endpoint.record.network;
+    let entries = entries(endpoint).into_iter().rev();
+    entries
+        .map(|entry| (network, entry.table, entry.key))
+        .collect()
+}
+
+fn check_tables(endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
+    let reserved = |entry: &&TableEntry| entry.table == endpoints_table();
+    match endpoint.entries.iter().find(reserved) {
+        Some(entry) => Err(ControllerError::ReservedTable(entry.table.to_string())),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether a table has names of endpoints.
+pub(crate) fn is_names_table(table: &TableName) -> bool {
+    [NAMES_TABLE, DNS_NAMES_TABLE].contains(&table.as_str())
+}
+
+pub(crate) fn endpoint_key(endpoint: EndpointId) -> Key {
+    Key::new(endpoint.0.to_be_bytes()).expect("16 bytes are a key")
+}

@@ -1,0 +1,235 @@
+//! Cluster members: list, history with reasons, and a stream of changes.
+
+pub(super) mod faults;
+pub(super) mod labels;
+pub(super) mod reachability;
+pub(super) mod voters;
+
+use std::{collections::BTreeMap, sync::Arc, vec};
+
+use tokio::sync::watch;
+
+use super::{Context, ControllerError, EntryPublisher, NamedMember};
+use crate::{
+    core::{
+        membership::TransitionCause,
+        model::{Labels, Name, NodeId},
+    },
+    runtime::{self, MembershipView, Stopped},
+};
+
+/// Maximum number of transitions to read at once.
+const EXAMINED_MAX: usize = 512;
+
+/// A state change of a member, with node names.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NamedTransition {
+    /// The change, its time and its cause.
+    pub view: runtime::TransitionView,
+    /// The member's name, if known.
+    pub name: Option<Name>,
+    /// The node that reported or detected the change.
+    pub by: Option<NodeId>,
+    /// The name of that node.
+    pub by_name: Option<Name>,
+}
+
+/// A member and its recorded state changes.
+#[derive(Clone, Debug)]
+pub struct MemberWithHistory {
+    /// The member.
+    pub member: NamedMember,
+    /// The recorded state changes, oldest first.
+    pub transitions: Vec<NamedTransition>,
+    /// Number of older state changes that are no longer recorded.
+    pub dropped: u64,
+}
+
+/// Event for a watcher of the members.
+#[derive(Clone, Debug)]
+pub enum MemberWatchEvent {
+    /// All members at `revision`. Later changes follow.
+    Members {
+        /// The members.
+        members: Vec<NamedMember>,
+        /// The position from which changes follow.
+        revision: u64,
+    },
+    /// A member changed its state.
+    Transition(NamedTransition),
+    /// The watcher was too slow, and changes were dropped. A new list follows.
+    Lagged,
+}
+
+/// A watch of the members. Stores only its position and the events that it has read but not returned.
+pub struct MemberWatch {
+    members: MemberDirectory,
+    changed: watch::Receiver<u64>,
+    /// `None` while a list is due.
+    at: Option<u64>,
+    read: vec::IntoIter<NamedTransition>,
+}
+
+impl MemberWatch {
+    /// Waits for the next event. Cancellation loses no event.
+    pub async fn next(&mut self) -> Result<MemberWatchEvent, ControllerError> {
+        loop {
+            if let Some(transition) = self.read.next() {
+                return Ok(MemberWatchEvent::Transition(transition));
+            }
+            let Some(at) = self.at else {
+                let (members, revision) = self.members.list_at().await?;
+                self.at = Some(revision);
+                return Ok(MemberWatchEvent::Members { members, revision });
+            };
+            // Changes after this line wake the watch again.
+            self.changed.mark_unchanged();
+            let handle = &self.members.context.parts.handle;
+            let Ok(transitions) = handle.transitions(at, EXAMINED_MAX).await? else {
+                self.at = None;
+                return Ok(MemberWatchEvent::Lagged);
+            };
+            if transitions.is_empty() {
+                let changed = self.changed.changed().await;
+                changed.map_err(|_gone| Stopped)?;
+                continue;
+            }
+            let named = self.members.named(transitions).await?;
+            self.at = named.last().and_then(|last| last.view.revision);
+            self.read = named.into_iter();
+        }
+    }
+}
+
+/// The members, their labels and their votes.
+#[derive(Clone)]
+pub struct MemberDirectory {
+    pub(super) context: Context,
+    pub(super) publisher: EntryPublisher,
+    /// This node's labels after they were read from disk. Changes need this lock.
+    pub(super) labels: Arc<tokio::sync::Mutex<Option<Labels>>>,
+}
+
+impl MemberDirectory {
+    pub(super) fn new(publisher: EntryPublisher) -> Self {
+        Self {
+            context: publisher.context.clone(),
+            publisher,
+            labels: Arc::default(),
+        }
+    }
+
+    /// Lists the members, this node included.
+    pub async fn list(&self) -> Result<Vec<NamedMember>, ControllerError> {
+        Ok(self.list_at().await?.0)
+    }
+
+    async fn list_at(&self) -> Result<(Vec<NamedMember>, u64), ControllerError> {
+        let (members, revision) = self.context.parts.handle.members_at().await?;
+        let records = self.context.node_records().await?;
+        let mut labels = self.node_labels().await?;
+        let mut capabilities = self.node_capabilities().await?;
+        let names = self.member_names().await?;
+        let (leader, raft) = (
+            self.context.parts.raft.leader(),
+            self.context.parts.raft.status(),
+        );
+        let views = members.into_iter().map(|member| NamedMember {
+            name: names.get(&member.node).cloned(),
+            version: records
+                .get(&member.node)
+                .map(|record| record.version.clone()),
+            labels: labels.remove(&member.node).unwrap_or_default(),
+            capabilities: capabilities.remove(&member.node).unwrap_or_default(),
+            is_leader: leader == Some(member.node),
+            is_voter: raft.voters.contains(&member.node),
+            last: member.last.map(|last| self.with_name(last, &names)),
+            member,
+        });
+        Ok((views.collect(), revision))
+    }
+
+    /// Returns a member and its state changes.
+    pub async fn history(&self, which: &str) -> Result<MemberWithHistory, ControllerError> {
+        let id: Option<NodeId> = which.parse().ok();
+        let is_it = |view: &NamedMember| {
+            let name = view.name.as_ref();
+            name.is_some_and(|name| name.as_str() == which) || Some(view.member.node) == id
+        };
+        let unknown = || ControllerError::NoSuchMember(which.to_owned());
+        let members = self.list().await?;
+        // If a name was reused, prefer the member that is alive.
+        let rank = |view: &&NamedMember| u8::from(!view.member.state.is_alive());
+        let found = members.iter().filter(|view| is_it(view)).min_by_key(rank);
+        let member = found.cloned().ok_or_else(unknown)?;
+        let trail = self
+            .context
+            .parts
+            .handle
+            .member_history(member.member.node)
+            .await?;
+        let (transitions, dropped) = trail.ok_or_else(unknown)?;
+        Ok(MemberWithHistory {
+            member,
+            transitions: self.named(transitions).await?,
+            dropped,
+        })
+    }
+
+    /// Watches the members: from a revision, or starting with a list.
+    pub fn watch(&self, from: Option<u64>) -> MemberWatch {
+        MemberWatch {
+            members: self.clone(),
+            changed: self.context.parts.handle.transitions_changed(),
+            at: from,
+            read: Vec::new().into_iter(),
+        }
+    }
+
+    /// Returns the settings and statistics of the failure detector.
+    pub async fn settings(&self) -> Result<MembershipView, ControllerError> {
+        Ok(self.context.parts.handle.membership().await?)
+    }
+
+    /// Returns the names of the members. The record of a down node is hidden, so its name comes from its admission.
+    async fn member_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
+        let mut names = self.context.admitted_names().await?;
+        names.extend(self.context.node_names().await?);
+        Ok(names)
+    }
+
+    async fn named(
+        &self,
+        transitions: Vec<runtime::TransitionView>,
+    ) -> Result<Vec<NamedTransition>, ControllerError> {
+        let names = self.member_names().await?;
+        let named = transitions.into_iter();
+        Ok(named.map(|view| self.with_name(view, &names)).collect())
+    }
+
+    fn with_name(
+        &self,
+        view: runtime::TransitionView,
+        names: &BTreeMap<NodeId, Name>,
+    ) -> NamedTransition {
+        let node = view.transition.identity.node;
+        let by = match view.transition.cause {
+            TransitionCause::SelfReport => Some(node),
+            TransitionCause::Update(by) => Some(by),
+            TransitionCause::DownClaim(by) | TransitionCause::PeerReport(by) => by,
+            TransitionCause::ProbeFailed { .. } | TransitionCause::NotRefuted => {
+                Some(self.context.parts.node)
+            }
+            TransitionCause::Started
+            | TransitionCause::MemberList
+            | TransitionCause::Removed
+            | TransitionCause::Expired => None,
+        };
+        NamedTransition {
+            view,
+            name: names.get(&node).cloned(),
+            by,
+            by_name: by.and_then(|by| names.get(&by).cloned()),
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Whether other members reach a node at the address that it advertises.
+//!
+//! A node that receives no datagrams asks a member to connect to it: at its advertised address, and at the source address of the
+//! request. So it learns which address to advertise, for example after it advertised the address of another interface. Members
+//! report a node that calls them but does not respond at its advertised address.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+    vec,
+};
+
+use bincode::{Decode, Encode};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::{
+    controller::{Context, Faults, members::faults::FaultTable},
+    core::{membership::MemberUpdate, model::NodeId, wire::codec},
+    runtime::{
+        Stopped,
+        streams::{CallRejection, Caller, Service, StreamError},
+    },
+};
+
+/// Time limit of the connection that checks the address of a node.
+const CONNECTED_WITHIN: Duration = Duration::from_millis(1_500);
+/// Time limit for the answer of a member that checks this node's address.
+const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+/// Interval at which the addresses of callers are checked.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+/// For how long a call shows that the caller is running.
+const RECENT: Duration = Duration::from_secs(15);
+/// Maximum number of callers that are checked at a time. Others are checked later.
+const CHECKS_MAX: usize = 8;
+/// Maximum number of callers that are remembered. Further ones are not checked.
+const CALLERS_MAX: usize = 1_024;
+
+/// Asks a member whether it reaches the calling node.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub(crate) struct ReachabilityRequest {
+    /// The state of the calling node, with its advertised address.
+    member: MemberUpdate,
+    /// The address at which it called.
+    called: SocketAddr,
+}
+
+/// Result of a check of this node's addresses by another member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Reachability {
+    /// Whether the member reaches this node at its advertised address.
+    pub at_advertised: bool,
+    /// The source address of this node's connection to the member.
+    pub source: IpAddr,
+    /// Whether the member reaches this node at the source address.
+    pub at_source: bool,
+}
+
+/// The last call of a member.
+#[derive(Clone, Copy, Debug)]
+struct LastCall {
+    source: IpAddr,
+    at: Instant,
+    /// The address that the member advertised, and when this node did not reach it there.
+    silent: Option<(SocketAddr, Instant)>,
+}
+
+/// Evidence about addresses from the calls of other members.
+#[derive(Debug, Default)]
+pub(crate) struct Callers {
+    last: Mutex<BTreeMap<NodeId, LastCall>>,
+    /// The address at which a member without other contacts last reached this node, if it is not the advertised one.
+    called_at: Mutex<Option<(IpAddr, Instant)>>,
+}
+
+impl Callers {
+    fn record(&self, node: NodeId, source: IpAddr) {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.len() < CALLERS_MAX || last.contains_key(&node) {
+            let call = LastCall {
+                source: source.to_canonical(),
+                at: Instant::now(),
+                silent: last.get(&node).and_then(|call| call.silent),
+            };
+            last.insert(node, call);
+        }
+    }
+
+    /// Records whether a caller responds at the address that it advertises.
+    fn record_check(&self, node: NodeId, silent: Option<SocketAddr>) {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(call) = last.get_mut(&node) {
+            call.silent = silent.map(|address| (address, Instant::now()));
+        }
+    }
+
+    /// Returns the members that called recently.
+    fn recent(&self) -> BTreeMap<NodeId, LastCall> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        last.retain(|_, call| call.at.elapsed() < RECENT);
+        last.clone()
+    }
+}
+
+/// Checks whether nodes reach each other at their advertised addresses, and reports the faults of background tasks.
+#[derive(Clone)]
+pub struct PeerReachability {
+    pub(crate) context: Context,
+    pub(crate) faults: Arc<FaultTable>,
+    pub(crate) callers: Arc<Callers>,
+}
+
+impl PeerReachability {
+    pub(crate) fn new(context: Context) -> Self {
+        Self {
+            context,
+            faults: Arc::default(),
+            callers: Arc::default(),
+        }
+    }
+
+    pub(crate) fn record_caller(&self, caller: Caller) {
+        if let Some(node) = caller.node {
+            self.callers.record(node, caller.addr.ip());
+        }
+    }
+
+    /// Returns the address at which a member has just reached this node, if it is not the advertised one.
+    pub fn called_at(&self) -> Option<IpAddr> {
+        let called = self.callers.called_at.lock();
+        let called = *called.unwrap_or_else(PoisonError::into_inner);
+        let recent = called.filter(|(_, at)| at.elapsed() < RECENT);
+        recent.map(|(address, _)| address)
+    }
+
+    /// Asks the member at `addr` whether it reaches this node. The member also learns this node's current address.
+    pub async fn check_reachability(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> Result<Reachability, StreamError> {
+        let ours = self.context.parts.handle.own_state().await;
+        let member =
+            ours.map_err(|stopped| StreamError::Refused(CallRejection(stopped.to_string())))?;
+        let request = codec::encode(&ReachabilityRequest {
+            member,
+            called: addr,
+        });
+        let service = Service::Reachability;
+        let dialer = &self.context.parts.dialer;
+        let answer = dialer.call(node, addr, service, request.into(), ANSWER_WITHIN);
+        codec::decode(&answer.await?).map_err(|malformed| StreamError::BadAnswer {
+            addr,
+            reason: malformed.to_string(),
+        })
+    }
+
+    /// Connects to the caller. Only addresses that it advertises or uses are contacted.
+    pub(crate) async fn answer_reachability(
+        &self,
+        (from, source): (NodeId, IpAddr),
+        request: &[u8],
+    ) -> Result<Bytes, CallRejection> {
+        let request: ReachabilityRequest =
+            codec::decode(request).map_err(|malformed| CallRejection(malformed.to_string()))?;
+        let (advertised, source) = (request.member.identity.addr, source.to_canonical());
+        if request.member.identity.node != from {
+            return Err(CallRejection(
+                "the request describes another node".to_owned(),
+            ));
+        }
+        let ours = self.context.parts.handle.own_state().await;
+        let ours = ours.map_err(|stopped| CallRejection(stopped.to_string()))?;
+        let called = request.called.ip();
+        let is_other = called != ours.identity.addr.ip();
+        let seen = self.callers.called_at.lock();
+        *seen.unwrap_or_else(PoisonError::into_inner) = is_other.then(|| (called, Instant::now()));
+
+        let at_source = SocketAddr::new(source, advertised.port());
+        let (at_advertised, at_source) = match advertised == at_source {
+            true => {
+                let answers = self.answers_at(from, advertised).await;
+                (answers, answers)
+            }
+            false => tokio::join!(
+                self.answers_at(from, advertised),
+                self.answers_at(from, at_source)
+            ),
+        };
+        let silent = (!at_advertised).then_some(advertised);
+        self.callers.record_check(from, silent);
+        if at_advertised {
+            // This node may not know the caller yet, or only its former address.
+            let reported = self
+                .context
+                .parts
+                .handle
+                .apply_members(vec![request.member])
+                .await;
+            reported.map_err(|stopped| CallRejection(stopped.to_string()))?;
+        }
+        Ok(codec::encode(&Reachability {
+            at_advertised,
+            source,
+            at_source,
+        })
+        .into())
+    }
+
+    async fn answers_at(&self, node: NodeId, addr: SocketAddr) -> bool {
+        let there = self.context.parts.tls.node_at(addr, CONNECTED_WITHIN).await;
+        there.is_ok_and(|there| there == node)
+    }
+
+    /// Reports members that call this node but do not respond at their advertised address.
+    pub(crate) async fn report_unreachable_callers(self) -> Result<(), Stopped> {
+        let mut silent: BTreeSet<NodeId> = BTreeSet::new();
+        loop {
+            tokio::time::sleep(CHECK_EVERY).await;
+            let callers = self.callers.recent();
+            let members = self.context.parts.handle.members().await?;
+            let suspicious = members.iter().filter_map(|member| {
+                let call = callers.get(&member.node)?;
+                let is_elsewhere = call.source != member.addr.ip() && member.health.direct == 0;
+                // A member without contacts repeats its question, until it has another address.
+                let silent = call.silent.filter(|(_, at)| at.elapsed() < RECENT);
+                let silent = silent.map(|(address, _)| address);
+                let address = silent.or(is_elsewhere.then_some(member.addr))?;
+                Some((member.node, address, call.source))
+            });
+            let (mut warnings, before) = (Vec::new(), std::mem::take(&mut silent));
+            for (node, address, source) in suspicious.take(CHECKS_MAX) {
+                if self.answers_at(node, address).await {
+                    self.callers.record_check(node, None);
+                    continue;
+                }
+                silent.insert(node);
+                // The node may be about to correct its address itself.
+                if before.contains(&node) {
+                    warnings.push(self.describe(node, address, source).await);
+                }
+            }
+            let problems = Vec::new();
+            self.report_faults("addresses of members", Faults { problems, warnings });
+        }
+    }
+
+    async fn describe(&self, node: NodeId, address: SocketAddr, source: IpAddr) -> String {
+        let names = self.context.admitted_names().await.unwrap_or_default();
+        let name = names.get(&node);
+        let name = name.map_or_else(|| node.to_string(), ToString::to_string);
+        let help = match source == address.ip() {
+            true => format!("open UDP and TCP port {} on {name}", address.port()),
+            false => format!(
+                "its connections come from {source}: start {name} with --advertise {source}"
+            ),
+        };
+        format!("{name} is running, but does not respond at its address {address}; {help}")
+    }
+}

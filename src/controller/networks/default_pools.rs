@@ -1,0 +1,82 @@
+//! Default address pools, for networks that are created without a subnet. All nodes use the same pools.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    controller::{ControllerError, Networks},
+    core::{
+        allocator::{Action, POOLS_TABLE, site_of},
+        ipam::{AddressSpaceName, DefaultPools, SubnetPool},
+        model::{NetworkId, Prefix, TableName},
+        wire::codec,
+    },
+};
+
+/// `GET /v1/ipam/pools`: one default pool in use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PoolInUse {
+    /// Prefix that is divided into subnets.
+    pub base: Prefix,
+    /// Prefix length of the subnets.
+    pub size: u8,
+    /// Address space.
+    pub space: AddressSpaceName,
+    /// Whether the pool is configured; otherwise it is built in.
+    pub configured: bool,
+    /// Number of subnets in the pool, at most 2⁶⁴ - 1.
+    pub subnets: u64,
+    /// Number of these subnets that networks use.
+    pub in_use: u64,
+}
+
+impl Networks {
+    /// Lists the default pools in the order of their use. Works without a leader.
+    pub async fn default_pools(&self) -> Result<Vec<PoolInUse>, ControllerError> {
+        let configured = self.configured_pools().await?;
+        let networks = self.context.network_list().await?;
+        let subnets = networks.iter().flat_map(|network| &network.subnets);
+        let subnets: Vec<Prefix> = subnets.map(|subnet| subnet.prefix).collect();
+        let site = site_of(self.context.parts.cluster);
+        let of_space = |space| [false, true].map(|v6| (space, configured.of(space, v6, site)));
+        let mut views = Vec::new();
+        for (space, (pools, configured)) in AddressSpaceName::ALL.into_iter().flat_map(of_space) {
+            views.extend(pools.into_iter().map(|SubnetPool { base, length }| {
+                let inside = |subnet: &&Prefix| base.0.contains(&subnet.0);
+                let bits = length.saturating_sub(base.0.prefix_len());
+                PoolInUse {
+                    base,
+                    size: length,
+                    space,
+                    configured,
+                    subnets: 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
+                    in_use: subnets.iter().filter(inside).count() as u64,
+                }
+            }));
+        }
+        Ok(views)
+    }
+
+    async fn configured_pools(&self) -> Result<DefaultPools, ControllerError> {
+        let table = TableName::new(POOLS_TABLE).expect("letters are a table name");
+        let listed = self
+            .context
+            .parts
+            .handle
+            .list(NetworkId::CLUSTER, Some(table));
+        let listed = listed.await?;
+        let newest = listed.first();
+        let pools = newest.and_then(|entry| codec::decode(entry.value.as_bytes()).ok());
+        Ok(pools.unwrap_or_default())
+    }
+
+    /// Replaces the default pools of the cluster. An address space and family without an entry in `pools` uses the built-in pools
+    /// again. Existing networks keep their subnets.
+    pub async fn set_default_pools(&self, pools: DefaultPools) -> Result<(), ControllerError> {
+        pools.check_ranges()?;
+        self.context
+            .propose(Action::SetPools(pools))
+            .await
+            .map(drop)
+    }
+}

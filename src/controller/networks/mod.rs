@@ -1,0 +1,327 @@
+//! Networks: the leader creates and removes them; every node sets them up.
+
+pub(super) mod allocation;
+pub(super) mod default_pools;
+pub(super) mod encryption;
+pub(super) mod routes;
+pub(super) mod usage;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::sync::watch;
+
+use super::{
+    Context, ControllerError, CreateIpam, CreateNetwork, EndpointView, IpamDrivers, ListedNetwork,
+    MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
+    ipam::{NetworkIpam, check_options},
+};
+use crate::{
+    core::{
+        allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
+        ipam::check_range,
+        model::{Name, NetworkId, NetworkRecord, Prefix},
+        netdb::SyncState,
+        overlay::is_encrypted,
+    },
+    driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Scope},
+};
+
+/// How long `network_create` waits for the setup on this node. The network exists even if the setup takes longer.
+const SETUP_WAIT: Duration = Duration::from_secs(2);
+/// Maximum number of endpoints that the error for a network in use names.
+const NAMED_MAX: usize = 8;
+
+/// Creates, lists and removes networks.
+#[derive(Clone)]
+pub struct Networks {
+    pub(super) context: Context,
+    pub(super) members: MemberDirectory,
+    pub(super) ipam: IpamDrivers,
+    pub(super) allocators: NetworkAllocators,
+    /// Subnets of networks that overlap a route of this host.
+    pub(super) route_overlaps: watch::Sender<Vec<String>>,
+    /// Why networks are missing in this host's container engine.
+    pub(super) engine_problems: watch::Sender<BTreeMap<NetworkId, String>>,
+}
+
+impl Networks {
+    /// Creates a network through the leader, and waits briefly until this node can use it.
+    pub async fn create(
+        &self,
+        mut request: CreateNetwork,
+    ) -> Result<NetworkRecord, ControllerError> {
+        // The prefix 0.0.0.0/20 requests any subnet of that size.
+        let named = request.subnets.iter().filter_map(|subnet| subnet.prefix);
+        let mut named = named.filter(|prefix| !prefix.0.addr().is_unspecified());
+        named.try_for_each(check_range)?;
+        let registry = &self.context.parts.registry;
+        let driver = registry.get(&request.driver, self.context.now()).await?;
+        check_options(&request.options)?;
+        driver.check_options(&request.options)?;
+        encryption::apply_default(&self.context, &mut request).await?;
+        let allocator = registry
+            .get_allocator(&request.driver, self.context.now())
+            .await?;
+        let allocation = allocator.as_ref().map(|allocator| allocator.needs());
+        let mut allocation = allocation.unwrap_or_default();
+        let avoid = self.ipam.routed().await?;
+        let ipam = match address_source(request.ipam.take())? {
+            AddressSource::Driver(spec) => {
+                let capability = driver.capability();
+                Some(
+                    self.ipam
+                        .request_pools(spec, capability, &mut request)
+                        .await?,
+                )
+            }
+            AddressSource::Disabled => {
+                check_no_subnets(&request, allocation)?;
+                allocation.subnets = false;
+                None
+            }
+            AddressSource::Leader => None,
+        };
+        if allocator.is_some_and(|allocator| allocator.is_asked()) {
+            allocation::mark_awaiting_allocator(&mut request.options);
+        }
+        let name = request.name.clone();
+        let spec = spec(request, allocation, avoid);
+        let action = match driver.capability().data_scope {
+            Scope::Global => Action::AllocateNetwork(spec),
+            Scope::Local => Action::AllocateLocalScope(spec),
+        };
+        let outcome = match self.context.propose(action).await {
+            Ok(outcome) => outcome,
+            // The network may exist, so its pools may be in use.
+            Err(late @ ControllerError::Timeout(_)) => return Err(late),
+            // The network was created, but the answer was lost. The request that removed it has released the pools.
+            Err(ControllerError::NoSuchNetwork(_)) => {
+                return Err(ControllerError::RemovedAgain(name));
+            }
+            Err(refused) => {
+                self.return_pools_of(ipam.as_ref()).await;
+                return Err(refused);
+            }
+        };
+        let ActionResult::Network(record) = outcome else {
+            return Err(ControllerError::Broken(
+                "unexpected answer of the leader to the creation of a network",
+            ));
+        };
+        let record = match allocation::awaits_allocator(&record) {
+            true => self.allocated_or_gone(record, ipam.as_ref()).await?,
+            false => record,
+        };
+        self.context
+            .until(record.id, SETUP_WAIT, |setup| setup == Some(&Setup::Ready))
+            .await;
+        Ok(record)
+    }
+
+    /// Turns on the encryption of a network. Succeeds if it is already encrypted.
+    pub async fn encrypt(&self, network: &str) -> Result<NetworkRecord, ControllerError> {
+        encryption::turn_on(&self.members, self.context.network(network).await?).await
+    }
+
+    /// Waits for the network's allocator. If it fails, removes the network.
+    async fn allocated_or_gone(
+        &self,
+        record: NetworkRecord,
+        ipam: Option<&NetworkIpam>,
+    ) -> Result<NetworkRecord, ControllerError> {
+        let id = record.id;
+        let refused = match self.allocators.until_allocated(record).await {
+            Ok(record) => return Ok(record),
+            Err(refused) => refused,
+        };
+        match self.context.propose(Action::RemoveNetwork { id }).await {
+            Ok(_) | Err(ControllerError::NoSuchNetwork(_)) => self.return_pools_of(ipam).await,
+            Err(error) => {
+                tracing::warn!(network = %id, %error, "cannot remove a network after its allocation failed: the allocation is retried");
+            }
+        }
+        Err(refused)
+    }
+
+    async fn return_pools_of(&self, ipam: Option<&NetworkIpam>) {
+        if let Some(ipam) = ipam {
+            self.ipam.return_pools(ipam).await;
+        }
+    }
+
+    /// Lists the networks, ordered by id, with their state on this node.
+    pub async fn states(&self) -> Result<Vec<ListedNetwork>, ControllerError> {
+        let records = self.context.network_list().await?;
+        let carried = self.context.parts.handle.networks().await?;
+        let listed = records.into_iter().map(|record| ListedNetwork {
+            setup: self.context.setup(record.id),
+            sync: state_of(&carried, record.id),
+            network: record,
+        });
+        Ok(listed.collect())
+    }
+
+    /// Waits at most `limit` until this node has set up a network and received all its entries. Returns the state of the network.
+    pub async fn until_synced(
+        &self,
+        network: &str,
+        limit: Duration,
+    ) -> Result<NetworkView, ControllerError> {
+        let id = self.context.network(network).await?.id;
+        let (mut setups, mut synced) = (
+            self.context.setups.subscribe(),
+            self.context.parts.handle.synced(),
+        );
+        let usable = async {
+            setups
+                .wait_for(|setups| setups.get(&id) == Some(&Setup::Ready))
+                .await
+                .map(drop)?;
+            synced
+                .wait_for(|states| states.get(&id) == Some(&SyncState::Synced))
+                .await
+                .map(drop)
+        };
+        // The returned state shows whether the wait succeeded.
+        let _ = tokio::time::timeout(limit, usable).await;
+        self.inspect(network).await
+    }
+
+    /// Returns a network, its endpoints, and the driver's state on this node.
+    pub async fn inspect(&self, network: &str) -> Result<NetworkView, ControllerError> {
+        let record = self.context.network(network).await?;
+        let endpoints = self.context.endpoints_of(record.id).await?;
+        let driver_state = match self.context.parts.registry.driver(&record.driver) {
+            Some(driver) => driver.inspect(record.id).await,
+            None => serde_json::Value::Null,
+        };
+        let carried = self.context.parts.handle.networks().await?;
+        let id = record.id;
+        let encryption = match is_encrypted(&record.options) {
+            true => encryption::view(&self.context, &record.driver).await,
+            false => None,
+        };
+        Ok(NetworkView {
+            encryption,
+            setup: self.context.setup(record.id),
+            sync: state_of(&carried, record.id),
+            record,
+            endpoints,
+            driver_state,
+            engine_problem: self.engine_problems.borrow().get(&id).cloned(),
+        })
+    }
+
+    /// Removes a network without endpoints through the leader, and waits briefly until this node has removed it.
+    pub async fn remove(&self, network: &str) -> Result<(), ControllerError> {
+        let record = self.context.network(network).await?;
+        let endpoints = self.context.endpoints_of(record.id).await?;
+        if !endpoints.is_empty() {
+            return Err(ControllerError::NetworkInUse {
+                network: record.name,
+                by: self.endpoint_labels(&endpoints).await?,
+            });
+        }
+        self.context
+            .propose(Action::RemoveNetwork { id: record.id })
+            .await?;
+        self.context
+            .until(record.id, SETUP_WAIT, |setup| setup.is_none())
+            .await;
+        self.return_pools_of(NetworkIpam::of(&record).as_ref())
+            .await;
+        Ok(())
+    }
+
+    async fn endpoint_labels(
+        &self,
+        endpoints: &[EndpointView],
+    ) -> Result<Vec<String>, ControllerError> {
+        let names = self.context.node_names().await?;
+        let named = endpoints.iter().take(NAMED_MAX).map(|endpoint| {
+            let node = names.get(&endpoint.node).map(Name::to_string);
+            let node = node.unwrap_or_else(|| endpoint.node.to_string());
+            format!("{}@{node}", endpoint.record.name)
+        });
+        let mut named: Vec<String> = named.collect();
+        if endpoints.len() > NAMED_MAX {
+            named.push(format!("{} more", endpoints.len() - NAMED_MAX));
+        }
+        Ok(named)
+    }
+}
+
+fn state_of(carried: &[(NetworkId, SyncState)], network: NetworkId) -> Option<SyncState> {
+    let found = carried.iter().find(|(id, _)| *id == network);
+    found.map(|(_, state)| *state)
+}
+
+/// Allocator of a network's subnets and addresses.
+enum AddressSource {
+    /// The leader, which is the default.
+    Leader,
+    /// An external IPAM driver.
+    Driver(CreateIpam),
+    /// None: the network has no addresses.
+    Disabled,
+}
+
+/// Selects the allocator. Rejects options for the built-in IPAM drivers.
+fn address_source(ipam: Option<CreateIpam>) -> Result<AddressSource, DriverError> {
+    let Some(spec) = ipam else {
+        return Ok(AddressSource::Leader);
+    };
+    let built_in = match spec.driver.as_str() {
+        DEFAULT_IPAM => AddressSource::Leader,
+        NULL_IPAM => AddressSource::Disabled,
+        _ => return Ok(AddressSource::Driver(spec)),
+    };
+    match spec.options.first_key_value() {
+        Some((option, value)) => Err(DriverError::Option {
+            option: option.clone(),
+            value: value.clone(),
+            expected: "the built-in IPAM drivers take no options",
+        }),
+        None => Ok(built_in),
+    }
+}
+
+/// Rejects requested subnets for a network without IPAM, and network drivers that need subnets.
+fn check_no_subnets(request: &CreateNetwork, needs: Allocation) -> Result<(), DriverError> {
+    let expected = if needs.vxlan {
+        "the network's driver needs subnets: choose another IPAM driver, or omit --ipam-driver"
+    } else if !request.subnets.is_empty() || request.ipv6 {
+        "a network with this IPAM driver has no subnets: omit --subnet and --ipv6"
+    } else {
+        return Ok(());
+    };
+    Err(DriverError::Option {
+        option: "ipam-driver".to_owned(),
+        value: NULL_IPAM.to_owned(),
+        expected,
+    })
+}
+
+fn spec(request: CreateNetwork, allocation: Allocation, avoid: Vec<Prefix>) -> NetworkSpec {
+    let mut subnets = request.subnets;
+    if subnets.is_empty() && allocation.subnets {
+        subnets.push(SubnetRequest::default());
+    }
+    let asked = |asked: SubnetRequest| SubnetSpec {
+        subnet: allocator::RequestedSubnet {
+            prefix: asked.prefix,
+            gateway: asked.gateway,
+        },
+        range: asked.range,
+        reserved: asked.reserved,
+    };
+    NetworkSpec {
+        name: request.name,
+        driver: request.driver,
+        options: request.options,
+        subnets: subnets.into_iter().map(asked).collect(),
+        vxlan: allocation.vxlan,
+        v6: request.ipv6,
+        avoid,
+    }
+}

@@ -1,0 +1,267 @@
+//! Routes of the nodes: each node publishes the prefixes that it routes, and automatically chosen subnets avoid them. A route that
+//! overlaps an existing network is reported.
+//!
+//! All routing tables count, because VPNs use their own. Loopback, link-local and multicast routes are ignored, and so are routes that
+//! are as general as a default route ([`is_general`]).
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
+
+use ipnet::{IpNet, Ipv4Net};
+use tokio::time::MissedTickBehavior;
+
+use crate::{
+    controller::{IpamDrivers, Networks, context::table_names::node_key},
+    core::{
+        allocator::AVOIDED_PREFIXES_MAX,
+        ipam::AddressSpace,
+        model::{Name, NetworkId, NetworkRecord, Prefix, TableName, Value},
+        netdb::PutMode,
+        wire::codec,
+    },
+    dataplane::{HostRoute, host_routes},
+    runtime::{PutError, Stopped},
+};
+
+/// Interval at which the kernel's routes are read.
+const READ_EVERY: Duration = Duration::from_secs(10);
+/// Maximum number of prefixes that a node publishes. Private ones have priority.
+const PUBLISHED_MAX: usize = 1_024;
+/// Maximum number of reported subnets that overlap a route.
+const OVERLAPS_MAX: usize = 16;
+/// The private IPv4 ranges (RFC 1918).
+const PRIVATE: [Ipv4Net; 3] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8),
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12),
+    Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16),
+];
+
+impl Networks {
+    /// Publishes the prefixes that this node routes, after each change, and reports those that overlap a network.
+    pub(crate) async fn publish_routes(self) -> Result<(), Stopped> {
+        let mut ticks = tokio::time::interval(READ_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut announced = None;
+        loop {
+            ticks.tick().await;
+            let routes = specific_routes().await;
+            if let Ok(networks) = self.context.network_list().await {
+                let found = overlaps(&routes, &networks);
+                self.route_overlaps.send_replace(found);
+            }
+            let routed = prefixes(&routes);
+            if announced.as_ref() == Some(&routed) {
+                continue;
+            }
+            let value = Value::new(codec::encode(&routed)).expect("a thousand prefixes are short");
+            let entry = (routes_table(), node_key(self.context.parts.node), value);
+            let handle = &self.context.parts.handle;
+            match handle.put(NetworkId::CLUSTER, entry, PutMode::Upsert).await {
+                Ok(_version) => announced = Some(routed),
+                Err(PutError::Stopped(stopped)) => return Err(stopped),
+                Err(PutError::Write(error)) => {
+                    tracing::debug!(%error, "cannot publish the routes of this node, retrying");
+                }
+            }
+        }
+    }
+}
+
+impl IpamDrivers {
+    /// Returns the known routes of all nodes, without prefixes that are part of another one.
+    pub(crate) async fn routed(&self) -> Result<Vec<Prefix>, Stopped> {
+        let handle = &self.context.parts.handle;
+        let listed = handle
+            .list(NetworkId::CLUSTER, Some(routes_table()))
+            .await?;
+        let mut space = AddressSpace::default();
+        for prefix in prefixes(&specific_routes().await) {
+            space.cover(prefix);
+        }
+        for entry in listed {
+            let announced: Vec<Prefix> = codec::decode(entry.value.as_bytes()).unwrap_or_default();
+            announced
+                .into_iter()
+                .take(PUBLISHED_MAX)
+                .for_each(|prefix| space.cover(prefix));
+        }
+        let mut routed: Vec<Prefix> = space.iter().collect();
+        if routed.len() > AVOIDED_PREFIXES_MAX {
+            tracing::warn!(
+                count = routed.len(),
+                "too many routes in the cluster: new subnets avoid only the largest prefixes"
+            );
+            routed.sort_by_key(|prefix| prefix.0.prefix_len());
+            routed.truncate(AVOIDED_PREFIXES_MAX);
+        }
+        Ok(routed)
+    }
+}
+
+/// Returns the routes of this host that automatic subnets must avoid.
+async fn specific_routes() -> Vec<HostRoute> {
+    let routes = host_routes().await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "new subnets may overlap routes of this host");
+        Vec::new()
+    });
+    let mut routes = routes;
+    routes.retain(|route| !is_special(route.destination) && !is_general(route));
+    routes
+}
+
+/// Returns the destinations without those that are part of another one.
+fn prefixes(routes: &[HostRoute]) -> Vec<Prefix> {
+    let mut space = AddressSpace::default();
+    for route in routes {
+        space.cover(route.destination);
+    }
+    let mut all: Vec<Prefix> = space.iter().collect();
+    if all.len() > PUBLISHED_MAX {
+        all.sort_by_key(|prefix| !is_private(*prefix));
+        all.truncate(PUBLISHED_MAX);
+    }
+    all
+}
+
+fn is_special(prefix: Prefix) -> bool {
+    match prefix.0.addr() {
+        IpAddr::V4(address) => {
+            address.is_loopback() || address.is_link_local() || address.is_multicast()
+        }
+        IpAddr::V6(address) => {
+            address.is_loopback() || address.is_unicast_link_local() || address.is_multicast()
+        }
+    }
+}
+
+/// Returns whether a route is as general as a default route: it covers a whole private range or more, and does not belong to an
+/// interface's own subnet. Examples are `0.0.0.0/1` of a VPN and a static route to `10.0.0.0/8`. Such a route does not show which
+/// addresses are in use, and would leave no automatic subnet.
+fn is_general(route: &HostRoute) -> bool {
+    let covers = match route.destination.0 {
+        IpNet::V4(net) => net.prefix_len() < 8 || PRIVATE.iter().any(|range| net.contains(range)),
+        IpNet::V6(net) => net.prefix_len() <= 8,
+    };
+    covers && !route.is_connected
+}
+
+fn is_private(prefix: Prefix) -> bool {
+    match prefix.0.addr() {
+        IpAddr::V4(address) => address.is_private(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
+}
+
+/// Describes the subnets of overlay networks that overlap a route, each with one of the routes. Other drivers may create such routes
+/// themselves.
+fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<String> {
+    let mut space = AddressSpace::default();
+    let mut owners: BTreeMap<Prefix, &Name> = BTreeMap::new();
+    for network in networks {
+        for subnet in network.subnets.iter().filter(|subnet| subnet.vni.is_some()) {
+            space.cover(subnet.prefix);
+            owners.insert(subnet.prefix, &network.name);
+        }
+    }
+    let mut found = BTreeMap::new();
+    for route in routes {
+        if let Some(subnet) = space.overlap(route.destination) {
+            found.entry(subnet).or_insert(route);
+        }
+    }
+    let described = found.into_iter().filter_map(|(subnet, route)| {
+        let interface = route.interface.as_ref();
+        let interface = interface.map(|name| format!(" over {name}"));
+        Some(format!(
+            "subnet {subnet} of network {} overlaps the route of this host to {}{}: containers in the network cannot reach that \
+             destination; remove the route, or use a network with another subnet",
+            owners.get(&subnet)?,
+            route.destination,
+            interface.unwrap_or_default(),
+        ))
+    });
+    described.take(OVERLAPS_MAX).collect()
+}
+
+fn routes_table() -> TableName {
+    TableName::new("routes").expect("letters are a table name")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::model::{Subnet, Vni};
+
+    #[test]
+    fn general_routes_do_not_block_automatic_subnets() {
+        for general in [
+            "0.0.0.0/1",
+            "128.0.0.0/1",
+            "8.0.0.0/7",
+            "10.0.0.0/8",
+            "172.16.0.0/12",
+            "192.168.0.0/16",
+            "2000::/3",
+            "fd00::/8",
+        ] {
+            assert!(is_general(&route(general, false)), "{general}");
+            assert!(!is_general(&route(general, true)), "{general}");
+        }
+        for specific in ["10.20.0.0/16", "11.0.0.0/8", "100.64.0.0/10", "fd00:1::/48"] {
+            assert!(!is_general(&route(specific, false)), "{specific}");
+        }
+    }
+
+    #[test]
+    fn contained_prefixes_are_published_once() {
+        let routes = ["10.1.2.3/32", "10.1.0.0/16", "fd00::/64"].map(|text| route(text, false));
+
+        let published = prefixes(&routes);
+
+        assert_eq!(published, [prefix("10.1.0.0/16"), prefix("fd00::/64")]);
+    }
+
+    #[test]
+    fn overlap_is_described_with_network_subnet_and_route() {
+        let network = |name: &str, subnet: &str, vni| NetworkRecord {
+            id: NetworkId(1),
+            name: Name::new(name).unwrap(),
+            driver: Name::new("overlay").unwrap(),
+            options: BTreeMap::new(),
+            subnets: vec![Subnet {
+                prefix: prefix(subnet),
+                gateway: "10.0.0.1".parse().unwrap(),
+                vni: Vni::new(vni),
+            }],
+        };
+        let networks = [
+            network("app", "10.0.5.0/24", 4096),
+            network("db", "10.0.6.0/24", 4097),
+            // The subnet of another driver.
+            network("lan", "10.0.7.0/24", 0),
+        ];
+        let routes = ["10.0.5.128/25", "10.0.5.1/32", "10.0.7.0/24"].map(|text| route(text, true));
+
+        let found = overlaps(&routes, &networks);
+
+        assert_eq!(found.len(), 1);
+        for part in ["10.0.5.0/24", "network app", "10.0.5.128/25 over tun0"] {
+            assert!(found[0].contains(part), "{found:?}");
+        }
+    }
+
+    fn route(destination: &str, is_connected: bool) -> HostRoute {
+        HostRoute {
+            destination: prefix(destination),
+            interface: Some("tun0".to_owned()),
+            is_connected,
+        }
+    }
+
+    fn prefix(text: &str) -> Prefix {
+        Prefix(text.parse().unwrap())
+    }
+}

@@ -1,0 +1,237 @@
+//! Server side of the node-to-node streams: dispatches each request to its service. Also the Raft client transport.
+
+use std::{net::IpAddr, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+
+use super::{Controller, ControllerError, trust::keys::TrustRequest};
+use crate::{
+    core::{model::NodeId, wire::codec},
+    raft::{self, RaftTransport, TransportError},
+    runtime::{
+        Handle,
+        streams::{CallRejection, Caller, Dialer, Handler, Service, StreamError},
+    },
+};
+
+/// Answer to every request of a removed node. Nodes compare this text, so it must not change.
+const REMOVED: &str = "the node was removed from the cluster";
+
+/// Returns whether a node rejected the request because this node was removed from the cluster.
+pub fn is_removal_error(error: &StreamError) -> bool {
+    matches!(error, StreamError::Refused(CallRejection(why)) if why == REMOVED)
+}
+
+impl Handler for Controller {
+    fn call(
+        &self,
+        caller: Caller,
+        service: Service,
+        request: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
+        Box::pin(async move {
+            if caller
+                .node
+                .is_some_and(|node| self.is_rejected(node, service))
+            {
+                return Err(CallRejection(REMOVED.to_owned()));
+            }
+            if service == Service::Join {
+                return Ok(self.trust.joins.answer_join(caller, &request).await);
+            }
+            let Some(node) = caller.node else {
+                return Err(CallRejection(format!("{service} is for members")));
+            };
+            self.reachability.record_caller(caller);
+            self.answer_member((node, caller.addr.ip()), service, request)
+                .await
+        })
+    }
+
+    fn is_entitled(&self, request: &[u8]) -> bool {
+        self.trust.joins.contains_secret(request)
+    }
+}
+
+impl Controller {
+    /// Answers the request of a member.
+    pub(super) async fn answer_keys(
+        &self,
+        from: NodeId,
+        request: &[u8],
+    ) -> Result<Bytes, CallRejection> {
+        let malformed = |error: codec::CodecError| CallRejection(error.to_string());
+        let failed = |error: ControllerError| CallRejection(error.to_string());
+        match codec::decode(request).map_err(malformed)? {
+            TrustRequest::Ring => {
+                let answer = self
+                    .trust
+                    .keys
+                    .voter_answer(self.trust.keys.ca_signed(self.trust.keys.committed_ring()))
+                    .await;
+                Ok(codec::encode(&answer).into())
+            }
+            TrustRequest::Fetch(version) => {
+                if self.trust.keys.own_ring().await.map_err(failed)?.version < version {
+                    let leader = self.context.parts.raft.leader().unwrap_or(from);
+                    self.trust
+                        .keys
+                        .fetch_from_node(leader)
+                        .await
+                        .map_err(failed)?;
+                }
+                let has = self.trust.keys.own_ring().await.map_err(failed)?.version;
+                Ok(codec::encode(&has).into())
+            }
+            TrustRequest::Certify(csr_der) => Ok(codec::encode(
+                &self.trust.certificates.certify_member(from, &csr_der).await,
+            )
+            .into()),
+            TrustRequest::Authorities => {
+                let known = self
+                    .trust
+                    .keys
+                    .ca_signed(self.trust.authorities.own_authorities());
+                let answer = self.trust.keys.voter_answer(known).await;
+                Ok(codec::encode(&answer).into())
+            }
+            TrustRequest::Trust(version) => {
+                let has = self
+                    .trust
+                    .authorities
+                    .update_trust(version, from)
+                    .await
+                    .map_err(failed)?;
+                Ok(codec::encode(&has).into())
+            }
+            TrustRequest::RotateCa { skips_unreachable } => Ok(codec::encode(
+                &self
+                    .trust
+                    .authorities
+                    .begin_ca_rotation(skips_unreachable)
+                    .await,
+            )
+            .into()),
+            TrustRequest::TransferAddress(query) => {
+                let reply = self
+                    .engine
+                    .answer_addresses(from, query)
+                    .await
+                    .map_err(failed)?;
+                Ok(codec::encode(&reply).into())
+            }
+        }
+    }
+
+    /// Returns whether a removed node must be rejected. While it is a voter, it may still send Raft messages to transfer its vote.
+    fn is_rejected(&self, node: NodeId, service: Service) -> bool {
+        let raft = &self.context.parts.raft;
+        let is_voter = || raft.status().voters.contains(&node);
+        let is_removed =
+            raft.read(|state| state.is_removed(node)) || self.trust.removal.is_removed(node);
+        is_removed && !(service == Service::Raft && is_voter())
+    }
+
+    async fn answer_member(
+        &self,
+        (from, source): (NodeId, IpAddr),
+        service: Service,
+        request: Bytes,
+    ) -> Result<Bytes, CallRejection> {
+        match service {
+            Service::Sync | Service::Datagrams => {
+                let answer = self.context.parts.handle.answer(from, request).await;
+                let answer = answer.map_err(|stopped| CallRejection(stopped.to_string()))?;
+                let answer = answer.map_err(|refused| CallRejection(refused.to_string()))?;
+                Ok(answer.into())
+            }
+            Service::Raft => Ok(self.context.parts.raft.handle_raft(from, request).await),
+            Service::Propose => Ok(self.context.parts.raft.handle_propose(from, request).await),
+            Service::Keys => self.answer_keys(from, &request).await,
+            Service::Reachability => {
+                self.reachability
+                    .answer_reachability((from, source), &request)
+                    .await
+            }
+            Service::Join => Err(CallRejection(
+                "internal error: join request in the wrong handler".to_owned(),
+            )),
+        }
+    }
+}
+
+/// Raft transport: sends requests over the node's streams, to the addresses that membership knows.
+#[derive(Clone, Debug)]
+pub struct RaftStreams {
+    handle: Handle,
+    dialer: Dialer,
+    removed: CancellationToken,
+}
+
+impl RaftStreams {
+    /// Creates a transport. Both arguments must belong to the same node.
+    pub fn new(handle: Handle, dialer: Dialer) -> Self {
+        Self {
+            handle,
+            dialer,
+            removed: CancellationToken::new(),
+        }
+    }
+
+    /// Returns a token that is cancelled when another voter reports that this node was removed.
+    pub fn removed(&self) -> CancellationToken {
+        self.removed.clone()
+    }
+}
+
+impl RaftTransport for RaftStreams {
+    fn call(
+        &self,
+        to: NodeId,
+        service: raft::RaftService,
+        request: Bytes,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, TransportError>> {
+        let service = match service {
+            raft::RaftService::Raft => Service::Raft,
+            raft::RaftService::Propose => Service::Propose,
+        };
+        Box::pin(async move {
+            let addr = self.handle.address(to).await.ok().flatten();
+            let addr = addr.ok_or(TransportError::NoAddress(to))?;
+            let call = self.dialer.call(to, addr, service, request, deadline);
+            call.await.map_err(|error| {
+                if is_removal_error(&error) {
+                    self.removed.cancel();
+                }
+                failure(to, &error)
+            })
+        })
+    }
+}
+
+/// Converts a stream error. The result distinguishes requests that were certainly not executed.
+fn failure(node: NodeId, error: &StreamError) -> TransportError {
+    let reason = error.to_string();
+    match error {
+        StreamError::Late { .. } | StreamError::Overdue { .. } => TransportError::TimedOut(node),
+        StreamError::Lost { .. } | StreamError::BadAnswer { .. } => {
+            TransportError::Broken { node, reason }
+        }
+        StreamError::Unreachable { .. } | StreamError::NotSent { .. } => {
+            TransportError::Unreachable { node, reason }
+        }
+        StreamError::Busy { .. }
+        | StreamError::WrongNode { .. }
+        | StreamError::ForeignCluster { .. }
+        | StreamError::NotValidNow { .. }
+        | StreamError::CertificateRefused { .. }
+        | StreamError::NotWeft { .. }
+        | StreamError::Version { .. }
+        | StreamError::NotOffered { .. }
+        | StreamError::Refused(_)
+        | StreamError::TooLarge { .. } => TransportError::Refused { node, reason },
+    }
+}

@@ -1,0 +1,341 @@
+//! Certificates of the nodes. Each node renews its own before it expires; the leader signs.
+//!
+//! The request is sent over the node's own stream, so the current certificate authenticates the next one. It is signed with the
+//! private key of the join, which never leaves the node. The new certificate is stored on disk before it is used, so there is a
+//! valid one after a crash at any point. Removed nodes get none.
+//!
+//! An expired certificate is not accepted: its node must join again with a token and keeps its identity, see
+//! [`Action::AdmitNode`]. Only a voter signs its own certificate, because it has the authority's key. Otherwise a cluster that was
+//! switched off until its certificates expired could never start again.
+
+use std::{sync::Arc, time::Duration};
+
+use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::{
+    controller::{
+        Context, ControllerError, TrustClient, context::entropy, trust::keys::TrustRequest,
+    },
+    core::{
+        allocator::Action,
+        model::{NodeId, Now, UnixMillis},
+        wire::{
+            codec,
+            renewal::{CertificateStatus, Renewal, RenewalAction, Validity},
+        },
+    },
+    runtime::{
+        Stopped, clock,
+        streams::Tls,
+        trust::{Ca, CertifiedName, NodeKey, TrustError, VALID_FOR, key_digest},
+    },
+};
+
+/// Validity periods of credentials.
+#[derive(Clone, Copy, Debug)]
+pub struct Lifetimes {
+    /// Validity of a certificate that this node signs as the leader.
+    pub certificate: Duration,
+    /// How long a datagram key encrypts new datagrams while this node leads.
+    pub datagram_key: Duration,
+}
+
+impl Default for Lifetimes {
+    fn default() -> Self {
+        Self {
+            certificate: VALID_FOR,
+            datagram_key: Duration::from_hours(12),
+        }
+    }
+}
+
+/// A node's certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Certificate {
+    /// Expiry time in seconds since 1970. The node renews the certificate after two thirds of its lifetime.
+    pub expires: u64,
+    /// Remaining lifetime in seconds by the clock of that node; negative if the certificate has expired.
+    pub left_s: i64,
+    /// SHA-256 of the certificate of the CA that issued it. Join tokens contain it.
+    pub authority: String,
+}
+
+/// Answer of the leader to a member that renews its certificate.
+#[derive(Encode, Decode)]
+pub(crate) enum CertifyReply {
+    Certified(IssuedCertificate),
+    /// The node is not the leader: retry later.
+    NotLeader,
+    /// Rejected for this reason. A retry would be rejected, too.
+    Refused(String),
+}
+
+/// A certificate, and the certificate of the authority that signed it.
+#[derive(Encode, Decode)]
+pub(crate) struct IssuedCertificate {
+    pub(crate) ca_cert_der: Vec<u8>,
+    pub(crate) cert_der: Vec<u8>,
+}
+
+/// Error of a renewal. The current certificate remains in use.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RenewError {
+    #[error("no leader can be reached")]
+    NoLeader,
+    #[error("the leader rejected the request: {0}")]
+    Refused(String),
+    #[error(
+        "the new certificate is not valid at this time: correct the clocks of this node and of the leader"
+    )]
+    Clocks,
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+    #[error(transparent)]
+    Controller(#[from] ControllerError),
+}
+
+/// Renews the certificate of this node, and signs those of others.
+#[derive(Clone)]
+pub struct Certificates {
+    pub(crate) context: Context,
+    pub(crate) trust: TrustClient,
+    /// Only one renewal at a time.
+    pub(crate) renewing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Certificates {
+    /// Returns this node's certificate.
+    pub fn current(&self) -> Certificate {
+        let tls = &self.context.parts.tls;
+        let (until, now) = (tls.validity().until.0 / 1000, clock::wall().0 / 1000);
+        Certificate {
+            expires: until,
+            left_s: until.cast_signed() - now.cast_signed(),
+            authority: hex(&tls.ca_digest()),
+        }
+    }
+
+    /// Returns whether this node can sign its own certificate: a voter has the authority's key.
+    pub fn holds_authority(&self) -> bool {
+        let raft = &self.context.parts.raft;
+        raft.status().voters.contains(&self.context.parts.node)
+            && raft.read(|state| state.ca().is_some())
+    }
+
+    /// Returns the time for issuing and renewing certificates. Unless other members confirm it, it is at least the start of this
+    /// node's certificate: if this host's clock is behind, a certificate from that time would already have expired for others.
+    fn certificate_time(&self) -> UnixMillis {
+        let (tls, time) = (&self.context.parts.tls, self.context.parts.tls.time());
+        let now = time.now();
+        if !time.is_confirmed() || now < clock::EARLIEST {
+            return now.max(tls.validity().from);
+        }
+        now
+    }
+
+    /// Renews the certificate when it is due.
+    pub(crate) async fn renew_when_due(self) -> Result<(), Stopped> {
+        let mut rng = entropy();
+        let mut renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng);
+        let mut superseded = self.trust.superseded.subscribe();
+        match self.trust.own_credentials().await {
+            Ok(own) => drop(self.trust.superseded.send_replace(own.is_superseded())),
+            Err(error) => tracing::warn!(%error, "cannot read this node's credentials"),
+        }
+        loop {
+            if renewal.validity() != self.context.parts.tls.validity() {
+                renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng);
+            }
+            if *superseded.borrow_and_update() {
+                renewal.handle_superseded();
+            }
+            let now = Now {
+                wall: self.certificate_time(),
+                ..self.context.parts.clock.now()
+            };
+            match renewal.due(now) {
+                RenewalAction::After(pause) => {
+                    // Check again after a notification or a timeout.
+                    let _ = timeout(pause, superseded.changed()).await;
+                }
+                RenewalAction::Now => match self.renew().await {
+                    Ok(()) => renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng),
+                    Err(error) => {
+                        log_failure(&error, renewal.validity(), self.certificate_time());
+                        renewal.handle_failed(self.context.now());
+                    }
+                },
+            }
+        }
+    }
+
+    pub(crate) async fn renew(&self) -> Result<(), RenewError> {
+        let is_superseded = || *self.trust.superseded.borrow();
+        let was_superseded = is_superseded();
+        let _one = self.renewing.lock().await;
+        if was_superseded && !is_superseded() {
+            return Ok(()); // Renewed by a concurrent call.
+        }
+        let credentials = self.trust.own_credentials().await?;
+        let key = NodeKey::from(credentials.key_der.clone());
+        let certified = self
+            .ask_certificate(key.csr(self.context.parts.node)?)
+            .await?;
+        let validity = self.use_certificate(certified).await?;
+        let days = validity.life().as_secs() / (24 * 3600);
+        tracing::info!(days, until = validity.until.0 / 1000, "certificate renewed");
+        Ok(())
+    }
+
+    async fn ask_certificate(&self, csr_der: Vec<u8>) -> Result<IssuedCertificate, RenewError> {
+        let validity = self.context.parts.tls.validity();
+        let is_valid = validity.status(self.certificate_time()) == CertificateStatus::Valid;
+        match self.ask_to_certify(csr_der.clone()).await {
+            // There may be a leader that rejects the certificate.
+            Err(RenewError::NoLeader) if !is_valid && self.holds_authority() => {
+                Ok(self.sign(&csr_der, self.context.parts.node)?)
+            }
+            answered => answered,
+        }
+    }
+
+    async fn ask_to_certify(&self, csr_der: Vec<u8>) -> Result<IssuedCertificate, RenewError> {
+        let leader = self
+            .context
+            .parts
+            .raft
+            .leader()
+            .ok_or(RenewError::NoLeader)?;
+        let answer = if leader == self.context.parts.node {
+            self.certify_member(leader, &csr_der).await
+        } else {
+            let address = self.context.parts.handle.address(leader).await;
+            let address = address.map_err(ControllerError::from)?;
+            let peer = (leader, address.ok_or(RenewError::NoLeader)?);
+            let answer = self.trust.ask(peer, &TrustRequest::Certify(csr_der)).await;
+            let answer = answer.ok_or(RenewError::NoLeader)?;
+            codec::decode(&answer).map_err(|error| RenewError::Refused(error.to_string()))?
+        };
+        match answer {
+            CertifyReply::Certified(certified) => Ok(certified),
+            CertifyReply::NotLeader => Err(RenewError::NoLeader),
+            CertifyReply::Refused(why) => Err(RenewError::Refused(why)),
+        }
+    }
+
+    /// Checks a certificate, stores it, then uses it.
+    async fn use_certificate(&self, certified: IssuedCertificate) -> Result<Validity, RenewError> {
+        let _one = self.trust.adopting.lock().await;
+        let IssuedCertificate {
+            ca_cert_der,
+            cert_der,
+        } = certified;
+        let renewed = self
+            .trust
+            .own_credentials()
+            .await?
+            .renewed(ca_cert_der, cert_der)?;
+        let validity = Tls::new(&renewed)?.validity();
+        if validity.status(self.certificate_time()) != CertificateStatus::Valid {
+            return Err(RenewError::Clocks);
+        }
+        self.trust.replace_credentials(renewed).await?;
+        Ok(validity)
+    }
+
+    /// Answers a member's request for a new certificate.
+    pub(crate) async fn certify_member(&self, from: NodeId, csr_der: &[u8]) -> CertifyReply {
+        if self.context.parts.raft.leader() != Some(self.context.parts.node) {
+            return CertifyReply::NotLeader;
+        }
+        let key = match key_digest(csr_der) {
+            Ok(key) => key,
+            Err(error) => return CertifyReply::Refused(error.to_string()),
+        };
+        let record = Action::RecordKey { node: from, key };
+        let recorded = self
+            .context
+            .parts
+            .raft
+            .read(|state| state.member_key(from).copied());
+        // Usually the key is recorded already. The cluster rejects unknown and removed nodes.
+        if recorded != Some(key)
+            && let Err(error) = self.context.propose(record).await
+        {
+            if let ControllerError::Refused(why) = error {
+                return CertifyReply::Refused(why.to_string());
+            }
+            return CertifyReply::NotLeader;
+        }
+        match self.sign(csr_der, from) {
+            Ok(certified) => {
+                tracing::debug!(node = %from, "renewed a member's certificate");
+                CertifyReply::Certified(certified)
+            }
+            Err(error @ TrustError::BadRequest(_)) => CertifyReply::Refused(error.to_string()),
+            Err(error) => {
+                tracing::error!(%error, node = %from, "cannot renew a member's certificate");
+                CertifyReply::NotLeader
+            }
+        }
+    }
+
+    /// The authority that signs, as this node has applied it; `None` if the node is no voter.
+    pub(crate) fn authority(&self) -> Option<Ca> {
+        self.context.parts.raft.read(|state| {
+            let (cert_der, key_der) = state.ca()?;
+            Some(Ca {
+                cert_der: cert_der.to_vec(),
+                key_der: key_der.0.clone().into(),
+            })
+        })
+    }
+
+    /// Signs a certificate with the cluster's authority.
+    pub(crate) fn sign(
+        &self,
+        csr_der: &[u8],
+        node: NodeId,
+    ) -> Result<IssuedCertificate, TrustError> {
+        let ca = self.authority();
+        let ca = ca.ok_or_else(|| TrustError::BadCa("this node has none".to_owned()))?;
+        let name = CertifiedName {
+            node,
+            cluster: self.context.parts.cluster,
+        };
+        let cert_der = ca.sign(
+            csr_der,
+            name,
+            (
+                self.certificate_time(),
+                self.context.parts.lifetimes.certificate,
+            ),
+        )?;
+        Ok(IssuedCertificate {
+            ca_cert_der: ca.cert_der,
+            cert_der,
+        })
+    }
+}
+
+/// Logs a failed renewal, with the remaining time.
+fn log_failure(error: &RenewError, validity: Validity, now: UnixMillis) {
+    match validity.status(now) {
+        CertificateStatus::Expired => tracing::warn!(
+            %error,
+            "this node's certificate has expired and other nodes reject its connections: check the clock, then start the node with --join HOST:PORT --token TOKEN"
+        ),
+        CertificateStatus::Valid | CertificateStatus::NotYetValid => tracing::warn!(
+            %error,
+            days_left = validity.until.0.saturating_sub(now.0) / (24 * 3600 * 1000),
+            "certificate renewal failed, retrying"
+        ),
+    }
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

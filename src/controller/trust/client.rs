@@ -1,0 +1,141 @@
+//! Requests for keys and certificates to other members, and the credentials of this node.
+
+use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
+
+use bincode::Decode;
+use bytes::Bytes;
+use tokio::sync::watch;
+
+use crate::{
+    controller::{
+        Context, ControllerError,
+        trust::keys::{TrustRequest, VoterReply},
+    },
+    core::{
+        model::{Name, NodeId},
+        wire::codec,
+    },
+    runtime::{
+        Stopped,
+        streams::{Service, StreamError},
+        trust::Credentials,
+    },
+    store::NodeIdentity,
+};
+
+/// Time limit for the answer of a member.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+
+/// Requests keys and certificates from other members, and owns the credentials of this node.
+#[derive(Clone)]
+pub(crate) struct TrustClient {
+    pub(crate) context: Context,
+    /// Only one change of the credentials or the keyring at a time.
+    pub(crate) adopting: Arc<tokio::sync::Mutex<()>>,
+    /// Whether the authority that signed the certificate of this node was replaced.
+    pub(crate) superseded: watch::Sender<bool>,
+}
+
+impl TrustClient {
+    /// Stores credentials, then uses them. The caller must hold the lock `adopting`.
+    pub(crate) async fn replace_credentials(
+        &self,
+        credentials: Credentials,
+    ) -> Result<(), ControllerError> {
+        let bytes = credentials.to_bytes();
+        self.context
+            .disk(move |store| {
+                let Some(mut identity) = store.identity()? else {
+                    return Ok(());
+                };
+                identity.credentials = bytes;
+                store.set_identity(&identity)
+            })
+            .await?;
+        let replaced = self.context.parts.tls.replace(&credentials);
+        replaced.map_err(|_checked_before| {
+            ControllerError::Broken("the certificate does not match its key")
+        })?;
+        self.context.parts.handle.renew_trust().await?;
+        self.superseded.send_replace(credentials.is_superseded());
+        Ok(())
+    }
+
+    pub(crate) async fn own_credentials(&self) -> Result<Credentials, ControllerError> {
+        let identity = self.own_identity().await?;
+        let read = Credentials::from_bytes(&identity.credentials);
+        read.map_err(|_damaged| ControllerError::Broken("cannot read the credentials on disk"))
+    }
+
+    /// Returns the names of nodes, or the id of a node without a name.
+    pub(crate) async fn names_of(
+        &self,
+        nodes: BTreeSet<NodeId>,
+    ) -> Result<BTreeSet<Name>, ControllerError> {
+        let mut names = self.context.admitted_names().await?;
+        let name = |node: NodeId| {
+            let id = || Name::new(&node.to_string()).expect("hexadecimal digits are a name");
+            names.remove(&node).unwrap_or_else(id)
+        };
+        Ok(nodes.into_iter().map(name).collect())
+    }
+
+    pub(crate) async fn live_others(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {
+        let members = self.context.parts.handle.members().await?.into_iter();
+        let others = members.filter(|member| !member.ours && member.state.is_alive());
+        Ok(others.map(|member| (member.node, member.addr)).collect())
+    }
+
+    pub(crate) async fn ask(
+        &self,
+        peer: (NodeId, SocketAddr),
+        request: &TrustRequest,
+    ) -> Option<Bytes> {
+        let request = codec::encode(request).into();
+        let call =
+            self.context
+                .parts
+                .dialer
+                .call(peer.0, peer.1, Service::Keys, request, ANSWER_WITHIN);
+        match call.await {
+            Ok(answer) => Some(answer),
+            Err(error @ StreamError::Refused(_)) => {
+                tracing::warn!(node = %peer.0, %error, "the node rejected a request for keys or certificates");
+                None
+            }
+            Err(error) => {
+                tracing::debug!(node = %peer.0, %error, "no answer to a request for keys or certificates");
+                None
+            }
+        }
+    }
+
+    /// Sends a request for a voter to the node at an address, or to the leader that it names.
+    pub(crate) async fn ask_voter<T: Decode<()>>(
+        &self,
+        mut peer: (NodeId, SocketAddr),
+        request: &TrustRequest,
+    ) -> Option<T> {
+        for _hop in 0..2 {
+            let answer = self.ask(peer, request).await?;
+            match codec::decode(&answer).ok()? {
+                VoterReply::Has(known) => return Some(known),
+                VoterReply::Ask(node, address) => peer = (node, address),
+                VoterReply::Unknown => return None,
+            }
+        }
+        None
+    }
+
+    pub(crate) async fn own_identity(&self) -> Result<NodeIdentity, ControllerError> {
+        let identity = self.context.disk(|store| store.identity()).await?;
+        identity.ok_or(ControllerError::Broken(
+            "the data directory has no cluster identity",
+        ))
+    }
+}

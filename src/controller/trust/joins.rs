@@ -1,0 +1,309 @@
+//! The join service: the leader admits new nodes; every other node forwards join requests to it.
+//!
+//! A request that was forwarded by a member is not forwarded again, so two nodes that consider each other the leader cannot create
+//! a loop.
+//!
+//! Joins with the right secret are limited only by the leader's disk. Other requests are rate-limited before they are processed.
+//! Voters know the secret; other nodes compare with the secret that the leader accepted last.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::{sync::watch, time::timeout};
+use zeroize::Zeroizing;
+
+use crate::{
+    controller::{
+        AuthorityRotation, Certificates, Context, ControllerError, NodeRemoval,
+        trust::join_batches::Admissions,
+    },
+    core::{
+        allocator::{AllocatorError, NodeAdmission},
+        model::NodeId,
+        wire::codec,
+    },
+    runtime::{
+        join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},
+        streams::{Caller, Service},
+        trust::{JoinToken, TrustError, digest, key_digest, secrets_match},
+    },
+};
+
+/// Time limit for the leader's answer. The joining node waits longer, so it receives an error that names the slow node.
+const LEADER_DEADLINE: Duration = Duration::from_secs(8);
+
+/// Time limit for a sign of life of a node that is to be replaced.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time limit for the removal of a replaced node. Its keys are replaced in the background if that takes longer.
+const REMOVED_WITHIN: Duration = Duration::from_secs(4);
+
+/// Request of a member for the join token. Join requests never start with this byte: their versions start at 1.
+const TOKEN_REQUEST: &[u8] = &[0];
+
+/// The leader's answer to [`TOKEN_REQUEST`]: the secret, or `None` if the node is not the leader.
+pub(crate) type TokenAnswer = Option<[u8; 16]>;
+
+/// As [`TOKEN_REQUEST`], but also asks for the digest of the certificate authority that the token pins.
+const FULL_TOKEN_REQUEST: &[u8] = &[0, 1];
+
+/// The leader's answer to [`FULL_TOKEN_REQUEST`]: secret and digest, or `None` if the node is not the leader.
+pub(crate) type WholeTokenAnswer = Option<([u8; 16], [u8; 32])>;
+
+/// Admits joining nodes.
+#[derive(Clone)]
+pub struct JoinService {
+    pub(crate) context: Context,
+    pub(crate) certificates: Certificates,
+    pub(crate) authorities: AuthorityRotation,
+    pub(crate) removal: NodeRemoval,
+    /// Digest of the last secret with which the leader accepted a join that this node forwarded.
+    pub(crate) admitted_with: watch::Sender<Option<[u8; 32]>>,
+    pub(crate) admissions: Arc<Admissions>,
+}
+
+impl JoinService {
+    /// Answers a call of the join service: from a joining node, from a member that forwards a join, or from a member that needs the
+    /// token.
+    pub async fn answer_join(&self, caller: Caller, request: &[u8]) -> Bytes {
+        if caller.node.is_some() && request == TOKEN_REQUEST {
+            let answer: TokenAnswer = self.own_secret();
+            return codec::encode(&answer).into();
+        }
+        if caller.node.is_some() && request == FULL_TOKEN_REQUEST {
+            return codec::encode(&self.own_token()).into();
+        }
+        let reply: JoinReply = match JoinRequest::decode(request) {
+            Ok(request) => self.admit(request, caller).await,
+            Err(refusal) => Err(refusal),
+        };
+        if let Err(refusal) = &reply {
+            tracing::info!(caller = %caller.addr, %refusal, "join request rejected");
+        }
+        codec::encode(&reply).into()
+    }
+
+    /// Admits a node if its token is valid and its id and name are free.
+    pub async fn admit(&self, mut request: JoinRequest, caller: Caller) -> JoinReply {
+        request.listen = request.address(caller.addr);
+        let leader = self.context.parts.raft.leader();
+        match leader.ok_or(JoinRefusal::NoLeader)? {
+            leader if leader == self.context.parts.node => self.admit_as_leader(request).await,
+            _ if caller.node.is_some() => Err(JoinRefusal::NoLeader),
+            leader => self.forward(leader, &request).await,
+        }
+    }
+
+    async fn admit_as_leader(&self, request: JoinRequest) -> JoinReply {
+        let secret = self.own_secret().ok_or(JoinRefusal::NoLeader)?;
+        let secret = Zeroizing::new(secret);
+        if !secrets_match(&secret, &request.secret) {
+            return Err(JoinRefusal::WrongToken);
+        }
+        let key = key_digest(&request.csr_der).map_err(|error| JoinRefusal::Malformed {
+            reason: error.to_string(),
+        })?;
+        if request.replaces() {
+            self.remove_predecessor(&request).await?;
+        }
+        let newcomer = NodeAdmission {
+            node: request.node,
+            name: request.name.clone(),
+            key,
+        };
+        self.propose_admission(newcomer).await.map_err(refusal)?;
+        let joined = self.certify(&request).await?;
+        tracing::info!(node = %request.node, name = %request.name, address = %request.listen, "node admitted to the cluster");
+        Ok(joined)
+    }
+
+    /// Removes the former node with the name of a joining node. Its certificate and keys are revoked, and its leases and vote
+    /// released, as by `weft node rm`. The join token stays valid, because the joining node repeats its request with it if the
+    /// answer is lost.
+    ///
+    /// **Invariant:** a node that is alive according to the failure detector, or that answers at its last address, is not removed.
+    async fn remove_predecessor(&self, request: &JoinRequest) -> Result<(), JoinRefusal> {
+        let named = self.context.parts.raft.read(|state| {
+            let mut members = state.members().iter();
+            let found = members.find(|(_, member)| member.name == request.name);
+            found.map(|(node, _)| *node)
+        });
+        let Some(former) = named.filter(|node| *node != request.node) else {
+            return Ok(());
+        };
+        if self.may_be_alive(former).await? {
+            let name = request.name.clone();
+            return Err(JoinRefusal::NotDown { name });
+        }
+        tracing::info!(%former, name = %request.name, by = %request.node, "a joining node replaces a node that is down");
+        let id = former.to_string();
+        let removal = self.removal.remove(&id, true);
+        match timeout(REMOVED_WITHIN, removal).await {
+            Ok(Err(error)) if !self.removal.is_removed(former) => Err(refusal(error)),
+            Err(_elapsed) if !self.removal.is_removed(former) => Err(JoinRefusal::Busy),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    async fn may_be_alive(&self, node: NodeId) -> Result<bool, JoinRefusal> {
+        let members = self.context.parts.handle.members().await;
+        let mut members = members
+            .map_err(|_stopped| JoinRefusal::NoLeader)?
+            .into_iter();
+        let Some(member) = members.find(|member| member.node == node) else {
+            return Ok(false);
+        };
+        if member.state.is_alive() || member.doubted {
+            return Ok(true);
+        }
+        let there = self
+            .context
+            .parts
+            .tls
+            .node_at(member.addr, LIVENESS_TIMEOUT)
+            .await;
+        Ok(there.is_ok_and(|there| there == node))
+    }
+
+    async fn certify(&self, request: &JoinRequest) -> JoinReply {
+        let ring = self.context.parts.raft.read(|state| state.ring());
+        let ring = ring.ok_or(JoinRefusal::NoLeader)?;
+        let signed = self.certificates.sign(&request.csr_der, request.node);
+        let certified = signed.map_err(|error| match error {
+            TrustError::BadRequest(reason) => JoinRefusal::Malformed { reason },
+            other @ (TrustError::Make { .. }
+            | TrustError::BadCa(_)
+            | TrustError::BadCertificate(_)
+            | TrustError::NotCaSigned(_)
+            | TrustError::BadCredentials(_)) => {
+                tracing::error!(error = %other, "cannot issue a certificate for a joining node");
+                JoinRefusal::Busy
+            }
+        })?;
+        let members = self.context.parts.handle.member_states().await;
+        let members = members.map_err(|_stopped| JoinRefusal::NoLeader)?;
+        Ok(JoinGrant {
+            cluster: self.context.parts.cluster,
+            ca_cert_der: certified.ca_cert_der,
+            cert_der: certified.cert_der,
+            ring,
+            members: codec::encode(&members),
+            leader: Some(self.context.parts.node),
+        })
+    }
+
+    async fn forward(&self, leader: NodeId, request: &JoinRequest) -> JoinReply {
+        let shown = digest(&request.secret);
+        let request = codec::encode(request);
+        let answer = self.ask_leader(leader, request.into()).await;
+        let answer = answer.ok_or(JoinRefusal::NoLeader)?;
+        let reply = codec::decode(&answer).unwrap_or(Err(JoinRefusal::NoLeader));
+        let admitted_with = &self.admitted_with;
+        match &reply {
+            Ok(_) => drop(admitted_with.send_replace(Some(shown))),
+            // The token was replaced since the leader last accepted it.
+            Err(JoinRefusal::WrongToken) => {
+                admitted_with.send_if_modified(|known| known.take_if(|it| *it == shown).is_some());
+            }
+            Err(_) => {}
+        }
+        reply
+    }
+
+    /// Returns whether a join request contains the cluster's secret, as far as this node knows it.
+    pub(crate) fn contains_secret(&self, request: &[u8]) -> bool {
+        let Ok(request) = JoinRequest::decode(request) else {
+            return false;
+        };
+        match self.own_secret().map(Zeroizing::new) {
+            Some(secret) => secrets_match(&secret, &request.secret),
+            None => *self.admitted_with.borrow() == Some(digest(&request.secret)),
+        }
+    }
+
+    /// Returns the join token. The leader's answer is preferred: another voter may not have applied the latest rotation yet.
+    /// Without a leader, this node's own copy is used; no node can join until there is a leader.
+    pub(crate) async fn ask_token(&self) -> Result<JoinToken, ControllerError> {
+        let is_leader = self.context.parts.raft.leader() == Some(self.context.parts.node);
+        let asked = match is_leader {
+            true => None,
+            false => self.ask_leader_for_token().await,
+        };
+        let known = asked.or_else(|| self.own_token());
+        let (secret, ca_digest) = known.ok_or(ControllerError::NoLeader)?;
+        Ok(JoinToken { ca_digest, secret })
+    }
+
+    async fn ask_leader_for_token(&self) -> WholeTokenAnswer {
+        let leader = self.context.parts.raft.leader()?;
+        let answer = self.ask_leader(leader, Bytes::from_static(FULL_TOKEN_REQUEST));
+        if let Ok(known) = codec::decode::<WholeTokenAnswer>(&answer.await?) {
+            return known;
+        }
+        // The leader runs a version without rotation of the certificate authority.
+        let answer = self.ask_leader(leader, Bytes::from_static(TOKEN_REQUEST));
+        let secret = codec::decode::<TokenAnswer>(&answer.await?).ok()??;
+        Some((secret, self.context.parts.tls.ca_digest()))
+    }
+
+    async fn ask_leader(&self, leader: NodeId, request: Bytes) -> Option<Bytes> {
+        let address = self
+            .context
+            .parts
+            .handle
+            .address(leader)
+            .await
+            .ok()
+            .flatten()?;
+        let call = self.context.parts.dialer.call(
+            leader,
+            address,
+            Service::Join,
+            request,
+            LEADER_DEADLINE,
+        );
+        match call.await {
+            Ok(answer) => Some(answer),
+            Err(error) => {
+                tracing::info!(%leader, %error, "no answer from the leader's join service");
+                None
+            }
+        }
+    }
+
+    /// The secret that this node has applied; `None` if the node is no voter.
+    fn own_secret(&self) -> TokenAnswer {
+        self.context
+            .parts
+            .raft
+            .read(|state| Some(state.token_secret()?.0))
+    }
+
+    /// The secret and the authority's digest that this node has applied; `None` if the node is no voter.
+    fn own_token(&self) -> WholeTokenAnswer {
+        let raft = &self.context.parts.raft;
+        raft.read(|state| Some((state.token_secret()?.0, digest(state.ca()?.0))))
+    }
+
+    /// Returns the join token. With `rotate`, replaces its secret first, and the previous token becomes invalid.
+    pub async fn token(&self, rotate: bool) -> Result<JoinToken, ControllerError> {
+        match rotate {
+            true => self.authorities.rotate_token().await,
+            false => self.ask_token().await,
+        }
+    }
+}
+
+fn refusal(error: ControllerError) -> JoinRefusal {
+    if let ControllerError::Refused(AllocatorError::NameTaken { name, .. }) = error {
+        return JoinRefusal::NameTaken { name };
+    }
+    if let ControllerError::Refused(
+        AllocatorError::IdTaken { .. } | AllocatorError::Removed(_) | AllocatorError::NotItsKey(_),
+    ) = error
+    {
+        return JoinRefusal::IdTaken;
+    }
+    tracing::warn!(%error, "cannot admit a joining node");
+    JoinRefusal::NoLeader
+}

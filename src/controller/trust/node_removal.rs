@@ -1,0 +1,220 @@
+//! Forced removal of another node: its messages are ignored, and the keys that it knows are replaced.
+//!
+//! The leader commits the removal. Every node reads it from the cluster log, and from then on drops the node's entries, streams and
+//! datagrams. Then the datagram keys are replaced and the old ones retired: with them, the removed node could send datagrams in
+//! another node's name. The join token is replaced too, unless the caller keeps it: the removed node knows it.
+
+use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    controller::{
+        AuthorityRotation, Context, ControllerError, DatagramKeys, KeyRotationReport,
+        context::table_names::cluster_table,
+    },
+    core::{
+        allocator::{Action, REMOVED_TABLE},
+        model::{Key, Name, NodeId, TableName},
+        watch::RevisedChange,
+        wire::key_rotation::KeyRotationGoal,
+    },
+    runtime::{Backoff, Stopped, WatcherEvent},
+};
+
+/// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.
+const LEAVE_DEADLINE: Duration = Duration::from_secs(45);
+const LEAVE_RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+
+/// A node that was removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RemovedMember {
+    /// Its id, which is rejected from now on.
+    pub node: NodeId,
+    /// Its name, which is available again.
+    pub name: Option<Name>,
+    /// Result of the key rotation.
+    pub keys: KeyRotationReport,
+    /// Whether the join token was replaced.
+    pub token_rotated: bool,
+}
+
+/// Removes nodes from the cluster, and follows removals by other nodes.
+#[derive(Clone)]
+pub struct NodeRemoval {
+    pub(crate) context: Context,
+    pub(crate) authorities: AuthorityRotation,
+    pub(crate) keys: DatagramKeys,
+    /// Nodes that the cluster has removed, as far as this node knows.
+    pub(crate) removed: watch::Sender<BTreeSet<NodeId>>,
+    /// Locked while this node tries to leave.
+    pub(crate) leave_attempt: Arc<Mutex<()>>,
+    /// Cancelled when the leave of this node is final.
+    pub(crate) leaving: CancellationToken,
+    /// Cancelled when this node learns that it is no longer a member.
+    pub(crate) own_removal: CancellationToken,
+}
+
+impl NodeRemoval {
+    /// Removes another node, alive or not. Rejects the removal of the only voter: other nodes would ignore it, so it could not
+    /// transfer its vote.
+    pub async fn remove(
+        &self,
+        which: &str,
+        keep_token: bool,
+    ) -> Result<RemovedMember, ControllerError> {
+        let this = self.clone();
+        let which = which.to_owned();
+        self.context
+            .finish(async move { this.remove_now(&which, keep_token).await })
+            .await
+    }
+
+    async fn remove_now(
+        &self,
+        which: &str,
+        keep_token: bool,
+    ) -> Result<RemovedMember, ControllerError> {
+        let (node, name) = self.find_member(which).await?;
+        if node == self.context.parts.node {
+            return Err(ControllerError::CannotRemoveSelf(
+                self.context.parts.name.clone(),
+            ));
+        }
+        if self.context.parts.raft.status().voters == [node] {
+            let name = name.map_or_else(|| node.to_string(), |name| name.to_string());
+            return Err(ControllerError::OnlyVoter(name));
+        }
+        if !self.is_removed(node) {
+            // All nodes ignore a removed node, so another node must lead, and the cluster should not need its vote.
+            let raft = &self.context.parts.raft;
+            if raft.leader().is_some()
+                && let Err(wait) = raft.release_vote(node).await
+            {
+                tracing::warn!(%node, ?wait, "removing a node whose vote no other node can replace yet");
+            }
+            if !raft.transfer_leadership(node).await {
+                return Err(ControllerError::NoLeader);
+            }
+            self.context.propose(Action::RemoveMember { node }).await?;
+            tracing::info!(%node, "node removed from the cluster");
+            self.exclude_node(node).await?;
+        }
+        if !keep_token {
+            self.authorities.rotate_token().await?;
+        }
+        Ok(RemovedMember {
+            node,
+            name,
+            keys: self.keys.rotate_now(KeyRotationGoal::Replace).await?,
+            token_rotated: !keep_token,
+        })
+    }
+
+    async fn find_member(&self, which: &str) -> Result<(NodeId, Option<Name>), ControllerError> {
+        let admitted = self.context.admitted_names().await?;
+        let id: Option<NodeId> = which.parse().ok();
+        // An interrupted removal can be repeated with the node's id. This replaces the token and the keys.
+        if let Some(node) = id.filter(|node| self.is_removed(*node)) {
+            return Ok((node, None));
+        }
+        let mut found = admitted.into_iter();
+        found
+            .find(|(node, name)| Some(*node) == id || name.as_str() == which)
+            .map(|(node, name)| (node, Some(name)))
+            .ok_or_else(|| ControllerError::NoSuchMember(which.to_owned()))
+    }
+
+    /// Starts an attempt of this node to leave, which may be rejected. It ends when the guard is dropped.
+    pub async fn begin_leave(&self) -> OwnedMutexGuard<()> {
+        self.leave_attempt.clone().lock_owned().await
+    }
+
+    /// Removes this node from the member list. Unless `once` is set, waits for a leader: the node has already returned its
+    /// addresses, so it cannot stay a member.
+    pub(crate) async fn remove_self(&self, once: bool) -> Result<(), ControllerError> {
+        let node = self.context.parts.node;
+        let deadline = Instant::now() + LEAVE_DEADLINE;
+        let mut backoff = Backoff::new(LEAVE_RETRY);
+        loop {
+            match self.context.propose(Action::RemoveMember { node }).await {
+                // If the response to a proposal was lost, the leader rejects the next one, or the connection.
+                Ok(_) | Err(ControllerError::Refused(_)) => return Ok(()),
+                Err(_) if self.own_removal.is_cancelled() => return Ok(()),
+                Err(error) if once || Instant::now() >= deadline => return Err(error),
+                Err(_) => backoff.wait().await,
+            }
+        }
+    }
+
+    /// Waits until this node does not try to leave. Returns `None` if it has left.
+    pub async fn until_not_leaving(&self) -> Option<OwnedMutexGuard<()>> {
+        let guard = self.begin_leave().await;
+        (!self.leaving.is_cancelled()).then_some(guard)
+    }
+
+    /// Returns whether this node knows that a node was removed.
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+        self.removed.borrow().contains(&node)
+    }
+
+    /// Follows removals in the cluster log. If another node has removed this one, the daemon stops.
+    pub(crate) async fn follow_removed(self) -> Result<(), Stopped> {
+        let table = TableName::new(REMOVED_TABLE).expect("letters are a table name");
+        let mut watcher = self.context.parts.handle.watch(cluster_table(table), None);
+        loop {
+            let keys: Vec<Key> = match watcher.next().await? {
+                WatcherEvent::Snapshot { entries, .. } => entries
+                    .into_iter()
+                    .filter(|entry| entry.owner == NodeId::CLUSTER)
+                    .map(|entry| entry.key)
+                    .collect(),
+                WatcherEvent::Change(RevisedChange { change, .. })
+                    if change.value.is_some() && change.owner == NodeId::CLUSTER =>
+                {
+                    vec![change.key]
+                }
+                WatcherEvent::Change(_) | WatcherEvent::State { .. } | WatcherEvent::Lagged => {
+                    continue;
+                }
+            };
+            let nodes = keys.iter().filter_map(|key| key.as_bytes().try_into().ok());
+            for node in nodes.map(|bytes| NodeId(u64::from_be_bytes(bytes))) {
+                self.exclude_node(node).await?;
+            }
+        }
+    }
+
+    /// Handles a rejection by another node because of this node's removal. A node that was offline may learn of it only in this
+    /// way.
+    pub async fn follow_rejections(self, refused: CancellationToken) {
+        refused.cancelled().await;
+        self.own_removal.cancel();
+    }
+
+    /// Ignores all messages of a node from now on.
+    async fn exclude_node(&self, node: NodeId) -> Result<(), Stopped> {
+        if node == self.context.parts.node {
+            self.own_removal.cancel();
+            return Ok(());
+        }
+        self.removed.send_modify(|removed| {
+            removed.insert(node);
+        });
+        self.context.parts.handle.remove_member(node).await
+    }
+
+    /// Waits until another node has removed this one.
+    pub async fn until_removed(&self) {
+        self.own_removal.cancelled().await;
+        if self.leaving.is_cancelled() {
+            pending::<()>().await;
+        }
+    }
+}
