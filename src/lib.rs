@@ -60,8 +60,8 @@
 //! |---|---|
 //! | [`controller`] | operations on networks, endpoints and addresses |
 //! | [`dns`] | DNS server for endpoints and containers |
-//! | [`api`] | HTTP API and its client, plugins for CNI and Podman |
-//! | [`docker`] | plugin protocols of Docker; creates Weft's networks in the engine and reads the names of its containers |
+//! | [`api`] | HTTP API and its client |
+//! | [`runtimes`] | Docker (plugin protocols, networks and names of the engine), CNI and Podman |
 //! | [`config`] | settings from flags, environment and file |
 //! | [`daemon`] | start and stop of the daemon |
 //! | [`cli`] | command line |
@@ -104,7 +104,10 @@ pub mod config;
 pub mod controller;
 pub mod daemon;
 pub mod dns;
-pub mod docker;
+pub mod runtimes;
+
+// The path of release 0.2.0.
+pub use runtimes::docker;
 
 #[cfg(test)]
 mod tidy;

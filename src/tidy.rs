@@ -16,7 +16,7 @@ const ORDER: [(&str, &[&str]); 2] = [
             "controller",
             "dns",
             "api",
-            "docker",
+            "runtimes",
             "config",
             "daemon",
             "cli",
@@ -118,7 +118,8 @@ fn source_files_that_the_documentation_names_exist() {
 fn uses(text: &str, module: &str) -> bool {
     let mut is_in_group = false;
     text.lines().any(|line| {
-        if line.trim_start().starts_with("//") {
+        // A re-export only keeps a former path.
+        if line.trim_start().starts_with("//") || line.starts_with("pub use crate::") {
             return false;
         }
         if line == "use crate::{" {

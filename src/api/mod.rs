@@ -1,15 +1,15 @@
-//! Interfaces of the daemon: the HTTP control API with its client, and the plugins for CNI and Podman.
+//! The HTTP control API of the daemon, and its client.
 
-mod attachments;
 pub mod client;
-pub mod cni;
 pub mod http;
-pub mod podman;
 
 #[cfg(test)]
 mod tests;
 
 use serde::{Deserialize, Deserializer};
+
+// The paths of release 0.2.0.
+pub use crate::runtimes::{cni, podman};
 
 /// Decodes `null` as the default value: programs in Go write it for an empty list or map.
 pub(crate) fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>

@@ -16,9 +16,10 @@ use serde_json::{Value, json};
 
 use super::{args::CniCommand, error::CliError, output::Output};
 use crate::{
-    api::{client::Client, cni, podman},
+    api::client::Client,
     config::HostDefaults,
     core::model::Name,
+    runtimes::{cni, podman},
 };
 
 /// Bridge of the uplinks on the host. The containers of all networks share it.

@@ -39,16 +39,16 @@ use crate::{
     core::{model::Vtep, netdb, node, wire::renewal::CertificateStatus},
     dataplane::Kernel,
     dns::{self, Upstream},
-    docker::{
-        engine::{self, ChangeNotifier, StartingContainers},
-        plugin as docker,
-    },
     driver::Overlay,
     raft::{ClusterLogUpdate, Raft, RaftConfig, RaftTimings},
     runtime::{
         self, Handle, Sockets,
         clock::{self, Clock},
         streams::{self, Dialer, Limits, Tls},
+    },
+    runtimes::docker::{
+        engine::{self, ChangeNotifier, StartingContainers},
+        plugin as docker,
     },
     store::Store,
 };

@@ -23,10 +23,10 @@ use crate::{
     },
     daemon::DaemonError,
     dataplane::{Dataplane, Kernel, Memory},
-    docker::{engine, plugin as docker},
     driver::{Encryption, Overlay, Plugins, Registry},
     plugin::{self, Directories, Getter},
     runtime::clock,
+    runtimes::docker::{engine, plugin as docker},
     store::Store,
 };
 

@@ -7,8 +7,8 @@ use crate::{
     },
     config::{Config, DockerSockets, TlsApi},
     daemon::{DaemonError, api_tls},
-    docker::engine,
     runtime::{BindError, Sockets},
+    runtimes::docker::engine,
 };
 
 /// The listening plugin socket, and the engine that uses it.

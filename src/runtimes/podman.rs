@@ -14,15 +14,15 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::{
-    attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code},
-    client::{Client, ClientError},
-    http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, Network},
-};
-use crate::core::overlay::is_encrypted;
+use super::attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code};
 use crate::{
-    api::null_as_default,
+    api::{
+        client::{Client, ClientError},
+        http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, Network},
+        null_as_default,
+    },
     core::model::{DnsName, Family, LimitError, Mac, MacError, Name, Prefix, Subnet},
+    core::overlay::is_encrypted,
 };
 
 /// Maximum length of the input, in bytes.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
-use super::{
+use crate::api::{
     client::{Client, ClientError},
     http::types::{Code, CreateEndpoint, Endpoint, EndpointState, JoinQuery, Status},
 };

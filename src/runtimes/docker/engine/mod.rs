@@ -8,7 +8,7 @@
 //!
 //! The loop compares the engine's lists with the desired state after most events, after each start of the engine, and every 30 s. The end
 //! of a container is handled at once, by the reader of the events. The engine creates endpoints through the plugin socket
-//! ([`docker::plugin`](crate::docker::plugin)), which does not wait for this loop.
+//! ([`docker::plugin`](crate::runtimes::docker::plugin)), which does not wait for this loop.
 //!
 //! **Invariants:** a network of the engine is changed only if its driver is Weft's and its options name a network of Weft. It is removed
 //! only if that network was removed, not if its record is missing in the database. An address is released only if the engine's lists do

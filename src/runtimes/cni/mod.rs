@@ -21,7 +21,8 @@ use self::{
     configuration::CniConfig,
     uplink::UplinkError,
 };
-use super::{attachments::ContainerInterface, client::ClientError};
+use super::attachments::ContainerInterface;
+use crate::api::client::ClientError;
 
 /// Maximum length of a configuration, in bytes.
 const INPUT_MAX: usize = 1024 * 1024;

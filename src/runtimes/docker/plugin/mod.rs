@@ -1,6 +1,6 @@
 //! Server of the Docker plugin protocols: Weft is a network driver and an IPAM driver of the engine.
 //!
-//! Each Docker network belongs to a Weft network; the option `weft.network` contains its name. [`engine`](crate::docker::engine)
+//! Each Docker network belongs to a Weft network; the option `weft.network` contains its name. [`engine`](crate::runtimes::docker::engine)
 //! creates and removes it automatically; users can also do this. This node answers a call from its own state. It asks the leader
 //! only for a new address block and for an address outside its blocks. Methods that the protocols do not define get status 404,
 //! which the engine distinguishes from an error.
@@ -24,7 +24,7 @@ use self::{call::PluginResponse, pool::UnusedPools};
 use crate::{
     api::http::{self, UnixServer},
     controller::Controller,
-    docker::engine::{ChangeNotifier, StartingContainers},
+    runtimes::docker::engine::{ChangeNotifier, StartingContainers},
 };
 
 /// Shared state of the handlers.

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     api::null_as_default,
     core::model::{Family, Name, NetworkId, Prefix},
-    docker::engine::ASKED_MAX,
+    runtimes::docker::engine::ASKED_MAX,
 };
 
 /// Option with the purpose of an address, and its value for a gateway.

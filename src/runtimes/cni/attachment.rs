@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::{
+    super::attachments::{Attachments, ContainerInterface},
     CniError,
     configuration::CniConfig,
     result::{SandboxInterface, add_resolver, append, result},
     uplink::{self, Uplink},
 };
 use crate::api::{
-    attachments::{Attachments, ContainerInterface},
     client::{Client, ClientError},
     http::{
         Exit,

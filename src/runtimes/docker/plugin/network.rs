@@ -16,7 +16,7 @@ use crate::{
     api::null_as_default,
     controller::{EngineEndpoint, Sandbox},
     core::model::{EndpointId, Family, Name, NetworkId, Prefix},
-    docker::engine,
+    runtimes::docker::engine,
 };
 
 /// Option of the engine that contains the options of the user.

@@ -1,0 +1,7 @@
+//! The integrations with container runtimes. [`docker`] is a part of the daemon; [`cni`] and [`podman`] are plugins that the runtime
+//! executes, and clients of the control API.
+
+mod attachments;
+pub mod cni;
+pub mod docker;
+pub mod podman;
