@@ -1,6 +1,4 @@
 //! The cluster of the compose file: three containers, the life of an endpoint, and Docker operations on nodes.
-//!
-//! Skipped if Docker is missing, unless `WEFT_REQUIRE_DOCKER=1`.
 
 use std::cell::Cell;
 
@@ -19,10 +17,9 @@ const N3: Service = Service(2);
 const PEERS: [&str; 4] = ["table", "ls", "app", "overlay_peers"];
 
 #[tokio::test]
+#[ignore = "needs Docker and Compose"]
 async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()> {
-    let Some(docker) = Docker::find().await? else {
-        return Ok(());
-    };
+    let docker = Docker::find().await?;
     let mut cluster = Compose::up(docker, WEFT).await?;
     until_alive(&cluster, &[N1, N2, N3], 3).await?;
 

@@ -9,7 +9,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::Parser;
 use cluster_tests::cluster::{Cluster, Observation, Underlay, build_daemon, until_within};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -131,9 +131,7 @@ async fn networks(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
 
 /// Starts two nodes with an endpoint on the second one. The first one has a data plane if `carries` is true.
 async fn start(program: &str, carries: bool) -> anyhow::Result<Cluster> {
-    let Some(underlay) = Underlay::create(3)? else {
-        bail!("this machine does not permit network namespaces");
-    };
+    let underlay = Underlay::create(3)?;
     let mut cluster = Cluster::empty_on(program, underlay)?;
     let first = cluster.add()?;
     if !carries {

@@ -100,9 +100,6 @@ async fn execute(args: Args) -> anyhow::Result<ExitCode> {
         history: args.history,
     };
     let report = run(&plan).await?;
-    let Some(report) = report else {
-        return Ok(ExitCode::FAILURE);
-    };
     match args.json {
         true => println!("{}", serde_json::to_string_pretty(&report)?),
         false => show(&report),
@@ -114,9 +111,7 @@ async fn execute(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn change_hosts(plan: &HostPlan) -> anyhow::Result<ExitCode> {
-    let Some(report) = run_on_hosts(plan).await? else {
-        return Ok(ExitCode::FAILURE);
-    };
+    let report = run_on_hosts(plan).await?;
     println!("{}", serde_json::to_string_pretty(&report)?);
     Ok(match report.violation {
         None => ExitCode::SUCCESS,

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duratio
 
 use clap::Parser;
 use cluster_tests::{
-    cluster::{Engines, build_daemon, interrupted},
+    cluster::{build_daemon, interrupted},
     soak::{Plan, Rule, run},
 };
 
@@ -48,9 +48,6 @@ struct Args {
 async fn main() -> anyhow::Result<ExitCode> {
     tracing_subscriber::fmt().init();
     let args = Args::parse();
-    if !Engines::is_available()? {
-        return Ok(ExitCode::FAILURE);
-    }
     let program = match args.weft {
         Some(program) => program.canonicalize()?,
         None => build_daemon().await?,

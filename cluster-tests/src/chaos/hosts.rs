@@ -98,11 +98,9 @@ pub struct HostReport {
     pub logs: Option<PathBuf>,
 }
 
-/// Executes a run. Returns `None`, with a reason on standard error, if this machine cannot create network namespaces.
-pub async fn run_on_hosts(plan: &HostPlan) -> anyhow::Result<Option<HostReport>> {
-    let Some(underlay) = Underlay::create(plan.hosts)? else {
-        return Ok(None);
-    };
+/// Executes a run. Needs root.
+pub async fn run_on_hosts(plan: &HostPlan) -> anyhow::Result<HostReport> {
+    let underlay = Underlay::create(plan.hosts)?;
     let program = plan.program.to_string_lossy();
     let mut hosts = Hosts::start(Cluster::on(&program, Profile::Lan, underlay)?, plan).await?;
     let mut report = HostReport {
@@ -126,7 +124,7 @@ pub async fn run_on_hosts(plan: &HostPlan) -> anyhow::Result<Option<HostReport>>
     }
     report.recovered_ms = spread(times);
     hosts.cluster.stop_quietly();
-    Ok(Some(report))
+    Ok(report)
 }
 
 /// The hosts of a cluster, and their changed properties.
@@ -155,17 +153,11 @@ impl Hosts {
             host.ip(&["route", "add", "default", "via", &gateway])?;
             cluster.add()?;
             cluster[at].listen_at(([0, 0, 0, 0], PORT).into());
-            clocks.extend(FakeClock::install(&mut cluster[at])?.map(|clock| (at, clock)));
+            clocks.insert(at, FakeClock::install(&mut cluster[at])?);
         }
         let mut allowed = plan.only.clone();
         if allowed.is_empty() {
             allowed = HostOperation::value_variants().to_vec();
-        }
-        if clocks.is_empty() {
-            allowed.retain(|operation| *operation != HostOperation::Clock);
-        }
-        if !Strace::is_available().await? {
-            allowed.retain(|operation| *operation != HostOperation::Disk);
         }
         let mut hosts = Self {
             cluster,

@@ -104,11 +104,9 @@ pub struct Report {
     pub logs: Option<PathBuf>,
 }
 
-/// Executes a run. Returns `None`, with a reason on standard error, if this machine cannot create network namespaces.
-pub async fn run(plan: &Plan) -> anyhow::Result<Option<Report>> {
-    let Some(underlay) = Underlay::create(plan.nodes)? else {
-        return Ok(None);
-    };
+/// Executes a run. Needs root.
+pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
+    let underlay = Underlay::create(plan.nodes)?;
     let began = Instant::now();
     let program = plan.program.to_string_lossy();
     let disks = Some((OnDisk::Data, DISK));
@@ -128,7 +126,7 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Option<Report>> {
     }
     cluster.stop_quietly();
     report.seconds = began.elapsed().as_secs_f64();
-    Ok(Some(report))
+    Ok(report)
 }
 
 async fn run_on(cluster: &mut Cluster, plan: &Plan, report: &mut Report) -> anyhow::Result<()> {

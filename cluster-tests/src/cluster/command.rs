@@ -31,16 +31,7 @@ pub struct CommandOutput {
 }
 
 /// Runs a command with the given standard input until it exits.
-pub async fn run(command: Command, input: &[u8]) -> anyhow::Result<CommandOutput> {
-    run_within(COMMAND_MAX, command, input).await
-}
-
-/// The same with a given time limit.
-pub(super) async fn run_within(
-    within: Duration,
-    mut command: Command,
-    input: &[u8],
-) -> anyhow::Result<CommandOutput> {
+pub async fn run(mut command: Command, input: &[u8]) -> anyhow::Result<CommandOutput> {
     let line = format!("{:?}", command.as_std());
     let started = command
         .stdin(Stdio::piped())
@@ -55,12 +46,12 @@ pub(super) async fn run_within(
         let _ = stdin.write_all(input).await;
         drop(stdin);
     };
-    let ended = timeout(within, async {
+    let ended = timeout(COMMAND_MAX, async {
         tokio::join!(feed, child.wait_with_output()).1
     });
     let output = ended
         .await
-        .with_context(|| format!("timeout after {within:?}: {line}"))??;
+        .with_context(|| format!("timeout after {COMMAND_MAX:?}: {line}"))??;
     Ok(CommandOutput {
         line,
         code: output.status.code(),

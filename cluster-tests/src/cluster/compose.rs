@@ -5,7 +5,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -19,7 +18,7 @@ use tokio::{
 use weft::api::http::types::{Change, WatchEvent};
 
 use super::{
-    command::{CommandOutput, run, run_within},
+    command::{CommandOutput, run},
     image::{busybox, image},
     until::{DEADLINE, Observation, until},
 };
@@ -28,8 +27,6 @@ use super::{
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 /// The path of the binary in the build context of the image.
 const STATIC: &str = "target/x86_64-unknown-linux-gnu/release/weft";
-/// Time limit of a release build.
-const BUILD_MAX: Duration = Duration::from_secs(30 * 60);
 /// First line of the image stage that uses the local binary and no base image.
 const STAGE: &str = "FROM scratch AS local\n";
 
@@ -37,28 +34,11 @@ const STAGE: &str = "FROM scratch AS local\n";
 #[derive(Debug, Clone)]
 pub struct Docker {
     compose: Vec<String>,
-    must: bool,
 }
 
 impl Docker {
-    /// Searches Docker and docker-compose. Returns `None`, with a reason on standard error, if they are missing and
-    /// optional.
-    ///
-    /// `WEFT_REQUIRE_DOCKER=1` makes them mandatory.
-    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    pub async fn find() -> anyhow::Result<Option<Self>> {
-        let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
-        match Self::check(must).await {
-            Ok(found) => Ok(Some(found)),
-            Err(missing) if must => Err(missing.context("WEFT_REQUIRE_DOCKER=1")),
-            Err(missing) => {
-                eprintln!("skipped: {missing:#}");
-                Ok(None)
-            }
-        }
-    }
-
-    async fn check(must: bool) -> anyhow::Result<Self> {
+    /// Searches Docker and docker-compose.
+    pub async fn find() -> anyhow::Result<Self> {
         busybox()?;
         docker(&["info", "--format", "{{.ServerVersion}}"]).await?;
         for compose in [&["docker-compose"][..], &["docker", "compose"]] {
@@ -68,30 +48,22 @@ impl Docker {
                 && ran.done().is_ok()
             {
                 let compose = compose.iter().map(ToString::to_string).collect();
-                return Ok(Self { compose, must });
+                return Ok(Self { compose });
             }
         }
         anyhow::bail!("neither `docker-compose` nor `docker compose` works")
     }
 
-    /// Builds an image. If Docker is mandatory, it contains the static release binary, as users get it. Otherwise it
-    /// contains `program` with its libraries, which saves several minutes. `WEFT_TEST_IMAGE` names an image to use instead.
+    /// Builds an image that contains `program` with its libraries. `WEFT_TEST_IMAGE` names an image to use instead.
     async fn build(&self, program: &Path, tag: &str) -> anyhow::Result<()> {
         if let Ok(image) = std::env::var("WEFT_TEST_IMAGE") {
             return docker(&["tag", &image, tag]).await.map(drop);
         }
-        let root = root();
-        let made;
-        let context = if self.must {
-            let mut build = Command::new(env!("CARGO"));
-            build.args(["static", "--locked"]).current_dir(&root);
-            run_within(BUILD_MAX, build.into(), b"").await?.done()?;
-            root.as_path()
-        } else {
-            made = dynamic_context(program).await?;
-            made.path()
-        };
-        let context = context.to_str().context("the path is not valid UTF-8")?;
+        let context = dynamic_context(program).await?;
+        let context = context
+            .path()
+            .to_str()
+            .context("the path is not valid UTF-8")?;
         docker(&["build", "--quiet", "--target=local", "--tag", tag, context]).await?;
         Ok(())
     }

@@ -16,14 +16,9 @@ pub struct FakeClock {
 }
 
 impl FakeClock {
-    /// Gives a node a clock of its own from its next start. Returns `None`, with a reason on standard error, if
-    /// `libfaketime` is not installed.
-    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    pub fn install(node: &mut Node) -> anyhow::Result<Option<Self>> {
-        let Some(library) = library() else {
-            eprintln!("skipped: libfaketime is missing (package faketime)");
-            return Ok(None);
-        };
+    /// Gives a node a clock of its own from its next start.
+    pub fn install(node: &mut Node) -> anyhow::Result<Self> {
+        let library = library().context("libfaketime is missing (package faketime)")?;
         let file = node.data_dir().with_file_name("clock");
         node.set("LD_PRELOAD", &library.to_string_lossy());
         node.set("FAKETIME_TIMESTAMP_FILE", &file.to_string_lossy());
@@ -31,7 +26,7 @@ impl FakeClock {
         node.set("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         let clock = Self { file };
         clock.set(0)?;
-        Ok(Some(clock))
+        Ok(clock)
     }
 
     /// Sets the clock to the real time plus a number of seconds.

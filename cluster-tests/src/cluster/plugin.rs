@@ -7,29 +7,17 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use serde_json::Value;
 
 use super::{Node, Observation, until};
 
-/// Finds Python. Returns `None` if it is missing and optional.
-#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-pub fn python() -> anyhow::Result<Option<PathBuf>> {
+/// Returns the Python interpreter, or an error if it is not installed.
+pub fn python() -> anyhow::Result<PathBuf> {
     let python = PathBuf::from("python3");
-    let ran = Command::new(&python)
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status();
-    if ran.as_ref().is_ok_and(|status| status.success()) {
-        return Ok(Some(python));
-    }
-    let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
-    ensure!(
-        !must,
-        "WEFT_REQUIRE_DOCKER=1, but python3 is missing: {ran:?}"
-    );
-    eprintln!("skipped: python3 is not installed");
-    Ok(None)
+    let ran = Command::new(&python).arg("--version").output();
+    ran.context("python3 is not installed")?;
+    Ok(python)
 }
 
 /// A running example plugin of a node. Dropping it kills the process.

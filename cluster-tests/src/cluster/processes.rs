@@ -141,22 +141,20 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a cluster whose nodes have separate disks. Returns `None`, with a reason on standard error, if this machine
-    /// does not permit mounts.
-    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
+    /// Starts a cluster whose nodes have separate disks. Needs root.
     pub async fn start_on_disks(
         program: &str,
         count: usize,
         (holds, bytes): (OnDisk, u64),
-    ) -> anyhow::Result<Option<Self>> {
-        if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: only root can mount disks");
-            return Ok(None);
-        }
+    ) -> anyhow::Result<Self> {
+        ensure!(
+            nix::unistd::geteuid().is_root(),
+            "only root can mount disks"
+        );
         let mut cluster = Self::empty(program, Profile::Lan)?;
         cluster.disks = Some((holds, bytes));
         cluster.fill(count).await?;
-        Ok(Some(cluster))
+        Ok(cluster)
     }
 
     async fn fill(&mut self, count: usize) -> anyhow::Result<()> {

@@ -1,6 +1,6 @@
 //! `strace` on a running node: makes system calls fail, or records them.
 
-use std::{fs, io::ErrorKind, process::Stdio, time::Duration};
+use std::{fs, process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
 use nix::{
@@ -41,21 +41,6 @@ pub struct SystemCalls {
 }
 
 impl Strace {
-    /// Returns whether `strace` is installed. Prints a message otherwise.
-    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    pub async fn is_available() -> anyhow::Result<bool> {
-        let mut version = Command::new("strace");
-        version.arg("--version").stdout(Stdio::null());
-        match version.status().await {
-            Ok(status) => Ok(status.success()),
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                eprintln!("skipped: strace is missing");
-                Ok(false)
-            }
-            Err(error) => Err(error.into()),
-        }
-    }
-
     /// Makes `fsync` and `fdatasync` of a node return an I/O error and write nothing.
     pub async fn failing_syncs(node: &Node) -> anyhow::Result<Self> {
         let syncs = "fsync,fdatasync";

@@ -74,38 +74,18 @@ pub struct Underlay {
 }
 
 impl Underlay {
-    /// Creates hosts. Returns `None`, with a reason on standard error, if this machine does not permit it.
-    ///
-    /// With `WEFT_REQUIRE_DOCKER=1` it returns an error instead.
-    pub fn create(count: u8) -> anyhow::Result<Option<Self>> {
-        Self::create_if_possible(count, false)
+    /// Creates hosts that are connected over IPv4.
+    pub fn create(count: u8) -> anyhow::Result<Self> {
+        Self::join(count, false)
     }
 
     /// As [`Self::create`], over IPv6.
-    pub fn create_v6(count: u8) -> anyhow::Result<Option<Self>> {
-        Self::create_if_possible(count, true)
-    }
-
-    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    fn create_if_possible(count: u8, is_v6: bool) -> anyhow::Result<Option<Self>> {
-        let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
-        let missing = match Self::missing() {
-            Ok(()) => return Self::join(count, is_v6).map(Some),
-            Err(missing) => missing,
-        };
-        ensure!(!must, "WEFT_REQUIRE_DOCKER=1, but {missing:#}");
-        eprintln!("skipped: {missing:#}");
-        Ok(None)
-    }
-
-    fn missing() -> anyhow::Result<()> {
-        ensure!(geteuid().is_root(), "network namespaces need root");
-        ip(&["-V"]).context("`ip` is missing (iproute2)")?;
-        program("nsenter", &["--version"]).context("`nsenter` is missing")?;
-        Ok(())
+    pub fn create_v6(count: u8) -> anyhow::Result<Self> {
+        Self::join(count, true)
     }
 
     fn join(count: u8, is_v6: bool) -> anyhow::Result<Self> {
+        ensure!(geteuid().is_root(), "network namespaces need root");
         let bridge = Namespace::create()?;
         for island in 0..ISLANDS {
             let name = format!("br{island}");

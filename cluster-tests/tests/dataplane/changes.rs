@@ -14,10 +14,9 @@ use weft::api::http::dataplane::{KernelObjectKind, NetworkDataplane};
 use super::{SOON, WEFT, join, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn deleted_forwarding_entry_is_reported_until_it_is_restored() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let network = cluster.create_network(0, "app").await?;
     let vni = network.subnets[0].vni.context("no VNI")?;
@@ -62,10 +61,9 @@ async fn deleted_forwarding_entry_is_reported_until_it_is_restored() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn mtu_of_all_sandboxes_follows_the_smallest_underlay() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let network = cluster.create_network(0, "app").await?;
     let vni = network.subnets[0].vni.context("no VNI")?;
@@ -99,10 +97,9 @@ async fn mtu_of_all_sandboxes_follows_the_smallest_underlay() -> anyhow::Result<
 /// After a failed neighbour lookup the kernel waits a second before it retries. A lookup during a link failure must not
 /// delay the reconnection.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn failed_neighbour_lookups_are_cleared_when_the_link_returns() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let (underlay, host) = (cluster.underlay()?, cluster.underlay()?.host(0));
     let absent = underlay.address(7);
@@ -132,10 +129,9 @@ async fn failed_neighbour_lookups_are_cleared_when_the_link_returns() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn endpoint_leaves_when_its_sandbox_disappears_around_a_restart() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let mut cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let stays = join(&cluster, 0, "app", "stays").await?;
@@ -158,10 +154,9 @@ async fn endpoint_leaves_when_its_sandbox_disappears_around_a_restart() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn conflicting_foreign_tunnel_is_reported_with_its_name() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let network = cluster.create_network(0, "app").await?;
     let vni = network.subnets[0].vni.context("no VNI")?.to_string();
@@ -203,10 +198,9 @@ async fn conflicting_foreign_tunnel_is_reported_with_its_name() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn kernel_state_left_by_a_node_is_reported_and_cleaned_up() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let mut cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let _here = join(&cluster, 0, "app", "here").await?;
@@ -238,10 +232,9 @@ async fn kernel_state_left_by_a_node_is_reported_and_cleaned_up() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn removed_node_cleans_up_its_kernel_state() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(3)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(3)?;
     let mut cluster = Cluster::start_on(WEFT, underlay, 3).await?;
     cluster.create_network(0, "app").await?;
     let here = join(&cluster, 0, "app", "here").await?;

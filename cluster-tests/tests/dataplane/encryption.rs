@@ -25,10 +25,9 @@ use weft::{
 use super::{ANSWER, Member, Traffic, WEFT, forge, join, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
     let mut cluster = start(underlay, 2).await?;
     let (here, there) = connect(&cluster, &["--encrypted"]).await?;
@@ -92,10 +91,9 @@ async fn no_plain_text_is_sent_during_restarts_rotation_and_removal() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn route_and_filter_each_prevent_plain_text_without_the_daemon() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create_v6(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create_v6(2)?;
     let cluster = start(underlay, 2).await?;
     let (here, there) = connect(&cluster, &["--encrypted", "--subnet", "fd00:77::/64"]).await?;
     full_size_passes(&here, &there, 1_338)?;
@@ -134,10 +132,9 @@ async fn route_and_filter_each_prevent_plain_text_without_the_daemon() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn running_network_becomes_encrypted_and_drops_plain_vxlan() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create_v6(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create_v6(2)?;
     let cluster = start(underlay, 2).await?;
     let underlay = cluster.underlay()?;
     let (here, there) = connect(&cluster, &[]).await?;
@@ -186,11 +183,10 @@ async fn running_network_becomes_encrypted_and_drops_plain_vxlan() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn default_applies_on_all_nodes_and_a_node_that_cannot_encrypt_rejects_joins()
 -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let other_program = udp_in(underlay.host(0).path(), ([0, 0, 0, 0], 9339).into())?;
     let mut cluster = Cluster::empty_on(WEFT, underlay)?;
     cluster.add()?;
@@ -238,10 +234,9 @@ async fn default_applies_on_all_nodes_and_a_node_that_cannot_encrypt_rejects_joi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn nodes_behind_nat_are_connected_if_one_of_them_is_reachable() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(3)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(3)?;
     let mut cluster = start(underlay, 1).await?;
     let mut routers = Vec::new();
     for at in [1, 2] {

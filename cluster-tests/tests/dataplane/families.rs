@@ -7,10 +7,9 @@ use weft::core::model::Prefix;
 use super::{WEFT, create, join, join_at, join_in, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn ipv4_and_ipv6_subnets_are_connected_over_an_ipv6_underlay() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create_v6(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create_v6(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     create(&cluster, "many", &["10.61.0.0/24", "10.62.0.0/24"]).await?;
     create(&cluster, "six", &["fd00:77::/64", "fd00:78::/64"]).await?;

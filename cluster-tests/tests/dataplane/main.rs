@@ -46,11 +46,10 @@ const CONTAINER: &str = "0123456789abcdef0123456789abcdef";
 const PACE: Duration = Duration::from_millis(2);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() -> anyhow::Result<()>
 {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let six = create(&cluster, "six", &["fd00:77::/64"]).await?;
@@ -120,10 +119,9 @@ async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn restart_of_a_killed_daemon_loses_no_packets() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let mut cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let here = join(&cluster, 0, "app", "here").await?;
@@ -147,10 +145,9 @@ async fn restart_of_a_killed_daemon_loses_no_packets() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let network = cluster.create_network(0, "app").await?;
     let vni = network.subnets[0].vni.context("no VNI")?;
@@ -215,10 +212,9 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn tunnel_rejects_packets_of_nodes_outside_the_network() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(3)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(3)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let network = cluster.create_network(0, "app").await?;
     let vni = network.subnets[0].vni.context("no VNI")?;
@@ -262,10 +258,9 @@ async fn tunnel_rejects_packets_of_nodes_outside_the_network() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let there = join(&cluster, 1, "app", "there").await?;

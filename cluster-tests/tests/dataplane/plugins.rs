@@ -8,10 +8,9 @@ use weft::api::http::types::{EndpointState, Setup};
 use super::{WEFT, join};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and python3"]
 async fn link_of_a_plugin_is_moved_into_the_sandbox_and_back() -> anyhow::Result<()> {
-    let Some((mut cluster, [lan, _other])) = set_up().await? else {
-        return Ok(());
-    };
+    let (mut cluster, [lan, _other]) = set_up().await?;
     let here = join(&cluster, 0, "home", "here").await?;
     let beside = join(&cluster, 0, "home", "beside").await?;
 
@@ -63,10 +62,9 @@ async fn link_of_a_plugin_is_moved_into_the_sandbox_and_back() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and python3"]
 async fn plugin_is_notified_of_nodes_that_join_and_fail() -> anyhow::Result<()> {
-    let Some((mut cluster, [lan, _other])) = set_up().await? else {
-        return Ok(());
-    };
+    let (mut cluster, [lan, _other]) = set_up().await?;
     let [here, there] = [0, 1].map(|at| cluster[at].address().ip().to_string());
     let both = json!({ here.as_str(): true, there.as_str(): false });
 
@@ -84,15 +82,13 @@ async fn plugin_is_notified_of_nodes_that_join_and_fail() -> anyhow::Result<()> 
 }
 
 /// Starts two nodes with the plugin and creates a network. Returns `None` if this machine does not permit it.
-async fn set_up() -> anyhow::Result<Option<(Cluster, [Plugin; 2])>> {
-    let (Some(underlay), Some(python)) = (Underlay::create(2)?, python()?) else {
-        return Ok(None);
-    };
+async fn set_up() -> anyhow::Result<(Cluster, [Plugin; 2])> {
+    let (underlay, python) = (Underlay::create(2)?, python()?);
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     let first = Plugin::start(&python, &cluster[0], "lan", &[]).await?;
     let second = Plugin::start(&python, &cluster[1], "lan", &[]).await?;
     create(&cluster).await?;
-    Ok(Some((cluster, [first, second])))
+    Ok((cluster, [first, second]))
 }
 
 async fn create(cluster: &Cluster) -> anyhow::Result<()> {

@@ -11,11 +11,10 @@ use super::{WEFT, join, leave_all};
 const REPORTED: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
 -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(4)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(4)?;
     let cluster = Cluster::start_on(WEFT, underlay, 4).await?;
     let network = cluster.create_network(0, "app").await?;
     // Node 2 drops all tunnel packets, and the path to node 3 carries only small ones.

@@ -1,6 +1,4 @@
 //! Containers on different hosts reach each other by name: Docker engines that are connected only by Weft.
-//!
-//! Skipped if no engine can be started, unless `WEFT_REQUIRE_DOCKER=1`.
 
 mod aliases;
 mod encrypted;
@@ -26,10 +24,8 @@ use weft::{api::http::types::EndpointState, core::model::Name};
 const WEFT: &str = env!("CARGO_BIN_EXE_weft-under-test");
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Result<()> {
-    if !Engines::is_available()? {
-        return Ok(());
-    }
     let mut engines = Engines::start(WEFT, 3).await?;
     engines.start_weft().await?;
 

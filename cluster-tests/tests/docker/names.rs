@@ -25,10 +25,8 @@ const STARTS: usize = 12;
 const DROP_DNS: &str = "INPUT -i docker_gwbridge -p udp --dport 53 -j DROP";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn containers_resolve_names_of_their_own_networks() -> anyhow::Result<()> {
-    if !Engines::is_available()? {
-        return Ok(());
-    }
     let mut engines = Engines::start(WEFT, 2).await?;
     engines.start_weft().await?;
     let mut tasks = JoinSet::new();

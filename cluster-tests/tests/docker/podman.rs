@@ -11,15 +11,13 @@ use super::{WEFT, until_driver};
 const SCRIPT: &str = include_str!("podman.sh");
 
 #[tokio::test(flavor = "multi_thread")]
-#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
+#[ignore = "needs root, Docker and Podman"]
 async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
-    if std::env::var_os("WEFT_ENGINE_ROOT").is_none() {
-        eprintln!("skipped: WEFT_ENGINE_ROOT, the output of .ci/engines, is missing");
-        return Ok(());
-    }
-    if !Engines::is_available()? {
-        return Ok(());
-    }
+    let has_root = std::env::var_os("WEFT_ENGINE_ROOT").is_some();
+    ensure!(
+        has_root,
+        "set WEFT_ENGINE_ROOT to the output of `.ci/engines trixie`"
+    );
     let mut engines = Engines::start(WEFT, 2).await?;
     engines.start_weft().await?;
     let [docker, podman] = engines.hosts() else {

@@ -10,10 +10,8 @@ use crate::WEFT;
 const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md");
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn readme_commands_work_as_printed() -> anyhow::Result<()> {
-    if !Engines::is_available()? {
-        return Ok(());
-    }
     let engines = Engines::start(WEFT, 2).await?;
     let [one, two] = engines.hosts() else {
         bail!("there must be two hosts");

@@ -21,10 +21,8 @@ const SLEEPER: [&str; 5] = ["--stop-signal", "KILL", IMAGE, "sleep", "600"];
 const REACHED_WITHIN: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn containers_come_back_after_restarts_and_reboots() -> anyhow::Result<()> {
-    if !Engines::is_available()? {
-        return Ok(());
-    }
     let mut engines = Engines::start(WEFT, 3).await?;
     engines.start_weft().await?;
     let first = &engines.hosts()[0];

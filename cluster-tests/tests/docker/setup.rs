@@ -9,10 +9,8 @@ use serde_json::{Value, json};
 use super::WEFT;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn containers_get_the_dns_server_that_setup_has_configured() -> anyhow::Result<()> {
-    if !Engines::is_available()? {
-        return Ok(());
-    }
     let mut engines = Engines::start(WEFT, 1).await?;
     let host = engines.host(0);
     let file = host.directory().join("daemon.json");

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster_tests::{
-    cluster::Engines,
-    soak::{Plan, run},
-};
+use cluster_tests::soak::{Plan, run};
 
 use super::WEFT;
 
@@ -15,10 +12,8 @@ const SEED: u64 = 42;
 const DURATION: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn containers_work_after_everyday_operations() -> anyhow::Result<()> {
-    if !Engines::is_available()? {
-        return Ok(());
-    }
     let logs = tempfile::tempdir()?;
     let plan = Plan {
         program: WEFT.into(),

@@ -80,6 +80,10 @@ impl Step {
     clippy::print_stderr,
     reason = "the counts show that the daemon really crashed"
 )]
+#[cfg_attr(
+    not(any(debug_assertions, feature = "mutations")),
+    ignore = "needs the feature `mutations`"
+)]
 async fn crash_at_any_write_leaves_no_orphan_and_loses_no_endpoint() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 2).await?;
     cluster.create_network(CHECKS, "app").await?;
@@ -113,10 +117,9 @@ async fn crash_at_any_write_leaves_no_orphan_and_loses_no_endpoint() -> anyhow::
     clippy::print_stderr,
     reason = "the counts show that the daemon really crashed"
 )]
+#[ignore = "needs python3"]
 async fn plugin_and_daemon_have_equal_endpoints_after_crash_at_any_write() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::start(WEFT, 1).await?;
     let wire = Wire::start(&python, &cluster[0], false).await?;
     let create = ["network", "create", "app", "-d", "wire"];

@@ -12,11 +12,10 @@ use crate::WEFT;
 /// The leader's node requests a lane from its plugin, the drivers of all nodes receive it, and it is released with the
 /// network. The plugins store lanes only in memory, so a new leader first sends its plugin the lanes in use.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn lanes_allocated_by_the_leader_reach_all_nodes_and_survive_its_failure()
 -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::start(WEFT, 3).await?;
     let mut lanes = Vec::new();
     for at in 0..3 {
@@ -64,10 +63,9 @@ async fn lanes_allocated_by_the_leader_reach_all_nodes_and_survive_its_failure()
 
 /// The user sees the plugin's error message. A failed creation leaves no network, lane or subnet.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn failed_allocation_creates_no_network() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let node = &cluster[0];
@@ -119,10 +117,9 @@ async fn failed_allocation_creates_no_network() -> anyhow::Result<()> {
 /// The leader fails while its plugin processes a request. The next leader asks its own plugin, and the network is created
 /// once.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn next_leader_repeats_an_interrupted_allocation() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::start(WEFT, 3).await?;
     let leader = leader(&cluster).await?;
     let mut lanes = Vec::new();

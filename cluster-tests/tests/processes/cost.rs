@@ -20,26 +20,23 @@ const ATTEMPTS: usize = 3;
 const RECEIVED_AFTER: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and strace"]
 async fn system_calls_for_a_new_endpoint_do_not_depend_on_the_number_of_endpoints()
 -> anyhow::Result<()> {
     compare([FEW, 1_000], &[0, 1]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; .ci/release runs it"]
-async fn system_calls_are_the_same_with_ten_thousand_endpoints() -> anyhow::Result<()> {
+#[ignore = "takes minutes; needs root, ip and strace"]
+async fn before_release_system_calls_are_the_same_with_ten_thousand_endpoints() -> anyhow::Result<()>
+{
     // Only the receiver. The creating node has ten times the endpoints of a full bridge, more than its data file caches.
     compare([FEW, 10_000], &[1]).await
 }
 
 /// Compares the cost on these nodes: 0 creates the endpoints, 1 receives them.
 async fn compare(sizes: [usize; 2], nodes: &[usize]) -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
-    if !Strace::is_available().await? {
-        return Ok(());
-    }
+    let underlay = Underlay::create(2)?;
     let mut cluster = Cluster::empty_on(WEFT, underlay)?;
     // The creating node has no data plane: a bridge has 1,023 ports.
     let first = cluster.add()?;

@@ -53,11 +53,13 @@ const NOBODY: [&str; 6] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn simultaneous_demos_of_root_and_of_an_ordinary_user_show_traffic() -> anyhow::Result<()> {
     let place = Place::new()?;
-    if !allows_namespaces(&[]).await {
-        return skip("user namespaces are forbidden here");
-    }
+    ensure!(
+        allows_namespaces(&[]).await,
+        "user namespaces are forbidden"
+    );
     let can_change_user = geteuid().is_root() && allows_namespaces(&NOBODY).await;
     let other: &[&str] = if can_change_user { &NOBODY } else { &[] };
 
@@ -71,11 +73,13 @@ async fn simultaneous_demos_of_root_and_of_an_ordinary_user_show_traffic() -> an
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn demo_names_the_setting_that_forbids_traffic() -> anyhow::Result<()> {
     let place = Place::new()?;
-    if !allows_namespaces(&[]).await {
-        return skip("user namespaces are forbidden here");
-    }
+    ensure!(
+        allows_namespaces(&[]).await,
+        "user namespaces are forbidden"
+    );
     // The limit applies only in the new user namespace. Without capabilities, its root is an ordinary user.
     let limit = "echo 0 >/proc/sys/user/max_user_namespaces && exec \"$@\"";
     let forbidden = [
@@ -99,11 +103,13 @@ async fn demo_names_the_setting_that_forbids_traffic() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn demo_finds_its_program_as_the_only_process_of_a_mount_namespace() -> anyhow::Result<()> {
     let place = Place::new()?;
-    if !allows_namespaces(&[]).await {
-        return skip("user namespaces are forbidden here");
-    }
+    ensure!(
+        allows_namespaces(&[]).await,
+        "user namespaces are forbidden"
+    );
     let unshare = ["unshare", "--user", "--map-root-user", "--mount"];
     // The program is on a separate mount, like one that is mounted into a container.
     let mount = r#"mount --bind "${1%/*}" "${1%/*}" && exec "$@""#;
@@ -219,10 +225,4 @@ fn successful_steps(ran: &CommandOutput) -> anyhow::Result<Vec<String>> {
         steps.push(name.to_owned());
     }
     Ok(steps)
-}
-
-#[expect(clippy::print_stderr, reason = "a skipped test has to give its reason")]
-fn skip(reason: &str) -> anyhow::Result<()> {
-    eprintln!("skipped: {reason}");
-    Ok(())
 }

@@ -16,10 +16,9 @@ const DISK: u64 = 16 * 1024 * 1024;
 const MEMBERS_RETRIED_WITHIN: Duration = Duration::from_secs(12);
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> anyhow::Result<()> {
-    let Some(cluster) = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await? else {
-        return Ok(());
-    };
+    let cluster = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await?;
     let full = cluster.until_leader().await?;
     let others = cluster.others(full);
     cluster.create_network(full, "app").await?;
@@ -58,11 +57,10 @@ async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> any
 
 /// The log is written continuously to the same disk.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::Result<()> {
     let disk = (OnDisk::Everything, DISK);
-    let Some(mut cluster) = Cluster::start_on_disks(WEFT, 1, disk).await? else {
-        return Ok(());
-    };
+    let mut cluster = Cluster::start_on_disks(WEFT, 1, disk).await?;
     cluster[0].set("WEFT_LOG", "trace");
     cluster[0].stop().await?;
     cluster[0].start()?;
@@ -89,11 +87,9 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
 }
 
 #[tokio::test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "needs root"]
 async fn member_that_joined_while_the_disk_was_full_is_stored_later() -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await? else {
-        return Ok(());
-    };
+    let mut cluster = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await?;
     cluster.until_leader().await?;
     cluster[2].fill_disk()?;
     until_disk_full(&cluster, (2, 0)).await?;

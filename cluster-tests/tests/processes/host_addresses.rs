@@ -20,10 +20,9 @@ const ANSWER: Duration = Duration::from_millis(100);
 
 /// The hosts have their default route on another interface with the same address, like virtual machines behind NAT.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn nodes_and_containers_follow_the_addresses_of_their_hosts() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let [first, second] = [0, 1].map(|at| underlay.address(at).to_string());
     for host in [0, 1].map(|at| underlay.host(at)) {
         host.ip(&["link", "add", "nat0", "type", "bridge"])?;
@@ -92,10 +91,9 @@ async fn nodes_and_containers_follow_the_addresses_of_their_hosts() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn wrong_and_missing_addresses_are_reported() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let own = underlay.address(1).to_string();
     let cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 2);
     let mut cluster = cluster.await?;
@@ -152,10 +150,9 @@ async fn wrong_and_missing_addresses_are_reported() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn leave_is_completed_although_the_address_changes() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(4)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(4)?;
     let mut cluster = Cluster::empty_on(WEFT, underlay)?;
     for at in 0..4 {
         cluster.add()?;

@@ -12,11 +12,10 @@ use crate::WEFT;
 const HOUR: i64 = 3_600;
 
 #[tokio::test]
+#[ignore = "needs root and ip"]
 async fn node_with_a_closed_udp_port_receives_entries_and_all_nodes_report_it() -> anyhow::Result<()>
 {
-    let Some(underlay) = Underlay::create(3)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(3)?;
     let mut cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 3).await?;
     cluster.create_network(0, "app").await?;
     cluster.create_endpoint(1, "app", "before").await?;
@@ -49,12 +48,10 @@ async fn node_with_a_closed_udp_port_receives_entries_and_all_nodes_report_it() 
 }
 
 #[tokio::test]
+#[ignore = "needs faketime"]
 async fn wrong_clock_hides_no_entries_and_is_reported() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
-    let Some(clock) = FakeClock::install(&mut cluster[1])? else {
-        cluster.stop_quietly();
-        return Ok(());
-    };
+    let clock = FakeClock::install(&mut cluster[1])?;
     cluster.create_network(0, "app").await?;
     let endpoint = cluster.create_endpoint(1, "app", "db").await?;
 
@@ -91,6 +88,7 @@ async fn wrong_clock_hides_no_entries_and_is_reported() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, faketime and strace"]
 async fn nodes_see_each_other_after_changes_of_their_hosts() -> anyhow::Result<()> {
     let plan = HostPlan {
         program: PathBuf::from(WEFT),
@@ -106,9 +104,7 @@ async fn nodes_see_each_other_after_changes_of_their_hosts() -> anyhow::Result<(
         ],
     };
 
-    let Some(report) = run_on_hosts(&plan).await? else {
-        return Ok(());
-    };
+    let report = run_on_hosts(&plan).await?;
 
     assert_eq!(report.violation, None, "{report:?}");
     assert_eq!(report.operations.len(), 8);

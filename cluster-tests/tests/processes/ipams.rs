@@ -17,10 +17,9 @@ use crate::WEFT;
 /// The plugin allocates the pool and addresses of a network. Its pools do not overlap others, are released, and are
 /// requested again after a restart of the plugin.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn ipam_plugin_allocates_and_releases_pools_and_addresses() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let node = &cluster[0];
@@ -79,10 +78,9 @@ async fn ipam_plugin_allocates_and_releases_pools_and_addresses() -> anyhow::Res
 
 /// The user sees the error message of an IPAM plugin. The built-in driver can also be selected by name.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn ipam_driver_is_listed_and_its_errors_are_shown() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let node = &cluster[0];
@@ -114,10 +112,9 @@ async fn ipam_driver_is_listed_and_its_errors_are_shown() -> anyhow::Result<()> 
 
 /// A sub-pool, reserved addresses and a second address family are requested in libnetwork's format, and all are released.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn ipam_plugin_receives_ip_range_reserved_addresses_and_ipv6_pool() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let node = &cluster[0];
@@ -161,10 +158,9 @@ async fn ipam_plugin_receives_ip_range_reserved_addresses_and_ipv6_pool() -> any
 
 /// Allocated pools do not overlap the routes of any host, unless the user requested the pool.
 #[tokio::test]
+#[ignore = "needs root, ip and python3"]
 async fn pool_that_overlaps_a_route_is_used_only_on_request() -> anyhow::Result<()> {
-    let (Some(python), Some(underlay)) = (python()?, Underlay::create(2)?) else {
-        return Ok(());
-    };
+    let (python, underlay) = (python()?, Underlay::create(2)?);
     for (at, routed) in ["10.0.0.0/24", "10.0.1.0/24"].into_iter().enumerate() {
         underlay
             .host(at)
@@ -241,10 +237,9 @@ async fn pool_that_overlaps_a_route_is_used_only_on_request() -> anyhow::Result<
     clippy::print_stderr,
     reason = "the counts show that the daemon really crashed"
 )]
+#[ignore = "needs python3"]
 async fn address_requested_before_a_crash_is_released() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let pools = Plugin::start(&python, &cluster[0], "pools", &["by-mac".into()]).await?;
@@ -288,10 +283,9 @@ async fn address_requested_before_a_crash_is_released() -> anyhow::Result<()> {
 
 /// A plugin that cannot report an already allocated address keeps it. The daemon logs this.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn unrecoverable_plugin_address_is_logged() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let pools = Plugin::start(&python, &cluster[0], "pools", &["keeps".into()]).await?;
@@ -320,10 +314,9 @@ async fn unrecoverable_plugin_address_is_logged() -> anyhow::Result<()> {
 
 /// Address requests of a Docker engine are forwarded to the IPAM plugin of the network, and so are releases.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn docker_engine_gets_addresses_from_the_networks_ipam_plugin() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let pools = Plugin::start(&python, &cluster[0], "pools", &["keeps".into()]).await?;

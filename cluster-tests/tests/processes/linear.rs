@@ -8,6 +8,7 @@ use crate::WEFT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[expect(clippy::print_stdout, reason = "the figures are the report")]
+#[ignore = "needs root and ip"]
 async fn allocations_are_linearizable_under_faults() -> anyhow::Result<()> {
     let plan = Plan {
         program: PathBuf::from(WEFT),
@@ -21,9 +22,7 @@ async fn allocations_are_linearizable_under_faults() -> anyhow::Result<()> {
         history: None,
     };
 
-    let Some(report) = chaos::run(&plan).await? else {
-        return Ok(());
-    };
+    let report = chaos::run(&plan).await?;
 
     println!("{report:#?}");
     assert_eq!(report.violations, [""; 0]);

@@ -24,10 +24,9 @@ const KILLS: usize = 8;
 
 /// Table entries of one plugin reach the other one, and are removed when their endpoint leaves or their node fails.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn plugin_entries_are_replicated_and_removed_with_endpoint_and_node() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let mut cluster = Cluster::start(WEFT, 2).await?;
     let wires = [
         Wire::start(&python, &cluster[0], false).await?,
@@ -71,10 +70,9 @@ async fn plugin_entries_are_replicated_and_removed_with_endpoint_and_node() -> a
 /// A restarted plugin without state receives all entries again. One that has stored its position receives only the missed
 /// events.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn restarted_plugin_continues_from_its_stored_position() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let cluster = Cluster::start(WEFT, 2).await?;
     let near = Wire::start(&python, &cluster[0], false).await?;
     let far = Wire::start(&python, &cluster[1], true).await?;
@@ -117,10 +115,9 @@ async fn restarted_plugin_continues_from_its_stored_position() -> anyhow::Result
 /// After the permanent loss of a plugin, its endpoints and network can still be removed, and the other nodes receive the
 /// removal.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn endpoints_and_network_can_be_removed_without_their_plugin() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let cluster = Cluster::start(WEFT, 2).await?;
     let near = Wire::start(&python, &cluster[0], false).await?;
     let far = Wire::start(&python, &cluster[1], false).await?;
@@ -177,10 +174,9 @@ async fn endpoints_and_network_can_be_removed_without_their_plugin() -> anyhow::
     clippy::print_stderr,
     reason = "the counts show that the plugin was killed during operations"
 )]
+#[ignore = "needs python3"]
 async fn plugin_killed_at_any_time_converges_to_the_state_of_its_node() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let cluster = Cluster::start(WEFT, 2).await?;
     let mut near = Wire::start(&python, &cluster[0], false).await?;
     let far = Wire::start(&python, &cluster[1], false).await?;
@@ -254,10 +250,9 @@ async fn until_agreed(cluster: &Cluster, near: &Wire, far: &Wire) -> anyhow::Res
 
 /// The output of `weft driver` and `weft plugin` for all types of drivers.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn drivers_and_plugins_are_listed_and_inspected() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let cluster = Cluster::start(WEFT, 2).await?;
     let near = Wire::start(&python, &cluster[0], false).await?;
     let _far = Wire::start(&python, &cluster[1], false).await?;
@@ -325,10 +320,9 @@ async fn drivers_and_plugins_are_listed_and_inspected() -> anyhow::Result<()> {
 
 /// The details of an endpoint: its table entries with their owners, and the nodes that may not have received them yet.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn endpoint_is_shown_with_its_table_entries() -> anyhow::Result<()> {
-    let Some(python) = python()? else {
-        return Ok(());
-    };
+    let python = python()?;
     let cluster = Cluster::start(WEFT, 2).await?;
     let near = Wire::start(&python, &cluster[0], false).await?;
     let _far = Wire::start(&python, &cluster[1], false).await?;

@@ -142,10 +142,9 @@ async fn returned_node_reports_when_it_has_all_entries() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root and ip"]
 async fn node_without_streams_reports_degraded_sync() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(3)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(3)?;
     let host = underlay.host(2).path();
     let mut cluster = Cluster::start_without_dataplane_on(WEFT, (underlay, None), 3).await?;
     cluster.create_network(0, "app").await?;

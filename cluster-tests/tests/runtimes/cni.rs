@@ -19,10 +19,9 @@ const LONG: [&str; 2] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
 async fn cni_attachments_are_independent() -> anyhow::Result<()> {
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let app = json!({ "cniVersion": "1.1.0", "name": "app", "type": "weft" });

@@ -5,21 +5,21 @@ use std::{path::Path, process::Command};
 use anyhow::ensure;
 use cluster_tests::cluster::{Cluster, Underlay, run};
 
-use super::{WEFT, endpoint, skip_without};
+use super::{WEFT, endpoint};
 
 const SCRIPT: &str = include_str!("containerd.sh");
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, containerd and the CNI plugins"]
 async fn containerd_container_reaches_other_hosts_and_the_outside() -> anyhow::Result<()> {
     let has_plugins = ["/usr/lib/cni/bridge", "/usr/libexec/cni/bridge"]
         .iter()
         .any(|plugin| Path::new(plugin).exists());
-    if !has_plugins {
-        return skip_without("the package containernetworking-plugins");
-    }
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    anyhow::ensure!(
+        has_plugins,
+        "the package containernetworking-plugins is missing"
+    );
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let (sandbox, there) = endpoint(&cluster, 1, "there").await?;

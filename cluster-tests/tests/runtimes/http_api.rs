@@ -6,16 +6,15 @@ use anyhow::ensure;
 use cluster_tests::cluster::{Cluster, Profile, run};
 use weft::api::http::types::Status;
 
-use super::{WEFT, code_block, logged_url, missing, shell, skip_without};
+use super::{WEFT, code_block, logged_url, require, shell};
 
 const PAGE: &str = include_str!("../../../docs/http-api.md");
 const CLIENT: &str = "--cert client.pem --key client.key";
 
 #[tokio::test]
+#[ignore = "needs openssl and schemathesis"]
 async fn responses_conform_to_the_openapi_document() -> anyhow::Result<()> {
-    if let Some(program) = missing(&["openssl", "schemathesis"]) {
-        return skip_without(program);
-    }
+    require(&["openssl", "schemathesis"])?;
     let mut cluster = configured().await?;
     cluster.init_at(0).await?;
     cluster.create_network(0, "app").await?;
@@ -41,10 +40,9 @@ async fn responses_conform_to_the_openapi_document() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl and curl"]
 async fn only_clients_of_the_current_ca_are_served() -> anyhow::Result<()> {
-    if let Some(program) = missing(&["openssl", "curl"]) {
-        return skip_without(program);
-    }
+    require(&["openssl", "curl"])?;
     let mut cluster = configured().await?;
     cluster.init_at(0).await?;
     let (place, url) = (cluster.place(), logged_url(&cluster[0])?);
@@ -77,10 +75,9 @@ async fn only_clients_of_the_current_ca_are_served() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn daemon_does_not_start_without_valid_tls_files() -> anyhow::Result<()> {
-    if let Some(program) = missing(&["openssl"]) {
-        return skip_without(program);
-    }
+    require(&["openssl"])?;
     let cluster = configured().await?;
     let convert = "openssl x509 -in ca.pem -outform der -out ca.der";
     shell(cluster.place(), convert).await?.done()?;

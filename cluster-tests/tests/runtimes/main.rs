@@ -19,20 +19,14 @@ use weft::{
 
 const WEFT: &str = env!("CARGO_BIN_EXE_weft-under-test");
 
-/// Ends a test because this machine lacks one of its requirements. With `WEFT_REQUIRE_DOCKER=1` this is an error.
-#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn skip_without(what: &str) -> anyhow::Result<()> {
-    let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
-    ensure!(!must, "WEFT_REQUIRE_DOCKER=1, but {what} is missing");
-    eprintln!("skipped: {what} is missing");
-    Ok(())
-}
-
-/// Returns the first of these programs that is not in `PATH`.
-fn missing<'a>(programs: &[&'a str]) -> Option<&'a str> {
+/// Fails if one of these programs is not in `PATH`.
+fn require(programs: &[&str]) -> anyhow::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let exists = |name: &str| std::env::split_paths(&path).any(|place| place.join(name).exists());
-    programs.iter().copied().find(|name| !exists(name))
+    for program in programs {
+        let exists = std::env::split_paths(&path).any(|place| place.join(program).exists());
+        ensure!(exists, "{program} is not installed");
+    }
+    Ok(())
 }
 
 /// Runs a script in a directory.

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use cluster_tests::cluster::{Cluster, Observation, Profile, Underlay, run, until};
 use serde_json::{Value, json};
 
-use super::{WEFT, code_block, logged_url, missing, shell, skip_without};
+use super::{WEFT, code_block, logged_url, require, shell};
 
 const PAGE: &str = include_str!("../../../docs/metrics.md");
 const DASHBOARD: &str = include_str!("../../../packaging/monitoring/dashboard.json");
@@ -14,10 +14,9 @@ const ALERTS: &str = include_str!("../../../packaging/monitoring/alerts.yml");
 const ALERT_TESTS: &str = include_str!("../../../packaging/monitoring/alerts.test.yml");
 
 #[tokio::test]
+#[ignore = "needs curl and promtool"]
 async fn scrape_has_all_metrics_of_the_dashboard_the_alerts_and_the_docs() -> anyhow::Result<()> {
-    if let Some(program) = missing(&["curl", "promtool"]) {
-        return skip_without(program);
-    }
+    require(&["curl", "promtool"])?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     cluster.init_node().await?;
     let at = cluster.add()?;
@@ -59,10 +58,9 @@ async fn scrape_has_all_metrics_of_the_dashboard_the_alerts_and_the_docs() -> an
 }
 
 #[tokio::test]
+#[ignore = "needs promtool"]
 async fn alerts_fire_and_dashboard_queries_are_valid() -> anyhow::Result<()> {
-    if let Some(program) = missing(&["promtool"]) {
-        return skip_without(program);
-    }
+    require(&["promtool"])?;
     let dashboard: Value = serde_json::from_str(&DASHBOARD.replace("$__rate_interval", "1m"))?;
     let mut rules = Vec::new();
     for panel in dashboard["panels"].as_array().context("no panels")? {
@@ -89,13 +87,10 @@ async fn alerts_fire_and_dashboard_queries_are_valid() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and curl"]
 async fn metrics_are_served_once_the_host_has_the_address() -> anyhow::Result<()> {
-    if let Some(program) = missing(&["curl"]) {
-        return skip_without(program);
-    }
-    let Some(underlay) = Underlay::create(1)? else {
-        return Ok(());
-    };
+    require(&["curl"])?;
+    let underlay = Underlay::create(1)?;
     let mut cluster = Cluster::on(WEFT, Profile::Lan, underlay)?;
     let at = cluster.add()?;
     cluster[at].set("WEFT_METRICS", "10.1.0.1:9339");

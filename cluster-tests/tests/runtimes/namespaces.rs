@@ -5,18 +5,13 @@ use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use anyhow::ensure;
 use cluster_tests::cluster::{Cluster, Underlay, run};
 
-use super::{WEFT, endpoint, skip_without};
+use super::{WEFT, endpoint, require};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, systemd-nspawn and LXC"]
 async fn nspawn_and_lxc_containers_reach_other_hosts() -> anyhow::Result<()> {
-    for program in ["systemd-nspawn", "lxc-execute"] {
-        if Command::new(program).arg("--version").output().is_err() {
-            return skip_without(program);
-        }
-    }
-    let Some(underlay) = Underlay::create(2)? else {
-        return Ok(());
-    };
+    require(&["systemd-nspawn", "lxc-execute"])?;
+    let underlay = Underlay::create(2)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let (sandbox, there) = endpoint(&cluster, 1, "there").await?;

@@ -2,22 +2,20 @@
 
 use std::{path::Path, process::Command};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use cluster_tests::cluster::{Cluster, Underlay, run};
 
-use super::{WEFT, endpoint, skip_without};
+use super::{WEFT, endpoint};
 
 const SCRIPT: &str = include_str!("podman.sh");
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and Podman"]
 async fn podman_containers_use_a_network_of_the_cluster() -> anyhow::Result<()> {
-    let Some(root) = std::env::var_os("WEFT_PODMAN_ROOT") else {
-        return skip_without("WEFT_PODMAN_ROOT, the output of .ci/engines,");
-    };
+    let root = std::env::var_os("WEFT_PODMAN_ROOT");
+    let root = root.context("set WEFT_PODMAN_ROOT to the output of `.ci/engines trixie`")?;
     // Podman runs on the third host, with a node of its own: both need the same directory of network namespaces.
-    let Some(underlay) = Underlay::create(3)? else {
-        return Ok(());
-    };
+    let underlay = Underlay::create(3)?;
     let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     let (sandbox, there) = endpoint(&cluster, 1, "there").await?;

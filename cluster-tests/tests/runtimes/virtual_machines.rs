@@ -9,7 +9,7 @@ use cluster_tests::cluster::{
 use tokio::process::Command;
 use weft::api::http::types::EndpointState;
 
-use super::{WEFT, code_block, endpoint, missing, skip_without};
+use super::{WEFT, code_block, endpoint, require};
 
 const PAGE: &str = include_str!("../../../docs/runtimes.md");
 const IPXE: &str = "/usr/lib/ipxe/ipxe.lkrn";
@@ -21,13 +21,11 @@ sleep 600
 ";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, /dev/net/tun, QEMU, iPXE and busybox"]
 async fn guest_is_reachable_from_another_host() -> anyhow::Result<()> {
-    if missing(&["qemu-system-x86_64", "busybox"]).is_some() || !Path::new(IPXE).exists() {
-        return skip_without("QEMU, iPXE or BusyBox");
-    }
-    let Some(mut cluster) = start(2).await? else {
-        return Ok(());
-    };
+    require(&["qemu-system-x86_64", "busybox"])?;
+    ensure!(Path::new(IPXE).exists(), "the package ipxe is missing");
+    let mut cluster = start(2).await?;
     let place = cluster.place();
     fs::write(place.join("vm1.img"), [0; 512])?;
     fs::write(place.join("guest"), GUEST)?;
@@ -65,10 +63,9 @@ async fn guest_is_reachable_from_another_host() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and /dev/net/tun"]
 async fn devices_in_use_are_rejected() -> anyhow::Result<()> {
-    let Some(cluster) = start(1).await? else {
-        return Ok(());
-    };
+    let cluster = start(1).await?;
     let node = &cluster[0];
     ip(&cluster, "tuntap add tunnel mode tun")?;
     ip(&cluster, "tuntap add vpn mode tap")?;
@@ -97,10 +94,9 @@ async fn devices_in_use_are_rejected() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and /dev/net/tun"]
 async fn only_devices_that_weft_created_are_deleted() -> anyhow::Result<()> {
-    let Some(mut cluster) = start(1).await? else {
-        return Ok(());
-    };
+    let mut cluster = start(1).await?;
     ip(&cluster, "tuntap add given mode tap multi_queue")?;
 
     for (command, has_new, is_given_up) in [
@@ -128,17 +124,12 @@ async fn only_devices_that_weft_created_are_deleted() -> anyhow::Result<()> {
     cluster.end().await
 }
 
-/// Starts a cluster with network `app`, or returns `None` if this machine lacks a requirement.
-async fn start(hosts: u8) -> anyhow::Result<Option<Cluster>> {
-    if !Path::new("/dev/net/tun").exists() {
-        return skip_without("/dev/net/tun").map(|()| None);
-    }
-    let Some(underlay) = Underlay::create(hosts)? else {
-        return Ok(None);
-    };
+/// Starts a cluster with network `app`.
+async fn start(hosts: u8) -> anyhow::Result<Cluster> {
+    let underlay = Underlay::create(hosts)?;
     let cluster = Cluster::start_on(WEFT, underlay, hosts.into()).await?;
     cluster.create_network(0, "app").await?;
-    Ok(Some(cluster))
+    Ok(cluster)
 }
 
 async fn weft(node: &Node, line: &str) -> anyhow::Result<CommandOutput> {

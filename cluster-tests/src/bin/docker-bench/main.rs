@@ -97,10 +97,6 @@ async fn main() -> anyhow::Result<()> {
     if args.part.run().await? {
         return Ok(());
     }
-    ensure!(
-        Engines::is_available()?,
-        "cannot start Docker engines on this machine"
-    );
     let rows = match args.rows.is_empty() {
         true => Row::ALL.to_vec(),
         false => args.rows.clone(),

@@ -86,25 +86,9 @@ pub struct EngineHost {
 }
 
 impl Engines {
-    /// Returns whether this machine can start Docker engines; if not, prints the reason to standard error.
-    ///
-    /// With `WEFT_REQUIRE_DOCKER=1` it returns an error instead of `false`.
-    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-    pub fn is_available() -> anyhow::Result<bool> {
-        let Err(missing) = check() else {
-            return Ok(true);
-        };
-        if std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1") {
-            return Err(
-                missing.context("WEFT_REQUIRE_DOCKER=1, but no Docker engine can be started")
-            );
-        }
-        eprintln!("skipped: cannot start a Docker engine: {missing:#}");
-        Ok(false)
-    }
-
     /// Starts the given number of hosts, each with an engine and the test image, without Weft daemons.
     pub async fn start(program: &str, count: u8) -> anyhow::Result<Self> {
+        check().context("cannot start a Docker engine")?;
         // The path of a unix socket is limited to 107 bytes, so the names are short.
         let place = tempfile::Builder::new().prefix("wd").tempdir()?;
         let underlay = Namespace::create("u").await?;

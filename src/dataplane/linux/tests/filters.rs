@@ -3,18 +3,8 @@
 use super::*;
 
 #[test]
-#[expect(clippy::print_stderr, reason = "skipped tests print the reason")]
+#[ignore = "needs root and nft"]
 fn source_filters_are_readable_nft_rules_and_restored_after_a_flush() {
-    if std::process::Command::new("nft")
-        .arg("-v")
-        .output()
-        .is_err()
-    {
-        let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
-        assert!(!must, "WEFT_REQUIRE_DOCKER=1, but there is no nft");
-        eprintln!("skipped: this needs nft");
-        return;
-    }
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
         reconcile(&kernel, NETWORK, &plane(2, 1450)).await.unwrap();
@@ -47,6 +37,7 @@ fn source_filters_are_readable_nft_rules_and_restored_after_a_flush() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn new_filters_and_members_are_written_without_replacing_or_reading_the_table() {
     in_a_namespace(async |_place| {
         let (filters, works) = VtepAllowlists::open().await;

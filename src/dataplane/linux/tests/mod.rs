@@ -1,5 +1,4 @@
-//! Tests with the real kernel. Each runs in its own namespace. They are skipped without root, unless
-//! `WEFT_REQUIRE_DOCKER=1`.
+//! Tests with the real kernel. Each runs in its own namespace.
 
 mod filters;
 
@@ -39,6 +38,7 @@ const MANY: u32 = 2_000;
 const SOON: Duration = Duration::from_secs(5);
 
 #[test]
+#[ignore = "needs root"]
 fn kernel_state_can_be_changed_to_any_other_and_is_read_after_a_restart() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -64,6 +64,7 @@ fn kernel_state_can_be_changed_to_any_other_and_is_read_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn underlay_address_of_a_point_to_point_link_is_found() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -88,6 +89,7 @@ fn underlay_address_of_a_point_to_point_link_is_found() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cancelled_list_does_not_affect_the_next_one() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -104,6 +106,7 @@ fn cancelled_list_does_not_affect_the_next_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stale_networks_are_removed_after_a_restart() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -126,6 +129,7 @@ fn stale_networks_are_removed_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unfinished_veth_pair_is_removed() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -151,6 +155,7 @@ fn unfinished_veth_pair_is_removed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn link_in_a_sandbox_still_belongs_to_the_endpoint() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -188,6 +193,7 @@ fn link_in_a_sandbox_still_belongs_to_the_endpoint() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn endpoints_with_the_same_id_prefix_have_separate_links_after_a_restart() {
     in_a_namespace(async |place| {
         let alike = |last: u128| EndpointId((0xabcd << 112) | last);
@@ -234,6 +240,7 @@ fn endpoints_with_the_same_id_prefix_have_separate_links_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn removal_by_another_program_is_detected() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -261,6 +268,7 @@ fn removal_by_another_program_is_detected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn links_of_other_programs_are_not_changed() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -304,6 +312,7 @@ fn links_of_other_programs_are_not_changed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn error_names_the_conflicting_vxlan_interface() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -325,6 +334,7 @@ fn error_names_the_conflicting_vxlan_interface() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn error_describes_a_program_that_uses_the_port() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -343,6 +353,7 @@ fn error_describes_a_program_that_uses_the_port() {
 
 /// Counts operations instead of time, which depends on the machine.
 #[test]
+#[ignore = "needs root"]
 fn number_of_kernel_operations_depends_on_the_change_not_on_the_network() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -376,6 +387,7 @@ fn number_of_kernel_operations_depends_on_the_change_not_on_the_network() {
 
 /// Bridges that release 0.1.0 created have no link-local address.
 #[test]
+#[ignore = "needs root"]
 fn bridge_with_ipv6_gateway_gets_a_missing_link_local_address() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;
@@ -401,6 +413,7 @@ fn bridge_with_ipv6_gateway_gets_a_missing_link_local_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tunnel_without_isolation_is_complete_on_an_old_kernel() {
     in_a_namespace(async |place| {
         let mut kernel = open(&place).await;
@@ -420,6 +433,7 @@ fn tunnel_without_isolation_is_complete_on_an_old_kernel() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn missing_routing_is_detected_if_settings_are_read_only() {
     in_a_namespace(async |place| {
         let settings = "/proc/sys";
@@ -441,6 +455,7 @@ fn missing_routing_is_detected_if_settings_are_read_only() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn routes_of_all_tables_are_listed() {
     in_a_namespace(async |_place| {
         let netlink = Netlink::open().unwrap();
@@ -480,14 +495,8 @@ fn routes_of_all_tables_are_listed() {
 }
 
 /// Runs a test in a thread with its own network and mount namespaces.
-#[expect(clippy::print_stderr, reason = "skipped tests print the reason")]
 fn in_a_namespace(test: impl AsyncFnOnce(TempDir) + Send + 'static) {
-    if !geteuid().is_root() {
-        let must = std::env::var_os("WEFT_REQUIRE_DOCKER").is_some_and(|value| value == "1");
-        assert!(!must, "WEFT_REQUIRE_DOCKER=1, but this is not root");
-        eprintln!("skipped: this needs root");
-        return;
-    }
+    assert!(geteuid().is_root(), "namespaces need root");
     let own = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).unwrap();
         let nothing = None::<&str>;
