@@ -15,8 +15,7 @@ mod intent;
 mod medium;
 mod record;
 
-/// A disk that fails on request, for tests.
-#[cfg(debug_assertions)]
+/// A disk that fails on request, for tests. The program does not refer to it, so the linker omits it.
 #[expect(clippy::unwrap_used, reason = "a test may panic")]
 pub mod faulty_disk;
 #[cfg(test)]
