@@ -20,8 +20,12 @@ pub(super) struct SystemdNotifier {
 impl SystemdNotifier {
     /// Reads the path of the socket.
     pub(super) fn from_environment() -> Self {
+        Self::new(std::env::var_os("NOTIFY_SOCKET"))
+    }
+
+    fn new(socket: Option<OsString>) -> Self {
         Self {
-            socket: std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()),
+            socket: socket.filter(|name| !name.is_empty()),
         }
     }
 
@@ -41,18 +45,21 @@ impl SystemdNotifier {
     }
 
     fn send_or_log(&self, message: &str) {
-        let Some(socket) = &self.socket else { return };
-        let send = || -> io::Result<()> {
-            let address = match socket.as_bytes() {
-                [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
-                path => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(path))?,
-            };
-            UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address)?;
-            Ok(())
-        };
-        if let Err(error) = send() {
+        if let Err(error) = self.send(message) {
             tracing::warn!(%error, "cannot notify systemd");
         }
+    }
+
+    fn send(&self, message: &str) -> io::Result<()> {
+        let Some(socket) = &self.socket else {
+            return Ok(());
+        };
+        let address = match socket.as_bytes() {
+            [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
+            path => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(path))?,
+        };
+        UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address)?;
+        Ok(())
     }
 }
 
@@ -77,7 +84,17 @@ mod tests {
     }
 
     #[test]
-    fn missing_notify_socket_is_ignored() {
-        SystemdNotifier { socket: None }.ready("n1 is up");
+    fn notification_fails_only_if_a_socket_is_named_and_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = directory.path().join("notify");
+        let send = |socket| {
+            SystemdNotifier::new(socket)
+                .send("READY=1\n")
+                .map_err(|error| error.kind())
+        };
+
+        assert_eq!(send(None), Ok(()));
+        assert_eq!(send(Some(OsString::new())), Ok(()));
+        assert_eq!(send(Some(missing.into())), Err(io::ErrorKind::NotFound));
     }
 }
