@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    weft::cli::run()
+    weft::cli::run_with_commit(weft_commit::commit!())
 }

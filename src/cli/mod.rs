@@ -47,6 +47,11 @@ const BLOCKING_MAX: usize = 16;
 
 /// Parses the arguments, runs the command, and returns the exit code.
 pub fn run() -> ExitCode {
+    run_with_commit(None)
+}
+
+/// As [`run`], in a program that knows the commit from which it was built. `weft version` prints it.
+pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     // A container runtime passes no arguments, which would print the help.
     if let Some(answered) = cni::answer_if_called() {
         return answered;
@@ -73,7 +78,7 @@ pub fn run() -> ExitCode {
         .build()
         .map_err(CliError::Output)
         // Boxed: otherwise the runtime contains three copies of all commands, 0.3 MB.
-        .and_then(|runtime| runtime.block_on(Box::pin(dispatch(args, program, isolated))));
+        .and_then(|runtime| runtime.block_on(Box::pin(dispatch(args, commit, program, isolated))));
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -90,6 +95,7 @@ pub fn run() -> ExitCode {
 
 async fn dispatch(
     args: Args,
+    commit: Option<&str>,
     program: io::Result<PathBuf>,
     isolated: Result<(), String>,
 ) -> Result<(), CliError> {
@@ -126,8 +132,11 @@ async fn dispatch(
         Command::Demo { nodes, keep } => demo::run(output, nodes, keep, program?, isolated).await,
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
-            let value = serde_json::json!({ "version": version });
-            Ok(output.answer(&value, |_| format!("weft {version}"))?)
+            let value = serde_json::json!({ "version": version, "commit": commit });
+            Ok(output.answer(&value, |_| match commit {
+                Some(commit) => format!("weft {version} ({commit:.7})"),
+                None => format!("weft {version}"),
+            })?)
         }
         Command::Man { directory } => {
             std::fs::create_dir_all(&directory)?;

@@ -227,7 +227,7 @@ Examples:
     /// Diagnose this node: kernel state, member history, failure detection
     #[command(subcommand, arg_required_else_help = true)]
     Debug(DebugCommand),
-    /// Print the version of this program
+    /// Print the version of this program and its commit
     Version,
     /// Write the manual pages to a directory
     #[command(after_help = "\
