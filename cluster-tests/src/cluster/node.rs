@@ -163,6 +163,14 @@ impl Node {
         program.clone_into(&mut self.program);
     }
 
+    /// Restarts the node with another program, as in an upgrade or a rollback, and waits until it is ready.
+    pub async fn restart_with(&mut self, program: &Path) -> anyhow::Result<()> {
+        self.stop().await?;
+        self.run_program(program);
+        self.start()?;
+        self.until_ready().await.map(drop)
+    }
+
     /// Disables the data plane from the next start.
     pub fn disable_dataplane(&mut self) {
         self.dataplane = "none";

@@ -12,6 +12,7 @@ mod names;
 mod podman;
 mod readme;
 mod restarts;
+mod rollback;
 mod setup;
 mod soak;
 

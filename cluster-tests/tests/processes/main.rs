@@ -22,6 +22,7 @@ mod plugins;
 mod recover;
 mod refusals;
 mod released;
+mod rollback;
 mod settings;
 mod trust;
 mod versions;

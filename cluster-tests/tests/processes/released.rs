@@ -1,34 +1,120 @@
-//! Compatibility with release 0.1.0: its data opens completely, and its nodes and current nodes form one cluster.
+//! Compatibility with earlier releases: their data opens completely, and their nodes and current nodes form one cluster.
 
 use std::{fs, path::Path, process::Command};
 
-use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Node, Observation, Profile, run};
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Cluster, Node, Observation, Profile, Release, run};
 use serde_json::{Value, json};
 
 use crate::WEFT;
 
-const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released/0.1.0");
 const ALL: [usize; 3] = [0, 1, 2];
+/// Tables of a user in the data of 0.2.0, with names that a built-in table might want.
+const USER_TABLES: [&str; 6] = [
+    "services",
+    "labels",
+    "policy",
+    "routes",
+    "readiness",
+    "weft.services",
+];
 
-/// Unpacks a file of the release.
-fn unpack(name: &str, to: &Path) -> anyhow::Result<()> {
-    let packed = Path::new(RELEASE).join(format!("{name}.gz"));
-    // The shell opens the file: children of concurrent tests would inherit it, and executing it would fail (ETXTBSY).
-    let gzip = ["-c", r#"gzip -dc "$1" > "$2""#, "sh"];
-    let unpacked = Command::new("sh").args(gzip).arg(packed).arg(to).output()?;
-    ensure!(unpacked.status.success(), "{unpacked:?}");
+#[tokio::test]
+async fn version_names_the_commit() -> anyhow::Result<()> {
+    let weft = async |arguments: &[&str]| {
+        let mut command = Command::new(WEFT);
+        command.args(arguments);
+        anyhow::Ok(run(command.into(), b"").await?.done()?.trim().to_owned())
+    };
+    let version = env!("CARGO_PKG_VERSION");
+    let commit: Option<&str> = weft_commit::commit!();
+    let suffix = commit.map(|commit| format!(" ({})", &commit[..7]));
+
+    let (text, json) = (
+        weft(&["version"]).await?,
+        weft(&["version", "--json"]).await?,
+    );
+
+    assert_eq!(
+        text,
+        format!("weft {version}{}", suffix.unwrap_or_default())
+    );
+    assert_eq!(
+        serde_json::from_str::<Value>(&json)?,
+        json!({ "version": version, "commit": commit })
+    );
+    assert_eq!(weft(&["--version"]).await?, format!("weft {version}"));
     Ok(())
 }
 
 #[tokio::test]
 async fn data_of_0_1_0_opens_completely() -> anyhow::Result<()> {
+    open(Release("0.1.0"), 0).await?.end().await
+}
+
+#[tokio::test]
+async fn data_of_0_2_0_opens_completely() -> anyhow::Result<()> {
+    // Only n3 lists its endpoint that has not joined.
+    let cluster = open(Release("0.2.0"), 2).await?;
+
+    for table in USER_TABLES {
+        until_entries(&cluster, "app", table, &["mine=user data"]).await?;
+        cluster[0]
+            .run(&["table", "put", "app", table, "new", "value"])
+            .await?
+            .done()?;
+        cluster[1]
+            .run(&["table", "put", "app", table, "mine", "changed"])
+            .await?
+            .done()?;
+        until_entries(&cluster, "app", table, &["mine=changed", "new=value"]).await?;
+        cluster[1]
+            .run(&["table", "rm", "app", table, "mine"])
+            .await?
+            .done()?;
+        until_entries(&cluster, "app", table, &["new=value"]).await?;
+    }
+    // The default pool and the default encryption of the cluster.
+    let created: Value = cluster[0]
+        .run(&["--json", "network", "create", "new"])
+        .await?
+        .json()?;
+    assert_eq!(created["subnets"][0]["prefix"], "10.10.1.0/24");
+    assert_eq!(created["options"]["encrypted"], "true");
+    // These addresses were transferred between nodes, before and after the snapshot.
+    for address in ["10.0.0.7", "10.0.0.20"] {
+        let create = ["endpoint", "create", "app", "second", "--address", address];
+        cluster[1].run(&create).await?.refused(5, &[address])?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs the program of the previous release"]
+async fn nodes_of_the_previous_release_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
+    mixed_cluster_works(Release::PREVIOUS, async |node| {
+        node.run(&["network", "encrypt", "net2"]).await?.done()?;
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs the program of release 0.1.0"]
+async fn before_release_nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
+    mixed_cluster_works(Release("0.1.0"), async |node| {
+        let encrypted = node.run(&["network", "encrypt", "net2"]).await?;
+        encrypted.refused(5, &["older version", "plain text"])
+    })
+    .await
+}
+
+/// Starts current nodes with the data of a release, and checks what all releases have. `lister` wrote `listed.json`.
+async fn open(release: Release, lister: usize) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     for at in ALL {
         cluster.add()?;
-        fs::create_dir_all(cluster[at].data_dir())?;
-        let name = format!("n{}.redb", at + 1);
-        unpack(&name, &cluster[at].data_dir().join("weft.redb"))?;
+        release.unpack(cluster[at].name(), &cluster[at].data_dir())?;
         let mut up = cluster[at].up();
         if at > 0 {
             // The nodes have other addresses than before.
@@ -40,53 +126,75 @@ async fn data_of_0_1_0_opens_completely() -> anyhow::Result<()> {
     cluster.until_members(3).await?;
     cluster.until_leader().await?;
 
-    let listed = fs::read(Path::new(RELEASE).join("listed.json"))?;
-    let listed: Value = serde_json::from_slice(&listed)?;
+    let listed: Value = serde_json::from_slice(&fs::read(release.file("listed.json"))?)?;
     cluster
-        .until_on(&[0], "all data is listed", async |node| {
-            let mut found = Vec::new();
-            for list in ["network", "endpoint"] {
-                let listed = node.run(&["--json", list, "ls"]).await?;
-                found.push(serde_json::from_str::<Value>(listed.done()?)?);
-            }
-            let found = json!({ "networks": found[0], "endpoints": found[1] });
+        .until_on(&[lister], "all data is listed", async |node| {
+            let list = async |noun| node.run(&["--json", noun, "ls"]).await?.json::<Value>();
+            let found = json!({
+                "networks": list("network").await?,
+                "endpoints": list("endpoint").await?,
+                "members": list("node").await?,
+            });
             Ok(Observation::when(contains(&found, &listed), || {
                 format!("{found:#}")
             }))
         })
         .await?;
-    for (network, table, expected) in [
-        ("app", "greetings", ["bye=moon", "hello=world"].as_slice()),
-        ("wide", "settings", &["k=a value with spaces"]),
-    ] {
-        let entries = cluster[0].client().entries(network, table).await?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let entries = entries
-            .iter()
-            .map(|entry| format!("{}={}", text(&entry.key.0), text(&entry.value.0)));
-        assert_eq!(entries.collect::<Vec<_>>(), expected);
-    }
+    until_entries(&cluster, "app", "greetings", &["bye=moon", "hello=world"]).await?;
+    let settings = cluster[2].client().entries("wide", "settings").await?;
+    assert_eq!(
+        *settings.first().context("no entry")?.value.0,
+        *b"a value with spaces"
+    );
+
     // The Raft snapshot and the log are complete: a new address does not collide with an old one.
     let new = cluster.create_endpoint(0, "app", "new").await?;
+    let address = new.address.context("no address")?;
+    ensure!(
+        !listed.to_string().contains(&format!("\"{address}\"")),
+        "{address} is in use"
+    );
     cluster.until_peer(&[1, 2], "app", new.id, true).await?;
-    cluster.end().await
+    Ok(cluster)
 }
 
-#[tokio::test]
-async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
-    let place = tempfile::tempdir()?;
-    let released = place.path().join("weft");
-    unpack("weft", &released)?;
-    Command::new("chmod").arg("+x").arg(&released).status()?;
+/// Waits until a table has these entries, as `key=value`, on the first two nodes.
+pub(crate) async fn until_entries(
+    cluster: &Cluster,
+    network: &str,
+    table: &str,
+    expected: &[&str],
+) -> anyhow::Result<()> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    cluster
+        .until_on(
+            &[0, 1],
+            &format!("table {table} is {expected:?}"),
+            async |node| {
+                let entries = node.client().entries(network, table).await?;
+                let entries = entries
+                    .iter()
+                    .map(|entry| format!("{}={}", text(&entry.key.0), text(&entry.value.0)));
+                let entries: Vec<_> = entries.collect();
+                Ok(Observation::when(entries == expected, || {
+                    format!("{entries:?}")
+                }))
+            },
+        )
+        .await
+}
 
+/// Runs a cluster of two released nodes and a current one, calls `check` with the current one, and upgrades the others.
+async fn mixed_cluster_works(
+    release: Release,
+    check: impl AsyncFnOnce(&Node) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let released = release.program()?;
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     // A released node forms the cluster. A current node joins it, and a released one joins through that.
-    for (at, program) in [released.as_path(), Path::new(WEFT), &released]
-        .into_iter()
-        .enumerate()
-    {
+    for (at, program) in [&released, WEFT, &released].into_iter().enumerate() {
         cluster.add()?;
-        cluster[at].run_program(program);
+        cluster[at].run_program(Path::new(program));
         match at {
             0 => cluster.init_at(0).await?,
             _ => cluster.join_at(at, at - 1).await?,
@@ -108,19 +216,11 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
     }
 
     released_client_reads_the_api(&released, &cluster[1]).await?;
-
-    let encrypt = ["network", "encrypt", "net2"];
-    cluster[1]
-        .run(&encrypt)
-        .await?
-        .refused(5, &["older version", "plain text"])?;
+    check(&cluster[1]).await?;
 
     // An upgrade, one node at a time, keeps everything.
     for at in [0, 2] {
-        cluster[at].stop().await?;
-        cluster[at].run_program(Path::new(WEFT));
-        cluster[at].start()?;
-        cluster[at].until_ready().await?;
+        cluster[at].restart_with(Path::new(WEFT)).await?;
         cluster.until_members(3).await?;
         cluster.until_leader().await?;
     }
@@ -131,7 +231,7 @@ async fn nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<(
 }
 
 /// The command line of the release fails if a response lacks a field, and prints new values as `unknown`.
-async fn released_client_reads_the_api(released: &Path, node: &Node) -> anyhow::Result<()> {
+async fn released_client_reads_the_api(released: &str, node: &Node) -> anyhow::Result<()> {
     for command in [
         "status",
         "members",

@@ -1,0 +1,63 @@
+//! An upgrade from the previous release and a rollback, while endpoints exchange packets.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use cluster_tests::cluster::{Capture, Cluster, Observation, Release, Underlay, until};
+
+use super::{Member, Traffic, WEFT, join, leave_all};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, tcpdump and the program of the previous release"]
+async fn upgrade_and_rollback_lose_no_packets_of_a_plain_network() -> anyhow::Result<()> {
+    upgrade_and_roll_back(false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, tcpdump and the program of the previous release"]
+async fn upgrade_and_rollback_lose_no_packets_of_an_encrypted_network() -> anyhow::Result<()> {
+    upgrade_and_roll_back(true).await
+}
+
+async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
+    let previous = Release::PREVIOUS.program()?;
+    let underlay = Underlay::create(2)?;
+    let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
+    let mut cluster = Cluster::start_on(&previous, underlay, 2).await?;
+    let option = format!("encrypted={is_encrypted}");
+    cluster[1]
+        .run(&["network", "create", "app", "-o", &option])
+        .await?
+        .done()?;
+    let here = join(&cluster, 0, "app", "here").await?;
+    let there = join(&cluster, 1, "app", "there").await?;
+    until_connected(&here, &there).await?;
+    let traffic = Traffic::start(&here, &there)?;
+
+    for (at, program) in [(0, WEFT), (1, WEFT), (0, &previous), (1, &previous)] {
+        cluster[at].restart_with(Path::new(program)).await?;
+        cluster.until_members(2).await?;
+        cluster.until_leader().await?;
+        // Each of the two daemons handles a new endpoint with the kernel state that it has adopted.
+        let new = join(&cluster, at, "app", "new").await?;
+        until_connected(&new, &here).await?;
+        until_connected(&new, &there).await?;
+        cluster[at].client().endpoint_remove("app", "new").await?;
+    }
+    traffic.until_sent(1_000).await?;
+
+    traffic.end().await?;
+    let is_readable = capture.contains(here.address, there.address).await?;
+    ensure!(is_readable != is_encrypted, "plain text: {is_readable}");
+    leave_all(&cluster).await?;
+    cluster.end().await
+}
+
+/// Waits long enough for the repetition of a handshake.
+async fn until_connected(one: &Member, other: &Member) -> anyhow::Result<()> {
+    until("the endpoints are connected", async || {
+        let is_connected = one.reaches(other).await? && other.reaches(one).await?;
+        Ok(Observation::when(is_connected, String::new))
+    })
+    .await
+}
