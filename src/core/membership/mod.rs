@@ -41,7 +41,6 @@ mod duplicates;
 mod foca_adapter;
 mod history;
 mod identity;
-mod incoming;
 mod local_pause;
 mod neighbours;
 mod outbox;
@@ -53,7 +52,6 @@ mod state_machine;
 mod suspicions;
 mod swim;
 mod table;
-mod timeouts;
 mod timer_queue;
 mod tunables;
 

@@ -1,5 +1,8 @@
 //! The SWIM state of this node: foca, the member table, and everything that a change of a member causes.
 
+mod incoming;
+mod timeouts;
+
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
 use foca::Timer;

@@ -5,7 +5,7 @@
 //! **Invariant:** before a member is marked down or left because of such a claim, this node suspects it for a while and notifies it,
 //! and the member does not refute. After a real crash, the suspicion arrives long before the claim.
 
-use super::{
+use crate::membership::{
     Identity, MemberStatus, MemberUpdate, Membership, MembershipError,
     direct_confirmation::is_confirmable_only_by_member,
     history::{TransitionCause, TransitionKind},
@@ -18,7 +18,7 @@ use crate::model::{Instant, Mutation, NodeId};
 impl Membership {
     /// Filters and applies updates. With `from` set they are forwarded; updates from a list are already known
     /// elsewhere.
-    pub(super) fn apply_updates(
+    pub(in crate::membership) fn apply_updates(
         &mut self,
         now: Instant,
         from: Option<NodeId>,
@@ -30,7 +30,7 @@ impl Membership {
 
     /// Returns whether a packet comes from the current or a newer identity of its sender, and is addressed to the
     /// current identity of this node. Otherwise the sender gets a correction.
-    pub(super) fn accept(
+    pub(in crate::membership) fn accept(
         &mut self,
         now: Instant,
         packet: &Packet,
@@ -61,7 +61,7 @@ impl Membership {
     }
 
     /// Removes updates that foca must not see and replies to them. Claims that need confirmation become suspicions.
-    pub(super) fn filter_updates(
+    pub(in crate::membership) fn filter_updates(
         &mut self,
         now: Instant,
         from: Option<NodeId>,
@@ -196,7 +196,11 @@ impl Membership {
 
     /// Applies the state that a member sent of itself on a stream, if it confirms a claim or is a leave or a new
     /// address itself. Returns whether it did.
-    pub(super) fn handle_confirmation(&mut self, now: Instant, member: MemberUpdate) -> bool {
+    pub(in crate::membership) fn handle_confirmation(
+        &mut self,
+        now: Instant,
+        member: MemberUpdate,
+    ) -> bool {
         let node = member.identity.node;
         let was_asked = self.confirmations.remove(node);
         let known = self.member(node);
@@ -209,7 +213,11 @@ impl Membership {
     }
 
     /// Suspects a member that has not confirmed in time whether it left.
-    pub(super) fn handle_confirmation_timeout(&mut self, now: Instant, node: NodeId) {
+    pub(in crate::membership) fn handle_confirmation_timeout(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+    ) {
         if let Some((from, claim)) = self.confirmations.expire(now, node)
             && self.address(node) == Some(claim.identity.addr)
         {

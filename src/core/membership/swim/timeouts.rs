@@ -6,7 +6,7 @@ use bytes::Bytes;
 use foca::{Header, Message, Timer};
 use rand::RngExt;
 
-use super::{
+use crate::membership::{
     Identity, MemberStatus, MemberUpdate,
     history::UpdateSource,
     local_pause::Postponement,
@@ -35,7 +35,7 @@ const NOTIFICATIONS: u32 = 8;
 
 impl Swim {
     /// Schedules the periodic actions.
-    pub(super) fn start_timers(&mut self, now: Instant) {
+    pub(in crate::membership) fn start_timers(&mut self, now: Instant) {
         let every = self.config.announce_down_every;
         self.schedule(now, every, MembershipTimer::ContactDownMember);
         self.timers
@@ -43,7 +43,7 @@ impl Swim {
     }
 
     /// Returns the next deadline, except those of copies.
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    pub(in crate::membership) fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
             self.timers.next(),
             self.probe.next(),
@@ -53,7 +53,7 @@ impl Swim {
     }
 
     /// Extends deadlines after a pause of this node, so that answers that have already arrived are read first.
-    pub(super) fn postpone(&mut self, postponement: Postponement) {
+    pub(in crate::membership) fn postpone(&mut self, postponement: Postponement) {
         match postponement {
             Postponement::All(delay) => {
                 self.stats.stalls += 1;
@@ -68,7 +68,7 @@ impl Swim {
     }
 
     /// Performs an action that is due.
-    pub(super) fn handle_timer(&mut self, now: Instant, timer: MembershipTimer) {
+    pub(in crate::membership) fn handle_timer(&mut self, now: Instant, timer: MembershipTimer) {
         match timer {
             MembershipTimer::Foca(timer) => {
                 if matches!(timer, Timer::ProbeRandomMember(_)) {
@@ -161,7 +161,7 @@ impl Swim {
     }
 
     /// Records an accepted packet. Its sender has answered, and it may contain the ack of a probe.
-    pub(super) fn record_packet(&mut self, now: Instant, header: &Header<Identity>) {
+    pub(in crate::membership) fn record_packet(&mut self, now: Instant, header: &Header<Identity>) {
         self.contact.record_answer(now);
         self.probe.handle_packet(header);
         if let Message::ForwardedAck { origin, .. } = &header.message {
@@ -173,7 +173,7 @@ impl Swim {
 
     /// Repeats the ping while the ack is missing. When `probe_timeout` has passed, starts the indirect probe and the
     /// stream ping.
-    pub(super) fn continue_probe(&mut self, now: Instant) {
+    pub(in crate::membership) fn continue_probe(&mut self, now: Instant) {
         if let Some(ping) = self.probe.next_ping(now) {
             self.outbox.send_once(ping);
         }
@@ -192,7 +192,7 @@ impl Swim {
     }
 
     /// Probes neighbours that have been silent for too long.
-    pub(super) fn check_neighbours(&mut self, now: Instant) {
+    pub(in crate::membership) fn check_neighbours(&mut self, now: Instant) {
         let next = self.neighbours.next_deadline(&self.config);
         if next.is_none_or(|due| due > now) {
             return;
@@ -289,7 +289,7 @@ impl Swim {
 
     /// Announces this node to a few known members, and pushes its own state as an update. Live members are preferred
     /// over those that are down. The announcement is repeated until a member answers.
-    pub(super) fn announce(&mut self, now: Instant) {
+    pub(in crate::membership) fn announce(&mut self, now: Instant) {
         if self.own.has_left {
             return;
         }
@@ -330,7 +330,11 @@ impl Swim {
 
     /// Sends recently failed and departed members to a known member that asks for the member list. foca's own reply
     /// only contains live members.
-    pub(super) fn send_departed_members(&mut self, now: Instant, requester: Identity) {
+    pub(in crate::membership) fn send_departed_members(
+        &mut self,
+        now: Instant,
+        requester: Identity,
+    ) {
         let since = Instant::from_start(now.since_start().saturating_sub(DEPARTED_MAX_AGE));
         let gone = self.table.departed_since(since, PUSH_MEMBERS_MAX);
         if !gone.is_empty() {
@@ -340,7 +344,7 @@ impl Swim {
     }
 
     /// Sends the state of this node to a known member.
-    pub(super) fn send_own_state(&mut self, now: Instant, to: Option<NodeId>) {
+    pub(in crate::membership) fn send_own_state(&mut self, now: Instant, to: Option<NodeId>) {
         if let Some(row) = to.and_then(|node| self.table.get(node)) {
             let Identity { node, addr, .. } = row.member.identity;
             let own = [self.own.to_update()];
