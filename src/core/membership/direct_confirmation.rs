@@ -7,7 +7,7 @@
 //! hundred microseconds on either side.
 //!
 //! A member that does not answer whether it left may already have stopped. It is then suspected and notified, and
-//! counts as left if it does not refute, like a member that is claimed to be down (see `incoming`). A member that does
+//! counts as left if it does not refute, like a member that is claimed to be down (see `swim::incoming`). A member that does
 //! not answer at a claimed new address has not moved.
 //!
 //! **Not verified:** the first claim about an unknown member.

@@ -204,7 +204,7 @@ fn foca_config(config: &MembershipConfig, nodes: usize) -> foca::Config {
             frequency: config.announce_every,
             num_members: NonZeroUsize::MIN,
         }),
-        // `Swim::contact_down_member` does this, because foca would also contact members that have left.
+        // The timer `ContactDownMember` does this, because foca would also contact members that have left.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams {
             frequency: config.gossip_every,

@@ -18,7 +18,7 @@
 //!   members and to two random members. A receiver forwards each update once. Without packet loss, the ring alone
 //!   reaches every member.
 //! - **Down claims of other nodes** are treated as suspicions first. The member is accepted as down if it does not
-//!   refute in time. In a real crash, the suspicion arrives long before the claim (see `incoming`).
+//!   refute in time. In a real crash, the suspicion arrives long before the claim (see `swim::incoming`).
 //! - **Leaves and address changes** are accepted only from the member itself, on a stream (see `direct_confirmation`).
 //! - **Partitioned nodes:** a node that receives no packets, or that was declared down, assumes that it was
 //!   partitioned. It does not gossip which members it marked down, and their next packet marks them alive again.
@@ -29,8 +29,8 @@
 //! - **Reconnect:** while no member answers, all known members are contacted without a time limit. Members that are
 //!   down are contacted now and then, so that a partition of any length heals.
 //!
-//! `Membership` receives inputs and checks the claims in them. `Swim` owns the state, and everything that a change of a member
-//! causes. `FocaAdapter` is the only caller of foca.
+//! `Membership` decodes records, drops their duplicates and answers queries. `Swim` runs the protocol and owns its state.
+//! `FocaAdapter` is the only caller of foca.
 //!
 //! **Invariant:** only authenticated records reach this module, because any SWIM packet can add a member.
 

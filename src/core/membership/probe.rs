@@ -11,13 +11,13 @@ use foca::{Header, Message, Timer};
 use super::{Identity, MembershipConfig, OutgoingRecord};
 use crate::model::{Instant, NodeId};
 
-/// Weight of the moving average: about this many probes count.
-const COUNTED: f64 = 25.0;
+/// Window of the moving average of packet loss, in probes.
+const LOSS_WINDOW: f64 = 25.0;
 /// Minimum number of answered probes for an estimate.
-const COUNTED_MIN: f64 = 3.0;
+const LOSS_WINDOW_MIN: f64 = 3.0;
 /// Share of probes with a lost packet above which the path is lossy. At a loss of one datagram in sixty, about one
 /// probe in thirty loses a packet.
-const LOSSY: f64 = 0.03;
+const LOSSY_SHARE: f64 = 0.03;
 
 /// State of the current probe.
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ impl CurrentProbe {
         // Without any ack the member may be down, which is no packet loss. A slow member still acknowledges each
         // ping.
         if let Some(before) = before.filter(|before| before.acks > 0) {
-            let kept = 1.0 - 1.0 / COUNTED;
+            let kept = 1.0 - 1.0 / LOSS_WINDOW;
             let has_lost = before.acks < before.pings;
             self.answered = self.answered * kept + 1.0;
             self.lossy = self.lossy * kept + f64::from(u8::from(has_lost));
@@ -83,7 +83,7 @@ impl CurrentProbe {
 
     /// Returns whether about one datagram in sixty or more is lost.
     pub(super) fn is_lossy(&self) -> bool {
-        self.answered >= COUNTED_MIN && self.lossy > self.answered * LOSSY
+        self.answered >= LOSS_WINDOW_MIN && self.lossy > self.answered * LOSSY_SHARE
     }
 
     /// Matches a received packet with the pending ack.

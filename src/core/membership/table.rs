@@ -128,6 +128,11 @@ impl MemberTable {
         self.rows.len()
     }
 
+    /// Returns a member, even if it is down or has left.
+    pub(super) fn member(&self, node: NodeId) -> Option<&SwimMember> {
+        self.get(node).map(|row| &row.member)
+    }
+
     pub(super) fn rows(&self) -> impl Iterator<Item = &MemberRow> {
         self.rows.values()
     }

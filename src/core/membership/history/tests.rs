@@ -196,15 +196,15 @@ fn limit_drops_oldest_but_keeps_last_transition_of_each_member() {
 fn removed_member_loses_history_and_watchers_are_notified() {
     let mut machine = machine(1);
     for _ in 0..5 {
-        machine.swim.history.suspect(7);
+        machine.swim.history_mut().suspect(7);
     }
     let before = machine.history().revision();
 
     let expired = transition(7, TransitionKind::Expired, None);
-    machine.swim.history.record(None, expired);
+    machine.swim.history_mut().record(None, expired);
 
     assert_eq!(machine.history().of(NodeId(7)), None);
-    assert_eq!(machine.swim.history.stored(), 1);
+    assert_eq!(machine.swim.history_mut().stored(), 1);
     let received = machine.history().after(before, 10).unwrap();
     assert_eq!(received.len(), 1);
     assert_eq!(received[0].transition, expired);
@@ -214,16 +214,16 @@ fn removed_member_loses_history_and_watchers_are_notified() {
         Err(TransitionsDropped { oldest: before })
     );
     for _ in 0..RECENT_MAX {
-        machine.swim.history.suspect(8);
+        machine.swim.history_mut().suspect(8);
     }
-    assert!(machine.swim.history.expired.is_empty());
+    assert!(machine.swim.history_mut().expired.is_empty());
 }
 
 #[test]
 fn watcher_receives_each_transition_once_or_an_error() {
     let mut machine = machine(1);
     for node in 0..RECENT_MAX as u64 + 5 {
-        machine.swim.history.suspect(10 + node);
+        machine.swim.history_mut().suspect(10 + node);
     }
     let newest = machine.history().revision();
     let oldest = newest - RECENT_MAX as u64;
@@ -249,7 +249,7 @@ fn dropped_transitions_of_a_member_are_reported_to_watcher() {
     let mut machine = machine(1);
     let began = machine.history().revision();
     for _ in 0..MEMBER_TRANSITIONS_MAX + 1 {
-        machine.swim.history.suspect(7);
+        machine.swim.history_mut().suspect(7);
     }
 
     let missed = machine.history().after(began, usize::MAX);
@@ -265,8 +265,8 @@ fn revision_of_former_start_is_rejected() {
     let mut before = machine(1_000);
     let mut after = machine(1_001);
     for _ in 0..10 {
-        before.swim.history.suspect(7);
-        after.swim.history.suspect(7);
+        before.swim.history_mut().suspect(7);
+        after.swim.history_mut().suspect(7);
     }
 
     assert!(

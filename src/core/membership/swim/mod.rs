@@ -1,43 +1,47 @@
-//! The SWIM state of this node: foca, the member table, and everything that a change of a member causes.
+//! The SWIM protocol of one node: foca, the member table, probes and suspicions.
+//!
+//! This file is the interface. `incoming` checks received claims, `timeouts` performs the actions with a deadline, and `changes`
+//! applies the results of both.
 
+mod changes;
 mod incoming;
 mod timeouts;
 
-use std::{collections::VecDeque, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::SocketAddr,
+};
 
 use foca::Timer;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::{SeedableRng, rngs::StdRng};
 
+use self::changes::UpdateContext;
 use super::{
-    Identity, MemberStatus, MemberUpdate, MembershipConfig, MembershipEvent, MembershipStats,
-    SwimMember,
+    ClusterSizeTuning, Identity, MemberHealth, MemberHistory, MemberStatus, MemberUpdate,
+    MembershipConfig, MembershipError, MembershipEvent, MembershipStats, OutgoingRecord,
     contact::Contact,
-    foca_adapter::{FocaAdapter, FocaOutput},
-    history::{ChangeSource, TransitionCause, TransitionKind, TransitionLog, UpdateSource},
+    direct_confirmation::PendingConfirmations,
+    foca_adapter::FocaAdapter,
+    history::{TransitionCause, TransitionKind, TransitionLog},
     identity::OwnState,
+    local_pause::PauseDetector,
     neighbours::RingNeighbours,
-    outbox::{Outbox, swim_record},
-    packet::{self, MEMBER_LEN_MAX},
+    outbox::Outbox,
+    packet::Packet,
     probe::CurrentProbe,
     probe_stats::ProbeStats,
     suspicions::{Suspect, Suspicions},
-    table::{DEPARTED_MAX, MemberTable, RowChange},
+    table::MemberTable,
     timer_queue::TimerQueue,
 };
-use crate::{
-    model::{Boot, Instant, Mutation, NodeId},
-    wire::record::BODY_MAX,
-};
+use crate::model::{Instant, NodeId};
 
-/// Number of members in one pushed record.
-pub(super) const PUSH_MEMBERS_MAX: usize = BODY_MAX / MEMBER_LEN_MAX;
-
-/// Number of random members that receive a pushed update, besides both ring neighbours.
-const RANDOM_TARGETS: usize = 2;
+/// Capacity that the empty event queue keeps.
+const EVENTS_KEPT: usize = 64;
 
 /// An action with a deadline.
 #[derive(Debug, Clone)]
-pub(super) enum MembershipTimer {
+enum MembershipTimer {
     /// Return a timer to foca.
     Foca(Timer<Identity>),
     /// Notify a suspect, until the given time or until it refutes.
@@ -58,40 +62,28 @@ pub(super) enum MembershipTimer {
     RemoveDeparted,
 }
 
-/// Context of a call into foca: which members it can change, and the source of the change.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct UpdateContext<'a> {
-    /// The node that sent the updates. They are not sent back to it.
-    pub(super) from: Option<NodeId>,
-    /// Members that foca considers down, but that have left.
-    pub(super) left: &'a [Identity],
-    /// Whether other nodes already have the updates, so that they are not pushed.
-    pub(super) known_elsewhere: bool,
-    /// Whether no member can have changed.
-    pub(super) unchanged: bool,
-    /// Sorted ids of the members that can have changed; `None` if any can.
-    pub(super) about: Option<&'a [NodeId]>,
-    /// Source of the change if no node sent it.
-    pub(super) origin: UpdateSource,
-}
-
-/// The components of the SWIM state. A call into foca is always followed by [`Self::apply_output`], which keeps them consistent.
+/// The SWIM protocol of one node. Its inputs are decoded and free of duplicates.
+///
+/// A call into foca is always followed by [`Self::apply_output`], which keeps the fields consistent.
 pub(super) struct Swim {
-    pub(super) config: MembershipConfig,
-    pub(super) own: OwnState,
-    pub(super) foca: FocaAdapter,
-    pub(super) table: MemberTable,
-    pub(super) history: TransitionLog,
-    pub(super) timers: TimerQueue<MembershipTimer>,
-    pub(super) outbox: Outbox,
-    pub(super) events: VecDeque<MembershipEvent>,
-    pub(super) probe: CurrentProbe,
-    pub(super) probe_stats: ProbeStats,
-    pub(super) neighbours: RingNeighbours,
-    pub(super) suspicions: Suspicions,
-    pub(super) contact: Contact,
-    pub(super) rng: StdRng,
-    pub(super) stats: MembershipStats,
+    config: MembershipConfig,
+    own: OwnState,
+    foca: FocaAdapter,
+    table: MemberTable,
+    history: TransitionLog,
+    timers: TimerQueue<MembershipTimer>,
+    outbox: Outbox,
+    events: VecDeque<MembershipEvent>,
+    probe: CurrentProbe,
+    probe_stats: ProbeStats,
+    neighbours: RingNeighbours,
+    suspicions: Suspicions,
+    /// Members that were asked on a stream to confirm a claim about themselves.
+    confirmations: PendingConfirmations,
+    contact: Contact,
+    pauses: PauseDetector,
+    rng: StdRng,
+    stats: MembershipStats,
 }
 
 impl Swim {
@@ -102,7 +94,7 @@ impl Swim {
         now: Instant,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        Self {
+        let mut swim = Self {
             foca: FocaAdapter::new(&config, identity, StdRng::from_rng(&mut rng)),
             outbox: Outbox::new(&config),
             config,
@@ -115,417 +107,298 @@ impl Swim {
             probe_stats: ProbeStats::default(),
             neighbours: RingNeighbours::default(),
             suspicions: Suspicions::default(),
+            confirmations: PendingConfirmations::default(),
             contact: Contact::new(now),
+            pauses: PauseDetector::default(),
             rng,
             stats: MembershipStats::default(),
-        }
-    }
-
-    /// Applies updates that were checked before. With `from` set they are forwarded; updates from a list are already known
-    /// elsewhere.
-    pub(super) fn apply(&mut self, now: Instant, from: Option<NodeId>, updates: Vec<MemberUpdate>) {
-        if updates.iter().all(|update| self.table.agrees_with(update)) {
-            // Without new information, skip the comparison with foca's members, which walks through all of them.
-            return self.schedule_retry(now);
-        }
-        let mut about: Vec<NodeId> = updates.iter().map(|update| update.identity.node).collect();
-        about.sort_unstable();
-        let has_left = |update: &MemberUpdate| update.state == MemberStatus::Left;
-        let (gone, others): (Vec<_>, Vec<_>) = updates.into_iter().partition(has_left);
-        let left: Vec<Identity> = gone.iter().map(|update| update.identity).collect();
-        let mut output = self.foca.apply(others, from.is_some());
-        // foca would gossip a leave as a failure, which loses information.
-        output.append(self.foca.apply(gone, false));
-        let context = UpdateContext {
-            from,
-            left: &left,
-            known_elsewhere: from.is_none(),
-            unchanged: false,
-            about: Some(&about),
-            origin: UpdateSource::MemberList,
         };
-        self.apply_output(now, output, context);
+        swim.record_own_transition(now, TransitionKind::Joined, TransitionCause::Started);
+        swim.start_timers(now);
+        swim
     }
 
-    /// Marks a suspect as down or left, unless it has refuted.
-    pub(super) fn end_suspicion(
+    /// Handles a packet. `bytes` contains its encoding, which is rewritten if updates must be kept from foca. Returns whether the
+    /// packet was accepted.
+    pub(super) fn handle_packet(
         &mut self,
         now: Instant,
-        (identity, incarnation): Suspect,
-        (state, origin): (MemberStatus, UpdateSource),
+        mut packet: Packet,
+        bytes: &mut Vec<u8>,
+    ) -> Result<bool, MembershipError> {
+        let from = packet.header.src.node;
+        self.stats.packets += 1;
+        if !self.accept(now, &packet)? {
+            self.stats.stale += 1;
+            return Ok(false);
+        }
+        self.record_packet(now, &packet.header);
+        if packet.header.message == foca::Message::TurnUndead {
+            self.mark_down_unconfirmed();
+        }
+
+        let accepted = self.filter_updates(now, Some(from), packet.members.clone());
+        if packet.members != accepted {
+            packet.members = accepted;
+            bytes.clear();
+            packet.write(bytes);
+        }
+        let about = packet.mentioned_nodes();
+        let context = UpdateContext {
+            from: Some(from),
+            known_elsewhere: packet.header.message == foca::Message::Feed,
+            unchanged: packet.header.message != foca::Message::TurnUndead
+                && self.table.agrees_with(&packet.sender())
+                && packet
+                    .members
+                    .iter()
+                    .all(|update| self.table.agrees_with(update)),
+            about: Some(&about),
+            ..UpdateContext::default()
+        };
+        let output = self.foca.handle_packet(bytes);
+        self.apply_output(now, output, context);
+        if packet.header.message == foca::Message::Announce && context.unchanged {
+            self.send_departed_members(now, packet.header.src);
+        }
+        Ok(true)
+    }
+
+    /// Counts a further ack of a probe, for the estimate of packet loss.
+    pub(super) fn handle_repeated_ack(&mut self, ack: &Packet) {
+        self.probe.handle_packet(&ack.header);
+    }
+
+    /// Handles pushed updates, and forwards those that are new.
+    pub(super) fn handle_updates(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        updates: Vec<MemberUpdate>,
     ) {
-        if !self.table.is_suspect(&identity, incarnation) {
+        self.contact.record_answer(now);
+        if updates.iter().any(|claim| self.own.is_declared_down(claim)) {
+            self.mark_down_unconfirmed();
+        }
+        if let Some(row) = self.table.get(from)
+            && row.member.state == MemberStatus::Down
+            && !self.table.is_unconfirmed(from)
+        {
+            // The sender is alive. After this notification it rejoins with a new identity.
+            let (sender, update) = (row.member.identity, row.to_update());
+            self.send_correction(now, sender, update);
+        }
+        self.apply_updates(now, Some(from), updates);
+    }
+
+    /// Requests the member list of a member, because this node may have missed an update.
+    pub(super) fn repair_from(&mut self, now: Instant, member: Identity) {
+        self.stats.repairs += 1;
+        self.announce_to(now, member);
+    }
+
+    /// If this node has left, notifies the sender of a datagram again. Returns whether it has left.
+    pub(super) fn notify_left(&mut self, now: Instant, sender: NodeId) -> bool {
+        let has_left = self.own.has_left;
+        if let Some(sender) = self.table.member(sender).filter(|_| has_left) {
+            self.send_correction(now, sender.identity, self.as_member());
+        }
+        has_left
+    }
+
+    /// Handles the answer to a stream ping: it confirms a claim, or counts as the ack of the current probe.
+    pub(super) fn handle_stream_pong(&mut self, now: Instant, member: MemberUpdate) {
+        if self.own.has_left {
             return;
         }
-        let is_partitioned = origin == UpdateSource::Timer && self.is_partitioned(now);
-        let has_left = state == MemberStatus::Left;
-        let update = MemberUpdate {
-            identity,
-            incarnation,
-            state,
+        self.contact.record_answer(now);
+        self.probe_stats.record_stream_answer(now, member.identity);
+        let node = member.identity.node;
+        self.neighbours.record_packet(now, node);
+        let is_confirmation = self.handle_confirmation(now, member);
+        let awaited = self.probe.awaited(member.identity);
+        let Some(number) = awaited.filter(|_| member.state == MemberStatus::Alive) else {
+            // The answer is too late for the probe, or has another identity.
+            if !is_confirmation {
+                self.apply_updates(now, Some(node), vec![member]);
+            }
+            return;
         };
-        // foca would gossip a leave as a failure, which loses information.
-        let output = self.foca.apply([update], !has_left && !is_partitioned);
-        let left = [identity];
+        self.probe.end();
+        self.stats.stream_pongs += 1;
+        let ack = Packet::from_member(&member, self.own.identity, foca::Message::Ack(number));
+        let mut bytes = Vec::new();
+        ack.write(&mut bytes);
+        let output = self.foca.handle_packet(&bytes);
         let context = UpdateContext {
-            known_elsewhere: is_partitioned,
-            left: if has_left { &left } else { &[] },
-            origin,
+            from: Some(node),
             ..UpdateContext::default()
         };
         self.apply_output(now, output, context);
-        if is_partitioned {
-            self.mark_down_unconfirmed();
+    }
+
+    /// Records that an authenticated datagram of any type arrived from `node`.
+    pub(super) fn record_datagram(&mut self, now: Instant, node: NodeId) {
+        self.neighbours.record_packet(now, node);
+        if self.table.suspects().contains(&node)
+            && let Some(update) = self.table.get(node).map(|row| row.to_update())
+        {
+            // The suspect is alive. It is notified so that it refutes: the suspecting node may be unable to reach it,
+            // and foca does not end a suspicion that it only received.
+            self.send_correction(now, update.identity, update);
         }
     }
 
-    /// Sends the packets and schedules the timers that foca requested, then applies the changes that foca made.
-    pub(super) fn apply_output(
-        &mut self,
-        now: Instant,
-        output: FocaOutput,
-        context: UpdateContext<'_>,
-    ) {
-        self.execute(now, output);
-        if self.foca.identity() != self.own.identity {
-            self.handle_rejoin(now, context.from);
-        }
-        if !context.unchanged {
-            self.apply_foca_changes(now, context);
-        }
-        self.foca.tune(&self.config, self.table.alive_count() + 1);
-        self.schedule_retry(now);
-    }
-
-    /// Uses the new identity of this node. The node that reported the old one as down and all other members are notified.
-    fn handle_rejoin(&mut self, now: Instant, from: Option<NodeId>) {
-        self.own = OwnState::new(self.foca.identity());
-        self.record_own_transition(
-            now,
-            TransitionKind::Returned,
-            TransitionCause::PeerReport(from),
-        );
-        self.events
-            .push_back(MembershipEvent::Rejoined(self.own.identity));
-        // foca only counts as connected again after an update; an empty one is enough.
-        let mut output = self.foca.apply([], false);
-        let reporter = from.and_then(|node| Some(self.table.get(node)?.member.identity));
-        if let Some(reporter) = reporter {
-            output.append(self.foca.announce(reporter));
-        }
-        self.execute(now, output);
-        self.push(now, None, &[self.own.to_update()]);
-    }
-
-    /// Compares foca's members with the member table. Differences become events and pushed updates.
-    fn apply_foca_changes(&mut self, now: Instant, context: UpdateContext<'_>) {
-        let ours = self.own.identity.node;
-        let is_about = |node: NodeId| {
-            let about = context.about;
-            about.is_none_or(|about| about.binary_search(&node).is_ok())
-        };
-        let is_new =
-            |update: &MemberUpdate| update.identity.node != ours && !self.table.agrees_with(update);
-        let members = self.foca.members();
-        let changed: Vec<MemberUpdate> = members
-            .filter(|update| is_about(update.identity.node) && is_new(update))
-            .collect();
-        debug_assert!(
-            self.foca
-                .members()
-                .all(|update| is_about(update.identity.node) || !is_new(&update)),
-            "a member changed that was not part of the update"
-        );
-        let mut updates = Vec::new();
-        for mut update in changed {
-            let has_left = context.left.contains(&update.identity)
-                || self.table.is_removed(update.identity.node);
-            if update.state == MemberStatus::Down && has_left {
-                update.state = MemberStatus::Left;
-            }
-            self.apply_change(now, update, context, &mut updates);
-        }
-        for identity in context.left {
-            let row = self.table.get(identity.node);
-            if let Some(mut update) = row.map(|row| row.to_update())
-                && update.identity == *identity
-                && update.state == MemberStatus::Down
-            {
-                update.state = MemberStatus::Left;
-                self.apply_change(now, update, context, &mut updates);
-            }
-        }
-        if !updates.is_empty() {
-            self.neighbours.replace(now, self.table.neighbours(ours));
-        }
-        if !context.known_elsewhere {
-            self.push(now, context.from, &updates);
-        }
-        if self.table.departed_count() > DEPARTED_MAX {
-            self.remove_departed(now);
-        }
-    }
-
-    /// Applies one change to the member table, emits its events, and adds it to `updates` if other nodes need it.
-    fn apply_change(
-        &mut self,
-        now: Instant,
-        update: MemberUpdate,
-        context: UpdateContext<'_>,
-        updates: &mut Vec<MemberUpdate>,
-    ) {
-        let RowChange {
-            before,
-            after,
-            alternates_with,
-        } = self.table.set(now, update);
-        let node = after.identity.node;
-        let claim = self.suspicions.claim((after.identity, after.incarnation));
-        let source = ChangeSource {
-            from: context.from,
-            origin: context.origin,
-            claimed_by: claim.map(|(by, _)| by),
-            is_removed: self.table.is_removed(node),
-            asked_on_stream: self.probe_stats.was_stream_pinged(node),
-        };
-        self.history
-            .record_change(now, (before.as_ref(), &after), &source);
-        if let Some(other) = alternates_with {
-            self.report_duplicate_id(node, after.identity.addr, other);
-        }
-        let was_alive = before.is_some_and(|before| before.state.is_alive());
-        let is_alive = after.state.is_alive();
-        let moved = is_alive
-            && before.is_some_and(|before| address_and_boot(&before) != address_and_boot(&after));
-        if moved {
-            let addr = after.identity.addr;
-            self.events.push_back(MembershipEvent::Moved(node, addr));
-        }
-        if is_alive && !was_alive {
-            self.events.push_back(MembershipEvent::Up(node));
-        }
-        let known = before.is_some();
-        match after.state {
-            MemberStatus::Down if was_alive => {
-                if self.contact.record_failure(now) {
-                    let every = self.config.announce_lost_every;
-                    self.schedule(now, every, MembershipTimer::ContactFailedMembers);
-                }
-                self.events.push_back(MembershipEvent::Down(node));
-            }
-            MemberStatus::Left if known => self.events.push_back(MembershipEvent::Left(node)),
-            MemberStatus::Suspect if self.table.is_near(self.own.identity.node, node) => {
-                self.start_notifying(now, (after.identity, after.incarnation));
-            }
-            MemberStatus::Alive
-            | MemberStatus::Suspect
-            | MemberStatus::Down
-            | MemberStatus::Left => {}
-        }
-        let renamed = before.is_some_and(|before| before.identity != after.identity);
-        let refuted = after.state == MemberStatus::Alive
-            && before.is_some_and(|before| before.state == MemberStatus::Suspect);
-        let left = known && after.state == MemberStatus::Left;
-        // A late suspicion delays confirming the member down.
-        let suspected = known && after.state == MemberStatus::Suspect;
-        if was_alive != is_alive || (is_alive && renamed) || refuted || suspected || left {
-            updates.push(update);
-        }
-    }
-
-    pub(super) fn report_duplicate_id(
-        &mut self,
-        node: NodeId,
-        holder: SocketAddr,
-        other: SocketAddr,
-    ) {
-        self.events.push_back(MembershipEvent::DuplicateId {
-            node,
-            holder,
-            other,
-        });
-    }
-
-    /// Stores a transition of this node.
-    pub(super) fn record_own_transition(
-        &mut self,
-        now: Instant,
-        kind: TransitionKind,
-        cause: TransitionCause,
-    ) {
-        self.history
-            .record_own(now, self.own.to_update(), (kind, cause));
-    }
-
-    /// Removes members that left long ago, and the oldest of those that are down or gone above their limit.
-    pub(super) fn remove_departed(&mut self, now: Instant) {
-        let memory = self.config.remember_left_for;
-        for identity in self.table.expired_members(now, memory) {
-            self.foca.forget(identity);
-            self.table.remove(identity.node);
-            self.probe_stats.forget(identity.node);
-            self.history.record_expired(now, identity);
-        }
-    }
-
-    /// Returns whether this node has received no packets since well before a suspicion that ends now.
-    pub(super) fn is_partitioned(&self, now: Instant) -> bool {
-        let config = &self.config;
-        !config.mutated.has(Mutation::DoubtNothing)
-            && self.contact.silence(now) >= config.suspect_for + config.probe_timeout * 2
-    }
-
-    /// Marks all members that are down as unconfirmed, because this node may have been partitioned.
-    ///
-    /// They stay hidden, but this node does not gossip them as down. The next packet from the member, or an update from any node
-    /// that still sees it, marks it alive with its current identity; the member does not have to rejoin.
-    pub(super) fn mark_down_unconfirmed(&mut self) {
-        if self.config.mutated.has(Mutation::DoubtNothing) {
+    /// Applies a member list, and announces this node if no member has answered yet.
+    pub(super) fn apply_list(&mut self, now: Instant, members: Vec<MemberUpdate>) {
+        if self.own.has_left {
             return;
         }
-        let confirmed: Vec<Identity> = self.table.confirmed_down().collect();
-        if !confirmed.is_empty() && !self.table.has_unconfirmed() {
-            tracing::warn!(
-                "this node was partitioned: members it marked down may be alive, and are not gossiped as down"
-            );
-        }
-        for identity in confirmed {
-            // foca ignores updates for members that it considers down, so it must forget them.
-            self.foca.forget(identity);
-            self.table.mark_unconfirmed(identity.node);
+        self.apply_updates(now, None, members);
+        self.table.pack();
+        if !self.contact.has_answer() {
+            self.announce(now);
         }
     }
 
-    /// Sends the packets that foca requested, and schedules its timers.
-    fn execute(&mut self, now: Instant, output: FocaOutput) {
-        if let Some(incarnation) = output.incarnation {
-            self.own.incarnation = incarnation;
-        }
-        for (to, packet) in output.packets {
-            let is_unconfirmed = |update: &MemberUpdate| {
-                let node = update.identity.node;
-                update.state == MemberStatus::Down && self.table.is_unconfirmed(node)
-            };
-            let mut body = match self.table.has_unconfirmed() {
-                true => packet::without_updates(&packet, is_unconfirmed),
-                false => packet::without_preamble(&packet).to_vec(),
-            };
-            if packet::is_ack(&body) {
-                body.extend_from_slice(&self.short_hash().to_be_bytes());
-                // One copy is enough: if the ack is lost, the ping is repeated.
-                self.outbox.send_once(swim_record(to, body.into()));
-            } else if let Some(number) = packet::ping_number(&packet) {
-                let ping = swim_record(to, body.into());
-                self.probe
-                    .begin(now, ((to, number), ping.clone()), &self.config);
-                self.outbox.send_once(ping);
-                let period = self.config.probe_period;
-                self.probe_stats.begin(now, (to, number), period);
-            } else if packet::is_feed(&body) || packet::is_gossip(&body) {
-                // One copy is enough: a member list is long and will be requested again; gossip goes to many members.
-                self.outbox.send_once(swim_record(to, body.into()));
-            } else {
-                self.outbox
-                    .send(now, &mut self.rng, swim_record(to, body.into()));
-            }
-        }
-        for (timer, after) in output.timers {
-            self.schedule_foca_timer(now, timer, after);
-        }
-        let gossip = self.foca.release_gossip(now, self.config.gossip_every);
-        if let Some((at, timer)) = gossip {
-            self.timers.add(at, MembershipTimer::Foca(timer));
+    /// Removes a node from the cluster for good. Later claims that it is alive are ignored.
+    pub(super) fn remove(&mut self, now: Instant, node: NodeId) {
+        self.table.exclude(node);
+        let known = self.table.get(node).map(|row| row.to_update());
+        if let Some(known) = known.filter(|known| known.state != MemberStatus::Left) {
+            let state = MemberStatus::Left;
+            self.apply_updates(now, None, vec![MemberUpdate { state, ..known }]);
         }
     }
 
-    fn schedule_foca_timer(&mut self, now: Instant, timer: Timer<Identity>, mut after: Duration) {
-        match &timer {
-            Timer::PeriodicGossip(_) => return self.foca.hold_gossip(now + after, timer),
-            Timer::SendIndirectProbe { .. } => {
-                return self.probe.schedule_indirect_probe(now + after, timer);
-            }
-            Timer::ChangeSuspectToDown {
-                member_id,
-                incarnation,
-                ..
-            } => {
-                if self.start_notifying(now, (*member_id, *incarnation)) {
-                    self.stats.suspected += 1;
-                }
-            }
-            // Slightly early, so that nodes that started together do not stay synchronised.
-            Timer::ProbeRandomMember(_) => {
-                after = after.mul_f64(self.rng.random_range(0.9..1.0));
-            }
-            Timer::RemoveDown(_) | Timer::PeriodicAnnounce(_) | Timer::PeriodicAnnounceDown(_) => {}
-        }
-        self.timers.add(now + after, MembershipTimer::Foca(timer));
-    }
-
-    /// Starts to notify a suspect. Returns whether it was not notified before.
-    pub(super) fn start_notifying(&mut self, now: Instant, suspect: Suspect) -> bool {
-        let is_new = self.suspicions.start_notifying(suspect);
-        if is_new {
-            let until = now + self.config.suspect_for;
-            self.timers
-                .add(now, MembershipTimer::NotifySuspect(suspect, until));
-        }
-        is_new
-    }
-
-    /// Sends updates to both ring neighbours and to random members.
-    pub(super) fn push(&mut self, now: Instant, except: Option<NodeId>, updates: &[MemberUpdate]) {
-        if self.config.mutated.has(Mutation::PushNoNews) {
+    /// Leaves the cluster and notifies all live members.
+    pub(super) fn leave(&mut self, now: Instant) {
+        if self.own.has_left {
             return;
         }
-        let us = self.own.identity.node;
-        for chunk in updates.chunks(PUSH_MEMBERS_MAX) {
-            let targets = self
-                .table
-                .push_targets(us, except, RANDOM_TARGETS, &mut self.rng);
-            for node in targets {
-                if let Some(row) = self.table.get(node) {
-                    let to = (node, row.member.identity.addr);
-                    self.stats.pushes += 1;
-                    self.outbox.send_members(now, &mut self.rng, to, chunk);
-                }
-            }
+        self.own.has_left = true;
+        self.record_own_transition(now, TransitionKind::Left, TransitionCause::SelfReport);
+        self.timers.clear();
+        self.neighbours = RingNeighbours::default();
+        self.probe = CurrentProbe::default();
+        for Identity { node, addr, .. } in self.table.alive().map(|member| member.identity) {
+            let own = [self.own.to_update()];
+            self.outbox
+                .send_members(now, &mut self.rng, (node, addr), &own);
         }
     }
 
-    /// Sends a node the current state of a member, unless it got a correction less than a second ago.
-    pub(super) fn send_correction(
-        &mut self,
-        now: Instant,
-        receiver: Identity,
-        update: MemberUpdate,
-    ) -> bool {
-        let may = self.outbox.may_correct(now, receiver.node);
-        if may {
-            let to = (receiver.node, receiver.addr);
-            self.outbox.send_members(now, &mut self.rng, to, &[update]);
+    /// Performs all actions that are due.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        let deadline = self.next_deadline();
+        let postponement = deadline.and_then(|at| self.pauses.check(now, at, &self.config));
+        if let Some(postponement) = postponement {
+            self.postpone(postponement);
         }
-        may
-    }
-
-    /// Requests the member list of a member, and announces this node to it.
-    pub(super) fn announce_to(&mut self, now: Instant, member: Identity) {
-        let output = self.foca.announce(member);
-        self.execute(now, output);
-    }
-
-    /// Schedules another announcement if no node has answered, unless one is scheduled or no member is known.
-    pub(super) fn schedule_retry(&mut self, now: Instant) {
-        if !self.own.has_left && self.contact.start_retries(&self.table) {
-            let after = self.contact.retry_delay(self.config.announce_retry);
-            self.schedule(now, after, MembershipTimer::RetryAnnouncement);
+        self.outbox.send_copies(now, &mut self.rng);
+        self.continue_probe(now);
+        self.check_neighbours(now);
+        while let Some(timer) = self.timers.take(now) {
+            self.handle_timer(now, timer);
         }
     }
 
-    /// Schedules an action with a random jitter of a quarter of the delay, so that nodes do not synchronise.
-    pub(super) fn schedule(&mut self, now: Instant, after: Duration, timer: MembershipTimer) {
-        let after = after.mul_f64(self.rng.random_range(0.75..1.25));
-        self.timers.add(now + after, timer);
+    /// Returns the next deadline for [`Self::handle_timeout`].
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let timeouts = [self.outbox.next_copy(), self.next_deadline()];
+        timeouts.into_iter().flatten().min()
+    }
+
+    /// Returns the next record to send.
+    pub(super) fn poll_transmit(&mut self) -> Option<OutgoingRecord> {
+        self.outbox.poll_transmit()
+    }
+
+    /// Returns the next event.
+    pub(super) fn poll_event(&mut self) -> Option<MembershipEvent> {
+        let event = self.events.pop_front();
+        if event.is_none() {
+            // One member list can add as many events as there are members.
+            self.events.shrink_to(EVENTS_KEPT);
+        }
+        event
+    }
+
+    /// Returns the target of a probe that has just started, once.
+    pub(super) fn poll_probe_target(&mut self) -> Option<NodeId> {
+        self.probe.poll_started()
+    }
+
+    /// Returns the next member to ask on a stream.
+    pub(super) fn poll_stream_ping(&mut self) -> Option<NodeId> {
+        let node = self.probe.poll_stream_ping()?;
+        self.stats.stream_pings += 1;
+        self.probe_stats.record_stream_ping(node);
+        Some(node)
+    }
+
+    /// Returns the settings for the current size of the cluster.
+    pub(super) fn size_tuning(&self) -> ClusterSizeTuning {
+        self.foca.size_tuning(&self.config)
+    }
+
+    /// Returns this node's own state, as other nodes should see it.
+    pub(super) fn as_member(&self) -> MemberUpdate {
+        self.own.to_update()
+    }
+
+    /// Returns the address of a known node.
+    pub(super) fn address(&self, node: NodeId) -> Option<SocketAddr> {
+        if node == self.own.identity.node {
+            return Some(self.own.identity.addr);
+        }
+        self.table.member(node).map(|member| member.identity.addr)
+    }
+
+    /// Returns the claimed address of a member while the claim is being verified, otherwise the known one.
+    pub(super) fn stream_address(&self, node: NodeId) -> Option<SocketAddr> {
+        let claimed = self.confirmations.claimed_address(node);
+        claimed.or_else(|| self.address(node))
+    }
+
+    /// Returns the suspects and the neighbours that do not answer.
+    pub(super) fn unresponsive(&self) -> BTreeSet<NodeId> {
+        let mut unresponsive = self.table.suspects().clone();
+        unresponsive.extend(self.neighbours.unresponsive());
+        unresponsive
+    }
+
+    /// Returns whether datagrams to this node are lost, judged by repeated pings and their acks.
+    pub(super) fn is_lossy(&self) -> bool {
+        self.config.copies > 1 && self.probe.is_lossy()
+    }
+
+    /// Returns the probe statistics of a member.
+    pub(super) fn health(&self, node: NodeId) -> MemberHealth {
+        self.probe_stats.health(node)
+    }
+
+    /// Returns the state changes of all members.
+    pub(super) fn history(&self) -> MemberHistory<'_> {
+        MemberHistory::new(&self.history, &self.table)
+    }
+
+    /// Returns the counters.
+    pub(super) fn stats(&self) -> MembershipStats {
+        MembershipStats {
+            overflows: self.outbox.overflows(),
+            ..self.stats
+        }
+    }
+
+    /// Returns the settings.
+    pub(super) fn config(&self) -> &MembershipConfig {
+        &self.config
+    }
+
+    /// Returns the other members.
+    pub(super) fn members(&self) -> &MemberTable {
+        &self.table
     }
 
     /// Returns a hash of the live members. Nodes that see the same live members have the same hash.
@@ -540,7 +413,28 @@ impl Swim {
     }
 }
 
-/// Returns the address and boot of a member. If either changes, the member must be contacted differently.
-fn address_and_boot(member: &SwimMember) -> (SocketAddr, Boot) {
-    (member.identity.addr, member.identity.boot)
+#[cfg(test)]
+impl Swim {
+    pub(super) fn inject(
+        &mut self,
+        now: Instant,
+        from: Option<NodeId>,
+        updates: Vec<MemberUpdate>,
+    ) {
+        self.apply_updates(now, from, updates);
+    }
+
+    pub(super) fn history_mut(&mut self) -> &mut TransitionLog {
+        &mut self.history
+    }
+
+    pub(super) fn is_notifying(&self) -> bool {
+        self.suspicions.is_notifying()
+    }
+
+    pub(super) fn agrees_with_foca(&self) -> bool {
+        self.foca
+            .members()
+            .all(|member| self.table.agrees_with(&member))
+    }
 }

@@ -6,15 +6,13 @@ use bytes::Bytes;
 use foca::{Header, Message, Timer};
 use rand::RngExt;
 
+use super::{
+    MembershipTimer, Swim,
+    changes::{PUSH_MEMBERS_MAX, UpdateContext},
+};
 use crate::membership::{
-    Identity, MemberStatus, MemberUpdate,
-    history::UpdateSource,
-    local_pause::Postponement,
-    neighbours::NeighbourStep,
-    outbox::swim_record,
-    packet::Packet,
-    suspicions::Suspect,
-    swim::{MembershipTimer, PUSH_MEMBERS_MAX, Swim, UpdateContext},
+    Identity, MemberStatus, MemberUpdate, history::UpdateSource, local_pause::Postponement,
+    neighbours::NeighbourStep, outbox::swim_record, packet::Packet, suspicions::Suspect,
 };
 use crate::model::{Instant, Mutation, NodeId};
 
@@ -35,7 +33,7 @@ const NOTIFICATIONS: u32 = 8;
 
 impl Swim {
     /// Schedules the periodic actions.
-    pub(in crate::membership) fn start_timers(&mut self, now: Instant) {
+    pub(super) fn start_timers(&mut self, now: Instant) {
         let every = self.config.announce_down_every;
         self.schedule(now, every, MembershipTimer::ContactDownMember);
         self.timers
@@ -43,7 +41,7 @@ impl Swim {
     }
 
     /// Returns the next deadline, except those of copies.
-    pub(in crate::membership) fn next_deadline(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
             self.timers.next(),
             self.probe.next(),
@@ -53,7 +51,7 @@ impl Swim {
     }
 
     /// Extends deadlines after a pause of this node, so that answers that have already arrived are read first.
-    pub(in crate::membership) fn postpone(&mut self, postponement: Postponement) {
+    pub(super) fn postpone(&mut self, postponement: Postponement) {
         match postponement {
             Postponement::All(delay) => {
                 self.stats.stalls += 1;
@@ -68,7 +66,7 @@ impl Swim {
     }
 
     /// Performs an action that is due.
-    pub(in crate::membership) fn handle_timer(&mut self, now: Instant, timer: MembershipTimer) {
+    pub(super) fn handle_timer(&mut self, now: Instant, timer: MembershipTimer) {
         match timer {
             MembershipTimer::Foca(timer) => {
                 if matches!(timer, Timer::ProbeRandomMember(_)) {
@@ -112,8 +110,9 @@ impl Swim {
                 self.timers
                     .add(now + REMOVAL_INTERVAL, MembershipTimer::RemoveDeparted);
             }
-            // The owner of the pending confirmations handles it.
-            MembershipTimer::ConfirmationTimeout(_) => {}
+            MembershipTimer::ConfirmationTimeout(node) => {
+                self.handle_confirmation_timeout(now, node)
+            }
         }
     }
 
@@ -161,7 +160,7 @@ impl Swim {
     }
 
     /// Records an accepted packet. Its sender has answered, and it may contain the ack of a probe.
-    pub(in crate::membership) fn record_packet(&mut self, now: Instant, header: &Header<Identity>) {
+    pub(super) fn record_packet(&mut self, now: Instant, header: &Header<Identity>) {
         self.contact.record_answer(now);
         self.probe.handle_packet(header);
         if let Message::ForwardedAck { origin, .. } = &header.message {
@@ -173,7 +172,7 @@ impl Swim {
 
     /// Repeats the ping while the ack is missing. When `probe_timeout` has passed, starts the indirect probe and the
     /// stream ping.
-    pub(in crate::membership) fn continue_probe(&mut self, now: Instant) {
+    pub(super) fn continue_probe(&mut self, now: Instant) {
         if let Some(ping) = self.probe.next_ping(now) {
             self.outbox.send_once(ping);
         }
@@ -192,7 +191,7 @@ impl Swim {
     }
 
     /// Probes neighbours that have been silent for too long.
-    pub(in crate::membership) fn check_neighbours(&mut self, now: Instant) {
+    pub(super) fn check_neighbours(&mut self, now: Instant) {
         let next = self.neighbours.next_deadline(&self.config);
         if next.is_none_or(|due| due > now) {
             return;
@@ -289,7 +288,7 @@ impl Swim {
 
     /// Announces this node to a few known members, and pushes its own state as an update. Live members are preferred
     /// over those that are down. The announcement is repeated until a member answers.
-    pub(in crate::membership) fn announce(&mut self, now: Instant) {
+    pub(super) fn announce(&mut self, now: Instant) {
         if self.own.has_left {
             return;
         }
@@ -330,11 +329,7 @@ impl Swim {
 
     /// Sends recently failed and departed members to a known member that asks for the member list. foca's own reply
     /// only contains live members.
-    pub(in crate::membership) fn send_departed_members(
-        &mut self,
-        now: Instant,
-        requester: Identity,
-    ) {
+    pub(super) fn send_departed_members(&mut self, now: Instant, requester: Identity) {
         let since = Instant::from_start(now.since_start().saturating_sub(DEPARTED_MAX_AGE));
         let gone = self.table.departed_since(since, PUSH_MEMBERS_MAX);
         if !gone.is_empty() {
@@ -344,7 +339,7 @@ impl Swim {
     }
 
     /// Sends the state of this node to a known member.
-    pub(in crate::membership) fn send_own_state(&mut self, now: Instant, to: Option<NodeId>) {
+    pub(super) fn send_own_state(&mut self, now: Instant, to: Option<NodeId>) {
         if let Some(row) = to.and_then(|node| self.table.get(node)) {
             let Identity { node, addr, .. } = row.member.identity;
             let own = [self.own.to_update()];

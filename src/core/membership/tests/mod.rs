@@ -17,7 +17,7 @@ use std::time::Duration;
 use network::{Network, addr, claim, id, identity};
 
 use super::{Identity, MemberStatus, MemberUpdate, Membership, MembershipConfig, MembershipEvent};
-use crate::model::Instant;
+use crate::model::{Instant, NodeId};
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -536,4 +536,11 @@ fn same_seed_gives_same_events() {
 
     assert_eq!(story(19), story(19));
     assert_ne!(story(19), story(20));
+}
+
+impl Membership {
+    /// Applies updates without a datagram.
+    fn apply_updates(&mut self, now: Instant, from: Option<NodeId>, updates: Vec<MemberUpdate>) {
+        self.swim.inject(now, from, updates);
+    }
 }

@@ -47,7 +47,11 @@ fn ring_neighbours_limit_crash_detection_time() {
 fn ring_neighbour_reachable_through_others_is_not_suspected() {
     let mut network = Network::with_nodes(8, 51);
     network.streams = true;
-    let neighbours: Vec<_> = network.nodes[&id(1)].swim.table.neighbours(id(1)).collect();
+    let neighbours: Vec<_> = network.nodes[&id(1)]
+        .swim
+        .members()
+        .neighbours(id(1))
+        .collect();
     for neighbour in &neighbours {
         network.cut.insert((id(1), *neighbour));
         network.cut.insert((*neighbour, id(1)));
@@ -70,7 +74,7 @@ fn active_ring_neighbour_is_not_probed() {
         for number in 1..=8 {
             let neighbours: Vec<_> = network.nodes[&id(number)]
                 .swim
-                .table
+                .members()
                 .neighbours(id(number))
                 .collect();
             for neighbour in neighbours {

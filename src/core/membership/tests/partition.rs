@@ -195,7 +195,7 @@ fn only_nearest_ring_members_notify_suspect() {
         });
     }
 
-    let is_notifying = |machine: &&Membership| machine.swim.suspicions.is_notifying();
+    let is_notifying = |machine: &&Membership| machine.swim.is_notifying();
     assert_eq!(network.nodes.values().filter(is_notifying).count(), 8);
     network.run(secs(2));
     network.assert_all_alive();
@@ -230,7 +230,7 @@ fn datagram_from_suspect_triggers_notification() {
     let suspicion = claim(9, MemberStatus::Suspect);
     let far = |machine: &&Membership| {
         let node = machine.as_member().identity.node;
-        node != id(9) && !machine.swim.table.is_near(node, id(9))
+        node != id(9) && !machine.swim.members().is_near(node, id(9))
     };
     let far = network.nodes.values().find(far).unwrap().as_member();
     let far = far.identity.node;

@@ -133,9 +133,7 @@ proptest! {
             let boot = machine.as_member().identity.boot;
             prop_assert_eq!((machine.as_member().identity.node, boot), (id(1), identity(1, 1).boot));
             prop_assert!(machine.members().all(|member| member.identity.node != id(1)));
-            for member in machine.swim.foca.members() {
-                prop_assert!(machine.swim.table.agrees_with(&member));
-            }
+            prop_assert!(machine.swim.agrees_with_foca());
         }
     }
 }
