@@ -82,9 +82,14 @@
 //! Weft uses the terms of SWIM, Raft, VXLAN (RFC 7348) and Docker's container network model. These are its own:
 //!
 //! - **Attach epoch**: number of one attachment of a node to a network. Entries of earlier attachments are hidden.
+//! - **Barrier**: a wait until every live member of a network has received a write.
 //! - **Block**: range of addresses of a subnet that the leader leases to one node, which then assigns them without the leader.
+//! - **Boot**: number of one start of a node's process, not of its host. It increases with every start.
+//! - **Carry**: a node carries a network if it keeps a replica of its entries: the cluster scope, and each network that it is
+//!   attached to.
 //! - **Cluster scope**: tables that every node has: attachments, certificates, and the decisions of Raft.
-//! - **Generation**: number of one start of a node's process. Entries of earlier generations are hidden.
+//! - **Floor**: position in a log up to which tombstones have been removed. A replica below it needs a snapshot.
+//! - **Generation**: the logs that a node writes during one boot. Entries of earlier generations are hidden.
 //! - **Network database** (netdb): the replicated tables of all networks. Each entry has one owner, the node that wrote it.
 //! - **Signed head**: position and hash of an owner's log with the owner's signature. Replicas apply log entries only up to one.
 //! - **Synced**: a node has received all entries that a network had when the node attached to it.

@@ -114,8 +114,8 @@ impl fmt::Display for NetworkId {
     }
 }
 
-/// The generation of a node's logs: the number of the start that began it. A new generation begins when a start cannot prove
-/// that the last sequence numbers were not lost.
+/// The generation of a node's logs: the number of the start that began it. Every start begins a new generation, so
+/// sequence numbers that a crash has lost are never used twice.
 #[derive(
     Clone,
     Copy,

@@ -224,7 +224,7 @@ impl<'de> Deserialize<'de> for Labels {
 impl<Context> Decode<Context> for Labels {
     fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let labels = BTreeMap::<String, String>::decode(decoder)?;
-        Self::checked(labels).map_err(|refused| DecodeError::OtherString(refused.to_string()))
+        Self::checked(labels).map_err(|error| DecodeError::OtherString(error.to_string()))
     }
 }
 

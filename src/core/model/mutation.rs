@@ -1,8 +1,8 @@
 //! Mutations: deliberate defects, which prove that the simulator's checkers detect them.
 //!
-//! Some are not defects: `TellNoSuspect`, `PushNoNews`, `RepairNothing`, `DoubtNothing`, `IgnoreStalls` and `StayWithSilent`
-//! switch off an optimisation. No property fails without it, so no checker can detect that; `tables --without` measures its
-//! effect.
+//! Some are not defects, but switch off an optimisation: `SkipSuspectNotification`, `SkipUpdatePush`, `SkipListRepair`,
+//! `SkipListRequest`, `IgnoreOwnPartition`, `IgnoreStalls` and `KeepSilentNeighbours`. No property fails without it, so no checker
+//! can detect that; `tables --without` measures its effect.
 //!
 //! Debug builds and builds with the feature `mutations` contain them. In other builds the checks are compiled to `false`.
 
@@ -12,31 +12,65 @@ pub enum Mutation {
     /// The timer of a refuted suspicion still expires (a defect of foca 2.0 that membership works around).
     RunRefutedTimer,
     /// A claim that a member is down is accepted immediately, from any node.
-    BelieveHearsay,
+    AcceptIndirectClaims,
     /// A suspected member is not notified of the suspicion.
-    TellNoSuspect,
+    SkipSuspectNotification,
     /// Joins, refutations, leaves and failures are not pushed, only piggybacked on probes.
-    PushNoNews,
+    SkipUpdatePush,
     /// A node does not request members that the hash in an ack shows to be missing.
-    RepairNothing,
+    SkipListRepair,
     /// A starting node does not request the complete member list.
-    AskForNoList,
+    SkipListRequest,
     /// A node that was partitioned gossips the members that it marked down, and accepts no correction.
-    DoubtNothing,
+    IgnoreOwnPartition,
     /// A node that was stalled does not extend the deadlines of other members.
     IgnoreStalls,
     /// A suspicion without a refutation never expires.
-    EndNoSuspicion,
-    /// A truncated answer marks superseded log entries as received (rule S of the network DB).
-    CoverHoles,
+    NeverExpireSuspicion,
+    /// A truncated sync response is marked as complete, so the log entries that it lacks count as received.
+    CompleteTruncatedLog,
     /// A replica below a floor does not receive the list of current log entries.
     SkipSnapshot,
     /// If two nodes own a key, the log that was received first is visible.
     IgnoreOrder,
     /// A log entry is not pushed past ring neighbours that do not answer.
-    StayWithSilent,
+    KeepSilentNeighbours,
     /// A digest contains its last item twice, which is malformed.
-    TellTwice,
+    DuplicateDigestItem,
+}
+
+#[expect(non_upper_case_globals, reason = "they stand for variants")]
+impl Mutation {
+    /// Former name of [`Self::AcceptIndirectClaims`].
+    #[deprecated(note = "renamed to `AcceptIndirectClaims`")]
+    pub const BelieveHearsay: Self = Self::AcceptIndirectClaims;
+    /// Former name of [`Self::SkipSuspectNotification`].
+    #[deprecated(note = "renamed to `SkipSuspectNotification`")]
+    pub const TellNoSuspect: Self = Self::SkipSuspectNotification;
+    /// Former name of [`Self::SkipUpdatePush`].
+    #[deprecated(note = "renamed to `SkipUpdatePush`")]
+    pub const PushNoNews: Self = Self::SkipUpdatePush;
+    /// Former name of [`Self::SkipListRepair`].
+    #[deprecated(note = "renamed to `SkipListRepair`")]
+    pub const RepairNothing: Self = Self::SkipListRepair;
+    /// Former name of [`Self::SkipListRequest`].
+    #[deprecated(note = "renamed to `SkipListRequest`")]
+    pub const AskForNoList: Self = Self::SkipListRequest;
+    /// Former name of [`Self::IgnoreOwnPartition`].
+    #[deprecated(note = "renamed to `IgnoreOwnPartition`")]
+    pub const DoubtNothing: Self = Self::IgnoreOwnPartition;
+    /// Former name of [`Self::NeverExpireSuspicion`].
+    #[deprecated(note = "renamed to `NeverExpireSuspicion`")]
+    pub const EndNoSuspicion: Self = Self::NeverExpireSuspicion;
+    /// Former name of [`Self::CompleteTruncatedLog`].
+    #[deprecated(note = "renamed to `CompleteTruncatedLog`")]
+    pub const CoverHoles: Self = Self::CompleteTruncatedLog;
+    /// Former name of [`Self::KeepSilentNeighbours`].
+    #[deprecated(note = "renamed to `KeepSilentNeighbours`")]
+    pub const StayWithSilent: Self = Self::KeepSilentNeighbours;
+    /// Former name of [`Self::DuplicateDigestItem`].
+    #[deprecated(note = "renamed to `DuplicateDigestItem`")]
+    pub const TellTwice: Self = Self::DuplicateDigestItem;
 }
 
 /// The active mutation; none except in tests of the checkers.
@@ -63,5 +97,20 @@ impl Mutated {
     #[cfg(not(any(debug_assertions, feature = "mutations")))]
     pub(crate) fn has(self, _mutation: Mutation) -> bool {
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[expect(deprecated, reason = "callers may use the former names")]
+    fn former_name_works_as_value_and_as_pattern() {
+        assert_eq!(Mutation::CoverHoles, Mutation::CompleteTruncatedLog);
+        assert!(matches!(
+            Mutation::AcceptIndirectClaims,
+            Mutation::BelieveHearsay
+        ));
     }
 }

@@ -143,7 +143,7 @@ macro_rules! label {
         impl<Context> Decode<Context> for $name {
             fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
                 let text = String::decode(decoder)?;
-                Self::new(&text).map_err(|refused| DecodeError::OtherString(refused.to_string()))
+                Self::new(&text).map_err(|error| DecodeError::OtherString(error.to_string()))
             }
         }
 
@@ -216,7 +216,7 @@ macro_rules! blob {
         impl<Context> Decode<Context> for $name {
             fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
                 let bytes = Vec::<u8>::decode(decoder)?;
-                Self::new(bytes).map_err(|refused| DecodeError::OtherString(refused.to_string()))
+                Self::new(bytes).map_err(|error| DecodeError::OtherString(error.to_string()))
             }
         }
 

@@ -44,9 +44,9 @@ pub struct NetDbConfig {
     pub digest_every: Duration,
     /// The nodes to which a new log entry is pushed immediately in a large network.
     pub scheme: PushScheme,
-    /// Delay before a log entry is announced to the next ring neighbours, ±2.
+    /// Delay before a log entry is announced to the nodes two positions away on the ring.
     pub first_ihave: Duration,
-    /// Delay before a log entry is announced to the ring neighbours after them, ±3.
+    /// Delay before a log entry is announced to the nodes three positions away on the ring.
     pub second_ihave: Duration,
     /// Delay before a gap in a log is pulled, because the missing log entries may still arrive.
     pub pull_after: Duration,

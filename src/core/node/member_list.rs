@@ -92,7 +92,7 @@ impl Node {
     /// node id, so that nodes which start together ask different members.
     pub(super) fn request_member_list(&mut self, now: Instant) {
         let mutated = self.membership.config().mutated;
-        if mutated.has(Mutation::AskForNoList) {
+        if mutated.has(Mutation::SkipListRequest) {
             self.member_lists.next = None;
             return;
         }

@@ -60,18 +60,18 @@ impl Part {
         let config = &mut settings.membership;
         let mutation = match self {
             Self::PastSilent => {
-                return settings.netdb.mutated = Mutated::by(Mutation::StayWithSilent);
+                return settings.netdb.mutated = Mutated::by(Mutation::KeepSilentNeighbours);
             }
             Self::Copies => return config.copies = 1,
             Self::StreamPing => return config.stream_ping = false,
             Self::Neighbours => return config.neighbour_silence = Duration::from_hours(24),
             Self::Refuted => Mutation::RunRefutedTimer,
-            Self::Tells => Mutation::TellNoSuspect,
-            Self::Hearsay => Mutation::BelieveHearsay,
-            Self::Pushes => Mutation::PushNoNews,
-            Self::Repair => Mutation::RepairNothing,
-            Self::Lists => Mutation::AskForNoList,
-            Self::Doubt => Mutation::DoubtNothing,
+            Self::Tells => Mutation::SkipSuspectNotification,
+            Self::Hearsay => Mutation::AcceptIndirectClaims,
+            Self::Pushes => Mutation::SkipUpdatePush,
+            Self::Repair => Mutation::SkipListRepair,
+            Self::Lists => Mutation::SkipListRequest,
+            Self::Doubt => Mutation::IgnoreOwnPartition,
             Self::Stalls => Mutation::IgnoreStalls,
         };
         config.mutated = Mutated::by(mutation);

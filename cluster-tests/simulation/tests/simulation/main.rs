@@ -96,17 +96,17 @@ fn expiry_of_refuted_suspicion_is_detected() {
 
 #[test]
 fn trust_in_reports_of_partitioned_nodes_is_detected() {
-    is_caught(Mutation::BelieveHearsay);
+    is_caught(Mutation::AcceptIndirectClaims);
 }
 
 #[test]
 fn endless_suspicion_is_detected() {
-    is_caught(Mutation::EndNoSuspicion);
+    is_caught(Mutation::NeverExpireSuspicion);
 }
 
 #[test]
 fn truncated_response_that_skips_entries_is_detected() {
-    is_caught(Mutation::CoverHoles);
+    is_caught(Mutation::CompleteTruncatedLog);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn ignored_order_of_owners_is_detected() {
 
 #[test]
 fn duplicate_entry_in_ihave_is_detected() {
-    is_caught(Mutation::TellTwice);
+    is_caught(Mutation::DuplicateDigestItem);
 }
 
 #[test]

@@ -295,7 +295,7 @@ impl Swim {
     /// Returns whether this node has received no packets since well before a suspicion that ends now.
     pub(super) fn is_partitioned(&self, now: Instant) -> bool {
         let config = &self.config;
-        !config.mutated.has(Mutation::DoubtNothing)
+        !config.mutated.has(Mutation::IgnoreOwnPartition)
             && self.contact.silence(now) >= config.suspect_for + config.probe_timeout * 2
     }
 
@@ -304,7 +304,7 @@ impl Swim {
     /// They stay hidden, but this node does not gossip them as down. The next packet from the member, or an update from any node
     /// that still sees it, marks it alive with its current identity; the member does not have to rejoin.
     pub(super) fn mark_down_unconfirmed(&mut self) {
-        if self.config.mutated.has(Mutation::DoubtNothing) {
+        if self.config.mutated.has(Mutation::IgnoreOwnPartition) {
             return;
         }
         let confirmed: Vec<Identity> = self.table.confirmed_down().collect();
@@ -399,7 +399,7 @@ impl Swim {
 
     /// Sends updates to both ring neighbours and to random members.
     pub(super) fn push(&mut self, now: Instant, except: Option<NodeId>, updates: &[MemberUpdate]) {
-        if self.config.mutated.has(Mutation::PushNoNews) {
+        if self.config.mutated.has(Mutation::SkipUpdatePush) {
             return;
         }
         let us = self.own.identity.node;

@@ -177,7 +177,7 @@ impl Swim {
         let needs_confirmation = is_confirmable_only_by_member(&known, claim)
             && !self.table.is_removed(node)
             && !is_claimed()
-            && !self.config.mutated.has(Mutation::BelieveHearsay);
+            && !self.config.mutated.has(Mutation::AcceptIndirectClaims);
         if needs_confirmation
             && let Some(until) = self.confirmations.add(now, (from, *claim), &self.config)
         {
@@ -232,7 +232,7 @@ impl Swim {
             MemberStatus::Down => from != Some(node),
             MemberStatus::Left => !self.table.is_removed(node),
         };
-        if !is_indirect || self.config.mutated.has(Mutation::BelieveHearsay) {
+        if !is_indirect || self.config.mutated.has(Mutation::AcceptIndirectClaims) {
             return claim;
         }
         let until = refutable_until(now, &self.config, &known, identity);

@@ -132,7 +132,7 @@ impl Swim {
                 self.stats.refuted += 1;
                 return;
             }
-            if self.config.mutated.has(Mutation::EndNoSuspicion) {
+            if self.config.mutated.has(Mutation::NeverExpireSuspicion) {
                 return;
             }
         }
@@ -257,7 +257,7 @@ impl Swim {
         if self.start_notifying(now, (identity, incarnation)) {
             self.stats.suspected += 1;
         }
-        if self.config.mutated.has(Mutation::EndNoSuspicion) {
+        if self.config.mutated.has(Mutation::NeverExpireSuspicion) {
             return;
         }
         // foca only ends suspicions that it started itself.
@@ -268,7 +268,7 @@ impl Swim {
     /// Notifies a suspect, and schedules the next notification until it refutes or the suspicion ends.
     fn notify_suspect(&mut self, now: Instant, suspect: Suspect, until: Instant) {
         let (identity, incarnation) = suspect;
-        let is_disabled = self.config.mutated.has(Mutation::TellNoSuspect);
+        let is_disabled = self.config.mutated.has(Mutation::SkipSuspectNotification);
         if is_disabled || now >= until || !self.table.is_suspect(&identity, incarnation) {
             self.suspicions.stop_notifying(suspect);
             return;

@@ -121,7 +121,7 @@ impl Gossip {
 
     /// Sets the members that do not answer or are suspected.
     pub(crate) fn set_silent(&mut self, silent: BTreeSet<NodeId>) {
-        if !self.config.mutated.has(Mutation::StayWithSilent) {
+        if !self.config.mutated.has(Mutation::KeepSilentNeighbours) {
             self.silent = silent;
         }
     }

@@ -38,7 +38,7 @@ impl Gossip {
                     None => continue,
                 },
                 QueuedMessage::Ihave(log, mut ranges) => {
-                    if self.config.mutated.has(Mutation::TellTwice) {
+                    if self.config.mutated.has(Mutation::DuplicateDigestItem) {
                         ranges.extend(ranges.last().copied());
                     }
                     let ihave = Ihave {

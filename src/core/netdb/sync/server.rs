@@ -163,7 +163,7 @@ fn missing_entries(
     // The client may have received later log entries meanwhile and still be below the floor.
     let is_below = log.floor > through;
     let sends_snapshot = is_below && !config.mutated.has(Mutation::SkipSnapshot);
-    let covers = is_complete || config.mutated.has(Mutation::CoverHoles);
+    let covers = is_complete || config.mutated.has(Mutation::CompleteTruncatedLog);
     let whole = covers.then(|| LogCompletion {
         signed_head: *signed_head,
         kept: sends_snapshot.then(|| log.existing_up_to(log.floor)),
