@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    net::SocketAddr,
     ops::Range,
     time::Duration,
 };
@@ -76,12 +75,12 @@ impl Outbox {
         &mut self,
         now: Instant,
         rng: &mut StdRng,
-        (to, addr): (NodeId, SocketAddr),
+        to: Identity,
         members: &[MemberUpdate],
     ) {
         let record = OutgoingRecord {
-            to,
-            addr,
+            to: to.node,
+            addr: to.addr,
             kind: RecordKind::MEMBERS,
             body: Bytes::from(packet::write_members(members)),
         };

@@ -55,13 +55,16 @@ impl CurrentProbe {
     pub(super) fn begin(
         &mut self,
         now: Instant,
-        (of, ping): ((Identity, u8), OutgoingRecord),
+        target: Identity,
+        number: u8,
+        ping: OutgoingRecord,
         config: &MembershipConfig,
     ) {
+        let of = (target, number);
         let every = config.ping_every();
         let more = config.answer_within().div_duration_f64(every).ceil() as u32 - 1;
         self.awaited = Some(of);
-        self.started = Some(of.0.node);
+        self.started = Some(target.node);
         let sent = ProbePings {
             of,
             ping,

@@ -44,9 +44,9 @@ pub struct NetDbConfig {
     pub digest_every: Duration,
     /// The nodes to which a new log entry is pushed immediately in a large network.
     pub scheme: PushScheme,
-    /// Delay before a log entry is announced to the nodes two positions away on the ring.
+    /// Delay before a log entry is announced to the nearest nodes on the ring that it was not pushed to.
     pub first_ihave: Duration,
-    /// Delay before a log entry is announced to the nodes three positions away on the ring.
+    /// Delay before a log entry is announced again, in a large network to the nodes one position further.
     pub second_ihave: Duration,
     /// Delay before a gap in a log is pulled, because the missing log entries may still arrive.
     pub pull_after: Duration,

@@ -208,13 +208,7 @@ impl NetDb {
     ) -> Self {
         let config = Arc::new(config);
         let mut db = Self {
-            store: LogStore::new(
-                Arc::clone(&config),
-                (me, generation),
-                signer,
-                mix(seed),
-                now,
-            ),
+            store: LogStore::new(Arc::clone(&config), me, generation, signer, mix(seed), now),
             pending: PendingLogs::default(),
             gossip: Gossip::new(Arc::clone(&config), me, seed, now.instant),
             sync: AntiEntropy::new(Arc::clone(&config), now.instant),

@@ -102,7 +102,8 @@ impl NetDb {
         self.pending.buffer(
             &mut self.store,
             now.instant,
-            (log, &entries),
+            log,
+            &entries,
             signed_head.map(|signed_head| (signed_head, is_checked)),
         );
         if !self

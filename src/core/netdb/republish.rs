@@ -53,7 +53,7 @@ impl NetDb {
                 (ATTACH_TABLE, Some(network), Some(_)) => self.attach_again(now, network)?,
                 // It lists the attachments.
                 (READY_TABLE, ..) => self.ready(now)?,
-                _ => drop(self.append_entry(now, log, (table, key), value.as_ref())?),
+                _ => drop(self.append_entry(now, log, table, key, value.as_ref())?),
             }
         }
         Ok(entries.len())
@@ -68,8 +68,7 @@ impl NetDb {
         let made = self.write_attachment(now, network)?;
         let log = self.store.attach_again(network, made);
         for entry in entries.iter().filter(|entry| entry.value.is_some()) {
-            let address = (&entry.table, &entry.key);
-            self.append_entry(now, log, address, entry.value.as_ref())?;
+            self.append_entry(now, log, &entry.table, &entry.key, entry.value.as_ref())?;
         }
         self.store.drop_former_log(&former);
         Ok(())

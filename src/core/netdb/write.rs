@@ -53,7 +53,7 @@ impl NetDb {
             (PutMode::Create | PutMode::Upsert, None)
             | (PutMode::Update | PutMode::Upsert, Some(_)) => {}
         }
-        self.write(now, log, (table, key), Some(value))
+        self.write(now, log, table, key, Some(value))
     }
 
     /// Deletes an entry of this node, even if an entry of another owner hides it. On an error no state was changed.
@@ -75,7 +75,7 @@ impl NetDb {
                 None => WriteError::NotFound,
             });
         }
-        self.write(now, log, (table, key), None)
+        self.write(now, log, table, key, None)
     }
 
     /// Returns this node's newest write in a network, for a barrier. Its number is 0 if there is none.
@@ -107,7 +107,7 @@ impl NetDb {
         let value = Value::new(&identity)?;
         let shown = self.get(NetworkId::CLUSTER, IDENTITY_TABLE, key.as_bytes());
         if shown.is_none_or(|shown| shown.value != value) {
-            self.append_entry(now, scope, (&table, &key), Some(&value))?;
+            self.append_entry(now, scope, &table, &key, Some(&value))?;
         }
         Ok(())
     }
@@ -116,23 +116,25 @@ impl NetDb {
         &mut self,
         now: Now,
         log: LogId,
-        address: (&TableName, &Key),
+        table: &TableName,
+        key: &Key,
         value: Option<&Value>,
     ) -> Result<WriteId, WriteError> {
         if log.network == NetworkId::CLUSTER && self.store.position(&log).0 == 0 {
             self.publish_identity(now)?;
         }
-        self.append_entry(now, log, address, value)
+        self.append_entry(now, log, table, key, value)
     }
 
     pub(super) fn append_entry(
         &mut self,
         now: Now,
         log: LogId,
-        address: (&TableName, &Key),
+        table: &TableName,
+        key: &Key,
         value: Option<&Value>,
     ) -> Result<WriteId, WriteError> {
-        let write = self.store.append(now, log, address, value)?;
+        let write = self.store.append(now, log, table, key, value)?;
         self.push_new_entries(now.instant);
         Ok(write)
     }
@@ -160,7 +162,7 @@ impl NetDb {
             .our_log(NetworkId::CLUSTER)
             .expect("every node carries the cluster scope");
         let key = attach_key(network, self.store.our_id());
-        self.write(now, scope, (&attach_table(), &key), Some(&Value::new([])?))
+        self.write(now, scope, &attach_table(), &key, Some(&Value::new([])?))
     }
 
     /// Detaches this node from a network. All nodes remove its entries, and this node removes the entries of others.
@@ -175,7 +177,8 @@ impl NetDb {
         let version = self.write(
             now,
             scope,
-            (&attach_table(), &attach_key(network, self.store.our_id())),
+            &attach_table(),
+            &attach_key(network, self.store.our_id()),
             None,
         )?;
         self.store.detach(network, version);
@@ -202,8 +205,7 @@ impl NetDb {
         let value = Value::new(codec::encode(&heads))?;
         let table = TableName::new(READY_TABLE)?;
         let key = Key::new(self.store.our_id().0.to_be_bytes())?;
-        self.write(now, scope, (&table, &key), Some(&value))
-            .map(drop)
+        self.write(now, scope, &table, &key, Some(&value)).map(drop)
     }
 
     /// Applies entries of the cluster log from Raft. Every voter writes the same entries, and the first one to apply

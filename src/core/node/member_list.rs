@@ -45,7 +45,8 @@ impl Node {
     /// Applies a member list, and schedules a request to another member while lists still add members.
     pub(super) fn apply_member_list(
         &mut self,
-        (now, asked): (Instant, Instant),
+        now: Instant,
+        asked: Instant,
         mut members: Vec<MemberUpdate>,
     ) {
         let before = self.membership.alive().count();
@@ -60,7 +61,8 @@ impl Node {
     /// Handles the answer to a stream ping.
     pub(super) fn handle_pong(
         &mut self,
-        (now, asked): (Instant, Instant),
+        now: Instant,
+        asked: Instant,
         from: NodeId,
         member: &[u8],
     ) -> Result<(), NodeStreamError> {
@@ -129,7 +131,7 @@ impl Node {
 
     /// Applies a member list without requesting another.
     fn apply_final_member_list(&mut self, now: Instant, members: Vec<MemberUpdate>) {
-        self.apply_member_list((now, now), members);
+        self.apply_member_list(now, now, members);
         self.member_lists.next = None;
     }
 }

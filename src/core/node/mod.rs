@@ -258,10 +258,10 @@ impl Node {
                 .handle_stream_reply(now, call, reply)
                 .map_err(NodeStreamError::Sync),
             (Some(asked), Some((&MEMBERS, list))) => codec::decode(list)
-                .map(|members| self.apply_member_list((now.instant, asked), members))
+                .map(|members| self.apply_member_list(now.instant, asked, members))
                 .map_err(NodeStreamError::Members),
             (Some(asked), Some((&PING, member))) => {
-                self.handle_pong((now.instant, asked), call.to, member)
+                self.handle_pong(now.instant, asked, call.to, member)
             }
             _ => {
                 self.netdb.handle_stream_failed(now.instant, call);

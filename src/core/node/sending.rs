@@ -22,14 +22,15 @@ impl Node {
         let mut batches: BTreeMap<(NodeId, SocketAddr), Batch> = BTreeMap::new();
         while let Some((to, kind, body)) = self.custom_records.pop_front() {
             match self.membership.address(to) {
-                Some(addr) => self.add(&mut batches, (to, addr), kind, &body),
+                Some(addr) => self.add(&mut batches, to, addr, kind, &body),
                 None => self.stats.unaddressed += 1,
             }
         }
         while let Some(record) = self.membership.poll_transmit() {
             self.add(
                 &mut batches,
-                (record.to, record.addr),
+                record.to,
+                record.addr,
                 record.kind,
                 &record.body,
             );
@@ -37,9 +38,8 @@ impl Node {
         while let Some(record) = self.netdb.poll_transmit() {
             match self.membership.address(record.to) {
                 Some(addr) => {
-                    let to = (record.to, addr);
-                    self.add_recipient_boot(&mut batches, to, record.body.len());
-                    self.add(&mut batches, to, record.kind, &record.body);
+                    self.add_recipient_boot(&mut batches, record.to, addr, record.body.len());
+                    self.add(&mut batches, record.to, addr, record.kind, &record.body);
                 }
                 None => self.stats.unaddressed += 1,
             }
@@ -62,16 +62,17 @@ impl Node {
     fn add_recipient_boot(
         &mut self,
         batches: &mut BTreeMap<(NodeId, SocketAddr), Batch>,
-        to: (NodeId, SocketAddr),
+        to: NodeId,
+        addr: SocketAddr,
         body: usize,
     ) {
-        let boot = self.boot_of(to.0);
-        let batch = batches.entry(to).or_default();
+        let boot = self.boot_of(to);
+        let batch = batches.entry((to, addr)).or_default();
         if !batch.has_room_for(RECIPIENT_BOOT_LEN + body) {
             let full = std::mem::take(batch);
-            self.encrypt(to.0, to.1, &full);
+            self.encrypt(to, addr, &full);
         }
-        if let Some(batch) = batches.get_mut(&to)
+        if let Some(batch) = batches.get_mut(&(to, addr))
             && let Err(error) = batch.set_recipient_boot(boot)
         {
             tracing::warn!(%error, "no space for the receiver boot record in a datagram, omitted");
@@ -81,16 +82,17 @@ impl Node {
     fn add(
         &mut self,
         batches: &mut BTreeMap<(NodeId, SocketAddr), Batch>,
-        to: (NodeId, SocketAddr),
+        to: NodeId,
+        addr: SocketAddr,
         kind: RecordKind,
         body: &[u8],
     ) {
-        let batch = batches.entry(to).or_default();
+        let batch = batches.entry((to, addr)).or_default();
         if !batch.has_room_for(body.len()) {
             let full = std::mem::take(batch);
-            self.encrypt(to.0, to.1, &full);
+            self.encrypt(to, addr, &full);
         }
-        if let Some(batch) = batches.get_mut(&to)
+        if let Some(batch) = batches.get_mut(&(to, addr))
             && let Err(error) = batch.push(kind, body)
         {
             tracing::warn!(%error, ?kind, "record too large for a datagram, dropped");

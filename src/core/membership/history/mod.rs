@@ -342,7 +342,8 @@ impl TransitionLog {
     pub(super) fn record_change(
         &mut self,
         now: Instant,
-        (before, after): (Option<&SwimMember>, &SwimMember),
+        before: Option<&SwimMember>,
+        after: &SwimMember,
         source: &ChangeSource,
     ) {
         let Some(kind) = transition_kind(before, after) else {
@@ -368,7 +369,8 @@ impl TransitionLog {
         &mut self,
         now: Instant,
         own: MemberUpdate,
-        (kind, cause): (TransitionKind, TransitionCause),
+        kind: TransitionKind,
+        cause: TransitionCause,
     ) {
         let transition = MemberTransition {
             at: now,

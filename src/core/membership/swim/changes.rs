@@ -76,7 +76,8 @@ impl Swim {
         &mut self,
         now: Instant,
         (identity, incarnation): Suspect,
-        (state, origin): (MemberStatus, UpdateSource),
+        state: MemberStatus,
+        origin: UpdateSource,
     ) {
         if !self.table.is_suspect(&identity, incarnation) {
             return;
@@ -213,7 +214,7 @@ impl Swim {
             asked_on_stream: self.probe_stats.was_stream_pinged(node),
         };
         self.history
-            .record_change(now, (before.as_ref(), &after), &source);
+            .record_change(now, before.as_ref(), &after, &source);
         if let Some(other) = alternates_with {
             self.report_duplicate_id(node, after.identity.addr, other);
         }
@@ -278,7 +279,7 @@ impl Swim {
         cause: TransitionCause,
     ) {
         self.history
-            .record_own(now, self.own.to_update(), (kind, cause));
+            .record_own(now, self.own.to_update(), kind, cause);
     }
 
     /// Removes members that left long ago, and the oldest of those that are down or gone above their limit.
@@ -341,7 +342,7 @@ impl Swim {
             } else if let Some(number) = packet::ping_number(&packet) {
                 let ping = swim_record(to, body.into());
                 self.probe
-                    .begin(now, ((to, number), ping.clone()), &self.config);
+                    .begin(now, to, number, ping.clone(), &self.config);
                 self.outbox.send_once(ping);
                 let period = self.config.probe_period;
                 self.probe_stats.begin(now, (to, number), period);
@@ -409,7 +410,7 @@ impl Swim {
                 .push_targets(us, except, RANDOM_TARGETS, &mut self.rng);
             for node in targets {
                 if let Some(row) = self.table.get(node) {
-                    let to = (node, row.member.identity.addr);
+                    let to = row.member.identity;
                     self.stats.pushes += 1;
                     self.outbox.send_members(now, &mut self.rng, to, chunk);
                 }
@@ -426,8 +427,8 @@ impl Swim {
     ) -> bool {
         let may = self.outbox.may_correct(now, receiver.node);
         if may {
-            let to = (receiver.node, receiver.addr);
-            self.outbox.send_members(now, &mut self.rng, to, &[update]);
+            self.outbox
+                .send_members(now, &mut self.rng, receiver, &[update]);
         }
         may
     }

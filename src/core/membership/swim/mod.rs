@@ -281,10 +281,10 @@ impl Swim {
         self.timers.clear();
         self.neighbours = RingNeighbours::default();
         self.probe = CurrentProbe::default();
-        for Identity { node, addr, .. } in self.table.alive().map(|member| member.identity) {
+        for member in self.table.alive() {
             let own = [self.own.to_update()];
             self.outbox
-                .send_members(now, &mut self.rng, (node, addr), &own);
+                .send_members(now, &mut self.rng, member.identity, &own);
         }
     }
 

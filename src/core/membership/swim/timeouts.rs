@@ -81,12 +81,11 @@ impl Swim {
             MembershipTimer::ConfirmDown(suspect) => {
                 if let Some((by, state)) = self.suspicions.remove_claim(suspect) {
                     let origin = UpdateSource::UnrefutedClaim(by);
-                    self.end_suspicion(now, suspect, (state, origin));
+                    self.end_suspicion(now, suspect, state, origin);
                 }
             }
             MembershipTimer::SuspicionTimeout(suspect) => {
-                let ended = (MemberStatus::Down, UpdateSource::Timer);
-                self.end_suspicion(now, suspect, ended);
+                self.end_suspicion(now, suspect, MemberStatus::Down, UpdateSource::Timer);
             }
             MembershipTimer::RetryAnnouncement => {
                 if self.contact.continue_retries(&self.table) {
@@ -278,9 +277,8 @@ impl Swim {
             incarnation,
             state: MemberStatus::Suspect,
         };
-        let to = (identity.node, identity.addr);
         self.outbox
-            .send_members(now, &mut self.rng, to, &[suspicion]);
+            .send_members(now, &mut self.rng, identity, &[suspicion]);
         let after = self.config.suspect_for / NOTIFICATIONS;
         let again = MembershipTimer::NotifySuspect(suspect, until);
         self.timers.add(now + after, again);
@@ -333,18 +331,17 @@ impl Swim {
         let since = Instant::from_start(now.since_start().saturating_sub(DEPARTED_MAX_AGE));
         let gone = self.table.departed_since(since, PUSH_MEMBERS_MAX);
         if !gone.is_empty() {
-            let to = (requester.node, requester.addr);
-            self.outbox.send_members(now, &mut self.rng, to, &gone);
+            self.outbox
+                .send_members(now, &mut self.rng, requester, &gone);
         }
     }
 
     /// Sends the state of this node to a known member.
     pub(super) fn send_own_state(&mut self, now: Instant, to: Option<NodeId>) {
         if let Some(row) = to.and_then(|node| self.table.get(node)) {
-            let Identity { node, addr, .. } = row.member.identity;
             let own = [self.own.to_update()];
             self.outbox
-                .send_members(now, &mut self.rng, (node, addr), &own);
+                .send_members(now, &mut self.rng, row.member.identity, &own);
         }
     }
 }

@@ -142,14 +142,14 @@ impl Gossip {
     pub(crate) fn push_entry(&mut self, now: Instant, ring: &Ring, new: NewEntry) {
         let NewEntry { log, seq, from } = new;
         self.queues.set_now(now);
-        self.schedule_reannounce(now, ring, (log, seq));
+        self.schedule_reannounce(now, ring, log, seq);
         let is_due = |node: NodeId| Some(node) != from && node != log.owner;
         let is_ours = log.owner == self.me;
         let goes_to_all = ring.len() <= OWNER_PUSHES_TO
             && (is_ours || (from == Some(log.owner) && !self.is_lossy()));
         let mut pushed = [None; PUSHES_MAX];
         if !goes_to_all {
-            pushed = self.push_to_ring(ring, (log, seq), is_due);
+            pushed = self.push_to_ring(ring, log, seq, is_due);
         } else if is_ours {
             for node in ring.others() {
                 self.queue_entry(node, log, seq);
@@ -166,7 +166,7 @@ impl Gossip {
                 self.config.second_ihave
             };
             self.queues
-                .schedule_ihave(first, now + after, node, (log, seq));
+                .schedule_ihave(first, now + after, node, log, seq);
         };
         if ring.len() <= SMALL_RING {
             for node in ring.others().filter(|node| is_due(*node)) {
@@ -194,10 +194,11 @@ impl Gossip {
     fn push_to_ring(
         &mut self,
         ring: &Ring,
-        entry: (LogId, u64),
+        log: LogId,
+        seq: u64,
         is_due: impl Fn(NodeId) -> bool,
     ) -> [Option<NodeId>; PUSHES_MAX] {
-        let pushed = self.select_push_targets(ring, entry, is_due);
+        let pushed = self.select_push_targets(ring, log, seq, is_due);
         let PushScheme { near, random } = self.config.scheme;
         let last = (2 * near + random).saturating_sub(1);
         let mut waiting = 0;
@@ -206,7 +207,7 @@ impl Gossip {
                 continue;
             };
             if at != last || waiting <= BURST {
-                waiting = waiting.max(self.queue_entry(node, entry.0, entry.1));
+                waiting = waiting.max(self.queue_entry(node, log, seq));
             }
         }
         pushed
@@ -217,7 +218,8 @@ impl Gossip {
     fn select_push_targets(
         &mut self,
         ring: &Ring,
-        (log, seq): (LogId, u64),
+        log: LogId,
+        seq: u64,
         is_due: impl Fn(NodeId) -> bool,
     ) -> [Option<NodeId>; PUSHES_MAX] {
         let picks = self.select_random_targets(log, seq);

@@ -57,12 +57,7 @@ impl Gossip {
     }
 
     /// Schedules announcements of a new log entry, if datagrams are being lost.
-    pub(super) fn schedule_reannounce(
-        &mut self,
-        now: Instant,
-        ring: &Ring,
-        (log, seq): (LogId, u64),
-    ) {
+    pub(super) fn schedule_reannounce(&mut self, now: Instant, ring: &Ring, log: LogId, seq: u64) {
         if !self.is_lossy() || seq == 0 {
             return;
         }

@@ -225,7 +225,8 @@ impl SendQueues {
         first: bool,
         at: Instant,
         to: NodeId,
-        entry: (LogId, u64),
+        log: LogId,
+        seq: u64,
     ) {
         let list = if first {
             &mut self.first_ihaves
@@ -233,7 +234,7 @@ impl SendQueues {
             &mut self.second_ihaves
         };
         if list.len() < IHAVES_MAX {
-            list.push_back((at, to, entry.0, entry.1));
+            list.push_back((at, to, log, seq));
         }
     }
 
@@ -558,7 +559,7 @@ mod tests {
     fn overdue_announcements_are_merged() {
         let mut queues = SendQueues::new(ME);
         for (first, millis, seq) in [(true, 2, 1), (true, 2, 2), (false, 1, 1), (false, 2, 5)] {
-            queues.schedule_ihave(first, after(millis), PEER, (log(1, 1), seq));
+            queues.schedule_ihave(first, after(millis), PEER, log(1, 1), seq);
         }
 
         queues.handle_timeout(after(9));

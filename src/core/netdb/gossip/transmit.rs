@@ -33,7 +33,7 @@ impl Gossip {
                 | QueuedMessage::ProgressReport(_) => None,
             };
             let (kind, body) = match item {
-                QueuedMessage::Push(log, seq) => match self.encode_push(store, to, (log, seq)) {
+                QueuedMessage::Push(log, seq) => match self.encode_push(store, to, log, seq) {
                     Some(encoded) => encoded,
                     None => continue,
                 },
@@ -73,7 +73,8 @@ impl Gossip {
         &mut self,
         store: &mut LogStore,
         to: NodeId,
-        (id, seq): (LogId, u64),
+        id: LogId,
+        seq: u64,
     ) -> Option<(RecordKind, Vec<u8>)> {
         let replica = store.replica(id.network)?;
         let log = replica.log(&id)?;

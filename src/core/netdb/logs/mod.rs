@@ -140,7 +140,8 @@ impl LogStore {
     /// Creates the logs of node `me`, which carries only the cluster scope.
     pub(crate) fn new(
         config: Arc<NetDbConfig>,
-        (me, generation): (NodeId, Generation),
+        me: NodeId,
+        generation: Generation,
         signer: Arc<dyn Signer>,
         secret: u64,
         now: Now,
@@ -323,7 +324,8 @@ impl LogStore {
         &mut self,
         now: Now,
         log: LogId,
-        (table, key): (&TableName, &Key),
+        table: &TableName,
+        key: &Key,
         value: Option<&Value>,
     ) -> Result<WriteId, WriteError> {
         let written = self.clock.next(now.wall);

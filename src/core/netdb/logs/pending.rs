@@ -195,7 +195,8 @@ impl PendingLogs {
         &mut self,
         store: &mut LogStore,
         now: Instant,
-        (log, entries): (LogId, &[HashedEntry<'_>]),
+        log: LogId,
+        entries: &[HashedEntry<'_>],
         signed_head: Option<(SignedHead, bool)>,
     ) {
         let (through, _) = store.position(&log);
@@ -210,7 +211,7 @@ impl PendingLogs {
             .filter(|hashed| pending.have.contains(hashed.entry.seq));
         store.stats.duplicates += known.count() as u64;
         let before = pending.bytes;
-        let refused = pending.add(later);
+        let rejected = pending.add(later);
         self.bytes += pending.bytes - before;
         if let Some((signed_head, is_checked)) = signed_head {
             let is_later = pending.signed_head.is_none_or(|(known, was_checked)| {
@@ -223,7 +224,7 @@ impl PendingLogs {
                 pending.signed_head = Some((signed_head, is_checked));
             }
         }
-        for _ in 0..refused {
+        for _ in 0..rejected {
             store.rejections.count(RejectReason::NoRoom);
         }
         self.make_room();

@@ -335,7 +335,7 @@ impl Replica {
 
     fn visible_entry(&self, place: KeySlot) -> Option<VisibleEntry> {
         let versions = &self.keys.at(place).versions;
-        visible_entry((&self.logs, self.mutated), versions)
+        visible_entry(&self.logs, self.mutated, versions)
     }
 
     fn visible_change(
@@ -370,7 +370,7 @@ impl Replica {
 
     /// Returns the owner of the visible entry of a key.
     pub(crate) fn owner(&self, table: &str, key: &[u8]) -> Option<NodeId> {
-        let (_, owner) = winner((&self.logs, self.mutated), &self.find(table, key)?.versions)?;
+        let (_, owner) = winner(&self.logs, self.mutated, &self.find(table, key)?.versions)?;
         Some(owner)
     }
 
@@ -381,7 +381,7 @@ impl Replica {
 
     /// Returns the visible entry of a stored key, with its table and key.
     fn view(&self, stored: &KeyRecord) -> Option<(TableName, Key, VisibleEntry)> {
-        let seen = visible_entry((&self.logs, self.mutated), &stored.versions)?;
+        let seen = visible_entry(&self.logs, self.mutated, &stored.versions)?;
         let (table, key) = self.name(stored);
         Some((table, key, seen))
     }
@@ -463,10 +463,10 @@ impl Replica {
 /// one with the greatest (Hlc, owner). For each owner only its newest log counts, so a key that a new generation has
 /// deleted is gone even while the former generation is visible.
 fn winner<'a>(
-    stored: (&Slots<Log>, Mutated),
+    logs: &Slots<Log>,
+    mutated: Mutated,
     versions: &'a KeyVersions,
 ) -> Option<(&'a KeyVersion, NodeId)> {
-    let (logs, mutated) = stored;
     let shown_log = |version: &KeyVersion| logs.get(version.log).filter(|log| log.shown);
     let is_newest = |id: &LogId| {
         let mut others = versions.as_slice().iter().filter_map(shown_log);
@@ -484,8 +484,12 @@ fn winner<'a>(
 }
 
 /// Returns the visible entry of a key.
-fn visible_entry(stored: (&Slots<Log>, Mutated), versions: &KeyVersions) -> Option<VisibleEntry> {
-    let (version, owner) = winner(stored, versions)?;
+fn visible_entry(
+    logs: &Slots<Log>,
+    mutated: Mutated,
+    versions: &KeyVersions,
+) -> Option<VisibleEntry> {
+    let (version, owner) = winner(logs, mutated, versions)?;
     Some(VisibleEntry {
         owner,
         written: version.written,

@@ -183,7 +183,8 @@ impl SyncClient {
     fn exclude_in_flight(
         &self,
         now: Instant,
-        (with, network): (NodeId, NetworkId),
+        with: NodeId,
+        network: NetworkId,
         step: SyncStep,
     ) -> Option<SyncStep> {
         let SyncStep::Fetch(mut scope, from) = step else {
@@ -221,7 +222,8 @@ impl SyncClient {
     fn build_query(
         &self,
         store: &mut LogStore,
-        (with, network): (NodeId, NetworkId),
+        with: NodeId,
+        network: NetworkId,
         step: &SyncStep,
     ) -> Option<SyncQuery> {
         let replica = store.replica_mut(network)?;
@@ -339,7 +341,7 @@ impl AntiEntropy {
             let is_urgent = parts.gossip.is_lossy() || self.initial.contains_key(&network);
             let step = match is_urgent {
                 true => step,
-                false => self.client.exclude_in_flight(now, (with, network), step)?,
+                false => self.client.exclude_in_flight(now, with, network, step)?,
             };
             Some((network, step))
         });
@@ -347,7 +349,7 @@ impl AntiEntropy {
             return;
         };
         self.client.scheduled.remove(&(with, network));
-        let Some(ask) = self.client.build_query(parts.store, (with, network), &step) else {
+        let Some(ask) = self.client.build_query(parts.store, with, network, &step) else {
             return;
         };
         let through = match &ask {
@@ -393,7 +395,7 @@ impl AntiEntropy {
         }
         let taken = codec::decode::<SyncResponse>(reply)
             .map_err(|_counted| RejectReason::Malformed)
-            .and_then(|reply| self.apply_response(parts, now, (from, call), reply));
+            .and_then(|reply| self.apply_response(parts, now, from, call, reply));
         if let Err(refusal) = taken {
             parts.store.rejections.count(refusal);
             self.client.retry_at.insert(from, now.instant + RETRY_AFTER);
@@ -408,10 +410,10 @@ impl AntiEntropy {
         &mut self,
         parts: &mut SyncContext<'_>,
         now: Now,
-        call: (NodeId, SyncCall),
+        from: NodeId,
+        call: SyncCall,
         reply: SyncResponse,
     ) -> Result<(), RejectReason> {
-        let (from, call) = call;
         if reply.network != call.network {
             return Err(RejectReason::Malformed);
         }

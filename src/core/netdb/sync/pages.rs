@@ -153,7 +153,8 @@ impl SyncClient {
             pending.buffer(
                 store,
                 now.instant,
-                (log, &entries),
+                log,
+                &entries,
                 Some((whole.signed_head, false)),
             );
             return Ok(PageResult {

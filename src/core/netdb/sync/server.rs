@@ -128,7 +128,7 @@ fn deltas(
             page.next = Some(log.id);
             break;
         }
-        let delta = missing_entries(config, (replica, log, signed_head), theirs, &mut room);
+        let delta = missing_entries(config, replica, log, signed_head, theirs, &mut room);
         let is_complete = delta.whole.is_some();
         page.logs.push(delta);
         if !is_complete {
@@ -142,7 +142,9 @@ fn deltas(
 /// Collects the log entries that the client lacks, within `room` bytes.
 fn missing_entries(
     config: &NetDbConfig,
-    (replica, log, signed_head): (&Replica, &Log, &SignedHead),
+    replica: &Replica,
+    log: &Log,
+    signed_head: &SignedHead,
     theirs: Option<&LogSummary>,
     room: &mut usize,
 ) -> LogDelta {
