@@ -49,7 +49,7 @@ pub(super) fn run(output: Output, command: DockerCommand) -> Result<(), CliError
     } else {
         let first = server(dns, config.as_deref())?;
         let second = second.or_else(|| resolver(first));
-        add(&file, (first, second), yes)?
+        add(&file, first, second, yes)?
     };
     output.answer(&changed, show)?;
     Ok(())
@@ -118,7 +118,8 @@ fn resolver(but: IpAddr) -> Option<IpAddr> {
 /// Puts Weft's DNS server before the others.
 fn add(
     file: &Path,
-    (first, second): (IpAddr, Option<IpAddr>),
+    first: IpAddr,
+    second: Option<IpAddr>,
     is_confirmed: bool,
 ) -> Result<DnsChange, CliError> {
     let (text, mut settings) = DaemonJson::read(file)?;
@@ -297,8 +298,8 @@ mod tests {
     const SECOND: &str = "192.0.2.53";
 
     fn set_up(file: &Path, is_confirmed: bool) -> Result<DnsChange, CliError> {
-        let servers = (IpAddr::from([10, 1, 0, 1]), SECOND.parse().ok());
-        add(file, servers, is_confirmed)
+        let first = IpAddr::from([10, 1, 0, 1]);
+        add(file, first, SECOND.parse().ok(), is_confirmed)
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub(super) async fn run(
             let (endpoint_request, query) = (endpoint_request(name, address)?, query(sandbox)?);
             let created = client.endpoint_create(&network, &endpoint_request).await?;
             match join {
-                true => join_or_remove(client, &network, (created, &query)).await?,
+                true => join_or_remove(client, &network, created, &query).await?,
                 false => created,
             }
         }
@@ -92,7 +92,8 @@ pub(super) async fn run(
 async fn join_or_remove(
     client: &Client,
     network: &str,
-    (created, query): (Endpoint, &JoinQuery),
+    created: Endpoint,
+    query: &JoinQuery,
 ) -> Result<Endpoint, CliError> {
     let id = created.id.to_string();
     let refused = match client.endpoint_enter(network, &id, query).await {

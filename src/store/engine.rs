@@ -73,7 +73,8 @@ pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), Storag
 pub(super) fn check_former(
     transaction: &WriteTransaction,
     meta: &mut Table<'_, &'static str, &'static [u8]>,
-    (last, now): (Boot, Boot),
+    last: Boot,
+    now: Boot,
 ) -> Result<(), StorageFault> {
     let as_of = match meta.get(FORMER_AS_OF)? {
         Some(bytes) => Some(codec::decode::<Boot>(bytes.value())?),

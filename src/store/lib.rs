@@ -106,7 +106,7 @@ impl Store {
             };
             let boot = Boot::after(last, unix_seconds);
             table.insert(STARTS, codec::encode(&boot).as_slice())?;
-            engine::check_former(transaction, &mut table, (last, boot))?;
+            engine::check_former(transaction, &mut table, last, boot)?;
             Ok((Generation::begun_by(boot), boot))
         })
     }

@@ -43,14 +43,9 @@ pub fn draw(rows: &[SystemResults], path: &Path) -> anyhow::Result<()> {
     // A white background, so that the diagram is readable on dark pages too.
     root.fill(&WHITE).map_err(failed)?;
     let (title, mut rest) = root.split_vertically(TITLE_HEIGHT);
-    write(
-        &title,
-        "Time until a write reaches all nodes",
-        (16, 14),
-        (20, INK),
-    )?;
+    write(&title, "Time until a write reaches all nodes", (16, 14), 20, INK)?;
     let legend = "milliseconds, logarithmic; dot: median, line: fastest to slowest; all nodes in one process on loopback";
-    write(&title, legend, (16, 38), (13, PEERS))?;
+    write(&title, legend, (16, 38), 13, PEERS)?;
     for (panel, height) in panels.iter().zip(heights) {
         let (area, below) = rest.split_vertically(height);
         draw_panel(&area, panel, limits(rows))?;
@@ -78,7 +73,7 @@ fn draw_panel(
     (least, most): (f64, f64),
 ) -> anyhow::Result<()> {
     let nodes = rows.first().map_or(0, |row| row.nodes);
-    write(area, &format!("{nodes} nodes"), (16, 10), (16, INK))?;
+    write(area, &format!("{nodes} nodes"), (16, 10), 16, INK)?;
     let mut chart = ChartBuilder::on(area)
         .margin_top(32)
         .margin_right(30)
@@ -134,15 +129,10 @@ fn draw_row(
     series.draw(&label).map_err(failed)?;
     let (_, top) = area.get_base_pixel();
     let (_, at) = chart.backend_coord(&(row.median_ms, height));
-    write(area, &row.system, (16, at - top - 7), (14, INK))
+    write(area, &row.system, (16, at - top - 7), 14, INK)
 }
 
-fn write(
-    area: &Area<'_>,
-    text: &str,
-    at: (i32, i32),
-    (size, colour): (i32, RGBColor),
-) -> anyhow::Result<()> {
+fn write(area: &Area<'_>, text: &str, at: (i32, i32), size: i32, colour: RGBColor) -> anyhow::Result<()> {
     let style = (FONT, size, &colour).into_text_style(area);
     area.draw_text(text, &style, at).map_err(failed)
 }

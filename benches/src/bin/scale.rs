@@ -64,7 +64,7 @@ async fn local(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
     let cluster = start(program, true).await?;
     let mut created = 0;
     for size in sizes {
-        create(&cluster, &mut created, (*size, AT_ONCE)).await?;
+        create(&cluster, &mut created, *size, AT_ONCE).await?;
         let [creator, _] = changes(&cluster, &mut created, 1).await?;
         println!("| create and join, {size} local endpoints | {creator:.1} ms |");
     }
@@ -77,7 +77,7 @@ async fn remote(program: &str, sizes: &[usize]) -> anyhow::Result<()> {
     let mut cluster = start(program, false).await?;
     let mut created = 0;
     for size in sizes {
-        create(&cluster, &mut created, (*size, AT_ONCE)).await?;
+        create(&cluster, &mut created, *size, AT_ONCE).await?;
         let [creator, receiver] = changes(&cluster, &mut created, 1).await?;
         println!("| the same without a data plane, {size} endpoints | {creator:.1} ms |");
         println!("| received entry, {size} endpoints | {receiver:.2} ms |");
@@ -149,7 +149,8 @@ async fn start(program: &str, carries: bool) -> anyhow::Result<Cluster> {
 async fn create(
     cluster: &Cluster,
     created: &mut usize,
-    (count, concurrently): (usize, usize),
+    count: usize,
+    concurrently: usize,
 ) -> anyhow::Result<()> {
     let names = (*created + 1..=count).map(|number| format!("e{number}"));
     let requests = names.map(|name| async move {
@@ -172,7 +173,7 @@ async fn changes(
     let times = || anyhow::Ok([processor_ms(cluster, 0)?, processor_ms(cluster, 1)?]);
     let before = times()?;
     let count = *created + CHANGES;
-    create(cluster, created, (count, concurrently)).await?;
+    create(cluster, created, count, concurrently).await?;
     sleep(Duration::from_millis(500)).await;
     let after = times()?;
     Ok([0, 1].map(|at| (after[at] - before[at]) / CHANGES as f64))

@@ -15,17 +15,17 @@ async fn ipv4_and_ipv6_subnets_are_connected_over_an_ipv6_underlay() -> anyhow::
     create(&cluster, "six", &["fd00:77::/64", "fd00:78::/64"]).await?;
     let address = |text: &str| Some(Prefix(text.parse().expect("a prefix")));
 
-    let first = join_at(&cluster, 0, ("many", "first"), address("10.61.0.50/24")).await?;
-    let beside = join_at(&cluster, 1, ("many", "beside"), address("10.61.0.60/24")).await?;
-    let second = join_at(&cluster, 1, ("many", "second"), address("10.62.0.50/24")).await?;
+    let first = join_at(&cluster, 0, "many", "first", address("10.61.0.50/24")).await?;
+    let beside = join_at(&cluster, 1, "many", "beside", address("10.61.0.60/24")).await?;
+    let second = join_at(&cluster, 1, "many", "second", address("10.62.0.50/24")).await?;
     let six_here = join(&cluster, 0, "six", "here").await?;
     let six_there = join(&cluster, 1, "six", "there").await?;
     // Docker disables IPv6 in containers without an IPv6 network.
     let disabled = Namespace::create()?;
     let disable = "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6";
     inside(&disabled.path(), &["sh", "-c", disable])?;
-    let place = (disabled, address("fd00:78::50/64"));
-    let six_second = join_in(&cluster, 1, ("six", "second"), place).await?;
+    let fixed = address("fd00:78::50/64");
+    let six_second = join_in(&cluster, 1, "six", "second", disabled, fixed).await?;
 
     for (one, other) in [
         (&first, &beside),

@@ -366,31 +366,28 @@ impl Member {
 
 /// Creates an endpoint and joins it in a new sandbox.
 async fn join(cluster: &Cluster, at: usize, network: &str, called: &str) -> anyhow::Result<Member> {
-    join_at(cluster, at, (network, called), None).await
+    join_at(cluster, at, network, called, None).await
 }
 
 /// As [`join`], with the given address.
 async fn join_at(
     cluster: &Cluster,
     at: usize,
-    (network, called): (&str, &str),
+    network: &str,
+    called: &str,
     address: Option<Prefix>,
 ) -> anyhow::Result<Member> {
-    join_in(
-        cluster,
-        at,
-        (network, called),
-        (Namespace::create()?, address),
-    )
-    .await
+    join_in(cluster, at, network, called, Namespace::create()?, address).await
 }
 
 /// As [`join_at`], in an existing sandbox.
 async fn join_in(
     cluster: &Cluster,
     at: usize,
-    (network, called): (&str, &str),
-    (sandbox, address): (Namespace, Option<Prefix>),
+    network: &str,
+    called: &str,
+    sandbox: Namespace,
+    address: Option<Prefix>,
 ) -> anyhow::Result<Member> {
     let client = cluster[at].client();
     let requested = CreateEndpoint {

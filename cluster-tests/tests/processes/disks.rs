@@ -26,7 +26,7 @@ async fn leader_with_full_disk_is_replaced_and_recovers_with_free_space() -> any
     let pid = cluster[full].pid();
 
     cluster[full].fill_disk()?;
-    until_disk_full(&cluster, (full, others[0])).await?;
+    until_disk_full(&cluster, full, others[0]).await?;
 
     cluster.create_network(others[0], "meanwhile").await?;
     cluster
@@ -69,7 +69,7 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
     cluster.create_endpoint(0, "app", "web").await?;
 
     cluster[0].fill_disk()?;
-    until_disk_full(&cluster, (0, 0)).await?;
+    until_disk_full(&cluster, 0, 0).await?;
     let listed = cluster[0].run(&["endpoint", "ls", "app", "--json"]);
     assert_eq!(listed.await?.json::<Value>()?[0]["name"], "web");
     let refused = cluster[0].run(&["network", "create", "more"]).await?;
@@ -92,7 +92,7 @@ async fn member_that_joined_while_the_disk_was_full_is_stored_later() -> anyhow:
     let mut cluster = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await?;
     cluster.until_leader().await?;
     cluster[2].fill_disk()?;
-    until_disk_full(&cluster, (2, 0)).await?;
+    until_disk_full(&cluster, 2, 0).await?;
     cluster.join().await?;
     cluster.until_members(4).await?;
     let newest = cluster[3].id().await?;
@@ -113,7 +113,7 @@ async fn member_that_joined_while_the_disk_was_full_is_stored_later() -> anyhow:
 }
 
 /// Creates networks through node `asked` until node `full` reports a full disk.
-async fn until_disk_full(cluster: &Cluster, (full, asked): (usize, usize)) -> anyhow::Result<()> {
+async fn until_disk_full(cluster: &Cluster, full: usize, asked: usize) -> anyhow::Result<()> {
     let mut made = 0;
     until("the node reports a full disk", async || {
         made += 1;

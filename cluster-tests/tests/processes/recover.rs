@@ -59,7 +59,7 @@ async fn last_voter_recovers_the_cluster_with_all_data() -> anyhow::Result<()> {
         )
         .await?;
     assert!(cluster[silent].client().token().await? == token);
-    until_both_are_listed(&cluster, (survivor, silent), (&far, &kept)).await?;
+    until_both_are_listed(&cluster, survivor, silent, &far, &kept).await?;
 
     // They are a majority of the previous voters, and start with their old data.
     for at in &voters {
@@ -130,8 +130,10 @@ async fn unused_address_is_leased(
 
 async fn until_both_are_listed(
     cluster: &Cluster,
-    (survivor, silent): (usize, usize),
-    (far, kept): (&Endpoint, &Endpoint),
+    survivor: usize,
+    silent: usize,
+    far: &Endpoint,
+    kept: &Endpoint,
 ) -> anyhow::Result<()> {
     cluster
         .until_on(

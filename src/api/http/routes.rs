@@ -358,7 +358,7 @@ async fn watch(
         .tables
         .watch(&query.network, query.table, prefix.0.to_vec(), from)
         .await?;
-    let events = stream::events(watcher, from, (slot, api.stop));
+    let events = stream::events(watcher, from, slot, api.stop);
     Ok(Events::new(events))
 }
 
@@ -370,7 +370,7 @@ async fn watch_members(
     let slot = slot(&api)?;
     let from = last_seen(&headers).or(query.from);
     let watch = api.controller.members.watch(from);
-    let events = transitions::events(watch, from, (slot, api.stop));
+    let events = transitions::events(watch, from, slot, api.stop);
     Ok(Events::new(events))
 }
 

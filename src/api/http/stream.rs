@@ -32,7 +32,8 @@ struct EntryWatchState {
 pub(super) fn events(
     watcher: Watcher,
     from: Option<u64>,
-    (slot, stop): (OwnedSemaphorePermit, CancellationToken),
+    slot: OwnedSemaphorePermit,
+    stop: CancellationToken,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let following = EntryWatchState {
         watcher,

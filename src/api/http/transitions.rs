@@ -218,7 +218,8 @@ struct MemberWatchState {
 pub(super) fn events(
     watch: MemberWatch,
     from: Option<u64>,
-    (slot, stop): (OwnedSemaphorePermit, CancellationToken),
+    slot: OwnedSemaphorePermit,
+    stop: CancellationToken,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
     let following = MemberWatchState {
         watch,

@@ -241,7 +241,7 @@ pub async fn join_logged(
             return Err(tried.into_error(seeds, deadline));
         };
         match attempt {
-            AttemptResult::Admitted(joined) => return admitted(seed, (newcomer, token), *joined),
+            AttemptResult::Admitted(joined) => return admitted(seed, newcomer, token, *joined),
             AttemptResult::Final(JoinError::Refused(JoinRefusal::Version { ours }))
                 if newcomer.replaces && ours == VERSION =>
             {
@@ -326,7 +326,8 @@ async fn attempt(
 /// Validates the response of the cluster against the token and the key of the joining node.
 fn admitted(
     seed: SocketAddr,
-    (newcomer, token): (&JoiningNode, &JoinToken),
+    newcomer: &JoiningNode,
+    token: &JoinToken,
     joined: JoinGrant,
 ) -> Result<Admission, JoinError> {
     let bad = |reason: String| JoinError::BadAdmission { seed, reason };

@@ -294,7 +294,7 @@ async fn rate_limit_applies_only_to_joins_without_the_secret() {
         joins_per_second: 0,
         ..Limits::default()
     };
-    let leader = leader_within(limits, (&cluster, &token), |_| Ok(())).await;
+    let leader = leader_within(limits, &cluster, &token, |_| Ok(())).await;
 
     for _ in 0..4 {
         let admission = join(&[leader.addr], &token, &newcomer(), SHORT, &mut rng()).await;
@@ -445,12 +445,13 @@ async fn leader(
     token: &JoinToken,
     decide: impl Fn(&JoinRequest) -> Result<(), JoinRefusal> + Send + Sync + 'static,
 ) -> Listening {
-    leader_within(Limits::default(), (cluster, token), decide).await
+    leader_within(Limits::default(), cluster, token, decide).await
 }
 
 async fn leader_within(
     limits: Limits,
-    (cluster, token): (&Cluster, &JoinToken),
+    cluster: &Cluster,
+    token: &JoinToken,
     decide: impl Fn(&JoinRequest) -> Result<(), JoinRefusal> + Send + Sync + 'static,
 ) -> Listening {
     let (ca, id, secret) = (cluster.ca.clone(), cluster.id, token.secret);

@@ -79,7 +79,7 @@ impl Dialer {
             });
         }
         let sent = AtomicBool::new(false);
-        let call = self.call_with_permit((to, addr), (service, &request), &sent);
+        let call = self.call_with_permit((to, addr), service, &request, &sent);
         let answer = match tokio::time::timeout(deadline, call).await {
             Ok(answer) => answer,
             Err(_late) if sent.load(Ordering::Relaxed) => Err(StreamError::Late { addr, deadline }),
@@ -124,7 +124,8 @@ impl Dialer {
     async fn call_with_permit(
         &self,
         peer: PeerAddress,
-        (service, request): (Service, &[u8]),
+        service: Service,
+        request: &[u8],
         sent: &AtomicBool,
     ) -> Result<Bytes, StreamError> {
         let shared = &*self.shared;

@@ -213,7 +213,7 @@ impl Tls {
         at: UnixMillis,
     ) -> Result<(), TrustError> {
         let (name, called) = (self.server_name(node), self.sides().called);
-        verified(&*called, (shown, &name), at)
+        verified(&*called, shown, &name, at)
     }
 
     /// Returns the node in a verified certificate, unless the certificate has expired since.
@@ -362,7 +362,7 @@ pub fn check_seed(
     shown: &[&[u8]],
     at: UnixMillis,
 ) -> Result<(), TrustError> {
-    verified(&PinnedCa::new(ca_digest, cluster), (shown, &any_node()), at)
+    verified(&PinnedCa::new(ca_digest, cluster), shown, &any_node(), at)
 }
 
 /// Returns the server name for a handshake of a joining node, which does not know the name of the seed.
@@ -372,7 +372,8 @@ fn any_node() -> ServerName<'static> {
 
 fn verified(
     verifier: &dyn ServerCertVerifier,
-    (shown, name): (&[&[u8]], &ServerName<'_>),
+    shown: &[&[u8]],
+    name: &ServerName<'_>,
     at: UnixMillis,
 ) -> Result<(), TrustError> {
     let bad = |reason: String| TrustError::BadCertificate(reason);

@@ -37,13 +37,14 @@ impl Node {
         network: &NetworkRecord,
         requested: LeaseRequest,
         applied: &Applied,
-        (now, defect): (Instant, Option<Defect>),
+        now: Instant,
+        defect: Option<Defect>,
     ) -> LeaseStep {
         if let (Some(Defect::ForgetRest), Ok(ActionResult::Leases { blocks, .. })) =
             (defect, applied)
         {
             for (prefix, number) in blocks {
-                self.take_for_new(network, (*prefix, *number), now);
+                self.take_for_new(network, *prefix, *number, now);
             }
         }
         let answer = match applied {
@@ -72,7 +73,8 @@ impl Node {
     pub(super) fn take_for_new(
         &mut self,
         network: &NetworkRecord,
-        (prefix, number): (Prefix, u64),
+        prefix: Prefix,
+        number: u64,
         now: Instant,
     ) {
         let block = BlockRecord {

@@ -20,7 +20,8 @@ impl World {
     /// Handles an operation that ended without a new address.
     pub(super) fn end_operation(
         &mut self,
-        (id, network): (NodeId, NetworkId),
+        id: NodeId,
+        network: NetworkId,
         requested: LeaseRequest,
         step: &LeaseStep,
     ) -> Result<(), Violation> {
@@ -43,7 +44,7 @@ impl World {
                         }
                     }
                 };
-                self.reply((id, network), transfer, reply);
+                self.reply(id, network, transfer, reply);
                 Ok(())
             }
             // The node has another block now.
@@ -63,7 +64,8 @@ impl World {
     /// Handles a request that the leader has rejected.
     pub(super) fn handle_refusal(
         &mut self,
-        (id, network): (NodeId, NetworkId),
+        id: NodeId,
+        network: NetworkId,
         requested: LeaseRequest,
         refused: &AllocatorError,
     ) -> Result<(), Violation> {
@@ -80,11 +82,11 @@ impl World {
             }
             (LeaseRequest::IdleBlock(..) | LeaseRequest::Adopt(_), _) => self.search(id, network),
             (LeaseRequest::Specific(address), AllocatorError::AddressLeased { holder, .. }) => {
-                self.request((id, network), *holder, WantedAddress::Specific(address));
+                self.request(id, network, *holder, WantedAddress::Specific(address));
                 Ok(())
             }
             (LeaseRequest::Transfer(transfer), _) => {
-                self.reply((id, network), transfer, TransferReply::Retry);
+                self.reply(id, network, transfer, TransferReply::Retry);
                 Ok(())
             }
             _ => Ok(()),
@@ -117,7 +119,7 @@ impl World {
         self.after(REPLY_MILLIS, overdue);
         match next {
             SearchStep::Ask(holder, wanted) => {
-                self.request((id, network), holder, wanted);
+                self.request(id, network, holder, wanted);
                 Ok(())
             }
             SearchStep::LeaseIdleBlock(idle) => {
@@ -156,7 +158,7 @@ impl World {
         Ok(())
     }
 
-    fn request(&mut self, (id, network): (NodeId, NetworkId), to: NodeId, wanted: WantedAddress) {
+    fn request(&mut self, id: NodeId, network: NetworkId, to: NodeId, wanted: WantedAddress) {
         let transfer = Transfer {
             to: id,
             wanted,
@@ -173,7 +175,8 @@ impl World {
 
     fn reply(
         &mut self,
-        (from, network): (NodeId, NetworkId),
+        from: NodeId,
+        network: NetworkId,
         transfer: Transfer,
         reply: TransferReply,
     ) {
@@ -207,7 +210,7 @@ impl World {
             .leader
             .is_some_and(|leader| self.can_reach(id, leader));
         if is_busy || !has_propagated || !is_led {
-            self.reply((id, network), transfer, TransferReply::Retry);
+            self.reply(id, network, transfer, TransferReply::Retry);
             return Ok(());
         }
         let applied = self.instant();
@@ -220,8 +223,10 @@ impl World {
 
     pub(super) fn handle_reply(
         &mut self,
-        (id, network): (NodeId, NetworkId),
-        (from, wanted): (NodeId, WantedAddress),
+        id: NodeId,
+        network: NetworkId,
+        from: NodeId,
+        wanted: WantedAddress,
         reply: TransferReply,
     ) -> Result<(), Violation> {
         let Some(node) = self

@@ -111,14 +111,14 @@ impl World {
                 life,
                 request,
                 applied,
-            } => self.answer((to, life), request, &applied),
+            } => self.answer(to, life, request, &applied),
             Event::Ask {
                 node,
                 life,
                 network,
                 request,
             } => {
-                self.ask((node, life), network, request);
+                self.ask(node, life, network, request);
                 Ok(())
             }
             Event::Transfer {
@@ -132,7 +132,7 @@ impl World {
                 from,
                 wanted,
                 reply,
-            } => self.handle_reply((to, network), (from, wanted), reply),
+            } => self.handle_reply(to, network, from, wanted, reply),
             Event::Overdue {
                 node,
                 network,
@@ -242,11 +242,11 @@ impl World {
     ) -> Result<(), Violation> {
         match step {
             LeaseStep::Done | LeaseStep::Rejected(_) | LeaseStep::Transferred(_) => {
-                self.end_operation((id, network), requested, &step)
+                self.end_operation(id, network, requested, &step)
             }
             LeaseStep::Allocated { address, cut_short } => {
                 let is_named = matches!(requested, LeaseRequest::Specific(_));
-                self.create(id, (network, address), (is_named, cut_short))
+                self.create(id, (network, address), is_named, cut_short)
             }
             LeaseStep::Send(action) => {
                 let action = match self.defect {
@@ -284,7 +284,8 @@ impl World {
         &mut self,
         id: NodeId,
         at: (NetworkId, IpAddr),
-        (is_named, is_cut_short): (bool, bool),
+        is_named: bool,
+        is_cut_short: bool,
     ) -> Result<(), Violation> {
         self.checks.holders.take(at, id)?;
         let cool_down = self.checks.cool_down.take(at, self.instant());
@@ -340,7 +341,7 @@ impl World {
         }
     }
 
-    fn ask(&mut self, (id, life): (NodeId, u64), network: NetworkId, request: u128) {
+    fn ask(&mut self, id: NodeId, life: u64, network: NetworkId, request: u128) {
         let now = self.instant();
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.life == life) else {
             return;
@@ -358,7 +359,7 @@ impl World {
             if let (true, LeaseRequest::Return(lease)) = (is_used_on, operation.requested)
                 && let Some(record) = node.networks.get(&network).cloned()
             {
-                node.take_for_new(&record, (lease.prefix, u64::MAX), now);
+                node.take_for_new(&record, lease.prefix, u64::MAX, now);
             }
             node.unanswered(network);
             let is_isolated = !self
@@ -470,7 +471,8 @@ impl World {
 
     fn answer(
         &mut self,
-        (id, life): (NodeId, u64),
+        id: NodeId,
+        life: u64,
         request: u128,
         applied: &Applied,
     ) -> Result<(), Violation> {
@@ -496,10 +498,10 @@ impl World {
         let Some(record) = node.networks.get(&network).cloned() else {
             return Ok(());
         };
-        let step = node.handle_answer(&record, operation.requested, applied, (now, defect));
+        let step = node.handle_answer(&record, operation.requested, applied, now, defect);
         match (&step, applied) {
             (LeaseStep::Done, Err(refused)) => {
-                self.handle_refusal((id, network), operation.requested, refused)?;
+                self.handle_refusal(id, network, operation.requested, refused)?;
             }
             _ => self.proceed(id, network, operation.requested, step)?,
         }

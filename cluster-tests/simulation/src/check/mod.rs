@@ -150,8 +150,9 @@ impl Observer for Checkers {
     }
 
     fn synced(&mut self, at: usize, now: Instant, reached: (NetworkId, SyncState), node: &Node) {
-        tracing::info!(at, network = %reached.0, state = ?reached.1, "sync");
-        self.claims.note_state((at, node), now, reached);
+        let (network, state) = reached;
+        tracing::info!(at, %network, ?state, "sync");
+        self.claims.note_state(at, node, now, network, state);
     }
 
     fn barrier(&mut self, at: usize, _now: Instant, ended: (BarrierId, &BarrierResult)) {

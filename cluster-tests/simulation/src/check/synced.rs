@@ -83,11 +83,12 @@ impl SyncClaims {
     /// Records the sync state that a machine reports.
     pub fn note_state(
         &mut self,
-        machine: (usize, &Node),
+        at: usize,
+        node: &Node,
         now: Instant,
-        reached: (NetworkId, SyncState),
+        network: NetworkId,
+        state: SyncState,
     ) {
-        let ((at, node), (network, state)) = (machine, reached);
         if state != SyncState::Synced {
             return;
         }

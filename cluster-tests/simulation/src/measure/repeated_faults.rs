@@ -70,11 +70,11 @@ pub(super) fn samples(cell: &Cell, seeds: Range<u64>) -> Vec<Sample> {
     let of_seed = |seed| kinds.iter().map(move |kind| (seed, kind));
     seeds
         .flat_map(of_seed)
-        .map(|(seed, (case, kinds))| sample(cell, seed, (case, kinds)))
+        .map(|(seed, (case, kinds))| sample(cell, seed, case, kinds))
         .collect()
 }
 
-fn sample(cell: &Cell, seed: u64, (case, kinds): (&'static str, &[RepeatedFault])) -> Sample {
+fn sample(cell: &Cell, seed: u64, case: &'static str, kinds: &[RepeatedFault]) -> Sample {
     let mut world = cell.world(seed, 0);
     wait_until_idle(&mut world);
     world.observer.take_downs();

@@ -68,34 +68,24 @@ fn sample(world: &mut Watched, away: AbsenceReason, entries: usize) -> [Sample; 
     let (hidden, back) = away.names();
 
     let gone_at = world.now();
-    let hidden = wait(
-        world,
-        at,
-        (&address, None),
-        (hidden, |world| match away {
-            AbsenceReason::Crash => world.crash(at),
-            AbsenceReason::Partition => {
-                let nodes = world.machines.len();
-                world.links.partition(&BTreeSet::from([at]), nodes);
-            }
-            AbsenceReason::Pause => world.pause(at, AWAY_FOR),
-        }),
-    );
+    let hidden = wait(world, at, &address, None, hidden, |world| match away {
+        AbsenceReason::Crash => world.crash(at),
+        AbsenceReason::Partition => {
+            let nodes = world.machines.len();
+            world.links.partition(&BTreeSet::from([at]), nodes);
+        }
+        AbsenceReason::Pause => world.pause(at, AWAY_FOR),
+    });
     let was_away = world.now().saturating_duration_since(gone_at);
     // A paused program continues by itself; the measurement of its return starts then.
     world.run_for(AWAY_FOR.saturating_sub(was_away));
     let missed = write_without(world, at, entries);
     let (before, began) = (TrafficCounters::of(world), world.now());
-    let back = wait(
-        world,
-        at,
-        (&address, Some(value)),
-        (back, |world| match away {
-            AbsenceReason::Crash => world.start(at),
-            AbsenceReason::Partition => world.links.heal(),
-            AbsenceReason::Pause => {}
-        }),
-    );
+    let back = wait(world, at, &address, Some(value), back, |world| match away {
+        AbsenceReason::Crash => world.start(at),
+        AbsenceReason::Partition => world.links.heal(),
+        AbsenceReason::Pause => {}
+    });
     world.run_for(CATCH_UP_FOR);
     let lasted = world.now().saturating_duration_since(began);
     let sent = TrafficCounters::of(world).since(&before).bytes as f64;
@@ -131,8 +121,10 @@ fn write_without(world: &mut Watched, away: usize, entries: usize) -> usize {
 fn wait(
     world: &mut Watched,
     at: usize,
-    (address, shown): (&EntryAddress, Option<Value>),
-    (case, act): (&'static str, impl FnOnce(&mut Watched)),
+    address: &EntryAddress,
+    shown: Option<Value>,
+    case: &'static str,
+    act: impl FnOnce(&mut Watched),
 ) -> Sample {
     world.observer.forget_delays();
     let others = (0..world.machines.len()).filter(|other| *other != at);

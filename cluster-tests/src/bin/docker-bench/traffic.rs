@@ -76,13 +76,15 @@ pub(crate) async fn measure(
     let [manual_vxlan, weft, swarm] = &paths;
     add(
         report,
-        ("TCP between containers", "Gbit/s"),
+        "TCP between containers",
+        "Gbit/s",
         [&manual_vxlan.gigabits, &weft.gigabits, &swarm.gigabits],
         Goal::at_least(Statistic::Median, THROUGHPUT_MIN),
     );
     add(
         report,
-        ("round trip between containers", "µs"),
+        "round trip between containers",
+        "µs",
         [&manual_vxlan.trips, &weft.trips, &swarm.trips],
         Goal::at_most(Statistic::Median, ROUND_TRIP_MAX),
     );
@@ -92,7 +94,8 @@ pub(crate) async fn measure(
 /// Adds the results, and their ratio to the adjacent measurement of the manually configured VXLAN.
 fn add(
     report: &mut Report,
-    (what, unit): (&str, &'static str),
+    what: &str,
+    unit: &'static str,
     [manual_vxlan, weft, swarm]: [&Vec<f64>; 3],
     goal: Option<Goal>,
 ) {

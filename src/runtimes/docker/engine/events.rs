@@ -70,7 +70,9 @@ pub(super) enum EventMessage {
 /// Reads events until the engine stops.
 pub(super) async fn read_events(
     mut events: Lines,
-    (controller, places, addresses): (Controller, ContainerEndpoints, ContainerAddresses),
+    controller: Controller,
+    places: ContainerEndpoints,
+    addresses: ContainerAddresses,
     messages: mpsc::Sender<EventMessage>,
 ) {
     while let Ok(Some(line)) = events.next().await {

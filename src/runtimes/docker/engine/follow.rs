@@ -83,9 +83,9 @@ impl EngineFollower {
         self.addresses.clear();
         let (controller, addresses) = (self.controller.clone(), self.addresses.clone());
         let (client, driver) = (self.client.clone(), self.driver.clone());
-        let at_once = (controller.clone(), self.places.clone(), addresses.clone());
+        let endpoints = self.places.clone();
         tokio::select! {
-            () = read_events(events, at_once, sender) => {}
+            () = read_events(events, controller.clone(), endpoints, addresses.clone(), sender) => {}
             () = addresses.follow(&client, &controller, &driver) => {}
             () = self.reconcile_on_change(messages) => {}
         }
