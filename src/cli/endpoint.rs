@@ -96,16 +96,16 @@ async fn join_or_remove(
     query: &JoinQuery,
 ) -> Result<Endpoint, CliError> {
     let id = created.id.to_string();
-    let refused = match client.endpoint_enter(network, &id, query).await {
+    let join_error = match client.endpoint_enter(network, &id, query).await {
         Ok(joined) => return Ok(joined),
-        Err(refused) => refused,
+        Err(join_error) => join_error,
     };
     match client.endpoint_remove(network, &id).await {
-        Ok(()) => Err(refused.into()),
+        Ok(()) => Err(join_error.into()),
         Err(error) => {
             let name = created.name;
             let message = format!(
-                "{refused}; endpoint {name} was created and could not be removed again ({error}): run `weft endpoint rm {network} {name}`"
+                "{join_error}; endpoint {name} was created and could not be removed again ({error}): run `weft endpoint rm {network} {name}`"
             );
             Err(anyhow::anyhow!(message).into())
         }

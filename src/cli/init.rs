@@ -44,11 +44,11 @@ pub(super) async fn run(
     };
     let config = Config::resolve(args.place.layer(global).over(file), &HostDefaults::here())?;
     let pools = to_default_pools(&args.default_address_pool);
-    if let Err(refused) = pools.check() {
-        return Err(CliError::Usage(refused.to_string()));
+    if let Err(error) = pools.check() {
+        return Err(CliError::Usage(error.to_string()));
     }
-    if let Err(refused) = pools.check_ranges() {
-        return Err(CliError::Usage(refused.to_string()));
+    if let Err(error) = pools.check_ranges() {
+        return Err(CliError::Usage(error.to_string()));
     }
     let store = open(&config.data_dir).await?;
     if let Some(identity) = store.identity()? {

@@ -62,7 +62,7 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     }
     let args = match Args::try_parse() {
         Ok(args) => args,
-        Err(refused) => return report_usage(&refused),
+        Err(error) => return report_usage(&error),
     };
     let json = args.global.json;
     let is_demo = matches!(args.command, Command::Demo { .. });
@@ -151,14 +151,14 @@ async fn dispatch(
 }
 
 /// Prints the result of clap: help and version to standard output, errors to standard error, as JSON with `--json`.
-fn report_usage(refused: &clap::Error) -> ExitCode {
-    if !refused.use_stderr() {
-        let _ = refused.print();
+fn report_usage(error: &clap::Error) -> ExitCode {
+    if !error.use_stderr() {
+        let _ = error.print();
         return ExitCode::SUCCESS;
     }
     let wants_json = std::env::args_os().any(|argument| argument == "--json");
     if wants_json {
-        let rendered = refused.render().to_string();
+        let rendered = error.render().to_string();
         // The text after the first blank line is usage and hints.
         let message = rendered.split("\n\n").next().unwrap_or_default();
         output::print_error(&error::in_json(
@@ -166,7 +166,7 @@ fn report_usage(refused: &clap::Error) -> ExitCode {
             message.trim_start_matches("error: "),
         ));
     } else {
-        let _ = refused.print();
+        let _ = error.print();
     }
     ExitCode::from(Exit::Usage as u8)
 }

@@ -83,7 +83,7 @@ pub(super) async fn run(
             let table = table.as_deref().map(TableName::new).transpose();
             let query = WatchQuery {
                 network,
-                table: table.map_err(|refused| CliError::Usage(refused.to_string()))?,
+                table: table.map_err(|error| CliError::Usage(error.to_string()))?,
                 prefix,
                 encoding: encoding(base64),
                 from,
@@ -131,7 +131,7 @@ async fn wait_for_replication(
 }
 
 fn parse(text: &str, encoding: Encoding) -> Result<Blob, CliError> {
-    Blob::parse(text, encoding).map_err(|refused| CliError::Usage(format!("{text:?} is {refused}")))
+    Blob::parse(text, encoding).map_err(|error| CliError::Usage(format!("{text:?} is {error}")))
 }
 
 /// Parses the value of an argument; `-` reads it from standard input, unchanged.
@@ -145,7 +145,7 @@ fn read_value(text: &str, encoding: Encoding) -> Result<Blob, CliError> {
         .take(one_too_many)
         .read_to_end(&mut bytes)
         .map_err(|error| CliError::Usage(format!("cannot read standard input: {error}")))?;
-    let value = Value::new(bytes).map_err(|refused| CliError::Usage(refused.to_string()))?;
+    let value = Value::new(bytes).map_err(|error| CliError::Usage(error.to_string()))?;
     Ok(Blob(value.into_bytes()))
 }
 

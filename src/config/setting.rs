@@ -209,17 +209,17 @@ impl FromStr for Advertise {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
-        let refused = || SettingError::Advertise(text.to_owned());
+        let invalid = || SettingError::Advertise(text.to_owned());
         let advertise = match (text.parse::<IpAddr>(), text.parse::<SocketAddr>()) {
             (Ok(ip), _) => Self { ip, port: None },
             (Err(_), Ok(address)) => Self {
                 ip: address.ip(),
                 port: Some(address.port()),
             },
-            (Err(_), Err(_)) => return Err(refused()),
+            (Err(_), Err(_)) => return Err(invalid()),
         };
         if advertise.ip.is_unspecified() || advertise.ip.is_multicast() {
-            return Err(refused());
+            return Err(invalid());
         }
         Ok(advertise)
     }
@@ -351,7 +351,7 @@ impl FromStr for Seed {
     type Err = SettingError;
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
-        let refused = || SettingError::Seed(text.to_owned());
+        let invalid = || SettingError::Seed(text.to_owned());
         if let Ok(address) = text.parse::<SocketAddr>() {
             return Ok(Self {
                 host: address.ip().to_string(),
@@ -360,13 +360,13 @@ impl FromStr for Seed {
         }
         let (host, port) = match text.rsplit_once(':') {
             Some(_) if text.parse::<IpAddr>().is_ok() => (text, PORT),
-            Some((host, port)) => (host, port.parse().map_err(|_no_port| refused())?),
+            Some((host, port)) => (host, port.parse().map_err(|_no_port| invalid())?),
             None => (text, PORT),
         };
         let is_ip = host.parse::<IpAddr>().is_ok();
         let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         if host.is_empty() || port == 0 || !(is_ip || host.chars().all(fits)) {
-            return Err(refused());
+            return Err(invalid());
         }
         Ok(Self {
             host: host.to_owned(),

@@ -194,8 +194,14 @@ impl Client {
         }
     }
 
-    /// Returns the identity of the socket, or `None` for TCP and missing sockets.
+    /// Former name of [`Self::socket_identity`].
+    #[deprecated(note = "renamed to `socket_identity`")]
     pub async fn mark(&self) -> Option<SocketIdentity> {
+        self.socket_identity().await
+    }
+
+    /// Returns the identity of the socket, or `None` for TCP and missing sockets.
+    pub async fn socket_identity(&self) -> Option<SocketIdentity> {
         let PluginAddress::Unix(path) = &self.address else {
             return None;
         };

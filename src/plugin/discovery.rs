@@ -247,18 +247,18 @@ fn parse_json(path: &Path, text: &str) -> Result<PluginAddress, DiscoveryError> 
     let Some(tls) = spec.tls else {
         return Ok(address);
     };
-    let refused = |expected| DiscoveryError::Tls {
+    let invalid = |expected| DiscoveryError::Tls {
         path: path.to_owned(),
         expected,
     };
     match address {
-        PluginAddress::Tcp(_) if tls.ca.is_none() && !tls.skip_verify => Err(refused(
+        PluginAddress::Tcp(_) if tls.ca.is_none() && !tls.skip_verify => Err(invalid(
             "must contain CAFile to verify the plugin, or InsecureSkipVerify",
         )),
         PluginAddress::Tcp(authority) | PluginAddress::Tls(authority, _) => {
             Ok(PluginAddress::Tls(authority, Box::new(tls)))
         }
-        PluginAddress::Unix(_) => Err(refused(
+        PluginAddress::Unix(_) => Err(invalid(
             "requires an Addr of the form tcp://HOST:PORT or https://HOST:PORT",
         )),
     }

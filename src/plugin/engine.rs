@@ -57,7 +57,7 @@ impl ManagedPlugin {
             origin: PluginOrigin::Managed(self.id.clone()),
             client: Client::new(PluginAddress::Unix(socket), config.timings.call),
             capabilities: interface.types.iter().flatten().cloned().collect(),
-            mark: None,
+            socket: None,
         }
     }
 }

@@ -95,7 +95,7 @@ pub struct Plugin {
     /// The client for calls.
     pub client: Client,
     capabilities: BTreeSet<String>,
-    mark: Option<SocketIdentity>,
+    socket: Option<SocketIdentity>,
 }
 
 impl Plugin {
@@ -113,7 +113,7 @@ impl Plugin {
 
     /// Returns whether both are the same process, judging by the address and the identity of the socket.
     fn is(&self, other: &Self) -> bool {
-        self.client.address() == other.client.address() && self.mark == other.mark
+        self.client.address() == other.client.address() && self.socket == other.socket
     }
 
     /// Returns the names of its capabilities, as reported by the plugin.
@@ -264,7 +264,7 @@ struct GetterCache {
 #[derive(Clone, Debug)]
 struct ActivationFailure {
     until: Instant,
-    mark: Option<SocketIdentity>,
+    socket: Option<SocketIdentity>,
     error: GetError,
 }
 
@@ -299,7 +299,7 @@ impl Getter {
         }
         match self.managed(name).await? {
             Some((mut plugin, is_enabled)) => {
-                plugin.mark = plugin.client.mark().await;
+                plugin.socket = plugin.client.socket_identity().await;
                 self.use_managed(plugin, is_enabled, capability, mode)
             }
             None => self.legacy(name, capability).await,
@@ -317,7 +317,7 @@ impl Getter {
             .filter(|plugin| plugin.can(capability))
             .collect();
         for plugin in &mut found {
-            plugin.mark = plugin.client.mark().await;
+            plugin.socket = plugin.client.socket_identity().await;
             self.record_active(plugin);
         }
         for name in discovery::scan(&self.config.directories).await {
@@ -457,7 +457,8 @@ impl Getter {
     async fn cached(&self, name: &str, address: &PluginAddress) -> Option<Plugin> {
         let known =
             self.with_state(|state| state.active.get(name).map(|(_, plugin)| plugin.clone()))?;
-        let is_there = known.client.address() == address && known.client.mark().await == known.mark;
+        let is_there = known.client.address() == address
+            && known.client.socket_identity().await == known.socket;
         is_there.then_some(known)
     }
 
@@ -469,10 +470,12 @@ impl Getter {
     ) -> Result<Plugin, GetError> {
         let started = Instant::now();
         let timings = self.config.timings;
-        let mark = Client::new(address.clone(), timings.call).mark().await;
+        let socket = Client::new(address.clone(), timings.call)
+            .socket_identity()
+            .await;
         let remembered = self.with_state(|state| state.failures.get(name).cloned());
         if let Some(failure) =
-            remembered.filter(|existing| started < existing.until && existing.mark == mark)
+            remembered.filter(|existing| started < existing.until && existing.socket == socket)
         {
             tracing::debug!(
                 plugin = name,
@@ -500,7 +503,7 @@ impl Getter {
             }
             let failure = ActivationFailure {
                 until: Instant::now() + timings.remember_failure,
-                mark,
+                socket,
                 error: error.clone(),
             };
             state.failures.insert(name.to_owned(), failure);
@@ -511,7 +514,7 @@ impl Getter {
     async fn activate(&self, name: &str, address: PluginAddress) -> Result<Plugin, GetError> {
         let timings = self.config.timings;
         let client = Client::new(address, timings.call);
-        let mark = client.mark().await;
+        let socket = client.socket_identity().await;
         let activation: Activation = client
             .call_within(
                 "Plugin.Activate",
@@ -528,7 +531,7 @@ impl Getter {
             origin: PluginOrigin::Legacy,
             client,
             capabilities: activation.implements.unwrap_or_default(),
-            mark,
+            socket,
         };
         self.record_active(&plugin);
         Ok(plugin)

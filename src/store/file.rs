@@ -132,7 +132,7 @@ impl DataFile {
             let mut transaction = database.begin_write()?;
             transaction
                 .set_durability(durability)
-                .map_err(|refused| StorageFault::Corrupt(refused.to_string()))?;
+                .map_err(|error| StorageFault::Corrupt(error.to_string()))?;
             let value = body(&transaction)?;
             transaction.commit()?;
             Ok(value)

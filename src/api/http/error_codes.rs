@@ -9,28 +9,28 @@ use crate::{
 };
 
 impl From<ControllerError> for Failure {
-    fn from(refused: ControllerError) -> Self {
-        let code = code(&refused);
-        let owner = owner(&refused);
+    fn from(error: ControllerError) -> Self {
+        let code = code(&error);
+        let owner = owner(&error);
         if code == Code::Failed {
-            tracing::error!(error = %refused, "a request failed");
+            tracing::error!(%error, "a request failed");
         }
         Self {
             owner,
-            ..Self::new(code, refused.to_string())
+            ..Self::new(code, error.to_string())
         }
     }
 }
 
-fn owner(refused: &ControllerError) -> Option<NodeId> {
-    if let ControllerError::NotOwner { owner } | ControllerError::EntryExists { owner } = refused {
+fn owner(error: &ControllerError) -> Option<NodeId> {
+    if let ControllerError::NotOwner { owner } | ControllerError::EntryExists { owner } = error {
         return Some(owner.node);
     }
     None
 }
 
-fn code(refused: &ControllerError) -> Code {
-    match refused {
+fn code(error: &ControllerError) -> Code {
+    match error {
         ControllerError::NoSuchNetwork(_) | ControllerError::RemovedAgain(_) => Code::NoSuchNetwork,
         ControllerError::NetworkExists(_) => Code::NetworkExists,
         ControllerError::CannotEncrypt { .. } | ControllerError::NetworkInUse { .. } => {
@@ -59,13 +59,13 @@ fn code(refused: &ControllerError) -> Code {
         | ControllerError::LeasesUnknown(_) => Code::NoLeader,
         ControllerError::NoAuthority { .. } => Code::NoAuthority,
         ControllerError::Timeout(_) => Code::TimedOut,
-        ControllerError::Refused(refused) => allocator_code(refused),
-        ControllerError::Driver(refused) => driver_code(refused),
-        ControllerError::Ipam(IpamError::Driver(refused)) => driver_code(refused),
+        ControllerError::Refused(error) => allocator_code(error),
+        ControllerError::Driver(error) => driver_code(error),
+        ControllerError::Ipam(IpamError::Driver(error)) => driver_code(error),
         ControllerError::Ipam(IpamError::NoAddress { .. } | IpamError::Overlap { .. }) => {
             Code::Exhausted
         }
-        ControllerError::Registry(refused) => registry_code(refused),
+        ControllerError::Registry(error) => registry_code(error),
         ControllerError::Plugins(_) | ControllerError::NotAllocated { .. } => Code::DriverRefused,
         ControllerError::DiskFull(_) => Code::DiskFull,
         ControllerError::Store(_) | ControllerError::Broken(_) => Code::Failed,
@@ -74,8 +74,8 @@ fn code(refused: &ControllerError) -> Code {
     }
 }
 
-fn allocator_code(refused: &AllocatorError) -> Code {
-    match refused {
+fn allocator_code(error: &AllocatorError) -> Code {
+    match error {
         AllocatorError::NetworkExists { .. } => Code::NetworkExists,
         AllocatorError::NoSuchNetwork(_) => Code::NoSuchNetwork,
         AllocatorError::Overlap { .. }
@@ -83,7 +83,7 @@ fn allocator_code(refused: &AllocatorError) -> Code {
         | AllocatorError::AddressLeased { .. }
         | AllocatorError::AddressReserved(_)
         | AllocatorError::AddressInCoolDown { .. } => Code::InUse,
-        AllocatorError::BadPool(refused) => pool_code(refused),
+        AllocatorError::BadPool(error) => pool_code(error),
         AllocatorError::BadSubnet(_)
         | AllocatorError::BadGateway { .. }
         | AllocatorError::BadVni { .. }
@@ -110,8 +110,8 @@ fn allocator_code(refused: &AllocatorError) -> Code {
     }
 }
 
-fn driver_code(refused: &DriverError) -> Code {
-    match refused {
+fn driver_code(error: &DriverError) -> Code {
+    match error {
         DriverError::Option { .. }
         | DriverError::Subnet { .. }
         | DriverError::Address { .. }
@@ -130,8 +130,8 @@ fn driver_code(refused: &DriverError) -> Code {
     }
 }
 
-fn registry_code(refused: &RegistryError) -> Code {
-    match refused {
+fn registry_code(error: &RegistryError) -> Code {
+    match error {
         RegistryError::Name(_) => Code::Invalid,
         RegistryError::NotFound(_) => Code::NoSuchDriver,
         RegistryError::Slow { .. } => Code::TimedOut,
@@ -140,8 +140,8 @@ fn registry_code(refused: &RegistryError) -> Code {
     }
 }
 
-fn pool_code(refused: &PoolError) -> Code {
-    match refused {
+fn pool_code(error: &PoolError) -> Code {
+    match error {
         PoolError::Overlap { .. } | PoolError::AddressInUse(_) => Code::InUse,
         PoolError::NoMorePools(_) | PoolError::NoMoreAddresses(_) => Code::Exhausted,
         PoolError::NoSuchSpace(_)

@@ -57,8 +57,7 @@ impl FromStr for DefaultPool {
                 }
                 "size" => size = Some(value.parse().map_err(|_bad| invalid_field(field, value))?),
                 "space" => {
-                    space =
-                        AddressSpaceName::from_str(value).map_err(|refused| refused.to_string())?;
+                    space = AddressSpaceName::from_str(value).map_err(|error| error.to_string())?;
                 }
                 other => {
                     return Err(format!(

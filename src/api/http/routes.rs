@@ -328,17 +328,16 @@ fn key(query: &KeyQuery) -> Result<Key, Failure> {
 }
 
 fn bytes(text: &str, encoding: super::types::Encoding) -> Result<Blob, Failure> {
-    Blob::parse(text, encoding)
-        .map_err(|refused| Failure::new(Code::BadRequest, refused.to_string()))
+    Blob::parse(text, encoding).map_err(|error| Failure::new(Code::BadRequest, error.to_string()))
 }
 
 impl From<LimitError> for Failure {
-    fn from(refused: LimitError) -> Self {
-        let code = match refused {
+    fn from(error: LimitError) -> Self {
+        let code = match error {
             LimitError::TooLarge { .. } => Code::TooLarge,
             LimitError::Empty { .. } | LimitError::Character { .. } => Code::Invalid,
         };
-        Self::new(code, refused.to_string())
+        Self::new(code, error.to_string())
     }
 }
 

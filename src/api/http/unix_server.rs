@@ -167,7 +167,7 @@ async fn fail_if_in_use(at: &Path, option: &'static str) -> Result<(), UnixServe
     let path = at.to_owned();
     match UnixStream::connect(at).await {
         Ok(_someone_answers) => Err(UnixServerError::InUse { path, option }),
-        Err(refused) if refused.kind() == io::ErrorKind::ConnectionRefused => {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             use std::os::unix::fs::FileTypeExt;
             match std::fs::symlink_metadata(at) {
                 Ok(there) if !there.file_type().is_socket() => {
@@ -183,7 +183,7 @@ async fn fail_if_in_use(at: &Path, option: &'static str) -> Result<(), UnixServe
 
 fn remove_if_exists(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
-        Err(refused) if refused.kind() != io::ErrorKind::NotFound => Err(refused),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -193,9 +193,9 @@ fn restrict(path: &Path, purpose: SocketPolicy) -> io::Result<()> {
     if let Some(name) = purpose.group
         && let Ok(groups) = std::fs::read_to_string("/etc/group")
         && let Some(group) = group_id(&groups, name)
-        && let Err(refused) = chown(path, None, Some(group))
+        && let Err(error) = chown(path, None, Some(group))
     {
-        tracing::debug!(%refused, group = name, "cannot set the group of the socket; it keeps the daemon's group");
+        tracing::debug!(%error, group = name, "cannot set the group of the socket; it keeps the daemon's group");
     }
     Ok(())
 }

@@ -16,10 +16,10 @@ const LEVELS: &str = "off, error, warn, info, debug, trace";
 /// Starts the log.
 pub(super) fn start(config: &Config) -> Result<(), CliError> {
     let (directives, unknown) = directives(&config.log);
-    let filter = EnvFilter::try_new(directives).map_err(|refused| {
+    let filter = EnvFilter::try_new(directives).map_err(|error| {
         let log = &config.log;
         CliError::Usage(format!(
-            "--log {log}: {refused}; expected a level ({LEVELS}) or TARGET=LEVEL"
+            "--log {log}: {error}; expected a level ({LEVELS}) or TARGET=LEVEL"
         ))
     })?;
     let to_stderr = fmt()

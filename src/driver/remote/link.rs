@@ -40,7 +40,7 @@ impl PluginSession {
         Self {
             name: name.to_string(),
             protocol,
-            mark: client.mark().await,
+            mark: client.socket_identity().await,
             client,
             session: CancellationToken::new(),
             pending_reverts: Mutex::default(),
@@ -161,7 +161,7 @@ impl PluginSession {
 
     /// Returns an error if the plugin's process has ended or was restarted.
     pub(super) async fn check_session(&self) -> Result<(), DriverError> {
-        if !self.session.is_cancelled() && self.client.mark().await == self.mark {
+        if !self.session.is_cancelled() && self.client.socket_identity().await == self.mark {
             return Ok(());
         }
         if !self.session.is_cancelled() {

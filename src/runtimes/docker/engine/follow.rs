@@ -30,7 +30,7 @@ use crate::{
 const EVENTS: &str =
     "/events?filters=%7B%22type%22%3A%7B%22container%22%3Atrue%2C%22network%22%3Atrue%7D%7D";
 /// Time between full reconciliations without an event.
-const SLOW: Duration = Duration::from_secs(30);
+const FULL_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until an incomplete reconciliation is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -135,14 +135,14 @@ impl EngineFollower {
     async fn compare(&mut self, extent: ReconcileScope) -> Instant {
         let now = Instant::now();
         if extent == ReconcileScope::Networks(BTreeSet::new()) {
-            return now + SLOW;
+            return now + FULL_INTERVAL;
         }
         match self.reconcile(extent).await {
             // Sooner if addresses may be unused, or while the engine joins a swarm.
             Ok(true) => match self.unused.next_release() {
                 Some(due) => due.max(now + RETRY_DELAY),
                 None if self.swarm_checked.is_none() => now + 5 * RETRY_DELAY,
-                None => now + SLOW,
+                None => now + FULL_INTERVAL,
             },
             Ok(false) => now + RETRY_DELAY,
             Err(error) => {
@@ -224,7 +224,7 @@ impl EngineFollower {
             .collect();
         let now = Instant::now();
         if let Some((at, before)) = &self.swarm_checked
-            && now.duration_since(*at) < SLOW / 2
+            && now.duration_since(*at) < FULL_INTERVAL / 2
             && *before == seen
         {
             return Ok(());
@@ -290,16 +290,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn partial_reconciliation_does_not_delay_the_full_one() {
         let started = Instant::now();
-        let mut next = due(started, true, started + SLOW);
+        let mut next = due(started, true, started + FULL_INTERVAL);
 
         for _ in 0..5 {
-            tokio::time::advance(SLOW / 5).await;
-            next = due(next, false, Instant::now() + SLOW);
+            tokio::time::advance(FULL_INTERVAL / 5).await;
+            next = due(next, false, Instant::now() + FULL_INTERVAL);
         }
 
-        assert_eq!(next, started + SLOW);
+        assert_eq!(next, started + FULL_INTERVAL);
         let soon = Instant::now() + RETRY_DELAY;
-        assert_eq!(due(started + 2 * SLOW, false, soon), soon);
-        assert_eq!(due(soon, true, soon + SLOW), soon + SLOW);
+        assert_eq!(due(started + 2 * FULL_INTERVAL, false, soon), soon);
+        assert_eq!(due(soon, true, soon + FULL_INTERVAL), soon + FULL_INTERVAL);
     }
 }
