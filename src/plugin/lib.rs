@@ -12,7 +12,7 @@ mod breaker;
 mod client;
 mod discovery;
 mod document;
-mod engine;
+mod managed;
 mod response;
 mod tls;
 
@@ -33,7 +33,7 @@ pub use activations::Activations;
 pub use client::{CallError, Client, PluginAddress, SocketIdentity};
 pub use discovery::{Directories, DiscoveryError};
 pub use document::Lines;
-pub use engine::EngineError;
+pub use managed::EngineError;
 pub use response::{ReadError, ResponseStream};
 pub use tls::TlsFiles;
 
@@ -309,7 +309,7 @@ impl Getter {
     /// Returns all plugins with the capability: enabled managed ones, then v1 plugins. Plugins that do not respond are
     /// skipped without retries.
     pub async fn all(&self, capability: PluginCapability) -> Result<Vec<Plugin>, GetError> {
-        let listed = engine::list(&self.config).await.map_err(Arc::new)?;
+        let listed = managed::list(&self.config).await.map_err(Arc::new)?;
         let mut found: Vec<Plugin> = listed
             .iter()
             .filter(|managed| managed.is_enabled)
@@ -340,7 +340,7 @@ impl Getter {
     /// Returns all plugins with their states, regardless of their capabilities. There are no retries for plugins that
     /// do not respond.
     pub async fn list(&self) -> Result<Vec<PluginListed>, GetError> {
-        let managed = engine::list(&self.config).await.map_err(Arc::new)?;
+        let managed = managed::list(&self.config).await.map_err(Arc::new)?;
         let mut found: Vec<PluginListed> = managed
             .iter()
             .map(|managed| {
@@ -411,8 +411,8 @@ impl Getter {
     }
 
     async fn managed(&self, name: &str) -> Result<Option<(Plugin, bool)>, GetError> {
-        let listed = engine::list(&self.config).await.map_err(Arc::new)?;
-        let found = engine::resolve(&listed, name)?;
+        let listed = managed::list(&self.config).await.map_err(Arc::new)?;
+        let found = managed::resolve(&listed, name)?;
         Ok(found.map(|managed| (managed.plugin(&self.config), managed.is_enabled)))
     }
 

@@ -8,7 +8,7 @@ use std::{
 
 use redb::TableDefinition;
 
-use super::{Store, StoreError, StoredEndpoint, engine, intent};
+use super::{Store, StoreError, StoredEndpoint, container_engine, intent};
 use crate::core::{
     model::{EndpointId, EndpointRecord, Name, NetworkId, UnixMillis},
     wire::codec,
@@ -164,7 +164,7 @@ impl Store {
     pub fn remove_endpoint(&self, id: EndpointId) -> Result<(), StoreError> {
         let written = self.change(|transaction| {
             transaction.open_table(ENDPOINTS)?.remove(id.0)?;
-            engine::forget_sandbox(transaction, id)
+            container_engine::forget_sandbox(transaction, id)
         });
         self.endpoint_index
             .update(written, |index| index.remove(id))
@@ -178,8 +178,8 @@ impl Store {
     ) -> Result<(), StoreError> {
         let written = self.change(|transaction| {
             transaction.open_table(ENDPOINTS)?.remove(record.id.0)?;
-            engine::forget_sandbox(transaction, record.id)?;
-            engine::remember_former(transaction, record, now)
+            container_engine::forget_sandbox(transaction, record.id)?;
+            container_engine::remember_former(transaction, record, now)
         });
         self.endpoint_index
             .update(written, |index| index.remove(record.id))

@@ -6,8 +6,8 @@
 
 use weft_core as core;
 
+mod container_engine;
 mod endpoints;
-mod engine;
 mod error;
 mod fault_point;
 mod file;
@@ -37,8 +37,8 @@ use crate::core::{
     wire::codec,
 };
 
+pub use container_engine::{FormerAddress, StoredSandbox};
 pub use endpoints::EndpointIndex;
-pub use engine::{FormerAddress, StoredSandbox};
 pub use error::StorageFault;
 pub use error::StoreError;
 pub use fault_point::FaultSide;
@@ -106,7 +106,7 @@ impl Store {
             };
             let boot = Boot::after(last, unix_seconds);
             table.insert(STARTS, codec::encode(&boot).as_slice())?;
-            engine::check_former(transaction, &mut table, last, boot)?;
+            container_engine::check_former(transaction, &mut table, last, boot)?;
             Ok((Generation::begun_by(boot), boot))
         })
     }
@@ -285,5 +285,5 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(ENDPOINTS)?;
     transaction.open_table(ENTRIES)?;
     intent::create_tables(transaction)?;
-    engine::create_tables(transaction)
+    container_engine::create_tables(transaction)
 }
