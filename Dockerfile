@@ -7,7 +7,7 @@
 #     cargo static && docker build --target local --tag weft .
 #
 # `docker-compose up` uses the image `weft` if it exists, and builds it from source otherwise.
-# The static program contains glibc's resolver, so no library has to be copied.
+# The static program resolves host names itself, so no library has to be copied.
 
 # The first stage, so that `--target local` stops before an image is pulled.
 FROM scratch AS local

@@ -39,6 +39,7 @@
 //! | [`raft`] | consensus: openraft on the data file, voters, elections |
 //! | [`weft_wireguard`] | WireGuard process for kernels without WireGuard |
 //! | [`dataplane`] | reconciles links, forwarding entries and filters in the kernel |
+//! | [`weft_resolver`] | lookup of host names without the NSS modules of the C library |
 //! | [`plugin`] | client for Docker plugins |
 //! | [`driver`] | driver contract, registry, overlay driver, plugin drivers |
 //!

@@ -11,7 +11,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
+use weft_resolver::lookup;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -34,8 +35,6 @@ use crate::{
 const LOG_EVERY: Duration = Duration::from_secs(10);
 /// Time limit for the lookup of a seed's name.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(5);
-/// Limits concurrent lookups: each one blocks a thread, for up to half a minute if no name server responds.
-static LOOKUPS: Semaphore = Semaphore::const_new(8);
 /// Interval between checks for a missing token file.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -345,7 +344,7 @@ fn refused(error: &JoinError) -> DaemonError {
 /// warnings across retries.
 pub(super) async fn resolve(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
     let looked_up = seeds.iter().map(|seed| async move {
-        let addresses = timeout(RESOLVED_WITHIN, look_up(seed)).await;
+        let addresses = timeout(RESOLVED_WITHIN, lookup(&seed.host, seed.port)).await;
         addresses.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
     });
     let mut found = Vec::new();
@@ -362,20 +361,6 @@ pub(super) async fn resolve(seeds: &[Seed], log: &RetryLog) -> Vec<SocketAddr> {
     let mut seen = BTreeSet::new();
     found.retain(|address| seen.insert(*address));
     found
-}
-
-async fn look_up(seed: &Seed) -> io::Result<Vec<SocketAddr>> {
-    if let Some(address) = seed.address() {
-        return Ok(vec![address]);
-    }
-    let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
-    let seed = seed.clone();
-    let resolved = spawn_blocking(move || {
-        // A lookup cannot be cancelled. It keeps its permit also after the time limit.
-        let _permit = permit;
-        seed.resolve()
-    });
-    resolved.await?
 }
 
 fn id_file(data_dir: &Path) -> PathBuf {

@@ -2,29 +2,23 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
     time::Duration,
 };
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, UdpSocket},
-    time::{interval, timeout},
+use tokio::time::timeout;
+use weft_resolver::{
+    ResolvConf,
+    exchange::{over_tcp, over_udp},
 };
 
 use super::Transport;
 
 /// Maximum time for the answer of one resolver.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Time after which a query is sent again: a single lost datagram must not make a lookup fail.
-const RESEND_AFTER: Duration = Duration::from_millis(600);
 /// Maximum number of resolvers that receive a query, one after the other.
 const SERVERS_MAX: usize = 3;
-/// Maximum length of an answer in a datagram.
-const DATAGRAM_MAX: usize = 4096;
-/// The port of DNS.
-const PORT: u16 = 53;
 /// Response codes of a resolver that cannot answer, while the next one may: SERVFAIL, NOTIMP and REFUSED (RFC 1035 §4.1.1).
 const RETRYABLE_RCODES: [u8; 3] = [2, 4, 5];
 
@@ -87,7 +81,7 @@ impl Upstream {
             Servers::Fixed(servers) => servers.clone(),
             Servers::File(path) => {
                 let text = tokio::fs::read_to_string(path).await.unwrap_or_default();
-                nameservers(&text)
+                ResolvConf::parse(&text).into_servers()
             }
         };
         servers.retain(|server| !self.is_own(*server) && to.include(server.ip()));
@@ -136,90 +130,18 @@ fn is_local(address: IpAddr) -> bool {
     }
 }
 
-/// Reads the name servers from the text of a resolv.conf(5).
-fn nameservers(text: &str) -> Vec<SocketAddr> {
-    let words = text.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        (words.next() == Some("nameserver")).then(|| words.next()?.parse::<IpAddr>().ok())
-    });
-    words
-        .flatten()
-        .map(|server| SocketAddr::new(server, PORT))
-        .collect()
-}
-
-async fn over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let any: SocketAddr = match server {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    // The kernel chooses a random source port for each query.
-    let socket = UdpSocket::bind(any).await?;
-    socket.connect(server).await?;
-    let mut buffer = vec![0; DATAGRAM_MAX];
-    let mut resend = interval(RESEND_AFTER);
-    loop {
-        let len = tokio::select! {
-            _ = resend.tick() => {
-                socket.send(query).await?;
-                continue;
-            }
-            received = socket.recv(&mut buffer) => received?,
-        };
-        if is_answer(&buffer[..len], query) {
-            buffer.truncate(len);
-            return Ok(buffer);
-        }
-    }
-}
-
-async fn over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(server).await?;
-    let prefix = u16::try_from(query.len()).map_err(io::Error::other)?;
-    stream
-        .write_all(&[&prefix.to_be_bytes()[..], query].concat())
-        .await?;
-    let mut answer = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut answer).await?;
-    if is_answer(&answer, query) {
-        Ok(answer)
-    } else {
-        Err(io::ErrorKind::InvalidData.into())
-    }
-}
-
-/// Returns whether a message is a response with the id of the query.
-fn is_answer(answer: &[u8], query: &[u8]) -> bool {
-    answer.len() >= 12
-        && answer.get(..2) == query.get(..2)
-        && answer.get(2).is_some_and(|flags| flags & 0x80 != 0)
-}
-
 fn response_code(answer: &[u8]) -> u8 {
     answer.get(3).map_or(0, |flags| flags & 0x0f)
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::task::JoinSet;
+    use tokio::{net::UdpSocket, task::JoinSet};
 
     use super::*;
 
     const QUERY: &[u8] = b"\0\x07\x01\0\0\0\0\0\0\0\0\0";
     const OWN: &str = "127.0.0.1:1";
-
-    #[test]
-    fn resolv_conf_is_read_as_the_host_reads_it() {
-        let text = "# a comment\nsearch example.org\nnameserver 192.0.2.1\n nameserver\t2001:db8::1 \nnameserver x\n";
-
-        assert_eq!(
-            nameservers(text),
-            [
-                "192.0.2.1:53".parse().unwrap(),
-                "[2001:db8::1]:53".parse().unwrap()
-            ]
-        );
-    }
 
     #[test]
     fn query_is_not_forwarded_to_this_server() {

@@ -14,9 +14,10 @@ use hyper::{Method, Request, StatusCode, header};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{
-    net::{TcpStream, UnixStream},
+    net::UnixStream,
     time::{Instant, timeout},
 };
+use weft_resolver::connect;
 
 use super::{
     breaker::Breaker,
@@ -341,11 +342,11 @@ impl Client {
                     ResponseStream::request(stream, request).await
                 }
                 PluginAddress::Tcp(authority) => {
-                    let stream = TcpStream::connect(authority).await.map_err(unreachable)?;
+                    let stream = connect(authority).await.map_err(unreachable)?;
                     ResponseStream::request(stream, request).await
                 }
                 PluginAddress::Tls(authority, files) => {
-                    let stream = TcpStream::connect(authority).await.map_err(unreachable)?;
+                    let stream = connect(authority).await.map_err(unreachable)?;
                     let stream = tls::connect(stream, authority, files).await;
                     let stream = stream.map_err(|error| CallError::Untrusted {
                         address: self.address.clone(),

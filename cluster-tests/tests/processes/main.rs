@@ -18,6 +18,7 @@ mod leaving;
 mod lifecycle;
 mod linear;
 mod members;
+mod name_lookup;
 mod plugins;
 mod recover;
 mod refusals;
