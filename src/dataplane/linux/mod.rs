@@ -12,7 +12,6 @@ mod changed_networks;
 mod entries;
 mod expected;
 mod fdb;
-mod filter_rules;
 mod host_limits;
 mod host_routes;
 mod link;
@@ -20,7 +19,7 @@ mod name;
 mod namespace;
 mod neighbour;
 mod netlink;
-mod nftables;
+mod nft;
 mod notifications;
 mod probe;
 mod sandbox;
@@ -30,7 +29,6 @@ mod tunnel_probes;
 mod underlay;
 mod unmanaged;
 mod virtual_hosts;
-mod vtep_allowlist;
 mod wireguard;
 
 use std::{
@@ -62,8 +60,8 @@ use self::{
     link::LinkFactory,
     name::LinkNames,
     netlink::{Netlink, refused},
+    nft::vtep_allowlist::VtepAllowlists,
     sandbox_records::SandboxRecords,
-    vtep_allowlist::VtepAllowlists,
 };
 use super::{Dataplane, DataplaneError, Placement, ProbePath, SandboxAttachment, SandboxId, Step};
 use crate::core::{

@@ -1,6 +1,6 @@
 //! The nftables rules that accept tunnel packets only from members.
 
-use super::*;
+use super::{nft::netlink as nftables, *};
 
 #[test]
 #[ignore = "needs root and nft"]

@@ -20,8 +20,8 @@ use tokio::{sync::Notify, task::JoinSet};
 use weft_wireguard::control::{DeviceStatus, StartConfig};
 
 use super::{
-    address, link, namespace, netlink::Netlink, notifications, refused,
-    vtep_allowlist::VtepAllowlists,
+    address, link, namespace, netlink::Netlink, nft::vtep_allowlist::VtepAllowlists, notifications,
+    refused,
 };
 use crate::{
     DataplaneError,

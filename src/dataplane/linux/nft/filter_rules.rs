@@ -1,6 +1,7 @@
 //! The nftables rules for VXLAN packets. The numbers are those of the kernel's `nf_tables.h`; all expressions use the same register.
 
-use super::{WIREGUARD_INTERFACE, nftables::Attributes};
+use super::netlink::Attributes;
+use crate::WIREGUARD_INTERFACE;
 use crate::core::model::{Family, Vni};
 
 const REGISTER: u32 = 1;

@@ -16,7 +16,7 @@ use tokio::{sync::Notify, task::JoinSet};
 
 /// The type of a message. The response to a `Get` request has the number of the corresponding `New` message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum NftMessageType {
+pub(crate) enum NftMessageType {
     NewTable = 0,
     DeleteTable = 2,
     NewChain = 3,
@@ -34,7 +34,7 @@ const SUBSYSTEM: u8 = 10;
 /// The family of tables for IPv4 and IPv6 (`NFPROTO_INET`).
 const FAMILY: u8 = 1;
 /// The attribute with the name of the table, in all types of messages.
-pub(super) const TABLE: u16 = 1;
+pub(crate) const TABLE: u16 = 1;
 
 /// Message types of netlink itself: the end of a response, and the start and end of a transaction.
 const REFUSED: u16 = 2;
@@ -58,10 +58,10 @@ const GROUP: u32 = 7;
 
 /// A sequence of encoded attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Attributes(Vec<u8>);
+pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
-    pub(super) fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
+    pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
         let length = u16::try_from(4 + value.len());
         let length = length.expect("long lists are split into several messages");
         self.0.extend(length.to_ne_bytes());
@@ -71,22 +71,22 @@ impl Attributes {
         self
     }
 
-    pub(super) fn text(self, kind: u16, value: &str) -> Self {
+    pub(crate) fn text(self, kind: u16, value: &str) -> Self {
         self.bytes(kind, &[value.as_bytes(), &[0]].concat())
     }
 
-    pub(super) fn number(self, kind: u16, value: u32) -> Self {
+    pub(crate) fn number(self, kind: u16, value: u32) -> Self {
         self.bytes(kind, &value.to_be_bytes())
     }
 
-    pub(super) fn nested(self, kind: u16, value: &Self) -> Self {
+    pub(crate) fn nested(self, kind: u16, value: &Self) -> Self {
         const NESTED: u16 = 0x8000;
         self.bytes(kind | NESTED, &value.0)
     }
 }
 
 /// Decodes attributes, up to the first incomplete one.
-pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     const KIND: u16 = 0x3fff;
     std::iter::from_fn(move || {
         let length: usize = u16::from_ne_bytes(*bytes.first_chunk()?).into();
@@ -98,26 +98,26 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 }
 
 /// Returns the value of an attribute.
-pub(super) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     let (_, value) = attributes(bytes).find(|(kind, _)| *kind == wanted)?;
     Some(value)
 }
 
 /// Returns the value of an attribute as text.
-pub(super) fn text(bytes: &[u8], wanted: u16) -> Option<&str> {
+pub(crate) fn text(bytes: &[u8], wanted: u16) -> Option<&str> {
     let value = attribute(bytes, wanted)?.strip_suffix(&[0])?;
     str::from_utf8(value).ok()
 }
 
 /// Executes changes in one transaction.
-pub(super) async fn change(changes: &[(NftMessageType, Attributes)]) -> io::Result<()> {
+pub(crate) async fn change(changes: &[(NftMessageType, Attributes)]) -> io::Result<()> {
     let mut batch = batch(changes);
     write(&mut batch, (COMMIT, REQUEST), &Attributes::default());
     transact(&batch).await
 }
 
 /// Checks whether changes would succeed, without applying them.
-pub(super) async fn check(changes: &[(NftMessageType, Attributes)]) -> io::Result<()> {
+pub(crate) async fn check(changes: &[(NftMessageType, Attributes)]) -> io::Result<()> {
     // The kernel discards a transaction without a commit message.
     transact(&batch(changes)).await
 }
@@ -161,7 +161,7 @@ async fn transact(batch: &[u8]) -> io::Result<()> {
 }
 
 /// Lists the objects of a kind. Returns the attributes of each.
-pub(super) async fn list(kind: NftMessageType, of: &Attributes) -> io::Result<Vec<Vec<u8>>> {
+pub(crate) async fn list(kind: NftMessageType, of: &Attributes) -> io::Result<Vec<Vec<u8>>> {
     let mut request = Vec::new();
     write(&mut request, (message_type(kind), REQUEST | LIST), of);
     let mut listed = Vec::new();
@@ -192,7 +192,7 @@ async fn ask(socket: TokioSocket, request: &[u8], mut take: impl FnMut(&[u8])) -
 /// Notifies `changed` after each change of a table by another program, until the returned set is dropped.
 ///
 /// If notifications are lost because there are too many, periodic checks find the changes.
-pub(super) fn listen(table: &'static str, changed: Arc<Notify>) -> io::Result<JoinSet<()>> {
+pub(crate) fn listen(table: &'static str, changed: Arc<Notify>) -> io::Result<JoinSet<()>> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
     let group = SocketAddr::new(0, 1 << (GROUP - 1));
     socket.socket_mut().bind(&group)?;

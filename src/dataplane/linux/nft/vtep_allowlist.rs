@@ -16,8 +16,10 @@ use tokio::sync::{Mutex, Notify};
 
 use super::{
     filter_rules::{self, Direction, list, value},
-    netlink::refused,
-    nftables::{self, Attributes, NftMessageType, TABLE as IN_TABLE, attribute, attributes, text},
+    netlink::{
+        self as nftables, Attributes, NftMessageType, TABLE as IN_TABLE, attribute, attributes,
+        text,
+    },
 };
 use crate::{
     DataplaneError,
@@ -25,6 +27,7 @@ use crate::{
         model::{Family, NetworkId, Vni, Vtep},
         overlay::VtepAllowlist,
     },
+    linux::netlink::refused,
 };
 
 const TABLE: &str = "weft";
@@ -43,7 +46,7 @@ const CONFLICT_DELAY: Duration = Duration::from_millis(500);
 type FilterTable = BTreeMap<(NetworkId, Vni), VtepAllowlist>;
 
 /// The filters of all networks of this node.
-pub(super) struct VtepAllowlists {
+pub(crate) struct VtepAllowlists {
     /// Whether the kernel supports nftables. If not, the filters are only stored here.
     is_enforced: bool,
     /// The filters in the kernel. `None` if they must be read again.
@@ -52,7 +55,7 @@ pub(super) struct VtepAllowlists {
 
 impl VtepAllowlists {
     /// Checks whether nftables works on this host, and returns the error if not.
-    pub(super) async fn open() -> (Arc<Self>, Result<(), DataplaneError>) {
+    pub(crate) async fn open() -> (Arc<Self>, Result<(), DataplaneError>) {
         // Example of the table. It is only checked, not created.
         let allowlist = VtepAllowlist {
             port: 4789,
@@ -70,18 +73,18 @@ impl VtepAllowlists {
     }
 
     /// Returns whether the kernel applies the filters.
-    pub(super) fn is_enforced(&self) -> bool {
+    pub(crate) fn is_enforced(&self) -> bool {
         self.is_enforced
     }
 
     /// Returns whether an encrypted network has tunnels.
-    pub(super) async fn has_encrypted(&self) -> Result<bool, DataplaneError> {
+    pub(crate) async fn has_encrypted(&self) -> Result<bool, DataplaneError> {
         let mut cached = self.cached.lock().await;
         Ok(encrypted(self.known(&mut cached).await?).next().is_some())
     }
 
     /// Returns the filters of a network by VNI.
-    pub(super) async fn list(
+    pub(crate) async fn list(
         &self,
         network: NetworkId,
     ) -> Result<BTreeMap<Vni, VtepAllowlist>, DataplaneError> {
@@ -94,7 +97,7 @@ impl VtepAllowlists {
     }
 
     /// Creates, replaces or removes a filter.
-    pub(super) async fn set(
+    pub(crate) async fn set(
         &self,
         network: NetworkId,
         vni: Vni,
@@ -140,7 +143,7 @@ impl VtepAllowlists {
     }
 
     /// Removes the filters of all networks except these.
-    pub(super) async fn keep_only(
+    pub(crate) async fn keep_only(
         &self,
         networks: &BTreeSet<NetworkId>,
     ) -> Result<(), DataplaneError> {
@@ -149,14 +152,14 @@ impl VtepAllowlists {
     }
 
     /// Invalidates the cache, because another program may have changed the table.
-    pub(super) async fn forget(&self) {
+    pub(crate) async fn forget(&self) {
         if self.is_enforced {
             *self.cached.lock().await = None;
         }
     }
 
     /// Calls `notify` for each network whose filters another program has changed. Runs until it is dropped.
-    pub(super) async fn watch(&self, notify: impl Fn(NetworkId)) {
+    pub(crate) async fn watch(&self, notify: impl Fn(NetworkId)) {
         let changed = Arc::<Notify>::default();
         let _listener = match nftables::listen(TABLE, changed.clone()) {
             Ok(listener) => listener,
