@@ -246,7 +246,7 @@ impl World {
             }
             LeaseStep::Allocated { address, cut_short } => {
                 let is_named = matches!(requested, LeaseRequest::Specific(_));
-                self.create(id, (network, address), is_named, cut_short)
+                self.create(id, network, address, is_named, cut_short)
             }
             LeaseStep::Send(action) => {
                 let action = match self.defect {
@@ -283,10 +283,12 @@ impl World {
     fn create(
         &mut self,
         id: NodeId,
-        at: (NetworkId, IpAddr),
+        network: NetworkId,
+        address: IpAddr,
         is_named: bool,
         is_cut_short: bool,
     ) -> Result<(), Violation> {
+        let at = (network, address);
         self.checks.holders.take(at, id)?;
         let cool_down = self.checks.cool_down.take(at, self.instant());
         if !is_named && !is_cut_short {
