@@ -7,7 +7,7 @@
 //! - `src/bin/latency.rs`: real processes: the time from a put on one node to the watch event on another, and the
 //!   resource use of idle nodes.
 //!
-//! `docs/performance.md` contains the commands and results.
+//! `docs/performance.md` contains the results that users need.
 
 pub mod cluster;
 pub mod corpus;

@@ -248,12 +248,12 @@ mod tests {
             let values = profiles
                 .each_ref()
                 .map(|config| setting.value(config).to_string());
+            let range = format!("{} to {}", setting.least, setting.most);
             let row = format!(
-                "| `{}` | {} | {} to {} | {} |",
+                "| `{}` | {} | {} | {} |",
                 setting.name,
                 values.join(" | "),
-                setting.least,
-                setting.most,
+                range.replace("off to on", "on or off"),
                 setting.description
             );
             assert!(guide.contains(&row), "{row}");
