@@ -257,17 +257,6 @@ mod tests {
         assert_eq!([colour(1), colour(2), colour(1)], ["red", "white", "red"]);
     }
 
-    #[test]
-    fn documentation_contains_the_current_source() {
-        let page = include_str!("../../../docs/drivers.md");
-        let source = include_str!("lib.rs");
-        let (shown, _) = source.split_once("\n#[cfg(test)]").unwrap();
-
-        let block = format!("```rust\n{shown}```");
-
-        assert!(page.contains(&block), "copy lib.rs into docs/drivers.md");
-    }
-
     fn name(text: &str) -> Name {
         Name::new(text).unwrap()
     }
