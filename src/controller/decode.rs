@@ -10,7 +10,7 @@ use super::{
         authority::{AuthoritiesReply, CaRotationReply},
         certificate::CertifyReply,
         joins::{TokenAnswer, WholeTokenAnswer},
-        keys::{TrustRequest, VoterReply},
+        requests::{TrustRequest, VoterReply},
     },
 };
 use crate::{

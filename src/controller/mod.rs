@@ -29,16 +29,34 @@ mod tests;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use self::{
+    context::{
+        local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
+    },
+    ipam::IpamDrivers,
+    networks::allocation::NetworkAllocators,
+};
+use crate::{
+    core::model::{ClusterId, Labels, Name, NodeId},
+    driver::Registry,
+    raft::Raft,
+    runtime::{
+        Handle,
+        clock::Clock,
+        streams::{Dialer, Tls},
+    },
+    store::Store,
+};
 
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use decode::{MessageDirection, decode_any};
 pub use endpoints::names::EndpointNames;
 pub use error::{ControllerError, OwnerNode};
 pub use members::faults::Faults;
-pub use members::labels::reads_actions;
 pub use members::reachability::Reachability;
+pub use members::versions::reads_actions;
 pub use members::voters::{
     VoteNeeded, VoterReason, VoterReport, VoterRole, VotersReport, VotersWait,
 };
@@ -47,6 +65,7 @@ pub use networks::default_pools::PoolInUse;
 pub use networks::usage::{BlockUsage, SubnetUsage};
 pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine};
 pub use stream_handlers::{RaftStreams, is_removal_error};
+pub use trust::TrustServices;
 pub use trust::authority::Authority;
 pub use trust::certificate::{Certificate, Lifetimes};
 pub use trust::keys::{KeyRotationReport, Keys};
@@ -71,20 +90,6 @@ pub use self::{
         authority::AuthorityRotation, certificate::Certificates, joins::JoinService,
         keys::DatagramKeys, node_removal::NodeRemoval,
     },
-};
-use self::{
-    ipam::IpamDrivers, networks::allocation::NetworkAllocators, trust::client::TrustClient,
-};
-use crate::{
-    core::model::{ClusterId, Labels, Name, NodeId},
-    driver::Registry,
-    raft::Raft,
-    runtime::{
-        Handle,
-        clock::Clock,
-        streams::{Dialer, Tls},
-    },
-    store::Store,
 };
 
 /// Dependencies of the controller.
@@ -123,7 +128,10 @@ pub struct Dependencies {
 pub struct Controller {
     /// Lookups in the state of the cluster.
     pub context: Context,
-    pub(crate) publisher: EntryPublisher,
+    parts: Arc<Dependencies>,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    publisher: EntryPublisher,
     /// Members, labels and votes.
     pub members: MemberDirectory,
     /// Reachability of the members, and faults.
@@ -146,145 +154,51 @@ pub struct Controller {
     left: CancellationToken,
 }
 
-/// The services for keys, certificates and the admission of nodes.
-#[derive(Clone)]
-pub struct TrustServices {
-    /// The certificates of this node and of others.
-    pub certificates: Certificates,
-    /// The certificate authority.
-    pub authorities: AuthorityRotation,
-    /// The keys of datagrams.
-    pub keys: DatagramKeys,
-    /// Removal of nodes.
-    pub removal: NodeRemoval,
-    /// Joining nodes.
-    pub joins: JoinService,
-}
-
-impl TrustServices {
-    fn new(context: &Context) -> Self {
-        let context = || context.clone();
-        let trust = TrustClient {
-            context: context(),
-            adopting: Arc::default(),
-            superseded: watch::Sender::default(),
-        };
-        let certificates = Certificates {
-            context: context(),
-            trust: trust.clone(),
-            renewing: Arc::default(),
-        };
-        let authorities = AuthorityRotation {
-            context: context(),
-            trust: trust.clone(),
-            certificates: certificates.clone(),
-            pending_members: watch::Sender::default(),
-        };
-        let keys = DatagramKeys {
-            context: context(),
-            trust,
-            certificates: certificates.clone(),
-            authorities: authorities.clone(),
-            rotating: Arc::default(),
-        };
-        let removal = NodeRemoval {
-            context: context(),
-            authorities: authorities.clone(),
-            keys: keys.clone(),
-            removed: watch::Sender::default(),
-            leave_attempt: Arc::default(),
-            leaving: CancellationToken::new(),
-            own_removal: CancellationToken::new(),
-        };
-        let joins = JoinService {
-            context: context(),
-            certificates: certificates.clone(),
-            authorities: authorities.clone(),
-            removal: removal.clone(),
-            admitted_with: watch::Sender::default(),
-            admissions: Arc::default(),
-        };
-        Self {
-            certificates,
-            authorities,
-            keys,
-            removal,
-            joins,
-        }
-    }
-}
-
 impl Controller {
     /// Creates a controller. [`Self::run`] must run concurrently.
     pub fn new(parts: Dependencies) -> Self {
-        let context = Context::new(parts);
-        let trust = Arc::new(TrustServices::new(&context));
-        let clone = || context.clone();
-        let publisher = EntryPublisher { context: clone() };
-        let members = MemberDirectory::new(publisher.clone());
-        let reachability = PeerReachability::new(clone());
-        let ipam = IpamDrivers::new(clone());
-        let allocators = NetworkAllocators { context: clone() };
-        let networks = Networks {
-            members: members.clone(),
-            context: clone(),
-            ipam: ipam.clone(),
-            allocators: allocators.clone(),
-            route_overlaps: watch::Sender::default(),
-            engine_problems: watch::Sender::default(),
-        };
-        let addresses = AddressLeases {
-            context: clone(),
-            members: members.clone(),
-        };
-        let endpoints = Endpoints {
-            context: clone(),
-            publisher: publisher.clone(),
-            ipam: ipam.clone(),
-            addresses: addresses.clone(),
-        };
-        let engine = EngineEndpoints {
-            context: clone(),
-            publisher: publisher.clone(),
-            members: members.clone(),
-            ipam: ipam.clone(),
-            addresses: addresses.clone(),
-            networks: Arc::new(networks.clone()),
-            endpoints: Arc::new(endpoints.clone()),
-            reserved_since_start: Arc::default(),
-            state: watch::Sender::default(),
-        };
-        let tables = NetworkTables {
-            context: clone(),
-            driver_tables: watch::Sender::default(),
-        };
-        let attachments = NetworkAttachments {
-            context: clone(),
-            publisher: publisher.clone(),
-            ipam,
-            allocators,
-            endpoints: Arc::new(endpoints.clone()),
-            engine: Arc::new(engine.clone()),
-            tables: tables.clone(),
-            feed_positions: watch::Sender::default(),
-        };
-        let drivers = DriverReports {
-            context: clone(),
-            networks: networks.clone(),
-        };
+        let (locks, removals) = (Arc::default(), Arc::<PendingRemovals>::default());
+        let context = Context::new(&parts, removals.clone());
+        let publisher = EntryPublisher::new(&parts, &locks, &removals);
+        let members = MemberDirectory::new(&parts, &context);
+        let ipam = IpamDrivers::new(&parts, &context, &locks);
+        let allocators = NetworkAllocators::new(&parts, &context, &locks);
+        let networks = Networks::new(&parts, &context, &members, &ipam, &allocators);
+        let addresses = AddressLeases::new(&parts, &context, &locks, &members);
+        let endpoints = Endpoints::new(&parts, &context, &locks, &publisher, &ipam, &addresses);
+        let tables = NetworkTables::new(&parts, &context, &locks, &removals);
+        let reachability = PeerReachability::new(&parts, &context);
+        let engine = EngineEndpoints::new(
+            &parts, &context, &locks, &publisher, &ipam, &addresses, &networks, &endpoints,
+        );
+        let attachments = NetworkAttachments::new(
+            &parts,
+            &context,
+            &locks,
+            &publisher,
+            &ipam,
+            &allocators,
+            &endpoints,
+            &networks,
+            &tables,
+        );
+        let drivers = DriverReports::new(&parts, &context, &networks);
         Self {
+            trust: Arc::new(TrustServices::new(&parts, &context)),
+            store: LocalStore::new(&parts.store),
+            parts: Arc::new(parts),
             context,
+            locks,
+            reachability,
+            engine,
+            attachments,
+            drivers,
             publisher,
             members,
-            reachability,
-            trust,
             networks,
             addresses,
             endpoints,
-            engine,
             tables,
-            attachments,
-            drivers,
             left: CancellationToken::new(),
         }
     }

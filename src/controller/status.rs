@@ -72,8 +72,8 @@ pub enum DataplaneReadiness {
 impl Controller {
     /// Returns a summary of the node's state.
     pub async fn status(&self) -> Result<StatusView, ControllerError> {
-        let endpoints = self.context.disk(|store| store.endpoints()).await?.len();
-        let problems = self.networks.engine_problems.borrow().clone();
+        let endpoints = self.store.access(|store| store.endpoints()).await?.len();
+        let problems = self.networks.engine_problems();
         let networks = self.context.network_list().await?.into_iter();
         let names: BTreeMap<NetworkId, Name> =
             networks.map(|network| (network.id, network.name)).collect();
@@ -82,8 +82,8 @@ impl Controller {
             .filter_map(|(id, name)| Some((name.clone(), problems.get(id)?.clone())));
         let engine_problems = engine_problems.collect();
         let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let encryption = encryption::view(&self.context, &overlay).await;
-        let mut faults = self.reachability.faults.all();
+        let encryption = encryption::view(&self.parts.registry, &overlay).await;
+        let mut faults = self.reachability.faults();
         if encryption
             .as_ref()
             .is_some_and(|view| view.is_needed && view.implementation.is_err())
@@ -92,23 +92,23 @@ impl Controller {
                 .problems
                 .push("WireGuard fails: encrypted networks have no connectivity".to_owned());
         }
-        let overlay = self.context.parts.registry.driver(&overlay);
+        let overlay = self.parts.registry.driver(&overlay);
         let warnings = self.drivers.dataplane_warnings().await?;
         let health = overlay.and_then(|driver| driver.dataplane_health());
-        let engine = self.engine.state.borrow().clone();
+        let engine = self.engine.state();
         Ok(StatusView {
-            node: self.context.parts.node,
-            name: self.context.parts.name.clone(),
-            cluster: self.context.parts.cluster,
+            node: self.context.node(),
+            name: self.context.own_name().clone(),
+            cluster: self.context.cluster(),
             version: VERSION,
-            leader: self.context.parts.raft.leader(),
-            raft: self.context.parts.raft.status(),
-            runtime: self.context.parts.handle.status().await?,
-            networks: self.context.setups.borrow().clone(),
+            leader: self.parts.raft.leader(),
+            raft: self.parts.raft.status(),
+            runtime: self.parts.handle.status().await?,
+            networks: self.context.setups().borrow().clone(),
             endpoints,
             disk: Disk {
-                file: self.context.parts.store.path().to_owned(),
-                full: self.context.parts.store.is_full(),
+                file: self.parts.store.path().to_owned(),
+                full: self.parts.store.is_full(),
             },
             certificate: self.trust.certificates.current(),
             docker: engine.map(|engine| docker_status(engine, engine_problems)),
@@ -123,7 +123,7 @@ impl Controller {
     pub async fn leave(&self, force: bool) -> Result<bool, ControllerError> {
         let this = self.clone();
         self.context
-            .finish(async move { this.leave_now(force).await })
+            .run_to_completion(async move { this.leave_now(force).await })
             .await
     }
 
@@ -134,23 +134,23 @@ impl Controller {
 
     async fn leave_now(&self, force: bool) -> Result<bool, ControllerError> {
         for network in self.context.network_list().await? {
-            let _lock = self.context.locks.lock(network.id).await;
-            for endpoint in self.context.own_endpoints(network.id).await? {
+            let _lock = self.locks.lock(network.id).await;
+            for endpoint in self.store.own_endpoints(network.id).await? {
                 self.publisher.unpublish(endpoint).await?;
             }
         }
-        let node = self.context.parts.node;
-        let members = self.context.parts.handle.members().await?;
+        let node = self.context.node();
+        let members = self.parts.handle.members().await?;
         let mut others = members.iter().filter(|member| member.node != node);
-        self.trust.removal.leaving.cancel();
+        self.trust.removal.mark_leaving();
         let mut is_removed = false;
         if !force || others.any(|member| member.state.is_alive()) {
             // Without a leader, this would only delay the leave.
-            if self.context.parts.raft.leader().is_some() {
+            if self.parts.raft.leader().is_some() {
                 self.addresses.return_all().await?;
             }
-            if self.context.parts.raft.status().voters.len() > 1
-                && !self.context.parts.raft.transfer_leadership(node).await
+            if self.parts.raft.status().voters.len() > 1
+                && !self.parts.raft.transfer_leadership(node).await
             {
                 tracing::warn!(
                     "cannot transfer leadership before leaving: no other voter took over"
@@ -166,13 +166,13 @@ impl Controller {
                 }
             }
         }
-        self.context.parts.handle.leave().await?;
+        self.parts.handle.leave().await?;
         tokio::time::sleep(LEAVE_GRACE).await;
-        self.context.parts.raft.shutdown().await;
+        self.parts.raft.shutdown().await;
         self.attachments.withdraw_from_drivers().await;
-        let cluster = self.context.parts.cluster;
-        self.context
-            .disk(move |store| {
+        let cluster = self.context.cluster();
+        self.store
+            .access(move |store| {
                 store.set_left(cluster)?;
                 store.clear()
             })

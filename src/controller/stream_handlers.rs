@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::{Controller, ControllerError, trust::keys::TrustRequest};
+use super::{Controller, ControllerError, TrustServices, trust::requests::TrustRequest};
 use crate::{
     core::{model::NodeId, wire::codec},
     raft::{self, RaftTransport, TransportError},
@@ -45,7 +45,7 @@ impl Handler for Controller {
                 return Err(CallRejection(format!("{service} is for members")));
             };
             self.reachability.record_caller(caller);
-            self.answer_member((node, caller.addr.ip()), service, request)
+            self.answer_member(node, caller.addr.ip(), service, request)
                 .await
         })
     }
@@ -56,103 +56,76 @@ impl Handler for Controller {
 }
 
 impl Controller {
-    /// Answers the request of a member.
-    pub(super) async fn answer_keys(
-        &self,
-        from: NodeId,
-        request: &[u8],
-    ) -> Result<Bytes, CallRejection> {
+    /// Answers a [`TrustRequest`].
+    async fn answer_keys(&self, from: NodeId, request: &[u8]) -> Result<Bytes, CallRejection> {
         let malformed = |error: codec::CodecError| CallRejection(error.to_string());
         let failed = |error: ControllerError| CallRejection(error.to_string());
-        match codec::decode(request).map_err(malformed)? {
+        let TrustServices {
+            certificates,
+            authorities,
+            keys,
+            ..
+        } = &*self.trust;
+        let answer = match codec::decode(request).map_err(malformed)? {
             TrustRequest::Ring => {
-                let answer = self
-                    .trust
-                    .keys
-                    .voter_answer(self.trust.keys.ca_signed(self.trust.keys.committed_ring()))
-                    .await;
-                Ok(codec::encode(&answer).into())
+                let ring = keys.ca_signed(keys.committed_ring());
+                codec::encode(&keys.voter_answer(ring).await)
             }
             TrustRequest::Fetch(version) => {
-                if self.trust.keys.own_ring().await.map_err(failed)?.version < version {
-                    let leader = self.context.parts.raft.leader().unwrap_or(from);
-                    self.trust
-                        .keys
-                        .fetch_from_node(leader)
-                        .await
-                        .map_err(failed)?;
-                }
-                let has = self.trust.keys.own_ring().await.map_err(failed)?.version;
-                Ok(codec::encode(&has).into())
+                codec::encode(&keys.update_ring(version, from).await.map_err(failed)?)
             }
-            TrustRequest::Certify(csr_der) => Ok(codec::encode(
-                &self.trust.certificates.certify_member(from, &csr_der).await,
-            )
-            .into()),
+            TrustRequest::Certify(csr_der) => {
+                codec::encode(&certificates.certify_member(from, &csr_der).await)
+            }
             TrustRequest::Authorities => {
-                let known = self
-                    .trust
-                    .keys
-                    .ca_signed(self.trust.authorities.own_authorities());
-                let answer = self.trust.keys.voter_answer(known).await;
-                Ok(codec::encode(&answer).into())
+                let known = keys.ca_signed(authorities.own_authorities());
+                codec::encode(&keys.voter_answer(known).await)
             }
             TrustRequest::Trust(version) => {
-                let has = self
-                    .trust
-                    .authorities
-                    .update_trust(version, from)
-                    .await
-                    .map_err(failed)?;
-                Ok(codec::encode(&has).into())
+                let trust = authorities.update_trust(version, from).await;
+                codec::encode(&trust.map_err(failed)?)
             }
-            TrustRequest::RotateCa { skips_unreachable } => Ok(codec::encode(
-                &self
-                    .trust
-                    .authorities
-                    .begin_ca_rotation(skips_unreachable)
-                    .await,
-            )
-            .into()),
+            TrustRequest::RotateCa { skips_unreachable } => {
+                codec::encode(&authorities.begin_ca_rotation(skips_unreachable).await)
+            }
             TrustRequest::TransferAddress(query) => {
-                let reply = self
-                    .engine
-                    .answer_addresses(from, query)
-                    .await
-                    .map_err(failed)?;
-                Ok(codec::encode(&reply).into())
+                let reply = self.engine.answer_addresses(from, query).await;
+                codec::encode(&reply.map_err(failed)?)
             }
-        }
+        };
+        Ok(answer.into())
     }
 
     /// Returns whether a removed node must be rejected. While it is a voter, it may still send Raft messages to transfer its vote.
     fn is_rejected(&self, node: NodeId, service: Service) -> bool {
-        let raft = &self.context.parts.raft;
+        let raft = &self.parts.raft;
         let is_voter = || raft.status().voters.contains(&node);
         let is_removed =
             raft.read(|state| state.is_removed(node)) || self.trust.removal.is_removed(node);
         is_removed && !(service == Service::Raft && is_voter())
     }
 
+    /// Answers the request of a member.
     async fn answer_member(
         &self,
-        (from, source): (NodeId, IpAddr),
+        from: NodeId,
+        source: IpAddr,
         service: Service,
         request: Bytes,
     ) -> Result<Bytes, CallRejection> {
         match service {
             Service::Sync | Service::Datagrams => {
-                let answer = self.context.parts.handle.answer(from, request).await;
+                let answer = self.parts.handle.answer(from, request).await;
                 let answer = answer.map_err(|stopped| CallRejection(stopped.to_string()))?;
-                let answer = answer.map_err(|refused| CallRejection(refused.to_string()))?;
+                let answer = answer.map_err(|error| CallRejection(error.to_string()))?;
                 Ok(answer.into())
             }
-            Service::Raft => Ok(self.context.parts.raft.handle_raft(from, request).await),
-            Service::Propose => Ok(self.context.parts.raft.handle_propose(from, request).await),
+            Service::Raft => Ok(self.parts.raft.handle_raft(from, request).await),
+            Service::Propose => Ok(self.parts.raft.handle_propose(from, request).await),
             Service::Keys => self.answer_keys(from, &request).await,
             Service::Reachability => {
                 self.reachability
-                    .answer_reachability((from, source), &request)
+                    .answer_reachability(from, source, &request)
                     .await
             }
             Service::Join => Err(CallRejection(

@@ -1,12 +1,15 @@
 //! Tables: reading, and entries that users write. User entries exist as long as this node is a member.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::watch;
 
 use super::{
-    Context, ControllerError, TableSummary,
-    context::table_names::endpoints_table,
+    Context, ControllerError, Dependencies, TableSummary,
+    context::{
+        local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
+        table_names::endpoints_table,
+    },
     endpoints::publish::{entry_keys, is_names_table},
 };
 use crate::{
@@ -15,23 +18,54 @@ use crate::{
         netdb::{EntryView, PutMode},
         watch::WatchFilter,
     },
-    runtime::Watcher,
+    runtime::{Handle, Watcher},
 };
 
 /// Lists the tables of networks, and writes the entries of users.
 #[derive(Clone)]
 pub struct NetworkTables {
-    pub(super) context: Context,
+    context: Context,
+    handle: Handle,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    removals: Arc<PendingRemovals>,
     /// The tables of interest of each network's driver. Users cannot write them.
-    pub(super) driver_tables: watch::Sender<BTreeMap<NetworkId, Vec<TableName>>>,
+    driver_tables: watch::Sender<BTreeMap<NetworkId, Vec<TableName>>>,
 }
 
 impl NetworkTables {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        locks: &Arc<NetworkLocks>,
+        removals: &Arc<PendingRemovals>,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            removals: removals.clone(),
+            driver_tables: watch::Sender::default(),
+        }
+    }
+
+    /// Reserves the tables of interest of a network's driver.
+    pub(super) fn set_driver_tables(&self, network: NetworkId, tables: Vec<TableName>) {
+        self.driver_tables
+            .send_modify(|all| drop(all.insert(network, tables)));
+    }
+
+    pub(super) fn remove_driver_tables(&self, network: NetworkId) {
+        self.driver_tables
+            .send_modify(|all| drop(all.remove(&network)));
+    }
+
     /// Lists the tables of a network that have entries.
     pub async fn list(&self, network: &str) -> Result<Vec<TableSummary>, ControllerError> {
         let network = self.context.network(network).await?;
         let mut tables: BTreeMap<TableName, u64> = BTreeMap::new();
-        for entry in self.context.parts.handle.list(network.id, None).await? {
+        for entry in self.handle.list(network.id, None).await? {
             *tables.entry(entry.table).or_default() += 1;
         }
         let views = tables
@@ -47,12 +81,7 @@ impl NetworkTables {
         table: TableName,
     ) -> Result<Vec<EntryView>, ControllerError> {
         let network = self.context.network(network).await?;
-        Ok(self
-            .context
-            .parts
-            .handle
-            .list(network.id, Some(table))
-            .await?)
+        Ok(self.handle.list(network.id, Some(table)).await?)
     }
 
     /// Returns one entry.
@@ -63,12 +92,7 @@ impl NetworkTables {
         key: Key,
     ) -> Result<EntryView, ControllerError> {
         let network = self.context.network(network).await?;
-        let found = self
-            .context
-            .parts
-            .handle
-            .get(network.id, table, key)
-            .await?;
+        let found = self.handle.get(network.id, table, key).await?;
         found.ok_or(ControllerError::NoSuchEntry)
     }
 
@@ -83,7 +107,7 @@ impl NetworkTables {
         let network = self.context.ready_network(network).await?.id;
         let this = self.clone();
         self.context
-            .finish(async move { this.put_now(network, entry, mode).await })
+            .run_to_completion(async move { this.put_now(network, entry, mode).await })
             .await
     }
 
@@ -97,7 +121,7 @@ impl NetworkTables {
         let network = self.context.network(network).await?.id;
         let this = self.clone();
         self.context
-            .finish(async move { this.remove_now(network, table, key).await })
+            .run_to_completion(async move { this.remove_now(network, table, key).await })
             .await
     }
 
@@ -115,7 +139,7 @@ impl NetworkTables {
             table,
             prefix,
         };
-        Ok(self.context.parts.handle.watch(filter, from))
+        Ok(self.handle.watch(filter, from))
     }
 
     async fn put_now(
@@ -124,26 +148,22 @@ impl NetworkTables {
         entry: TableEntry,
         mode: PutMode,
     ) -> Result<(), ControllerError> {
-        let _lock = self.context.locks.lock(network).await;
+        let _lock = self.locks.lock(network).await;
         self.check_writable(network, &entry.table, &entry.key)
             .await?;
         let before = self.stored_entry(network, &entry).await?;
         let stored = entry.clone();
-        self.context
-            .disk(move |store| store.put_entry(network, &stored))
+        self.store
+            .access(move |store| store.put_entry(network, &stored))
             .await?;
         let TableEntry { table, key, value } = entry.clone();
-        let put = self
-            .context
-            .parts
-            .handle
-            .put(network, (table, key, value), mode);
-        if let Err(refused) = put.await {
+        let put = self.handle.put(network, (table, key, value), mode);
+        if let Err(error) = put.await {
             self.restore(network, entry, before).await?;
-            return Err(refused.into());
+            return Err(error.into());
         }
         let place = (network, entry.table, entry.key);
-        self.context.removals.cancel(&place);
+        self.removals.cancel(&place);
         Ok(())
     }
 
@@ -153,17 +173,13 @@ impl NetworkTables {
         table: TableName,
         key: Key,
     ) -> Result<(), ControllerError> {
-        let _lock = self.context.locks.lock(network).await;
+        let _lock = self.locks.lock(network).await;
         self.check_writable(network, &table, &key).await?;
         let place = (table.clone(), key.clone());
-        self.context
-            .parts
-            .handle
-            .delete(network, table, key)
-            .await?;
+        self.handle.delete(network, table, key).await?;
         let (table, key) = place;
-        self.context
-            .disk(move |store| store.remove_entry(network, &table, &key))
+        self.store
+            .access(move |store| store.remove_entry(network, &table, &key))
             .await
     }
 
@@ -175,7 +191,7 @@ impl NetworkTables {
         key: &Key,
     ) -> Result<(), ControllerError> {
         let place = (network, table.clone(), key.clone());
-        let own = self.context.own_endpoints(network).await?;
+        let own = self.store.own_endpoints(network).await?;
         let kept = own
             .iter()
             .any(|endpoint| entry_keys(endpoint).contains(&place));
@@ -197,7 +213,7 @@ impl NetworkTables {
         network: NetworkId,
         entry: &TableEntry,
     ) -> Result<Option<Value>, ControllerError> {
-        let stored = self.context.disk(|store| store.entries()).await?;
+        let stored = self.store.access(|store| store.entries()).await?;
         let same = stored.into_iter().find(|(of, stored)| {
             *of == network && stored.table == entry.table && stored.key == entry.key
         });
@@ -211,8 +227,8 @@ impl NetworkTables {
         before: Option<Value>,
     ) -> Result<(), ControllerError> {
         let TableEntry { table, key, .. } = entry;
-        self.context
-            .disk(move |store| match before {
+        self.store
+            .access(move |store| match before {
                 Some(value) => store.put_entry(network, &TableEntry { table, key, value }),
                 None => store.remove_entry(network, &table, &key),
             })

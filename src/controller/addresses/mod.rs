@@ -2,14 +2,17 @@
 //!
 //! [`LeaseClient`] decides when to allocate, request and return addresses; this module executes it.
 
-pub(super) mod reports;
+mod reports;
 pub(super) mod transfers;
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 
-use super::{Context, ControllerError, MemberDirectory};
+use super::{
+    Context, ControllerError, Dependencies, MemberDirectory,
+    context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
+};
 use crate::{
     core::{
         allocator::{
@@ -19,7 +22,8 @@ use crate::{
         ipam::AddressError,
         model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
     },
-    runtime::{Stopped, clock::next_tick},
+    raft::Raft,
+    runtime::{Handle, Stopped, clock::next_tick, streams::Dialer},
     store::FormerAddress,
 };
 
@@ -31,11 +35,33 @@ pub(super) const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 /// Allocates the addresses of endpoints from the leases of this node.
 #[derive(Clone)]
 pub struct AddressLeases {
-    pub(super) context: Context,
-    pub(super) members: MemberDirectory,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    dialer: Dialer,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    members: Arc<MemberDirectory>,
 }
 
 impl AddressLeases {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        locks: &Arc<NetworkLocks>,
+        members: &MemberDirectory,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            dialer: parts.dialer.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            members: Arc::new(members.clone()),
+        }
+    }
+
     /// Allocates the addresses of a new endpoint: one for each family of the network, including the addresses in `wanted`. On
     /// failure, releases all of them.
     pub(super) async fn take_addresses(
@@ -46,13 +72,13 @@ impl AddressLeases {
     ) -> Result<Vec<Prefix>, ControllerError> {
         let mut taken = Vec::new();
         for (family, wanted) in requests(network, wanted)? {
-            match self.take_address(leases, network, (family, wanted)).await {
+            match self.take_address(leases, network, family, wanted).await {
                 Ok(address) => taken.extend(address),
-                Err(refused) => {
+                Err(error) => {
                     for address in taken {
                         self.release_address(leases, address);
                     }
-                    return Err(refused);
+                    return Err(error);
                 }
             }
         }
@@ -64,12 +90,13 @@ impl AddressLeases {
         &self,
         leases: &mut LeaseClient,
         network: &NetworkRecord,
-        (family, wanted): (Family, Option<IpAddr>),
+        family: Family,
+        wanted: Option<IpAddr>,
     ) -> Result<Option<Prefix>, ControllerError> {
         let requested = wanted.map_or(LeaseRequest::Any(family), LeaseRequest::Specific);
         let found = match self.execute_request(leases, network, requested).await {
             Err(error) if !leases.is_confirmed() && needs_leader(&error) => {
-                let former = self.former_address(network.id, (family, wanted));
+                let former = self.former_address(network.id, family, wanted);
                 Some(former.await?.ok_or(error)?)
             }
             found => found?,
@@ -87,7 +114,8 @@ impl AddressLeases {
     async fn former_address(
         &self,
         network: NetworkId,
-        (family, wanted): (Family, Option<IpAddr>),
+        family: Family,
+        wanted: Option<IpAddr>,
     ) -> Result<Option<IpAddr>, ControllerError> {
         let mut former = self.former_addresses(network, family).await?;
         former.reverse();
@@ -103,8 +131,8 @@ impl AddressLeases {
         network: NetworkId,
         family: Family,
     ) -> Result<Vec<FormerAddress>, ControllerError> {
-        self.context
-            .disk(move |store| {
+        self.store
+            .access(move |store| {
                 let mut unused = Vec::new();
                 for former in store.former_addresses()? {
                     let address = former.address;
@@ -128,13 +156,13 @@ impl AddressLeases {
     }
 
     /// Executes a lease request, with the leader if necessary. Returns the address that was allocated or transferred.
-    pub(super) async fn execute_request(
+    async fn execute_request(
         &self,
         leases: &mut LeaseClient,
         network: &NetworkRecord,
         requested: LeaseRequest,
     ) -> Result<Option<IpAddr>, ControllerError> {
-        let node = self.context.parts.node;
+        let node = self.context.node();
         let mut step = leases.step((network.id, node), requested, self.context.now());
         loop {
             let question = match step {
@@ -181,11 +209,11 @@ impl AddressLeases {
         }
         let earlier = action.earlier();
         let proposed = match self.members.check_versions(action.version()).await {
-            Ok(()) => self.context.propose(action).await,
+            Ok(()) => propose(&self.raft, action).await,
             Err(older) => Err(older),
         };
         match (proposed, earlier) {
-            (Err(ControllerError::Older(_)), Some(earlier)) => self.context.propose(earlier).await,
+            (Err(ControllerError::Older(_)), Some(earlier)) => propose(&self.raft, earlier).await,
             (proposed, _) => proposed,
         }
     }
@@ -197,14 +225,14 @@ impl AddressLeases {
         block: Prefix,
         kept: &[Prefix],
     ) -> Result<(), ControllerError> {
-        let former = self.context.disk(|store| store.former_addresses()).await?;
+        let former = self.store.access(|store| store.former_addresses()).await?;
         for former in former.into_iter().filter(|of| of.network == network) {
             let address = former.address;
             let is_kept = kept.iter().any(|part| part.0.contains(&address));
             if block.0.contains(&address) && !is_kept {
                 let single = Some(Prefix(address.into()));
-                self.context
-                    .disk(move |store| store.forget_former(network, single))
+                self.store
+                    .access(move |store| store.forget_former(network, single))
                     .await?;
             }
         }
@@ -212,8 +240,8 @@ impl AddressLeases {
     }
 
     /// Confirms this node's leases in a network with the leader.
-    pub(super) async fn renew_leases(&self, network: NetworkId) -> Result<(), ControllerError> {
-        let Some(mut leases) = self.context.locks.lock_known(network).await else {
+    async fn renew_leases(&self, network: NetworkId) -> Result<(), ControllerError> {
+        let Some(mut leases) = self.locks.lock_known(network).await else {
             return Ok(());
         };
         leases.invalidate();
@@ -230,8 +258,8 @@ impl AddressLeases {
 
     /// Returns the addresses that local endpoints have or an engine has reserved.
     async fn used_addresses(&self, network: NetworkId) -> Result<Vec<IpAddr>, ControllerError> {
-        self.context
-            .disk(move |store| {
+        self.store
+            .access(move |store| {
                 let mut used: Vec<IpAddr> = store.query_endpoints(|own| {
                     let addresses = own
                         .of_network(network)
@@ -254,14 +282,14 @@ impl AddressLeases {
     pub(super) async fn return_leases(self) -> Result<(), Stopped> {
         loop {
             next_tick(RETURN_EVERY).await;
-            for network in self.context.locks.networks() {
+            for network in self.locks.networks() {
                 self.return_leases_of(network).await?;
             }
         }
     }
 
     pub(super) async fn return_leases_of(&self, network: NetworkId) -> Result<(), Stopped> {
-        let returnable = match self.context.locks.lock_known(network).await {
+        let returnable = match self.locks.lock_known(network).await {
             Some(mut leases) => leases.returnable(self.context.now()),
             None => Vec::new(),
         };
@@ -280,7 +308,7 @@ impl AddressLeases {
         }
         for lease in returnable {
             // Without a leader, the node keeps the lease and can use it.
-            if self.context.parts.raft.leader().is_some() {
+            if self.raft.leader().is_some() {
                 self.return_lease(network, lease).await;
             }
         }
@@ -301,7 +329,7 @@ impl AddressLeases {
     }
 
     async fn return_all_of(&self, network: NetworkId) -> Result<(), ControllerError> {
-        let node = self.context.parts.node;
+        let node = self.context.node();
         let leases = self.propose_lease(Action::RenewLeases { network, node });
         let ActionResult::Leases { blocks, .. } = leases.await? else {
             return Ok(());
@@ -324,13 +352,13 @@ impl AddressLeases {
     }
 
     async fn return_lease(&self, network: NetworkId, lease: ReturnableLease) {
-        let Some(mut leases) = self.context.locks.lock_known(network).await else {
+        let Some(mut leases) = self.locks.lock_known(network).await else {
             return;
         };
         let returned = async {
             let prefix = lease.prefix;
-            self.context
-                .disk(move |store| store.forget_former(network, Some(prefix)))
+            self.store
+                .access(move |store| store.forget_former(network, Some(prefix)))
                 .await?;
             let record = self.context.network_by_id(network).await?;
             let requested = LeaseRequest::Return(lease);

@@ -10,6 +10,7 @@ use crate::{
         AddressLeases, ControllerError,
         context::{
             pending_removals::{FIRST_RETRY, LAST_RETRY},
+            propose,
             table_names::{cluster_table, node_key},
         },
     },
@@ -27,10 +28,10 @@ impl AddressLeases {
     pub(crate) async fn follow_claims(self) -> Result<(), Stopped> {
         let table = TableName::new(CLAIMS_TABLE).expect("letters are a table name");
         let filter = WatchFilter {
-            prefix: node_key(self.context.parts.node).as_bytes().to_vec(),
+            prefix: node_key(self.context.node()).as_bytes().to_vec(),
             ..cluster_table(table)
         };
-        let mut watcher = self.context.parts.handle.watch(filter, None);
+        let mut watcher = self.handle.watch(filter, None);
         loop {
             let asked = match watcher.next().await? {
                 WatcherEvent::Snapshot { entries, .. } => {
@@ -58,15 +59,15 @@ impl AddressLeases {
 
     async fn report_own_leases(&self, recovered: Hlc) -> Result<(), ControllerError> {
         let owned = self.owned_prefixes().await?;
-        let node = self.context.parts.node;
+        let node = self.context.node();
         let claim = Action::ReportLeases {
             node,
             recovered,
             owned,
         };
-        self.context.propose(claim).await?;
+        propose(&self.raft, claim).await?;
         // The leases have new numbers now.
-        for network in self.context.locks.networks() {
+        for network in self.locks.networks() {
             self.renew_leases(network).await?;
         }
         Ok(())
@@ -76,16 +77,16 @@ impl AddressLeases {
     /// leases no new blocks before it has the report.
     async fn owned_prefixes(&self) -> Result<Vec<(NetworkId, Prefix)>, ControllerError> {
         let mut blocks = BTreeSet::new();
-        for network in self.context.locks.networks() {
-            let owned = self.context.locks.blocks(network).await;
+        for network in self.locks.networks() {
+            let owned = self.locks.blocks(network).await;
             blocks.extend(owned.into_iter().map(|prefix| (network, prefix)));
         }
-        let endpoints = self.context.disk(|store| store.endpoints()).await?;
+        let endpoints = self.store.access(|store| store.endpoints()).await?;
         let of_endpoints = endpoints.iter().flat_map(|endpoint| {
             let addresses = endpoint.record.addresses();
             addresses.map(|address| (endpoint.record.network, address.0.addr()))
         });
-        let of_engines = self.context.disk(|store| store.engine_addresses()).await?;
+        let of_engines = self.store.access(|store| store.engine_addresses()).await?;
         let is_beside = |(network, address): &(NetworkId, IpAddr)| {
             let has =
                 |(of, block): &(NetworkId, Prefix)| of == network && block.0.contains(address);

@@ -12,10 +12,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     controller::{
-        AddressLeases, ControllerError, EngineEndpoints,
+        AddressLeases, ControllerError,
         addresses::APPLIED_WITHIN,
         context::{lookups::has_address, table_names::blocks_table},
-        trust::keys::TrustRequest,
+        trust::requests::TrustRequest,
     },
     core::{
         allocator::{
@@ -43,8 +43,8 @@ const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// A request to a node for an address of its leases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct AddressQuery {
-    network: NetworkId,
-    wanted: WantedAddress,
+    pub(crate) network: NetworkId,
+    pub(crate) wanted: WantedAddress,
 }
 
 impl AddressLeases {
@@ -60,25 +60,25 @@ impl AddressLeases {
     {
         let begun = self.context.now();
         loop {
-            let refused = match attempt().await {
+            let error = match attempt().await {
                 Ok(done) => return Ok(done),
-                Err(refused) => refused,
+                Err(error) => error,
             };
-            let ControllerError::Refused(reason) = cause(&refused) else {
-                return Err(refused);
+            let ControllerError::Refused(reason) = cause(&error) else {
+                return Err(error);
             };
             let is_late = self.context.now().saturating_duration_since(begun) >= SEARCH_MAX;
             let may_repeat = if let AllocatorError::NoFreeAddress(_) = reason {
                 !is_late && self.find_exhausted(network).await?
             } else if let AllocatorError::AddressLeased { address, holder } = reason {
-                let leased = (*address, *holder);
-                self.request_leased(network, leased, is_late).await?;
+                self.request_leased(network, *address, *holder, is_late)
+                    .await?;
                 true
             } else {
                 false
             };
             if !may_repeat {
-                return Err(refused);
+                return Err(error);
             }
         }
     }
@@ -88,14 +88,15 @@ impl AddressLeases {
     async fn request_leased(
         &self,
         network: &NetworkRecord,
-        (address, holder): (IpAddr, NodeId),
+        address: IpAddr,
+        holder: NodeId,
         is_late: bool,
     ) -> Result<(), ControllerError> {
         let wanted = WantedAddress::Specific(address);
         let reason = match self.request_address(network.id, holder, wanted).await {
             Ok(TransferReply::Transferred(_)) => {
                 // The next request confirms the leases, and finds this one.
-                self.context.locks.lock(network.id).await.invalidate();
+                self.locks.lock(network.id).await.invalidate();
                 return Ok(());
             }
             Ok(TransferReply::InUse) => {
@@ -150,13 +151,13 @@ impl AddressLeases {
 
     /// Obtains an address of the family for which the leader had none. Returns whether the request can be repeated.
     async fn find_exhausted(&self, network: &NetworkRecord) -> Result<bool, ControllerError> {
-        let exhausted = self.context.locks.lock(network.id).await.exhausted();
+        let exhausted = self.locks.lock(network.id).await.exhausted();
         let Some(family) = exhausted else {
             return Ok(false);
         };
         let (this, network) = (self.clone(), network.clone());
         self.context
-            .finish(async move { this.find_address(&network, family).await })
+            .run_to_completion(async move { this.find_address(&network, family).await })
             .await
     }
 
@@ -166,12 +167,7 @@ impl AddressLeases {
         network: &NetworkRecord,
         family: Family,
     ) -> Result<bool, ControllerError> {
-        let released = self
-            .context
-            .locks
-            .lock(network.id)
-            .await
-            .oldest_release(family);
+        let released = self.locks.lock(network.id).await.oldest_release(family);
         let released = released.map(|since| self.context.now().saturating_duration_since(since));
         let nodes = self.nodes_with_leases(network, family).await?;
         let mut search = AddressSearch::new(family, nodes, released);
@@ -196,7 +192,7 @@ impl AddressLeases {
                     }
                 }
                 SearchStep::CutShort => {
-                    self.context.locks.lock(network.id).await.allow_cut_short();
+                    self.locks.lock(network.id).await.allow_cut_short();
                     return Ok(true);
                 }
                 SearchStep::Failed if search.is_incomplete() => {
@@ -214,7 +210,7 @@ impl AddressLeases {
         network: &NetworkRecord,
         requested: LeaseRequest,
     ) -> Result<bool, ControllerError> {
-        let mut leases = self.context.locks.lock(network.id).await;
+        let mut leases = self.locks.lock(network.id).await;
         match self.execute_request(&mut leases, network, requested).await {
             Ok(_) => Ok(true),
             Err(ControllerError::Refused(AllocatorError::NoFreeAddress(_))) => Ok(false),
@@ -233,7 +229,7 @@ impl AddressLeases {
         network: &NetworkRecord,
         family: Family,
     ) -> Result<Vec<NodeId>, ControllerError> {
-        let handle = &self.context.parts.handle;
+        let handle = &self.handle;
         let table = Some(blocks_table());
         let listed = handle.list(NetworkId::CLUSTER, table).await?.into_iter();
         let blocks = listed.filter_map(|entry| codec::decode(entry.value.as_bytes()).ok());
@@ -255,8 +251,8 @@ impl AddressLeases {
             }
         }
         let members = handle.members().await?.into_iter();
-        let alive = members
-            .filter(|member| member.state.is_alive() && member.node != self.context.parts.node);
+        let alive =
+            members.filter(|member| member.state.is_alive() && member.node != self.context.node());
         let mut nodes: Vec<(u128, NodeId)> = alive
             .filter_map(|member| Some((*free.get(&member.node)?, member.node)))
             .collect();
@@ -271,7 +267,7 @@ impl AddressLeases {
         node: NodeId,
         wanted: WantedAddress,
     ) -> Result<TransferReply, String> {
-        let members = self.context.parts.handle.members().await;
+        let members = self.handle.members().await;
         let members = members.map_err(|stopped| stopped.to_string())?;
         let mut alive = members.iter().filter(|member| member.state.is_alive());
         let Some(member) = alive.find(|member| member.node == node) else {
@@ -281,7 +277,7 @@ impl AddressLeases {
             return Err(self.context.with_names(older).await.to_string());
         }
         let query = TrustRequest::TransferAddress(AddressQuery { network, wanted });
-        let (dialer, query) = (&self.context.parts.dialer, codec::encode(&query).into());
+        let (dialer, query) = (&self.dialer, codec::encode(&query).into());
         let call = dialer.call(node, member.addr, Service::Keys, query, ANSWER_WITHIN);
         let reply = match call.await {
             Ok(answer) => codec::decode(&answer).map_err(|error| error.to_string())?,
@@ -292,37 +288,22 @@ impl AddressLeases {
         };
         if reply == TransferReply::Retry {
             // The address may have been transferred.
-            self.context.locks.lock(network).await.invalidate();
+            self.locks.lock(network).await.invalidate();
         }
         Ok(reply)
     }
-}
 
-impl EngineEndpoints {
-    /// Answers the request of another node for an address.
-    pub(crate) async fn answer_addresses(
+    /// Transfers an address of this node's leases to another node.
+    pub(crate) async fn transfer(
         &self,
-        from: NodeId,
-        query: AddressQuery,
-    ) -> Result<TransferReply, ControllerError> {
-        let this = self.clone();
-        self.context
-            .finish(async move { this.transfer(from, query).await })
-            .await
-    }
-
-    async fn transfer(
-        &self,
+        record: &NetworkRecord,
         to: NodeId,
-        AddressQuery { network, wanted }: AddressQuery,
+        wanted: WantedAddress,
     ) -> Result<TransferReply, ControllerError> {
-        let record = self.context.network_by_id(network).await?;
-        if let WantedAddress::Specific(address) = wanted {
-            self.free_if_abandoned(&record, address).await?;
-        }
+        let network = record.id;
         // A block is not used until the leader has answered.
         self.members.check_versions(TRANSFER_VERSION).await?;
-        if self.context.parts.raft.leader().is_none() {
+        if self.raft.leader().is_none() {
             return Ok(TransferReply::Retry);
         }
         let applied = self.context.now();
@@ -335,7 +316,7 @@ impl EngineEndpoints {
         {
             return Ok(TransferReply::Retry);
         }
-        let Ok(mut leases) = timeout(LOCK_WITHIN, self.context.locks.lock(network)).await else {
+        let Ok(mut leases) = timeout(LOCK_WITHIN, self.locks.lock(network)).await else {
             return Ok(TransferReply::Retry);
         };
         let requested = LeaseRequest::Transfer(Transfer {
@@ -343,11 +324,7 @@ impl EngineEndpoints {
             wanted,
             applied,
         });
-        match self
-            .addresses
-            .execute_request(&mut leases, &record, requested)
-            .await
-        {
+        match self.execute_request(&mut leases, record, requested).await {
             Ok(Some(address)) => {
                 tracing::debug!(network = %record.name, %address, node = %to, "address transferred to another node");
                 Ok(TransferReply::Transferred(address))

@@ -1,8 +1,8 @@
 //! Lifecycle of one network on this node: setup, event feed, removal.
 
-pub(super) mod feed;
-pub(super) mod removed;
-pub(super) mod tasks;
+mod feed;
+mod removed;
+mod tasks;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -10,11 +10,13 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Context, ControllerError, Endpoints, EngineEndpoints, EntryPublisher, IpamDrivers,
-    NetworkAllocators, NetworkTables, Setup,
+    Context, ControllerError, Dependencies, Endpoints, EntryPublisher, IpamDrivers,
+    NetworkAllocators, NetworkTables, Networks, Setup,
     attachments::feed::{Feed, FeedPositions},
+    context::{local_store::LocalStore, network_locks::NetworkLocks},
+    endpoints::sandboxes,
     error::ignore_refusal,
-    ipam::{NetworkIpam, for_driver, journal::ReleaseScope},
+    ipam::{AddressOwner, NetworkIpam, for_driver, journal::ReleaseScope},
     networks::encryption,
 };
 use crate::{
@@ -23,7 +25,7 @@ use crate::{
         netdb::WriteError,
     },
     driver::{Driver, NodePlace, Registry, RegistryKind, Scope, TableInterest},
-    runtime::{Backoff, PutError, RetryLog, Stopped},
+    runtime::{Backoff, Handle, PutError, RetryLog, Stopped},
     store::{NetworkIntent, StoredEndpoint},
 };
 
@@ -36,18 +38,55 @@ const RESEND_NODES_AFTER: Duration = Duration::from_secs(5);
 /// Attaches this node to networks: creates them in their drivers, and sends the drivers the entries of other nodes.
 #[derive(Clone)]
 pub struct NetworkAttachments {
-    pub(super) context: Context,
-    pub(super) publisher: EntryPublisher,
-    pub(super) ipam: IpamDrivers,
-    pub(super) allocators: NetworkAllocators,
-    pub(super) endpoints: Arc<Endpoints>,
-    pub(super) engine: Arc<EngineEndpoints>,
-    pub(super) tables: NetworkTables,
+    context: Context,
+    handle: Handle,
+    registry: Arc<Registry>,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    publisher: Arc<EntryPublisher>,
+    ipam: Arc<IpamDrivers>,
+    allocators: Arc<NetworkAllocators>,
+    endpoints: Arc<Endpoints>,
+    networks: Arc<Networks>,
+    tables: Arc<NetworkTables>,
     /// For each network, the events that its driver has received.
-    pub(super) feed_positions: FeedPositions,
+    feed_positions: FeedPositions,
 }
 
 impl NetworkAttachments {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        locks: &Arc<NetworkLocks>,
+        publisher: &EntryPublisher,
+        ipam: &IpamDrivers,
+        allocators: &NetworkAllocators,
+        endpoints: &Endpoints,
+        networks: &Networks,
+        tables: &NetworkTables,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            registry: parts.registry.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            publisher: Arc::new(publisher.clone()),
+            ipam: Arc::new(ipam.clone()),
+            allocators: Arc::new(allocators.clone()),
+            endpoints: Arc::new(endpoints.clone()),
+            networks: Arc::new(networks.clone()),
+            tables: Arc::new(tables.clone()),
+            feed_positions: watch::Sender::default(),
+        }
+    }
+
+    /// Marks the stored endpoints whose sandbox does not exist as not joined. It takes no locks, so it must end before the
+    /// controller runs and receives requests.
+    pub async fn check_sandboxes(&self) -> Result<(), ControllerError> {
+        sandboxes::check_sandboxes(&self.store).await
+    }
+
     /// Sets up a network and keeps it until `removed`, then removes it. Both steps are retried until they succeed.
     pub(super) async fn serve_network(
         self,
@@ -61,20 +100,16 @@ impl NetworkAttachments {
             () = self.serve(record, &mut used) => {}
             () = removed.cancelled() => {}
         }
-        self.context.show(id, Setup::Removing);
+        self.context.set_setup(id, Setup::Removing);
         // Steps that end are boxed: otherwise the task of each network keeps their memory.
         Box::pin(self.tear_down_with_retries(&network)).await;
-        used.release(&self.context.parts.registry);
-        self.context.setups.send_modify(|setups| {
-            setups.remove(&id);
-        });
+        used.release(&self.registry);
+        self.context.remove_setup(id);
         self.feed_positions.send_modify(|feed_positions| {
             feed_positions.remove(&id);
         });
-        self.tables.driver_tables.send_modify(|of| {
-            of.remove(&id);
-        });
-        self.engine.report_problem(id, None);
+        self.tables.remove_driver_tables(id);
+        self.networks.set_engine_problem(id, None);
         tracing::info!(network = %network.name, "network removed from this node");
     }
 
@@ -82,7 +117,7 @@ impl NetworkAttachments {
     /// Ends only with the removal.
     async fn serve(&self, mut record: watch::Receiver<NetworkRecord>, used: &mut AcquiredDrivers) {
         let mut feed = Feed::new(
-            self.context.parts.handle.clone(),
+            self.handle.clone(),
             record.borrow().id,
             self.feed_positions.clone(),
         );
@@ -90,17 +125,14 @@ impl NetworkAttachments {
             let network = &record.borrow_and_update().clone();
             let mut has_changed = false;
             let ready = Box::pin(self.set_up_with_retries(network)).await;
-            used.acquire(&self.context.parts.registry, network).await;
+            used.acquire(&self.registry, network).await;
             let tables = ready
                 .interests
                 .iter()
                 .map(|interest| interest.table.clone());
-            let tables = tables.collect();
-            self.tables.driver_tables.send_modify(|of| {
-                of.insert(network.id, tables);
-            });
+            self.tables.set_driver_tables(network.id, tables.collect());
             let (initial_sync, all_delivered) = oneshot::channel();
-            let feed_positions = async {
+            let feeding = async {
                 if ready.interests.is_empty() {
                     drop(initial_sync);
                 } else {
@@ -111,9 +143,8 @@ impl NetworkAttachments {
                 }
                 std::future::pending::<()>().await;
             };
-            let feed_positions = async {
-                tokio::select! {
-                    () = feed_positions => {}
+            let serving = async {
+                tokio::select! { () = feeding => {}
                     () = ready.session.cancelled() => {}
                     () = ready.driver.watch_over() => {}
                     Ok(()) = record.changed() => {
@@ -131,13 +162,14 @@ impl NetworkAttachments {
                     () = ready.session.cancelled() => {}
                 }
             };
-            tokio::join!(feed_positions, completed, sandboxes);
+            tokio::join!(serving, completed, sandboxes);
             if has_changed {
                 tracing::info!(network = %network.name, "turning on the encryption of the network");
                 continue;
             }
             let reason = Some("its driver was restarted or has stopped".to_owned());
-            self.context.show(network.id, Setup::Pending { reason });
+            self.context
+                .set_setup(network.id, Setup::Pending { reason });
             tracing::info!(network = %network.name, "setting up network again: its driver has lost its state");
         }
     }
@@ -153,7 +185,8 @@ impl NetworkAttachments {
                         tracing::warn!(network = %network.name, %error, "network setup failed, retrying");
                     }
                     let reason = Some(error.to_string());
-                    self.context.show(network.id, Setup::Pending { reason });
+                    self.context
+                        .set_setup(network.id, Setup::Pending { reason });
                 }
             }
             backoff.wait().await;
@@ -161,17 +194,20 @@ impl NetworkAttachments {
     }
 
     async fn set_up(&self, network: &NetworkRecord) -> Result<ReadyDriver, ControllerError> {
-        self.context.parts.handle.attach(network.id).await?;
-        let driver = self.context.driver(network).await?;
+        self.handle.attach(network.id).await?;
+        let driver = self
+            .registry
+            .get(&network.driver, self.context.now())
+            .await?;
         // Read the session before the first call, so that a later loss of the driver's state is detected.
         let session = driver.session().child_token();
         if driver.outlives_daemon() {
             let (id, name) = (network.id, network.driver.clone());
-            self.context
-                .disk(move |store| store.put_network_intent((NetworkIntent::SetUp, id), &name))
+            self.store
+                .access(move |store| store.put_network_intent((NetworkIntent::SetUp, id), &name))
                 .await?;
         }
-        let record = encryption::pin(&self.context, network.clone()).await?;
+        let record = encryption::pin(&self.store, network.clone()).await?;
         let interests = driver.create_network(&for_driver(record)).await?;
         let interests = match driver.capability().connectivity_scope {
             Scope::Global => interests,
@@ -211,7 +247,7 @@ impl NetworkAttachments {
         let log = RetryLog::default();
         let mut all = self.restore_endpoints(&*ready.driver, network, &log).await;
         if !ready.session.is_cancelled() {
-            self.context.show(network.id, Setup::Ready);
+            self.context.set_setup(network.id, Setup::Ready);
             tracing::info!(network = %network.name, "network ready");
         }
         while !all {
@@ -230,8 +266,8 @@ impl NetworkAttachments {
         network: &NetworkRecord,
         log: &RetryLog,
     ) -> bool {
-        let _lock = self.context.locks.lock(network.id).await;
-        let endpoints = match self.context.own_endpoints(network.id).await {
+        let _lock = self.locks.lock(network.id).await;
+        let endpoints = match self.store.own_endpoints(network.id).await {
             Ok(endpoints) => endpoints,
             Err(error) => {
                 if log.is_new(&error) {
@@ -288,14 +324,14 @@ impl NetworkAttachments {
         driver: Option<&dyn Driver>,
         network: &NetworkRecord,
     ) -> Result<(), ControllerError> {
-        let intended = self.context.disk(|store| store.endpoint_intents()).await?;
+        let intended = self.store.access(|store| store.endpoint_intents()).await?;
         for record in intended.into_iter().filter(|of| of.network == network.id) {
             let id = record.id;
             if let Some(driver) = driver {
                 ignore_refusal(driver.forget_endpoint(network.id, id).await)?;
             }
-            self.context
-                .disk(move |store| store.remove_endpoint_intent(id))
+            self.store
+                .access(move |store| store.remove_endpoint_intent(id))
                 .await?;
             tracing::info!(network = %network.name, endpoint = %record.name, "deleted an incomplete endpoint of an earlier run");
         }
@@ -344,14 +380,14 @@ impl NetworkAttachments {
     /// The endpoints are withdrawn from other nodes even if the driver fails. An endpoint that the driver cannot delete does not
     /// affect the others.
     async fn tear_down(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
-        let leases = self.context.locks.lock(network.id).await;
-        for endpoint in self.context.own_endpoints(network.id).await? {
+        let leases = self.locks.lock(network.id).await;
+        for endpoint in self.store.own_endpoints(network.id).await? {
             self.publisher.unpublish(endpoint).await?;
         }
         self.forget_entries(network.id).await?;
-        let driver = self.context.installed_driver(network).await?;
+        let driver = self.endpoints.installed_driver(network).await?;
         let mut failed = None;
-        for StoredEndpoint { record, .. } in self.context.own_endpoints(network.id).await? {
+        for StoredEndpoint { record, .. } in self.store.own_endpoints(network.id).await? {
             if let Some(driver) = &driver
                 && let Err(error) =
                     ignore_refusal(driver.delete_endpoint(network.id, record.id).await)
@@ -361,13 +397,16 @@ impl NetworkAttachments {
             }
             if let Some(ipam) = NetworkIpam::of(network) {
                 let leaving: Vec<Prefix> = record.addresses().collect();
-                let address_owner = (record.id, Some(record.mac));
+                let address_owner = AddressOwner {
+                    endpoint: record.id,
+                    mac: Some(record.mac),
+                };
                 self.ipam
-                    .store_release_intents(&ipam, network, (address_owner, &leaving))
+                    .store_release_intents(&ipam, network, address_owner, &leaving)
                     .await?;
             }
-            self.context
-                .disk(move |store| store.remove_endpoint(record.id))
+            self.store
+                .access(move |store| store.remove_endpoint(record.id))
                 .await?;
         }
         let intended = self
@@ -381,8 +420,8 @@ impl NetworkAttachments {
             ignore_refusal(driver.delete_network(network.id).await)?;
         }
         let id = network.id;
-        self.context
-            .disk(move |store| {
+        self.store
+            .access(move |store| {
                 store.remove_network_intent(NetworkIntent::Encrypt, id)?;
                 store.remove_network_intent(NetworkIntent::SetUp, id)
             })
@@ -390,22 +429,22 @@ impl NetworkAttachments {
         self.allocators.free_allocation(network.id).await?;
         self.detach(network.id).await?;
         drop(leases);
-        self.context.locks.forget(network.id);
+        self.locks.forget(network.id);
         Ok(())
     }
 
     /// Detaches this node from a network. Succeeds if the node was not attached.
-    pub(super) async fn detach(&self, network: NetworkId) -> Result<(), ControllerError> {
-        match self.context.parts.handle.detach(network).await {
+    async fn detach(&self, network: NetworkId) -> Result<(), ControllerError> {
+        match self.handle.detach(network).await {
             Ok(()) | Err(PutError::Write(WriteError::NotAttached(_))) => Ok(()),
-            Err(refused) => Err(refused.into()),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Deletes a network's user entries and the addresses that an engine has reserved from disk.
-    pub(super) async fn forget_entries(&self, network: NetworkId) -> Result<(), ControllerError> {
-        self.context
-            .disk(move |store| {
+    async fn forget_entries(&self, network: NetworkId) -> Result<(), ControllerError> {
+        self.store
+            .access(move |store| {
                 for (of, entry) in store.entries()? {
                     if of == network {
                         store.remove_entry(network, &entry.table, &entry.key)?;
@@ -428,16 +467,16 @@ impl NetworkAttachments {
     }
 
     /// Notifies a driver with cluster-wide connectivity of each node that joins, leaves or fails. Ends only with the node.
-    pub(super) async fn send_node_changes(&self, driver: &dyn Driver) -> Result<(), Stopped> {
+    async fn send_node_changes(&self, driver: &dyn Driver) -> Result<(), Stopped> {
         if driver.capability().connectivity_scope == Scope::Local {
             std::future::pending::<()>().await;
         }
-        let mut changed = self.context.parts.handle.members_changed();
+        let mut changed = self.handle.members_changed();
         let mut log = RetryLog::default();
         loop {
             // Changes after this line wake the loop again.
             changed.mark_unchanged();
-            let members = self.context.parts.handle.members().await?;
+            let members = self.handle.members().await?;
             let there = members.iter().filter(|member| member.state.is_alive());
             let nodes: Vec<NodePlace> = there
                 .map(|member| NodePlace {

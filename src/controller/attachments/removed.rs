@@ -37,7 +37,7 @@ impl NetworkAttachments {
     }
 
     pub(crate) async fn sweep_now(&self) -> Result<(), ControllerError> {
-        let of_networks = self.context.disk(|store| {
+        let of_networks = self.store.access(|store| {
             let endpoints = store.endpoints()?.into_iter();
             let intended = store.endpoint_intents()?.into_iter();
             let set_up = store.network_intents(NetworkIntent::SetUp)?.into_iter();
@@ -52,7 +52,7 @@ impl NetworkAttachments {
         let networks: BTreeSet<NetworkId> = of_networks
             .await?
             .into_iter()
-            .filter(|network| !self.context.setups.borrow().contains_key(network))
+            .filter(|network| !self.context.setups().borrow().contains_key(network))
             .collect();
         for network in networks {
             if self.was_removed(network).await {
@@ -88,10 +88,10 @@ impl NetworkAttachments {
 
     async fn withdraw_now(&self) -> Result<(), ControllerError> {
         let set_up = self
-            .context
-            .disk(|store| store.network_intents(NetworkIntent::SetUp));
+            .store
+            .access(|store| store.network_intents(NetworkIntent::SetUp));
         for (network, _) in set_up.await? {
-            let _lock = self.context.locks.lock(network).await;
+            let _lock = self.locks.lock(network).await;
             let endpoints = self.known_to_drivers(network).await?;
             self.delete_from_driver(network, &endpoints).await?;
         }
@@ -103,9 +103,9 @@ impl NetworkAttachments {
         &self,
         network: NetworkId,
     ) -> Result<Vec<EndpointId>, ControllerError> {
-        let mut known = self.context.disk(|store| store.endpoint_intents()).await?;
+        let mut known = self.store.access(|store| store.endpoint_intents()).await?;
         known.retain(|endpoint| endpoint.network == network);
-        let own = self.context.own_records(network).await?;
+        let own = self.store.own_records(network).await?;
         Ok(own.iter().chain(&known).map(|of| of.id).collect())
     }
 
@@ -120,12 +120,7 @@ impl NetworkAttachments {
             .intended_driver(NetworkIntent::SetUp, network)
             .await?
         {
-            let driver = self
-                .context
-                .parts
-                .registry
-                .get(&name, self.context.now())
-                .await;
+            let driver = self.registry.get(&name, self.context.now()).await;
             match driver {
                 Ok(driver) => {
                     for endpoint in endpoints {
@@ -138,8 +133,8 @@ impl NetworkAttachments {
                 Err(RegistryError::NotFound(_)) => {}
                 Err(error) => return Err(error.into()),
             }
-            self.context
-                .disk(move |store| store.remove_network_intent(NetworkIntent::SetUp, network))
+            self.store
+                .access(move |store| store.remove_network_intent(NetworkIntent::SetUp, network))
                 .await?;
         }
         Ok(())
@@ -155,7 +150,7 @@ impl NetworkAttachments {
         self.delete_from_driver(network, endpoints).await?;
         self.allocators.free_allocation(network).await?;
         let mut drivers = Vec::new();
-        self.context.parts.registry.walk(|_, driver| {
+        self.registry.walk(|_, driver| {
             drivers.push(driver.clone());
             ControlFlow::Continue(())
         });
@@ -168,27 +163,27 @@ impl NetworkAttachments {
     }
 
     async fn forget_network(&self, network: NetworkId) -> Result<(), ControllerError> {
-        let _lock = self.context.locks.lock(network).await;
-        let mut intended = self.context.disk(|store| store.endpoint_intents()).await?;
+        let _lock = self.locks.lock(network).await;
+        let mut intended = self.store.access(|store| store.endpoint_intents()).await?;
         intended.retain(|endpoint| endpoint.network == network);
         let all = self.known_to_drivers(network).await?;
-        for endpoint in self.context.own_endpoints(network).await? {
+        for endpoint in self.store.own_endpoints(network).await? {
             tracing::info!(endpoint = %endpoint.record.name, %network, "endpoint deleted with its network");
             let stored = self.publisher.unpublish(endpoint).await?;
             let id = stored.record.id;
-            self.context
-                .disk(move |store| store.remove_endpoint(id))
+            self.store
+                .access(move |store| store.remove_endpoint(id))
                 .await?;
         }
         self.forget_entries(network).await?;
         self.forget_in_drivers(network, &all).await?;
         for endpoint in intended {
-            self.context
-                .disk(move |store| store.remove_endpoint_intent(endpoint.id))
+            self.store
+                .access(move |store| store.remove_endpoint_intent(endpoint.id))
                 .await?;
         }
         // Their addresses were released with the pools.
-        for asked in self.context.disk(|store| store.address_intents()).await? {
+        for asked in self.store.access(|store| store.address_intents()).await? {
             if asked.network == network {
                 self.ipam.remove_intent(asked).await?;
             }

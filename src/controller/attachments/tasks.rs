@@ -28,11 +28,7 @@ impl NetworkAttachments {
             known: BTreeMap::new(),
             tasks: JoinSet::new(),
         };
-        let mut watcher = self
-            .context
-            .parts
-            .handle
-            .watch(cluster_table(networks_table()), None);
+        let mut watcher = self.handle.watch(cluster_table(networks_table()), None);
         loop {
             let event = tokio::select! {
                 event = watcher.next() => event?,
@@ -71,7 +67,7 @@ struct NetworkTask {
     /// Whether the setup waits for an allocation by the network's driver.
     waits: bool,
     /// Stops the task.
-    over: CancellationToken,
+    stop: CancellationToken,
     /// The current record.
     record: watch::Sender<NetworkRecord>,
 }
@@ -111,7 +107,7 @@ impl NetworkTasks {
 
     fn add(&mut self, record: NetworkRecord) {
         match self.known.get(&record.id) {
-            Some(known) if known.waits => known.over.cancel(),
+            Some(known) if known.waits => known.stop.cancel(),
             // After the setup, the only possible change is the encryption.
             Some(known) => {
                 if is_encrypted(&record.options) && !is_encrypted(&known.record.borrow().options) {
@@ -123,19 +119,19 @@ impl NetworkTasks {
         }
         let known = NetworkTask {
             waits: allocation::awaits_allocator(&record),
-            over: CancellationToken::new(),
+            stop: CancellationToken::new(),
             record: watch::Sender::new(record.clone()),
         };
-        let (attachments, over) = (self.attachments.clone(), known.over.clone());
+        let (attachments, stop) = (self.attachments.clone(), known.stop.clone());
         match known.waits {
             true => self.tasks.spawn(
                 attachments
                     .allocators
-                    .allocate_with_retries(record.clone(), over),
+                    .allocate_with_retries(record.clone(), stop),
             ),
             false => self
                 .tasks
-                .spawn(attachments.serve_network(known.record.subscribe(), over)),
+                .spawn(attachments.serve_network(known.record.subscribe(), stop)),
         };
         self.known.insert(record.id, known);
     }
@@ -144,7 +140,7 @@ impl NetworkTasks {
         let Some(known) = self.known.remove(&network) else {
             return;
         };
-        known.over.cancel();
+        known.stop.cancel();
         if known.waits {
             let attachments = self.attachments.clone();
             self.tasks

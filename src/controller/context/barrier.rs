@@ -88,7 +88,7 @@ impl Context {
         let until_done = self.removals.until_done(network);
         let until_done = tokio::time::timeout(limit, until_done).await.is_ok();
         let left = limit.saturating_sub(self.now().saturating_duration_since(began));
-        let (version, applied) = self.parts.handle.applied(network, left).await?;
+        let (version, applied) = self.handle.applied(network, left).await?;
         let lacking: Vec<NodeId> = match applied {
             BarrierResult::Everywhere if until_done => Vec::new(),
             BarrierResult::Everywhere => self.other_members(network).await?,
@@ -112,15 +112,15 @@ impl Context {
     }
 
     async fn other_members(&self, network: NetworkId) -> Result<Vec<NodeId>, ControllerError> {
-        let mut members = self.parts.handle.attached(network).await?;
-        members.retain(|member| *member != self.parts.node);
+        let mut members = self.handle.attached(network).await?;
+        members.retain(|member| *member != self.node);
         Ok(members)
     }
 
     /// Asks the leader for the committed position, and waits at most `limit` until this node has applied it. Later reads are at
     /// least as fresh.
     pub async fn confirm(&self, limit: Duration) -> Result<Freshness, ControllerError> {
-        let (raft, handle) = (&self.parts.raft, &self.parts.handle);
+        let (raft, handle) = (&self.raft, &self.handle);
         let confirmed = raft.confirmed().await;
         let agreed = confirmed.map(|confirmed| confirmed.last_entry_seq);
         let mut revision = handle.revision();

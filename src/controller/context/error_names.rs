@@ -20,7 +20,7 @@ struct ObjectNames {
 
 impl Context {
     /// Returns the error with a text that contains names.
-    pub(crate) async fn name_allocator_error(&self, refused: AllocatorError) -> ControllerError {
+    pub(super) async fn name_allocator_error(&self, refused: AllocatorError) -> ControllerError {
         let networks = self.network_list().await.unwrap_or_default();
         let nodes = self.admitted_names().await.unwrap_or_default();
         let text = allocator::describe(&refused, &networks, &nodes);
@@ -61,7 +61,11 @@ impl Context {
 
     async fn object_names(&self) -> Result<ObjectNames, ControllerError> {
         let networks = self.network_list().await?.into_iter();
-        let endpoints = self.disk(|store| store.endpoints()).await?.into_iter();
+        let endpoints = self
+            .store
+            .access(|store| store.endpoints())
+            .await?
+            .into_iter();
         Ok(ObjectNames {
             networks: networks.map(|record| (record.id, record.name)).collect(),
             endpoints: endpoints
@@ -73,50 +77,50 @@ impl Context {
 }
 
 /// Describes an error that contains an id. Returns `None` if it has none, or if the name is unknown.
-fn describe(refused: &ControllerError, names: &ObjectNames) -> Option<String> {
+fn describe(error: &ControllerError, names: &ObjectNames) -> Option<String> {
     let network = |id: &NetworkId| names.networks.get(id);
     let endpoint = |id: &EndpointId| {
         let (network, name) = names.endpoints.get(id)?;
         Some((names.networks.get(network)?, name))
     };
-    if let ControllerError::NotAttached(id) = refused {
+    if let ControllerError::NotAttached(id) = error {
         let network = network(id)?;
         return Some(format!(
             "this node has not attached to network {network} yet: try again; `weft network inspect {network}` shows its state"
         ));
     }
-    let ControllerError::Driver(refused) = refused else {
+    let ControllerError::Driver(error) = error else {
         return None;
     };
-    if let DriverError::NoNetwork(id) = refused {
+    if let DriverError::NoNetwork(id) = error {
         let network = network(id)?;
         return Some(format!(
             "the driver of network {network} has not set it up yet: try again; `weft network inspect {network}` shows its state"
         ));
     }
-    if let DriverError::NetworkExists(id) = refused {
+    if let DriverError::NetworkExists(id) = error {
         let network = network(id)?;
         return Some(format!(
             "the driver of network {network} has an earlier network in its place: restart the driver's plugin"
         ));
     }
-    if let DriverError::NoInterface(id) = refused {
+    if let DriverError::NoInterface(id) = error {
         return Some(format!(
             "the driver of network {} creates no interfaces for endpoints: use a network with another driver, such as overlay",
             network(id)?
         ));
     }
-    if let DriverError::Dataplane(DataplaneError::LinkGone(id)) = refused {
+    if let DriverError::Dataplane(DataplaneError::LinkGone(id)) = error {
         return Some(format!(
             "another program removed an interface of network {} at the same time: try again",
             network(id)?
         ));
     }
-    let (id, problem) = if let DriverError::NoEndpoint(id) = refused {
+    let (id, problem) = if let DriverError::NoEndpoint(id) = error {
         (id, "is unknown to its driver")
-    } else if let DriverError::EndpointExists(id) = refused {
+    } else if let DriverError::EndpointExists(id) = error {
         (id, "differs from the one that its driver knows")
-    } else if let DriverError::Address { endpoint, .. } = refused {
+    } else if let DriverError::Address { endpoint, .. } = error {
         (endpoint, "has no address in a subnet of its network")
     } else {
         return None;
@@ -142,7 +146,7 @@ mod tests {
         let address = DriverError::Address { endpoint, network };
         let gone = DriverError::Dataplane(DataplaneError::LinkGone(network));
 
-        for (refused, parts) in [
+        for (error, parts) in [
             (DriverError::NoNetwork(network), &["app"][..]),
             (DriverError::NetworkExists(network), &["app"]),
             (DriverError::NoInterface(network), &["app"]),
@@ -151,7 +155,7 @@ mod tests {
             (DriverError::EndpointExists(endpoint), &["app", "web"]),
             (address, &["app", "web"]),
         ] {
-            let text = describe(&refused.into(), &names).unwrap();
+            let text = describe(&error.into(), &names).unwrap();
 
             assert!(parts.iter().all(|part| text.contains(part)), "{text}");
             assert!(!text.contains(['7', '9']), "{text}");

@@ -1,7 +1,8 @@
-//! The context of all services: dependencies, the shared state of networks, and the execution of operations.
+//! What all services share: the identity of this node, lookups, the setup state of networks, and the execution of operations.
 
 pub(super) mod barrier;
-pub(super) mod error_names;
+mod error_names;
+pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
 pub(super) mod node_records;
@@ -14,22 +15,22 @@ use futures_util::FutureExt;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{
     sync::{oneshot, watch},
-    task::{JoinHandle, spawn_blocking},
+    task::JoinHandle,
 };
 use tokio_util::task::TaskTracker;
 
-use super::{
-    ControllerError, Dependencies, Setup,
-    context::{network_locks::NetworkLocks, pending_removals::PendingRemovals},
-};
+use self::local_store::LocalStore;
+use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
 use crate::{
     core::{
         allocator::{Action, ActionResult, AllocatorError},
-        model::{Instant, Name, NetworkId, NetworkRecord},
+        model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
     },
-    raft::ProposeError,
-    runtime::clock,
-    store::{Store, StoreError},
+    raft::{ProposeError, Raft},
+    runtime::{
+        Handle,
+        clock::{self, Clock},
+    },
 };
 
 /// How long other operations wait for the setup of a network.
@@ -38,29 +39,60 @@ const SETUP_DEADLINE: Duration = Duration::from_secs(5);
 /// What the services share. It can be restored from the disk and the database.
 #[derive(Clone)]
 pub struct Context {
-    pub(super) parts: Arc<Dependencies>,
-    pub(super) locks: Arc<NetworkLocks>,
-    pub(super) removals: Arc<PendingRemovals>,
-    pub(super) setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
+    node: NodeId,
+    name: Name,
+    cluster: ClusterId,
+    clock: Clock,
+    handle: Handle,
+    raft: Raft,
+    store: LocalStore,
+    removals: Arc<PendingRemovals>,
+    setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
     /// A cache of the ids of networks by name. An entry may be stale.
-    pub(super) network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
+    network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
     /// The running operations.
-    pub(super) tasks: TaskTracker,
+    tasks: TaskTracker,
 }
 
 impl Context {
-    pub(super) fn new(parts: Dependencies) -> Self {
+    pub(super) fn new(parts: &Dependencies, removals: Arc<PendingRemovals>) -> Self {
         Self {
-            parts: Arc::new(parts),
-            locks: Arc::default(),
-            removals: Arc::default(),
+            node: parts.node,
+            name: parts.name.clone(),
+            cluster: parts.cluster,
+            clock: parts.clock,
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            store: LocalStore::new(&parts.store),
+            removals,
             setups: watch::Sender::default(),
             network_ids: watch::Sender::default(),
             tasks: TaskTracker::new(),
         }
     }
 
-    pub(super) fn show(&self, network: NetworkId, setup: Setup) {
+    /// Returns the id of this node.
+    pub(super) fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub(super) fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    #[cfg(test)]
+    pub(super) fn removals(&self) -> &PendingRemovals {
+        &self.removals
+    }
+
+    /// Called when a network no longer exists on this node.
+    pub(super) fn remove_setup(&self, network: NetworkId) {
+        self.setups.send_modify(|setups| {
+            setups.remove(&network);
+        });
+    }
+
+    pub(super) fn set_setup(&self, network: NetworkId, setup: Setup) {
         self.setups.send_modify(|setups| {
             setups.insert(network, setup);
         });
@@ -73,16 +105,27 @@ impl Context {
 
     /// Returns the name of this node.
     pub fn own_name(&self) -> &Name {
-        &self.parts.name
+        &self.name
     }
 
     /// Reads the monotonic clock.
     pub(super) fn now(&self) -> Instant {
-        self.parts.clock.now().instant
+        self.clock.now().instant
+    }
+
+    /// Reads the monotonic clock and the wall clock.
+    pub(super) fn time(&self) -> Now {
+        self.clock.now()
+    }
+
+    /// Waits until the running operations have ended.
+    pub(super) async fn drain(&self) {
+        self.tasks.close();
+        self.tasks.wait().await;
     }
 
     /// Runs `work` to its end even if the caller stops waiting.
-    pub(super) async fn finish<T: Send + 'static>(
+    pub(super) async fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ControllerError>> + Send + 'static,
     ) -> Result<T, ControllerError> {
@@ -91,39 +134,8 @@ impl Context {
         let task = self.tasks.spawn(work.boxed());
         match result_of(task, result, "an operation of the controller panicked").await? {
             Ok(answer) => Ok(answer),
-            Err(refused) => Err(self.with_names(refused).boxed().await),
+            Err(error) => Err(self.with_names(error).boxed().await),
         }
-    }
-
-    /// Accesses the data file in a thread that may block.
-    pub(super) async fn disk<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, ControllerError> {
-        let store = self.parts.store.clone();
-        let (sender, result) = oneshot::channel();
-        let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(work(&store))));
-        let task = spawn_blocking(work);
-        Ok(result_of(task, result, "an access to the data file panicked").await??)
-    }
-
-    /// Proposes an action to the Raft leader.
-    pub(super) async fn propose(&self, action: Action) -> Result<ActionResult, ControllerError> {
-        let proposed = self.parts.raft.propose(action).await;
-        proposed.map_err(|refused| match refused {
-            ProposeError::NoLeader => ControllerError::NoLeader,
-            late @ ProposeError::Timeout => ControllerError::Timeout(late),
-            ProposeError::Stopped => ControllerError::Stopped,
-            full @ ProposeError::DiskFull => ControllerError::DiskFull(full.to_string()),
-            ProposeError::Older(node) => ControllerError::Older(node.into()),
-            ProposeError::Refused(AllocatorError::NetworkExists { name, .. }) => {
-                ControllerError::NetworkExists(name)
-            }
-            ProposeError::Refused(AllocatorError::NoSuchNetwork(id)) => {
-                ControllerError::NoSuchNetwork(id.to_string())
-            }
-            ProposeError::Refused(other) => ControllerError::Refused(other),
-        })
     }
 
     /// Finds a network, and waits until it is set up on this node.
@@ -179,6 +191,25 @@ impl Context {
         let reached = setups.wait_for(|setups| wanted(setups.get(&network)));
         matches!(tokio::time::timeout(deadline, reached).await, Ok(Ok(_)))
     }
+}
+
+/// Proposes an action to the Raft leader.
+pub(super) async fn propose(raft: &Raft, action: Action) -> Result<ActionResult, ControllerError> {
+    let proposed = raft.propose(action).await;
+    proposed.map_err(|error| match error {
+        ProposeError::NoLeader => ControllerError::NoLeader,
+        late @ ProposeError::Timeout => ControllerError::Timeout(late),
+        ProposeError::Stopped => ControllerError::Stopped,
+        full @ ProposeError::DiskFull => ControllerError::DiskFull(full.to_string()),
+        ProposeError::Older(node) => ControllerError::Older(node.into()),
+        ProposeError::Refused(AllocatorError::NetworkExists { name, .. }) => {
+            ControllerError::NetworkExists(name)
+        }
+        ProposeError::Refused(AllocatorError::NoSuchNetwork(id)) => {
+            ControllerError::NoSuchNetwork(id.to_string())
+        }
+        ProposeError::Refused(other) => ControllerError::Refused(other),
+    })
 }
 
 /// Waits for a task, and returns the result that it has sent.

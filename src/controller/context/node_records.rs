@@ -9,12 +9,9 @@ use bincode::{Decode, Encode};
 use tokio::sync::watch;
 
 use crate::{
-    controller::{
-        Context,
-        context::{
-            pending_removals::FIRST_RETRY,
-            table_names::{cluster_table, node_key},
-        },
+    controller::context::{
+        pending_removals::FIRST_RETRY,
+        table_names::{cluster_table, node_key},
     },
     core::{
         model::{NetworkId, NodeId, TableName, Value},
@@ -22,18 +19,18 @@ use crate::{
         watch::RevisedChange,
         wire::codec,
     },
-    runtime::{PutError, Stopped, Watcher, WatcherEvent},
+    runtime::{Handle, PutError, Stopped, Watcher, WatcherEvent},
 };
 
 /// Writes the record of this node.
 pub(crate) async fn put(
-    context: &Context,
+    handle: &Handle,
+    node: NodeId,
     table: TableName,
     record: impl Encode,
 ) -> Result<(), PutError> {
     let value = Value::new(codec::encode(&record)).expect("the record of a node is short");
-    let entry = (table, node_key(context.parts.node), value);
-    let handle = &context.parts.handle;
+    let entry = (table, node_key(node), value);
     handle
         .put(NetworkId::CLUSTER, entry, PutMode::Upsert)
         .await
@@ -42,14 +39,15 @@ pub(crate) async fn put(
 
 /// Publishes the record of this node, and again after each change of its source.
 pub(crate) async fn publish<S, R: Encode>(
-    context: &Context,
+    handle: &Handle,
+    node: NodeId,
     table: TableName,
     mut source: watch::Receiver<S>,
     record: impl Fn(&S) -> R,
 ) -> Result<Infallible, Stopped> {
     loop {
         let record = record(&source.borrow_and_update());
-        match put(context, table.clone(), record).await {
+        match put(handle, node, table.clone(), record).await {
             Ok(()) => source.changed().await.map_err(|_gone| Stopped)?,
             Err(PutError::Stopped(stopped)) => return Err(stopped),
             Err(PutError::Write(error)) => {
@@ -77,10 +75,10 @@ pub(crate) struct NodeRecords {
 }
 
 impl NodeRecords {
-    pub(crate) fn follow(context: &Context, table: TableName) -> Self {
+    pub(crate) fn follow(handle: &Handle, node: NodeId, table: TableName) -> Self {
         Self {
-            own: context.parts.node,
-            watcher: context.parts.handle.watch(cluster_table(table), None),
+            own: node,
+            watcher: handle.watch(cluster_table(table), None),
             known: BTreeSet::new(),
         }
     }

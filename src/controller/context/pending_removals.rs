@@ -4,7 +4,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::sync::watch;
 
-use crate::core::model::{Key, NetworkId, TableName};
+use crate::{
+    core::{
+        model::{Key, NetworkId, TableName},
+        netdb::WriteError,
+    },
+    runtime::{Handle, PutError},
+};
 
 /// Delay before the first retry. It doubles with each failure.
 pub(crate) const FIRST_RETRY: Duration = Duration::from_millis(50);
@@ -60,7 +66,7 @@ impl PendingRemovals {
     }
 
     /// Waits until no removal is pending in a network.
-    pub(crate) async fn until_done(&self, network: NetworkId) {
+    pub(super) async fn until_done(&self, network: NetworkId) {
         self.until(|places| places.iter().all(|(of, ..)| *of != network))
             .await;
     }
@@ -69,5 +75,28 @@ impl PendingRemovals {
         let mut places = self.places.subscribe();
         // The channel cannot close: this struct owns the sender.
         let _ = places.wait_for(|places| is_so(places)).await;
+    }
+}
+
+/// Removes an entry. Returns `false` if it must be retried.
+pub(crate) async fn remove_entry(handle: &Handle, place: &Place) -> bool {
+    let (network, table, key) = place.clone();
+    let Err(error) = handle.delete(network, table, key).await else {
+        return true;
+    };
+    match error {
+        // The entry is gone, or belongs to another node. When a node stops, its entries are removed.
+        PutError::Write(
+            WriteError::NotFound | WriteError::NotAttached(_) | WriteError::NotOwner { .. },
+        )
+        | PutError::Stopped(_) => true,
+        PutError::Write(
+            cause @ (WriteError::AlreadyExists { .. }
+            | WriteError::Limit(_)
+            | WriteError::Backpressure),
+        ) => {
+            tracing::warn!(?place, error = %cause, "cannot remove a table entry, retrying");
+            false
+        }
     }
 }

@@ -1,34 +1,40 @@
-//! Details for diagnosis: drivers, plugins, the data plane, and single endpoints.
+//! Details for diagnosis: drivers, plugins and the data plane.
 
-pub(super) mod underlays;
-pub(super) mod warnings;
+mod underlays;
+mod warnings;
 
-use std::{ops::ControlFlow, time::Duration, vec};
+use std::{ops::ControlFlow, sync::Arc, vec};
 
 use super::{
-    Context, ControllerError, DriverInfo, DriverKind, EndpointDetailView, Endpoints, EntryDetail,
-    Networks, endpoints::publish::entry_keys, ipam::NetworkIpam,
+    Context, ControllerError, Dependencies, DriverInfo, DriverKind, Networks, ipam::NetworkIpam,
 };
 use crate::{
-    core::{
-        model::{Name, NetworkRecord, TableEntry},
-        netdb::EntryView,
+    core::model::{Name, NetworkRecord},
+    driver::{
+        DEFAULT_IPAM, DataplaneView, NULL_IPAM, PluginListed, Registry, RegistryError, Scope,
     },
-    driver::{DEFAULT_IPAM, DataplaneView, Driver, NULL_IPAM, PluginListed, RegistryError, Scope},
-    store::StoredEndpoint,
+    runtime::Handle,
 };
-
-/// Maximum number of table entries that a driver is asked to decode.
-const EXPLAINED_MAX: usize = 64;
 
 /// Reports the state of drivers and plugins.
 #[derive(Clone)]
 pub struct DriverReports {
-    pub(super) context: Context,
-    pub(super) networks: Networks,
+    context: Context,
+    handle: Handle,
+    registry: Arc<Registry>,
+    networks: Arc<Networks>,
 }
 
 impl DriverReports {
+    pub(super) fn new(parts: &Dependencies, context: &Context, networks: &Networks) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            registry: parts.registry.clone(),
+            networks: Arc::new(networks.clone()),
+        }
+    }
+
     /// Lists all drivers of this node: built-in ones, and plugins that are in use.
     pub async fn list(&self) -> Result<Vec<DriverInfo>, ControllerError> {
         let networks = self.context.network_list().await?;
@@ -37,7 +43,7 @@ impl DriverReports {
             all.map(|network| network.name.clone()).collect()
         };
         let ipam_of = |network: &NetworkRecord| NetworkIpam::of(network).map(|ipam| ipam.driver);
-        let registry = &self.context.parts.registry;
+        let registry = &self.registry;
         let mut views = Vec::new();
         registry.walk(|name, driver| {
             let capability = driver.capability();
@@ -91,10 +97,10 @@ impl DriverReports {
 
     /// Returns the network driver, IPAM driver and allocator with this name. Activates a plugin that is not in use yet.
     pub async fn inspect(&self, name: &Name) -> Result<Vec<DriverInfo>, ControllerError> {
-        let registry = &self.context.parts.registry;
+        let registry = &self.registry;
         let network = registry.get(name, self.context.now()).await;
         let is_built_in = matches!(&network, Ok(driver) if driver.address().is_none());
-        let refused = match network {
+        let error = match network {
             Ok(_) if is_built_in => None,
             network => match (
                 network.err(),
@@ -108,15 +114,15 @@ impl DriverReports {
         };
         let mut found = self.list().await?;
         found.retain(|view| view.name == *name);
-        match refused {
-            Some(refused) if found.is_empty() => Err(refused.into()),
+        match error {
+            Some(error) if found.is_empty() => Err(error.into()),
             _ => Ok(found),
         }
     }
 
     /// Lists the plugins of this host, in use or not.
     pub async fn plugins(&self) -> Result<Vec<PluginListed>, ControllerError> {
-        Ok(self.context.parts.registry.plugins().await?)
+        Ok(self.registry.plugins().await?)
     }
 
     /// Compares the desired with the actual kernel state, for one network or for all networks with drivers that support it.
@@ -130,81 +136,13 @@ impl DriverReports {
         };
         let mut views = Vec::new();
         for record in networks {
-            let Some(driver) = self.context.parts.registry.driver(&record.driver) else {
+            let Some(driver) = self.registry.driver(&record.driver) else {
                 continue;
             };
             let view = driver.dataplane(record.id).await;
             views.extend(view.map(|view| (record, view)));
         }
         Ok(views)
-    }
-}
-
-impl Endpoints {
-    /// Returns an endpoint and its table entries. For a local endpoint, also the nodes that may not have applied these entries.
-    pub async fn inspect(
-        &self,
-        network: &str,
-        endpoint: &str,
-    ) -> Result<EndpointDetailView, ControllerError> {
-        let network = self.context.network(network).await?;
-        let all = self.context.endpoints_of(network.id).await?;
-        let by_name = |ours: bool| {
-            all.iter().find(|one| {
-                (one.node == self.context.parts.node) == ours
-                    && one.record.name.as_str() == endpoint
-            })
-        };
-        let by_id = || all.iter().find(|one| one.record.id.to_string() == endpoint);
-        let found = by_name(true).or_else(|| by_name(false)).or_else(by_id);
-        let view = found
-            .cloned()
-            .ok_or_else(|| ControllerError::NoSuchEndpoint {
-                network: network.name.clone(),
-                endpoint: endpoint.to_owned(),
-            })?;
-        let own = self.context.own_endpoints(network.id).await?;
-        let stored = own.into_iter().find(|own| own.record.id == view.record.id);
-        let applied = match &stored {
-            Some(_) => Some(self.context.barrier(network.id, Duration::ZERO).await?),
-            None => None,
-        };
-        let driver = self.context.driver(&network).await.ok();
-        let mut entries = Vec::new();
-        for entry in self.context.parts.handle.list(network.id, None).await? {
-            let explained = match &driver {
-                Some(driver) if entries.len() < EXPLAINED_MAX => explain(&**driver, &entry).await,
-                Some(_) | None => None,
-            };
-            let is_its = match &stored {
-                Some(stored) => is_of(stored, &entry),
-                None => {
-                    let key = view.record.id.0.to_be_bytes();
-                    let is_described = explained
-                        .as_ref()
-                        .is_some_and(|explained| explained.endpoint == Some(view.record.id));
-                    entry.owner == view.node && (is_described || *entry.key.as_bytes() == key)
-                }
-            };
-            if is_its {
-                entries.push(EntryDetail { entry, explained });
-            }
-        }
-        let dataplane = match &driver {
-            Some(driver) => driver.dataplane(network.id).await,
-            None => None,
-        };
-        let dataplane = dataplane.map(|mut seen| {
-            seen.compared.retain(|one| one.is_of(&view.record));
-            (network.clone(), seen)
-        });
-        Ok(EndpointDetailView {
-            dataplane,
-            view,
-            driver: network.driver,
-            entries,
-            applied,
-        })
     }
 }
 
@@ -228,25 +166,4 @@ fn driver_info(name: &Name, kind: DriverKind, address: Option<String>) -> Driver
 fn enabled(flags: &[(bool, &str)]) -> Vec<String> {
     let enabled = flags.iter().filter(|(is_enabled, _)| *is_enabled);
     enabled.map(|(_, name)| (*name).to_owned()).collect()
-}
-
-/// Asks a driver to decode an entry. Returns `None` if the driver cannot decode it or fails.
-async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<crate::driver::Decoded> {
-    let asked = TableEntry {
-        table: entry.table.clone(),
-        key: entry.key.clone(),
-        value: entry.value.clone(),
-    };
-    match driver.decode(&asked).await {
-        Ok(explained) => explained,
-        Err(error) => {
-            tracing::debug!(%error, "a driver failed to decode a table entry");
-            None
-        }
-    }
-}
-
-fn is_of(stored: &StoredEndpoint, entry: &EntryView) -> bool {
-    let place = (entry.network, entry.table.clone(), entry.key.clone());
-    entry.ours && entry_keys(stored).contains(&place)
 }

@@ -45,18 +45,18 @@ impl DriverReports {
     /// Returns the current warnings. Without a data plane there are none.
     pub(crate) async fn dataplane_warnings(&self) -> Result<Vec<String>, ControllerError> {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let overlay = self.context.parts.registry.driver(&overlay);
+        let overlay = self.registry.driver(&overlay);
         let health = overlay.and_then(|driver| driver.dataplane_health());
         let Some(DataplaneHealth::Active { warnings, .. }) = health else {
             return Ok(Vec::new());
         };
-        let mut texts = self.networks.route_overlaps.borrow().clone();
+        let mut texts = self.networks.route_overlaps();
         if warnings.is_empty() {
             return Ok(texts);
         }
         let networks = self.context.network_list().await?.into_iter();
         let names = WarningNames {
-            own: self.context.parts.name.clone(),
+            own: self.context.own_name().clone(),
             nodes: self.context.node_names().await?,
             networks: networks.map(|network| (network.id, network.name)).collect(),
         };

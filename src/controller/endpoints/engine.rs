@@ -16,16 +16,23 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::{
     controller::{
-        AddressLeases, Context, ControllerError, EndpointView, Endpoints, EngineEndpoint,
-        EngineView, EntryPublisher, IpamDrivers, MemberDirectory, Networks, ReservedAddress,
-        addresses::{needs_leader, requests, with_length},
-        context::{entropy, lookups::has_address},
-        endpoints::mac_of,
-        ipam::{NetworkIpam, journal::ReleaseScope},
+        AddressLeases, Context, ControllerError, Dependencies, EndpointView, Endpoints,
+        EngineEndpoint, EngineView, EntryPublisher, IpamDrivers, Networks, ReservedAddress,
+        addresses::{needs_leader, requests, transfers::AddressQuery, with_length},
+        context::{
+            entropy, local_store::LocalStore, lookups::has_address, network_locks::NetworkLocks,
+        },
+        endpoints::{mac_of, sandboxes::is_without_sandbox},
+        ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
     },
-    core::model::{
-        EndpointId, EndpointRecord, Family, Instant, Name, NetworkId, NetworkRecord, Prefix,
+    core::{
+        allocator::{TransferReply, WantedAddress},
+        model::{
+            EndpointId, EndpointRecord, Family, Instant, Name, NetworkId, NetworkRecord, NodeId,
+            Prefix,
+        },
     },
+    raft::Raft,
     store::StoredEndpoint,
 };
 
@@ -42,54 +49,97 @@ const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 /// The networks, addresses and endpoints of the container engine on this host.
 #[derive(Clone)]
 pub struct EngineEndpoints {
-    pub(crate) context: Context,
-    pub(crate) publisher: EntryPublisher,
-    pub(crate) members: MemberDirectory,
-    pub(crate) ipam: IpamDrivers,
-    pub(crate) addresses: AddressLeases,
-    pub(crate) networks: Arc<Networks>,
-    pub(crate) endpoints: Arc<Endpoints>,
+    context: Context,
+    raft: Raft,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    publisher: Arc<EntryPublisher>,
+    ipam: Arc<IpamDrivers>,
+    addresses: Arc<AddressLeases>,
+    networks: Arc<Networks>,
+    endpoints: Arc<Endpoints>,
     /// Addresses that the engine has requested since this daemon started.
-    pub(crate) reserved_since_start: Arc<std::sync::Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
+    reserved_since_start: Arc<std::sync::Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
     /// The state of the engine, after the first check.
-    pub(crate) state: watch::Sender<Option<EngineView>>,
+    state: watch::Sender<Option<EngineView>>,
 }
 
 impl EngineEndpoints {
+    pub(crate) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        locks: &Arc<NetworkLocks>,
+        publisher: &EntryPublisher,
+        ipam: &IpamDrivers,
+        addresses: &AddressLeases,
+        networks: &Networks,
+        endpoints: &Endpoints,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            raft: parts.raft.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            publisher: Arc::new(publisher.clone()),
+            ipam: Arc::new(ipam.clone()),
+            addresses: Arc::new(addresses.clone()),
+            networks: Arc::new(networks.clone()),
+            endpoints: Arc::new(endpoints.clone()),
+            reserved_since_start: Arc::default(),
+            state: watch::Sender::default(),
+        }
+    }
+
     /// Returns the Weft network for each network of the engine.
     pub async fn networks(&self) -> Result<BTreeMap<String, NetworkId>, ControllerError> {
-        self.context.disk(|store| store.engine_networks()).await
+        self.store.access(|store| store.engine_networks()).await
     }
 
     /// Stores which Weft network belongs to a network of the engine.
     pub async fn put_network(&self, id: &str, network: NetworkId) -> Result<(), ControllerError> {
         let id = id.to_owned();
-        self.context
-            .disk(move |store| store.put_engine_network(&id, network))
+        self.store
+            .access(move |store| store.put_engine_network(&id, network))
             .await
     }
 
     /// Deletes the record of an engine's network.
     pub async fn remove_network(&self, id: &str) -> Result<(), ControllerError> {
         let id = id.to_owned();
-        self.context
-            .disk(move |store| store.remove_engine_network(&id))
+        self.store
+            .access(move |store| store.remove_engine_network(&id))
             .await
     }
 
     /// Records why a network is missing in the engine; `None` if there is no problem.
     pub fn report_problem(&self, network: NetworkId, problem: Option<String>) {
-        self.networks.engine_problems.send_modify(|problems| {
-            match problem {
-                Some(problem) => problems.insert(network, problem),
-                None => problems.remove(&network),
-            };
-        });
+        self.networks.set_engine_problem(network, problem);
     }
 
     /// Records the state of the engine.
     pub fn set_state(&self, engine: EngineView) {
         self.state.send_replace(Some(engine));
+    }
+
+    pub(crate) fn state(&self) -> Option<EngineView> {
+        self.state.borrow().clone()
+    }
+
+    /// Answers the request of another node for an address.
+    pub(crate) async fn answer_addresses(
+        &self,
+        from: NodeId,
+        query: AddressQuery,
+    ) -> Result<TransferReply, ControllerError> {
+        let this = self.clone();
+        let answer = async move {
+            let network = this.context.network_by_id(query.network).await?;
+            if let WantedAddress::Specific(address) = query.wanted {
+                this.free_if_abandoned(&network, address).await?;
+            }
+            this.addresses.transfer(&network, from, query.wanted).await
+        };
+        self.context.run_to_completion(answer).await
     }
 
     /// Reserves an address of a family for a later endpoint: the wanted one, or any.
@@ -101,8 +151,9 @@ impl EngineEndpoints {
         network: NetworkId,
         wanted: (Family, Option<IpAddr>),
     ) -> Result<Prefix, ControllerError> {
-        let is_fixed = wanted.1.is_some();
-        self.reserve(network, wanted, is_fixed).await
+        let (family, wanted) = wanted;
+        self.reserve(network, family, wanted, wanted.is_some())
+            .await
     }
 
     /// Reserves the address that a restarted container had before, although a user has not chosen it.
@@ -111,25 +162,27 @@ impl EngineEndpoints {
         network: NetworkId,
         address: IpAddr,
     ) -> Result<Prefix, ControllerError> {
-        let wanted = (Family::of(address), Some(address));
-        self.reserve(network, wanted, false).await
+        self.reserve(network, Family::of(address), Some(address), false)
+            .await
     }
 
     async fn reserve(
         &self,
         network: NetworkId,
-        wanted: (Family, Option<IpAddr>),
+        family: Family,
+        wanted: Option<IpAddr>,
         is_fixed: bool,
     ) -> Result<Prefix, ControllerError> {
         let network = self.ready_by_id(network).await?;
-        if let Some(address) = wanted.1 {
+        if let Some(address) = wanted {
             self.free_if_abandoned(&network, address).await?;
         }
         let begun = self.context.now();
         let attempt = || {
             let (this, of) = (self.clone(), network.clone());
-            self.context
-                .finish(async move { this.reserve_now(&of, wanted, is_fixed).await })
+            self.context.run_to_completion(async move {
+                this.reserve_now(&of, family, wanted, is_fixed).await
+            })
         };
         loop {
             match self.addresses.with_free_address(&network, attempt).await {
@@ -166,21 +219,21 @@ impl EngineEndpoints {
     /// Frees an address that an engine held before this daemon started, if its container has ended since.
     ///
     /// The engine does not repeat the calls that it made while the daemon was stopped.
-    pub(crate) async fn free_if_abandoned(
+    async fn free_if_abandoned(
         &self,
         network: &NetworkRecord,
         address: IpAddr,
     ) -> Result<(), ControllerError> {
         let is_new = self.reserved_since_start().contains(&(network.id, address));
-        if is_new || !self.context.is_reserved(network.id, address).await? {
+        if is_new || !self.store.is_reserved(network.id, address).await? {
             return Ok(());
         }
         // An address without an endpoint may be an auxiliary address of the engine's network.
-        let holder = self.context.own_endpoint_at(network.id, address);
+        let holder = self.store.own_endpoint_at(network.id, address);
         let Some(holder) = holder.await? else {
             return Ok(());
         };
-        if !self.is_without_sandbox(&holder).await? {
+        if !is_without_sandbox(&self.store, &holder).await? {
             return Ok(());
         }
         self.remove(network.id, holder.record.id).await?;
@@ -202,14 +255,14 @@ impl EngineEndpoints {
     ) -> Result<(), ControllerError> {
         let this = self.clone();
         self.context
-            .finish(async move { this.free_now(network, address).await })
+            .run_to_completion(async move { this.free_now(network, address).await })
             .await
     }
 
     /// Returns all reserved addresses, with the endpoints that use them.
     pub async fn reserved(&self) -> Result<Vec<ReservedAddress>, ControllerError> {
-        self.context
-            .disk(|store| {
+        self.store
+            .access(|store| {
                 let reserved = store
                     .engine_addresses()?
                     .into_iter()
@@ -236,7 +289,7 @@ impl EngineEndpoints {
         let network = self.ready_by_id(network).await?;
         let this = self.clone();
         self.context
-            .finish(async move { this.create_now(&network, requested).await })
+            .run_to_completion(async move { this.create_now(&network, requested).await })
             .await
     }
 
@@ -251,7 +304,7 @@ impl EngineEndpoints {
         let network = self.ready_by_id(network).await?;
         let this = self.clone();
         self.context
-            .finish(async move {
+            .run_to_completion(async move {
                 this.endpoints
                     .join_now(&network, &endpoint.to_string(), sandbox.as_deref())
                     .await
@@ -267,9 +320,9 @@ impl EngineEndpoints {
     ) -> Result<(), ControllerError> {
         let this = self.clone();
         self.context
-            .finish(async move {
-                let _lock = this.context.locks.lock(network).await;
-                match this.context.own_endpoint_by_id(network, endpoint).await? {
+            .run_to_completion(async move {
+                let _lock = this.locks.lock(network).await;
+                match this.store.own_endpoint_by_id(network, endpoint).await? {
                     Some(stored) => this.publisher.unpublish(stored).await.map(drop),
                     None => Ok(()),
                 }
@@ -288,7 +341,7 @@ impl EngineEndpoints {
             return Ok(());
         };
         let this = self.clone();
-        let left = self.context.finish(async move {
+        let left = self.context.run_to_completion(async move {
             this.endpoints
                 .leave_applied_now(&network, &endpoint.to_string(), APPLIED_WITHIN)
                 .await
@@ -307,7 +360,7 @@ impl EngineEndpoints {
             return Ok(());
         };
         let this = self.clone();
-        let removed = self.context.finish(async move {
+        let removed = self.context.run_to_completion(async move {
             this.endpoints
                 .remove_now(&network, &endpoint.to_string())
                 .await
@@ -318,22 +371,26 @@ impl EngineEndpoints {
     async fn reserve_now(
         &self,
         network: &NetworkRecord,
-        wanted: (Family, Option<IpAddr>),
+        family: Family,
+        wanted: Option<IpAddr>,
         is_fixed: bool,
     ) -> Result<Prefix, ControllerError> {
-        let mut leases = self.context.locks.lock(network.id).await;
+        let mut leases = self.locks.lock(network.id).await;
         let ipam = NetworkIpam::of(network);
         let taken = match &ipam {
             Some(ipam) => {
                 // The endpoint has no id yet, so use a random one.
-                let address_owner = (EndpointId::random(&mut entropy()), None);
+                let address_owner = AddressOwner {
+                    endpoint: EndpointId::random(&mut entropy()),
+                    mac: None,
+                };
                 self.ipam
-                    .ask_address(ipam, network, (wanted, address_owner))
+                    .ask_address(ipam, network, family, wanted, address_owner)
                     .await?
             }
             None => {
                 self.addresses
-                    .take_address(&mut leases, network, wanted)
+                    .take_address(&mut leases, network, family, wanted)
                     .await?
             }
         };
@@ -342,8 +399,8 @@ impl EngineEndpoints {
         };
         let (id, address) = (network.id, prefix.0.addr());
         let written = self
-            .context
-            .disk(move |store| store.put_engine_address(id, address, is_fixed));
+            .store
+            .access(move |store| store.put_engine_address(id, address, is_fixed));
         let written = written.await;
         if ipam.is_some() {
             // Reserved addresses are not released.
@@ -359,11 +416,11 @@ impl EngineEndpoints {
     }
 
     async fn free_now(&self, network: NetworkId, address: IpAddr) -> Result<(), ControllerError> {
-        let mut leases = self.context.locks.lock(network).await;
-        if !self.context.is_reserved(network, address).await? {
+        let mut leases = self.locks.lock(network).await;
+        if !self.store.is_reserved(network, address).await? {
             return Ok(());
         }
-        let own = self.context.own_endpoint_at(network, address).await?;
+        let own = self.store.own_endpoint_at(network, address).await?;
         if own.is_some() {
             return Err(ControllerError::AddressInUse { address });
         }
@@ -371,27 +428,27 @@ impl EngineEndpoints {
         if let Ok(record) = self.context.network_by_id(network).await
             && let Some(ipam) = NetworkIpam::of(&record)
         {
-            let no_owner = (EndpointId::random(&mut entropy()), None);
+            let no_owner = AddressOwner {
+                endpoint: EndpointId::random(&mut entropy()),
+                mac: None,
+            };
             if let Some(asked) = ipam.intent_for(&record, no_owner, address) {
                 self.ipam.store_intent(asked).await?;
             }
-            self.context
-                .disk(move |store| store.remove_engine_address(network, address))
+            self.store
+                .access(move |store| store.remove_engine_address(network, address))
                 .await?;
             return self
                 .ipam
                 .release_intents(&record, ReleaseScope::Given)
                 .await;
         }
-        self.context
-            .disk(move |store| store.remove_engine_address(network, address))
+        self.store
+            .access(move |store| store.remove_engine_address(network, address))
             .await?;
         // The lease of a single address is returned to the leader in the background: the engine does not wait for it.
-        let this = self.clone();
-        self.context.tasks.spawn(async move {
-            this.addresses
-                .release_address(&mut leases, Prefix(address.into()));
-        });
+        self.addresses
+            .release_address(&mut leases, Prefix(address.into()));
         Ok(())
     }
 
@@ -400,14 +457,14 @@ impl EngineEndpoints {
         network: &NetworkRecord,
         requested: EngineEndpoint,
     ) -> Result<EndpointView, ControllerError> {
-        let _lock = self.context.locks.lock(network.id).await;
+        let _lock = self.locks.lock(network.id).await;
         let EngineEndpoint {
             id,
             name,
             addresses,
             mac,
         } = requested;
-        let same_id = self.context.own_endpoint_by_id(network.id, id).await?;
+        let same_id = self.store.own_endpoint_by_id(network.id, id).await?;
         let same = |stored: &&StoredEndpoint| {
             let record = &stored.record;
             record.addresses().count() == addresses.len()
@@ -419,7 +476,7 @@ impl EngineEndpoints {
         if let Some(there) = same_id.as_ref().filter(same) {
             return Ok(self.context.view(there, None));
         }
-        let same_name = self.context.own_endpoint_named(network.id, name.clone());
+        let same_name = self.store.own_endpoint_named(network.id, name.clone());
         if same_id.is_some() || same_name.await?.is_some() {
             let network = network.name.clone();
             return Err(ControllerError::EndpointExists { network, name });
@@ -427,12 +484,12 @@ impl EngineEndpoints {
         let mut prefixes = Vec::new();
         for (_, address) in requests(network, &addresses)? {
             let Some(address) = address else { continue };
-            let own = self.context.own_endpoint_at(network.id, address).await?;
+            let own = self.store.own_endpoint_at(network.id, address).await?;
             if own.is_some() {
                 return Err(ControllerError::AddressInUse { address });
             }
             match with_length(network, address) {
-                Some(prefix) if self.context.is_reserved(network.id, address).await? => {
+                Some(prefix) if self.store.is_reserved(network.id, address).await? => {
                     prefixes.push(prefix);
                 }
                 Some(_) | None => return Err(ControllerError::NotReserved { address }),
@@ -462,7 +519,7 @@ impl EngineEndpoints {
         network: NetworkId,
         endpoint: EndpointId,
     ) -> Result<Option<NetworkRecord>, ControllerError> {
-        let own = self.context.own_endpoint_by_id(network, endpoint).await?;
+        let own = self.store.own_endpoint_by_id(network, endpoint).await?;
         if own.is_none() {
             return Ok(None);
         }
@@ -478,8 +535,8 @@ impl EngineEndpoints {
                 Ok(record) => self.context.ready(record).await,
                 Err(error) => Err(error),
             };
-            let is_alone = self.context.parts.raft.leader().is_none()
-                && self.context.now().since_start() < BOOT_MAX;
+            let is_alone =
+                self.raft.leader().is_none() && self.context.now().since_start() < BOOT_MAX;
             match found {
                 Err(
                     ControllerError::NoSuchNetwork(_) | ControllerError::NetworkNotReady { .. },

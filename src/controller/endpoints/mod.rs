@@ -1,39 +1,65 @@
 //! Endpoints: created, joined, left and removed on their node; visible on all nodes after the join.
 
 pub(super) mod engine;
+mod inspect;
 pub(super) mod names;
 pub(super) mod publish;
 pub(super) mod sandboxes;
-pub(super) mod taps;
+mod taps;
 
-use std::{net::IpAddr, path::Path, time::Duration, vec};
+use std::{net::IpAddr, path::Path, sync::Arc, time::Duration, vec};
 
 use super::{
-    AddressLeases, Applied, Context, ControllerError, EndpointRequest, EndpointView,
+    AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, SandboxRequest,
-    context::entropy,
+    context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
     endpoints::{names::with_aliases, publish::is_names_table, sandboxes::remember_sandbox},
-    ipam::{NetworkIpam, journal::ReleaseScope},
+    ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
 };
 use crate::{
     core::{
         allocator::LeaseClient,
         model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
     },
-    driver::{Driver, DriverError, Joined, Scope},
+    driver::{Driver, DriverError, Joined, Registry, RegistryError, Scope},
+    runtime::Handle,
     store::StoredEndpoint,
 };
 
 /// Creates endpoints, and joins them to sandboxes.
 #[derive(Clone)]
 pub struct Endpoints {
-    pub(super) context: Context,
-    pub(super) publisher: EntryPublisher,
-    pub(super) ipam: IpamDrivers,
-    pub(super) addresses: AddressLeases,
+    context: Context,
+    handle: Handle,
+    registry: Arc<Registry>,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    publisher: Arc<EntryPublisher>,
+    ipam: Arc<IpamDrivers>,
+    addresses: Arc<AddressLeases>,
 }
 
 impl Endpoints {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        locks: &Arc<NetworkLocks>,
+        publisher: &EntryPublisher,
+        ipam: &IpamDrivers,
+        addresses: &AddressLeases,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            registry: parts.registry.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            publisher: Arc::new(publisher.clone()),
+            ipam: Arc::new(ipam.clone()),
+            addresses: Arc::new(addresses.clone()),
+        }
+    }
+
     /// Creates an endpoint with one address for each family of the network, including the addresses in `wanted`. Other nodes do not
     /// see it before it joins.
     pub async fn create(
@@ -62,7 +88,7 @@ impl Endpoints {
         let attempt = || {
             let (this, of, request) = (self.clone(), network.clone(), request.clone());
             self.context
-                .finish(async move { this.create_now(&of, request).await })
+                .run_to_completion(async move { this.create_now(&of, request).await })
         };
         self.addresses.with_free_address(&network, attempt).await
     }
@@ -76,7 +102,7 @@ impl Endpoints {
         let network = self.context.ready_network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
-            .finish(async move { this.join_now(&network, &endpoint, None).await })
+            .run_to_completion(async move { this.join_now(&network, &endpoint, None).await })
             .await
     }
 
@@ -92,7 +118,7 @@ impl Endpoints {
         let network = self.context.ready_network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
-            .finish(async move { this.enter_now(&network, &endpoint, sandbox).await })
+            .run_to_completion(async move { this.enter_now(&network, &endpoint, sandbox).await })
             .await
     }
 
@@ -105,7 +131,7 @@ impl Endpoints {
         let network = self.context.network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
-            .finish(async move { this.leave_now(&network, &endpoint).await })
+            .run_to_completion(async move { this.leave_now(&network, &endpoint).await })
             .await
     }
 
@@ -120,7 +146,9 @@ impl Endpoints {
         let network = self.context.network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
-            .finish(async move { this.leave_applied_now(&network, &endpoint, limit).await })
+            .run_to_completion(
+                async move { this.leave_applied_now(&network, &endpoint, limit).await },
+            )
             .await
     }
 
@@ -129,7 +157,7 @@ impl Endpoints {
         let network = self.context.network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
-            .finish(async move { this.remove_now(&network, &endpoint).await })
+            .run_to_completion(async move { this.remove_now(&network, &endpoint).await })
             .await
     }
 
@@ -151,15 +179,13 @@ impl Endpoints {
         network: &NetworkRecord,
         request: EndpointRequest,
     ) -> Result<EndpointView, ControllerError> {
-        let mut leases = self.context.locks.lock(network.id).await;
+        let mut leases = self.locks.lock(network.id).await;
         let name = request.name.clone();
-        let same_name = self.context.own_endpoint_named(network.id, name).await?;
+        let same_name = self.store.own_endpoint_named(network.id, name).await?;
         let exists = match request.id {
             // An id belongs to one endpoint in all networks.
             Some(id) => {
-                let same_id = self
-                    .context
-                    .query_endpoints(move |own| own.get(id).is_some());
+                let same_id = self.store.query_endpoints(move |own| own.get(id).is_some());
                 same_id.await?
             }
             None => same_name.is_some(),
@@ -180,9 +206,9 @@ impl Endpoints {
                 if driver.capability().requires_mac {
                     mac = mac.or_else(|| Some(Mac::random(&mut entropy())));
                 }
-                let requested = (wanted, (id, mac));
+                let owner = AddressOwner { endpoint: id, mac };
                 self.ipam
-                    .request_addresses(&ipam, network, requested)
+                    .request_addresses(&ipam, network, wanted, owner)
                     .await?
             }
             None => {
@@ -209,7 +235,7 @@ impl Endpoints {
     }
 
     /// Creates an endpoint, which has no entries but those with its names, in the driver and on disk.
-    pub(super) async fn create_on_driver(
+    async fn create_on_driver(
         &self,
         network: &NetworkRecord,
         endpoint: StoredEndpoint,
@@ -217,23 +243,23 @@ impl Endpoints {
         let StoredEndpoint {
             record, entries, ..
         } = endpoint;
-        let driver = self.context.driver(network).await?;
-        let is_older = driver.outlives_daemon();
-        if is_older {
+        let driver = self.driver(network).await?;
+        let outlives_daemon = driver.outlives_daemon();
+        if outlives_daemon {
             // The driver outlives this daemon. The intent lets the next daemon delete the endpoint if this one dies now.
             let intended = record.clone();
-            self.context
-                .disk(move |store| store.put_endpoint_intent(&intended))
+            self.store
+                .access(move |store| store.put_endpoint_intent(&intended))
                 .await?;
         }
         let id = record.id;
         let given = match driver.create_endpoint(&record).await {
             Ok(given) => given,
-            Err(refused) => {
-                if is_older {
-                    self.finish_intent(&*driver, record, &refused).await?;
+            Err(error) => {
+                if outlives_daemon {
+                    self.finish_intent(&*driver, record, &error).await?;
                 }
-                return Err(refused.into());
+                return Err(error.into());
             }
         };
         let stored = StoredEndpoint {
@@ -242,19 +268,19 @@ impl Endpoints {
             entries,
         };
         let written = stored.clone();
-        if let Err(refused) = self
-            .context
-            .disk(move |store| store.put_endpoint(&written))
+        if let Err(error) = self
+            .store
+            .access(move |store| store.put_endpoint(&written))
             .await
         {
             // If this write fails too, the next start deletes the endpoint.
-            if forget(&*driver, &stored.record).await && is_older {
+            if forget(&*driver, &stored.record).await && outlives_daemon {
                 let _ = self
-                    .context
-                    .disk(move |store| store.remove_endpoint_intent(id))
+                    .store
+                    .access(move |store| store.remove_endpoint_intent(id))
                     .await;
             }
-            return Err(refused);
+            return Err(error);
         }
         tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint created");
         Ok(self.context.view(&stored, None))
@@ -266,16 +292,16 @@ impl Endpoints {
         &self,
         driver: &dyn Driver,
         record: EndpointRecord,
-        refused: &DriverError,
+        error: &DriverError,
     ) -> Result<(), ControllerError> {
         let EndpointRecord { id, network, .. } = record;
         let is_clear = matches!(
-            refused,
+            error,
             DriverError::Refused { .. } | DriverError::Protocol { .. }
         );
         let is_undone = is_clear || driver.forget_endpoint(network, id).await.is_ok();
-        self.context
-            .disk(move |store| match is_undone {
+        self.store
+            .access(move |store| match is_undone {
                 true => store.remove_endpoint_intent(id),
                 false => store.put_endpoint_intent(&EndpointRecord {
                     address: None,
@@ -286,17 +312,17 @@ impl Endpoints {
     }
 
     /// Joins an endpoint. `engines` is the sandbox to which a container engine will move it.
-    pub(super) async fn join_now(
+    async fn join_now(
         &self,
         network: &NetworkRecord,
         endpoint: &str,
         engines: Option<&Path>,
     ) -> Result<EndpointView, ControllerError> {
-        let _lock = self.context.locks.lock(network.id).await;
-        let stored = self.context.own_endpoint(network, endpoint).await?;
-        let driver = self.context.driver(network).await?;
+        let _lock = self.locks.lock(network.id).await;
+        let stored = self.own_endpoint(network, endpoint).await?;
+        let driver = self.driver(network).await?;
         if let Some(path) = engines {
-            remember_sandbox(&self.context, stored.record.id, path).await?;
+            remember_sandbox(&self.store, stored.record.id, path).await?;
         }
         let (now, joined) = self.join_on_driver(&*driver, stored).await?;
         if let Some(sandbox) = engines {
@@ -316,12 +342,12 @@ impl Endpoints {
             place: sandbox,
             has_default_route,
         } = request;
-        let _lock = self.context.locks.lock(network.id).await;
-        let before = self.context.own_endpoint(network, endpoint).await?;
-        let driver = self.context.driver(network).await?;
+        let _lock = self.locks.lock(network.id).await;
+        let before = self.own_endpoint(network, endpoint).await?;
+        let driver = self.driver(network).await?;
         // A joined endpoint stays in its sandbox if it cannot be moved.
         if !before.joined {
-            remember_sandbox(&self.context, before.record.id, &sandbox.path).await?;
+            remember_sandbox(&self.store, before.record.id, &sandbox.path).await?;
         }
         let (now, mut joined) = self.join_on_driver(&*driver, before.clone()).await?;
         if !has_default_route {
@@ -332,7 +358,7 @@ impl Endpoints {
             Ok(name) => {
                 if before.joined {
                     self.release_tap(before.record.id).await?;
-                    remember_sandbox(&self.context, before.record.id, &sandbox.path).await?;
+                    remember_sandbox(&self.store, before.record.id, &sandbox.path).await?;
                 }
                 tracing::info!(network = %network.name, endpoint = %now.record.name, sandbox = %path, %name, "endpoint joined in a sandbox");
                 let mut view = self.context.view(&now, Some(joined));
@@ -341,12 +367,12 @@ impl Endpoints {
                 }
                 Ok(view)
             }
-            Err(refused) => {
+            Err(error) => {
                 if !before.joined {
                     let left = self.publisher.unpublish(now).await?;
                     driver.leave(network.id, left.record.id).await?;
                 }
-                Err(refused.into())
+                Err(error.into())
             }
         }
     }
@@ -359,14 +385,14 @@ impl Endpoints {
     ) -> Result<(StoredEndpoint, Joined), ControllerError> {
         let joined = driver.join(&before.record).await?;
         if !joined.gateways.is_empty()
-            && let Err(refused) = driver.connect_outside(&before.record).await
+            && let Err(failure) = driver.connect_outside(&before.record).await
         {
             if !before.joined {
                 driver
                     .leave(before.record.network, before.record.id)
                     .await?;
             }
-            return Err(refused.into());
+            return Err(failure.into());
         }
         let now = StoredEndpoint {
             record: before.record.clone(),
@@ -379,12 +405,12 @@ impl Endpoints {
         if before == now {
             return Ok((now, joined));
         }
-        if let Err(refused) = self.publisher.publish(&before, now.clone()).await {
+        if let Err(failure) = self.publisher.publish(&before, now.clone()).await {
             let EndpointRecord { id, network, .. } = now.record;
             if let Err(error) = driver.leave(network, id).await {
                 tracing::warn!(%network, endpoint = %id, %error, "a driver failed to revert a failed join");
             }
-            return Err(refused);
+            return Err(failure);
         }
         Ok((now, joined))
     }
@@ -394,26 +420,26 @@ impl Endpoints {
         network: &NetworkRecord,
         endpoint: &str,
     ) -> Result<EndpointView, ControllerError> {
-        let _lock = self.context.locks.lock(network.id).await;
-        let stored = self.context.own_endpoint(network, endpoint).await?;
+        let _lock = self.locks.lock(network.id).await;
+        let stored = self.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
         self.release_tap(stored.record.id).await?;
-        if let Some(driver) = self.context.installed_driver(network).await? {
+        if let Some(driver) = self.installed_driver(network).await? {
             driver.leave(network.id, stored.record.id).await?;
         }
         tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint left");
         Ok(self.context.view(&stored, None))
     }
 
-    pub(super) async fn leave_applied_now(
+    async fn leave_applied_now(
         &self,
         network: &NetworkRecord,
         endpoint: &str,
         limit: Duration,
     ) -> Result<(EndpointView, Applied), ControllerError> {
         let stored = {
-            let _lock = self.context.locks.lock(network.id).await;
-            let stored = self.context.own_endpoint(network, endpoint).await?;
+            let _lock = self.locks.lock(network.id).await;
+            let stored = self.own_endpoint(network, endpoint).await?;
             self.publisher.unpublish(stored).await?
         };
         // Other endpoints of the network can change during the wait. Afterwards, the driver disconnects the endpoint in any case.
@@ -428,15 +454,15 @@ impl Endpoints {
         network: &NetworkRecord,
         left: StoredEndpoint,
     ) -> Result<EndpointView, ControllerError> {
-        let _lock = self.context.locks.lock(network.id).await;
+        let _lock = self.locks.lock(network.id).await;
         let id = left.record.id;
-        match self.context.own_endpoint_by_id(network.id, id).await? {
+        match self.store.own_endpoint_by_id(network.id, id).await? {
             Some(again) if again.joined => return Ok(self.context.view(&again, None)),
             None => return Ok(self.context.view(&left, None)),
             Some(_) => {}
         }
         self.release_tap(id).await?;
-        if let Some(driver) = self.context.installed_driver(network).await? {
+        if let Some(driver) = self.installed_driver(network).await? {
             driver.leave(network.id, left.record.id).await?;
         }
         tracing::info!(network = %network.name, endpoint = %left.record.name, "endpoint left");
@@ -448,24 +474,23 @@ impl Endpoints {
         network: &NetworkRecord,
         endpoint: &str,
     ) -> Result<(), ControllerError> {
-        let mut leases = self.context.locks.lock(network.id).await;
-        let stored = self.context.own_endpoint(network, endpoint).await?;
+        let mut leases = self.locks.lock(network.id).await;
+        let stored = self.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
-        let driver = self.context.installed_driver(network).await?;
+        let driver = self.installed_driver(network).await?;
         let mut leaving = Vec::new();
         for address in stored.record.addresses() {
-            if !self
-                .context
-                .is_reserved(network.id, address.0.addr())
-                .await?
-            {
+            if !self.store.is_reserved(network.id, address.0.addr()).await? {
                 leaving.push(address);
             }
         }
         if let Some(ipam) = NetworkIpam::of(network) {
-            let address_owner = (stored.record.id, Some(stored.record.mac));
+            let address_owner = AddressOwner {
+                endpoint: stored.record.id,
+                mac: Some(stored.record.mac),
+            };
             self.ipam
-                .store_release_intents(&ipam, network, (address_owner, &leaving))
+                .store_release_intents(&ipam, network, address_owner, &leaving)
                 .await?;
         }
         self.erase(driver.as_deref(), network, &stored.record)
@@ -477,7 +502,7 @@ impl Endpoints {
     }
 
     /// Deletes an unpublished endpoint from its driver, if it has one, and then from disk.
-    pub(super) async fn erase(
+    async fn erase(
         &self,
         driver: Option<&dyn Driver>,
         network: &NetworkRecord,
@@ -491,13 +516,13 @@ impl Endpoints {
         }
         if NetworkIpam::of(network).is_some() {
             return self
-                .context
-                .disk(move |store| store.remove_endpoint(id))
+                .store
+                .access(move |store| store.remove_endpoint(id))
                 .await;
         }
-        let (record, now) = (record.clone(), self.context.parts.clock.now().wall);
-        self.context
-            .disk(move |store| store.retire_endpoint(&record, now))
+        let (record, now) = (record.clone(), self.context.time().wall);
+        self.store
+            .access(move |store| store.retire_endpoint(&record, now))
             .await
     }
 
@@ -519,10 +544,61 @@ impl Endpoints {
         }
         Ok(())
     }
+
+    /// Finds an endpoint of this node by name, or else by id.
+    async fn own_endpoint(
+        &self,
+        network: &NetworkRecord,
+        wanted: &str,
+    ) -> Result<StoredEndpoint, ControllerError> {
+        let (id, name) = (wanted.parse().ok(), Name::new(wanted).ok());
+        if let Some(name) = name
+            && let Some(found) = self.store.own_endpoint_named(network.id, name).await?
+        {
+            return Ok(found);
+        }
+        if let Some(id) = id
+            && let Some(found) = self.store.own_endpoint_by_id(network.id, id).await?
+        {
+            return Ok(found);
+        }
+        let all = self.context.endpoints_of(network.id).await?;
+        let elsewhere = all.iter().find(|other| {
+            other.record.name.as_str() == wanted || other.record.id.to_string() == wanted
+        });
+        Err(match elsewhere {
+            Some(other) => ControllerError::NotOwner {
+                owner: other.node.into(),
+            },
+            None => ControllerError::NoSuchEndpoint {
+                network: network.name.clone(),
+                endpoint: wanted.to_owned(),
+            },
+        })
+    }
+
+    /// Returns the driver of a network. `None` if its plugin was uninstalled: then its state is gone too.
+    pub(crate) async fn installed_driver(
+        &self,
+        network: &NetworkRecord,
+    ) -> Result<Option<Arc<dyn Driver>>, ControllerError> {
+        match self.driver(network).await {
+            Ok(driver) => Ok(Some(driver)),
+            Err(ControllerError::Registry(RegistryError::NotFound(_))) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn driver(&self, network: &NetworkRecord) -> Result<Arc<dyn Driver>, ControllerError> {
+        Ok(self
+            .registry
+            .get(&network.driver, self.context.now())
+            .await?)
+    }
 }
 
 /// Returns the MAC address of an endpoint whose first address this is. An endpoint without an address gets a random one.
-pub(super) fn mac_of(first: Option<&Prefix>) -> Mac {
+fn mac_of(first: Option<&Prefix>) -> Mac {
     first.map_or_else(
         || Mac::random(&mut entropy()),
         |address| Mac::from_ip(address.0.addr()),

@@ -43,7 +43,7 @@ impl Endpoints {
     ) -> Result<BTreeSet<EndpointId>, ControllerError> {
         let this = self.clone();
         self.context
-            .finish(async move { this.rename_now(network, all).await })
+            .run_to_completion(async move { this.rename_now(network, all).await })
             .await
     }
 
@@ -52,18 +52,18 @@ impl Endpoints {
         network: NetworkId,
         all: Vec<EndpointNames>,
     ) -> Result<BTreeSet<EndpointId>, ControllerError> {
-        let _lock = self.context.locks.lock(network).await;
+        let _lock = self.locks.lock(network).await;
         let renamed: BTreeSet<EndpointId> = all.iter().map(|names| names.endpoint).collect();
         let mut taken = BTreeSet::new();
         let (mut named, mut failure) = (BTreeSet::new(), None);
         for names in all {
             let id = names.endpoint;
-            let Some(before) = &self.context.own_endpoint_by_id(network, id).await? else {
+            let Some(before) = &self.store.own_endpoint_by_id(network, id).await? else {
                 continue;
             };
             for name in names.names.iter().chain(&aliases(before)).filter_map(short) {
                 let wanted = name.clone();
-                let holders = self.context.query_endpoints(move |own| {
+                let holders = self.store.query_endpoints(move |own| {
                     let holders = own.named(network, &wanted);
                     holders
                         .map(|holder| holder.record.id)
@@ -95,7 +95,7 @@ impl Endpoints {
 }
 
 /// Returns a new endpoint with aliases. If its name is taken, that is an alias too, and the first digits of its id are the name.
-pub(crate) fn with_aliases(
+pub(super) fn with_aliases(
     record: EndpointRecord,
     mut aliases: Vec<DnsName>,
     is_taken: bool,

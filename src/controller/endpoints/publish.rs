@@ -1,29 +1,48 @@
 //! Publishes and withdraws endpoints: on disk first, then in the network database.
 
+use std::sync::Arc;
+
 use crate::{
     controller::{
-        Context, ControllerError,
+        ControllerError, Dependencies,
         context::{
-            pending_removals::{FIRST_RETRY, LAST_RETRY, Place},
+            local_store::LocalStore,
+            network_locks::NetworkLocks,
+            pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
             table_names::endpoints_table,
         },
     },
     core::{
         model::{DNS_NAMES_TABLE, EndpointId, Key, NAMES_TABLE, TableEntry, TableName, Value},
-        netdb::WriteError,
         wire::codec,
     },
-    runtime::{Backoff, PutError, Stopped},
+    runtime::{Backoff, Handle, Stopped},
     store::StoredEndpoint,
 };
 
 /// Publishes the table entries of this node, and removes them.
 #[derive(Clone)]
 pub struct EntryPublisher {
-    pub(crate) context: Context,
+    handle: Handle,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
+    removals: Arc<PendingRemovals>,
 }
 
 impl EntryPublisher {
+    pub(crate) fn new(
+        parts: &Dependencies,
+        locks: &Arc<NetworkLocks>,
+        removals: &Arc<PendingRemovals>,
+    ) -> Self {
+        Self {
+            handle: parts.handle.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+            removals: removals.clone(),
+        }
+    }
+
     /// Withdraws an endpoint: first on disk, so that a restart does not publish it again, then in the database.
     pub(crate) async fn unpublish(
         &self,
@@ -34,8 +53,8 @@ impl EntryPublisher {
         }
         let now = created(stored.clone());
         let written = now.clone();
-        self.context
-            .disk(move |store| store.put_endpoint(&written))
+        self.store
+            .access(move |store| store.put_endpoint(&written))
             .await?;
         self.retract(&stored).await;
         Ok(now)
@@ -51,17 +70,17 @@ impl EntryPublisher {
     ) -> Result<(), ControllerError> {
         check_tables(&now)?;
         let record = now.clone();
-        self.context
-            .disk(move |store| store.put_endpoint(&record))
+        self.store
+            .access(move |store| store.put_endpoint(&record))
             .await?;
-        if let Err(refused) = self.write(&now).await {
+        if let Err(error) = self.write(&now).await {
             self.retract(before).await;
             self.retract(&now).await;
             let created = created(now);
-            self.context
-                .disk(move |store| store.put_endpoint(&created))
+            self.store
+                .access(move |store| store.put_endpoint(&created))
                 .await?;
-            return Err(refused);
+            return Err(error);
         }
         self.remove_stale(before, &now).await;
         Ok(())
@@ -77,21 +96,21 @@ impl EntryPublisher {
     }
 
     /// Writes an endpoint with new names. If they are rejected, it keeps the previous ones.
-    pub(crate) async fn publish_names(
+    pub(super) async fn publish_names(
         &self,
         before: &StoredEndpoint,
         now: StoredEndpoint,
     ) -> Result<(), ControllerError> {
         let record = now.clone();
-        self.context
-            .disk(move |store| store.put_endpoint(&record))
+        self.store
+            .access(move |store| store.put_endpoint(&record))
             .await?;
-        if let Err(refused) = self.write(&now).await {
+        if let Err(error) = self.write(&now).await {
             let record = before.clone();
-            self.context
-                .disk(move |store| store.put_endpoint(&record))
+            self.store
+                .access(move |store| store.put_endpoint(&record))
                 .await?;
-            return Err(refused);
+            return Err(error);
         }
         self.remove_stale(before, &now).await;
         Ok(())
@@ -103,15 +122,15 @@ impl EntryPublisher {
         let entries = entries(endpoint);
         for entry in &entries {
             let place = (network, entry.table.clone(), entry.key.clone());
-            self.context.removals.cancel(&place);
+            self.removals.cancel(&place);
         }
-        let more_follow = self.context.locks.has_waiters(network);
-        let handle = &self.context.parts.handle;
+        let more_follow = self.locks.has_waiters(network);
+        let handle = &self.handle;
         Ok(handle.put_all(network, entries, more_follow).await?)
     }
 
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.
-    pub(crate) async fn retract(&self, endpoint: &StoredEndpoint) {
+    pub(super) async fn retract(&self, endpoint: &StoredEndpoint) {
         self.remove_all(entry_keys(endpoint)).await;
     }
 
@@ -119,48 +138,25 @@ impl EntryPublisher {
     async fn remove_all(&self, places: Vec<Place>) {
         let mut failed = Vec::new();
         for place in places {
-            if !self.remove(&place).await {
+            if !remove_entry(&self.handle, &place).await {
                 failed.push(place);
             }
         }
-        self.context.removals.add(failed);
-    }
-
-    /// Removes an entry. Returns `false` if it must be retried.
-    pub(crate) async fn remove(&self, place: &Place) -> bool {
-        let (network, table, key) = place.clone();
-        let Err(refused) = self.context.parts.handle.delete(network, table, key).await else {
-            return true;
-        };
-        match refused {
-            // The entry is gone, or belongs to another node. When a node stops, its entries are removed.
-            PutError::Write(
-                WriteError::NotFound | WriteError::NotAttached(_) | WriteError::NotOwner { .. },
-            )
-            | PutError::Stopped(_) => true,
-            PutError::Write(
-                error @ (WriteError::AlreadyExists { .. }
-                | WriteError::Limit(_)
-                | WriteError::Backpressure),
-            ) => {
-                tracing::warn!(?place, %error, "cannot remove a table entry, retrying");
-                false
-            }
-        }
+        self.removals.add(failed);
     }
 
     /// Retries failed removals with increasing delays.
     pub(crate) async fn retry_removals(self) -> Result<(), Stopped> {
-        let removals = &self.context.removals;
+        let removals = &self.removals;
         loop {
             removals.until_pending().await;
             let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));
             while removals.len() > 0 {
                 backoff.wait().await;
                 for place in removals.pending() {
-                    let _lock = self.context.locks.lock(place.0).await;
+                    let _lock = self.locks.lock(place.0).await;
                     // A join may have written the entry again while this task waited for the lock.
-                    if removals.contains(&place) && self.remove(&place).await {
+                    if removals.contains(&place) && remove_entry(&self.handle, &place).await {
                         removals.cancel(&place);
                     }
                 }
@@ -218,6 +214,6 @@ pub(crate) fn is_names_table(table: &TableName) -> bool {
     [NAMES_TABLE, DNS_NAMES_TABLE].contains(&table.as_str())
 }
 
-pub(crate) fn endpoint_key(endpoint: EndpointId) -> Key {
+pub(super) fn endpoint_key(endpoint: EndpointId) -> Key {
     Key::new(endpoint.0.to_be_bytes()).expect("16 bytes are a key")
 }

@@ -6,9 +6,7 @@
 use std::{fs, path::Path};
 
 use crate::{
-    controller::{
-        Context, ControllerError, EngineEndpoints, NetworkAttachments, endpoints::publish::created,
-    },
+    controller::{ControllerError, context::local_store::LocalStore, endpoints::publish::created},
     core::model::EndpointId,
     store::{StoredEndpoint, StoredSandbox},
 };
@@ -17,57 +15,52 @@ use crate::{
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Stores the path of an endpoint's sandbox, before the endpoint is published.
-pub(crate) async fn remember_sandbox(
-    context: &Context,
+pub(super) async fn remember_sandbox(
+    store: &LocalStore,
     endpoint: EndpointId,
     path: &Path,
 ) -> Result<(), ControllerError> {
     let path = path.display().to_string();
-    context
-        .disk(move |store| {
+    store
+        .access(move |store| {
             let host_boot = host_boot();
             store.put_sandbox(endpoint, &StoredSandbox { host_boot, path })
         })
         .await
 }
 
-impl NetworkAttachments {
-    /// Marks the stored endpoints whose sandbox does not exist as not joined. It takes no locks, so it must end before the
-    /// controller runs and receives requests.
-    pub async fn check_sandboxes(&self) -> Result<(), ControllerError> {
-        self.context
-            .disk(|store| {
-                let (sandboxes, host_boot) = (store.sandboxes()?, host_boot());
-                let endpoints = store.endpoints()?.into_iter();
-                for endpoint in endpoints.filter(|endpoint| endpoint.joined) {
-                    let sandbox = sandboxes.get(&endpoint.record.id);
-                    if sandbox.is_some_and(|sandbox| is_gone(sandbox, &host_boot)) {
-                        let endpoint = created(endpoint);
-                        store.put_endpoint(&endpoint)?;
-                        let name = &endpoint.record.name;
-                        tracing::info!(endpoint = %name, "sandbox is gone, endpoint not published");
-                    }
+/// Marks the stored endpoints whose sandbox does not exist as not joined.
+pub(crate) async fn check_sandboxes(store: &LocalStore) -> Result<(), ControllerError> {
+    store
+        .access(|store| {
+            let (sandboxes, host_boot) = (store.sandboxes()?, host_boot());
+            let endpoints = store.endpoints()?.into_iter();
+            for endpoint in endpoints.filter(|endpoint| endpoint.joined) {
+                let sandbox = sandboxes.get(&endpoint.record.id);
+                if sandbox.is_some_and(|sandbox| is_gone(sandbox, &host_boot)) {
+                    let endpoint = created(endpoint);
+                    store.put_endpoint(&endpoint)?;
+                    let name = &endpoint.record.name;
+                    tracing::info!(endpoint = %name, "sandbox is gone, endpoint not published");
                 }
-                Ok(())
-            })
-            .await
-    }
+            }
+            Ok(())
+        })
+        .await
 }
 
-impl EngineEndpoints {
-    /// Returns whether the sandbox of an endpoint from an earlier run of this daemon does not exist.
-    pub(crate) async fn is_without_sandbox(
-        &self,
-        endpoint: &StoredEndpoint,
-    ) -> Result<bool, ControllerError> {
-        let (id, joined) = (endpoint.record.id, endpoint.joined);
-        self.context
-            .disk(move |store| {
-                let sandbox = store.sandbox(id)?;
-                Ok(sandbox.map_or(!joined, |sandbox| is_gone(&sandbox, &host_boot())))
-            })
-            .await
-    }
+/// Returns whether the sandbox of an endpoint from an earlier run of this daemon does not exist.
+pub(super) async fn is_without_sandbox(
+    store: &LocalStore,
+    endpoint: &StoredEndpoint,
+) -> Result<bool, ControllerError> {
+    let (id, joined) = (endpoint.record.id, endpoint.joined);
+    store
+        .access(move |store| {
+            let sandbox = store.sandbox(id)?;
+            Ok(sandbox.map_or(!joined, |sandbox| is_gone(&sandbox, &host_boot())))
+        })
+        .await
 }
 
 fn host_boot() -> String {

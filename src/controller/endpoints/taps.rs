@@ -30,7 +30,7 @@ impl Endpoints {
         let network = self.context.ready_network(network).await?;
         let (this, endpoint) = (self.clone(), endpoint.to_owned());
         self.context
-            .finish(async move { this.join_tap_now(&network, &endpoint, tap).await })
+            .run_to_completion(async move { this.join_tap_now(&network, &endpoint, tap).await })
             .await
     }
 
@@ -40,21 +40,21 @@ impl Endpoints {
         endpoint: &str,
         tap: String,
     ) -> Result<EndpointView, ControllerError> {
-        let _lock = self.context.locks.lock(network.id).await;
-        let before = self.context.own_endpoint(network, endpoint).await?;
-        let driver = self.context.driver(network).await?;
+        let _lock = self.locks.lock(network.id).await;
+        let before = self.own_endpoint(network, endpoint).await?;
+        let driver = self.driver(network).await?;
         let id = before.record.id;
         // A joined endpoint keeps its sandbox if the device cannot be connected.
         if !before.joined {
             self.remember_tap(id, &tap).await?;
         }
         let (now, joined) = self.join_on_driver(&*driver, before.clone()).await?;
-        if let Err(refused) = connect(&tap, &now.record, &joined).await {
+        if let Err(error) = connect(&tap, &now.record, &joined).await {
             if !before.joined {
                 self.publisher.unpublish(now).await?;
                 driver.leave(network.id, id).await?;
             }
-            return Err(refused.into());
+            return Err(error.into());
         }
         if before.joined {
             self.remember_tap(id, &tap).await?;
@@ -72,11 +72,11 @@ impl Endpoints {
         if self.tap_of(id).await?.as_deref() != Some(tap) {
             self.release_tap(id).await?;
         }
-        remember_sandbox(&self.context, id, Path::new(&format!("{PREFIX}{tap}"))).await
+        remember_sandbox(&self.store, id, Path::new(&format!("{PREFIX}{tap}"))).await
     }
 
     /// Disconnects the TAP device of an endpoint, if it has one.
-    pub(crate) async fn release_tap(&self, id: EndpointId) -> Result<(), ControllerError> {
+    pub(super) async fn release_tap(&self, id: EndpointId) -> Result<(), ControllerError> {
         if let Some(tap) = self.tap_of(id).await? {
             Kernel::disconnect_tap(&tap, id)
                 .await
@@ -86,7 +86,7 @@ impl Endpoints {
     }
 
     async fn tap_of(&self, id: EndpointId) -> Result<Option<String>, ControllerError> {
-        let sandbox = self.context.disk(move |store| store.sandbox(id)).await?;
+        let sandbox = self.store.access(move |store| store.sandbox(id)).await?;
         Ok(sandbox.and_then(|sandbox| Some(sandbox.path.strip_prefix(PREFIX)?.to_owned())))
     }
 }

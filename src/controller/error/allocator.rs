@@ -125,7 +125,7 @@ mod tests {
             holder: node,
         };
 
-        for (refused, expected) in [
+        for (error, expected) in [
             (
                 overlap,
                 "subnet 10.0.0.0/16 overlaps network app (10.0.0.0/24)",
@@ -147,7 +147,7 @@ mod tests {
         ] {
             let nodes = [(node, name("n2"))].into();
 
-            let text = describe(&refused, std::slice::from_ref(&network), &nodes).unwrap();
+            let text = describe(&error, std::slice::from_ref(&network), &nodes).unwrap();
 
             assert!(text.contains(expected), "{text}");
         }

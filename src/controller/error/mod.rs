@@ -268,17 +268,17 @@ impl From<StoreError> for ControllerError {
 }
 
 impl From<PutError> for ControllerError {
-    fn from(refused: PutError) -> Self {
-        match refused {
-            PutError::Write(refused) => refused.into(),
+    fn from(error: PutError) -> Self {
+        match error {
+            PutError::Write(error) => error.into(),
             PutError::Stopped(stopped) => stopped.into(),
         }
     }
 }
 
 impl From<WriteError> for ControllerError {
-    fn from(refused: WriteError) -> Self {
-        match refused {
+    fn from(error: WriteError) -> Self {
+        match error {
             WriteError::AlreadyExists { owner } => Self::EntryExists {
                 owner: owner.into(),
             },
@@ -297,7 +297,7 @@ impl From<WriteError> for ControllerError {
 pub(super) fn ignore_refusal(outcome: Result<(), DriverError>) -> Result<(), DriverError> {
     match outcome {
         Err(error @ DriverError::Refused { .. }) => {
-            tracing::warn!(%error, "a driver refused to delete a removed object, ignored");
+            tracing::warn!(%error, "a driver failure to delete a removed object, ignored");
             Ok(())
         }
         other => other,

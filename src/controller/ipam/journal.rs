@@ -38,7 +38,7 @@ impl ReleaseScope {
 
 impl IpamDrivers {
     /// Requests an address from a driver. Stores the request and the answer.
-    pub(crate) async fn request_address_logged(
+    pub(super) async fn request_address_logged(
         &self,
         driver: &dyn IpamDriver,
         pool: &Pool,
@@ -65,7 +65,8 @@ impl IpamDrivers {
         &self,
         ipam: &NetworkIpam,
         network: &NetworkRecord,
-        (address_owner, addresses): (AddressOwner, &[Prefix]),
+        address_owner: AddressOwner,
+        addresses: &[Prefix],
     ) -> Result<(), ControllerError> {
         for address in addresses {
             let address = address.0.addr();
@@ -84,7 +85,7 @@ impl IpamDrivers {
         network: &NetworkRecord,
         which: ReleaseScope,
     ) -> Result<(), ControllerError> {
-        let mut all = self.context.disk(|store| store.address_intents()).await?;
+        let mut all = self.store.access(|store| store.address_intents()).await?;
         all.retain(|asked| asked.network == network.id && which.has(asked));
         for asked in all {
             match self.release_intent(network, &asked).await {
@@ -103,13 +104,13 @@ impl IpamDrivers {
 
     /// As [`Self::release_intents`], for all networks.
     pub(crate) async fn release_all_intents(&self) -> Result<(), ControllerError> {
-        let asked = self.context.disk(|store| store.address_intents()).await?;
+        let asked = self.store.access(|store| store.address_intents()).await?;
         let mut networks: Vec<NetworkId> = asked.iter().map(|asked| asked.network).collect();
         networks.dedup();
         for network in networks {
             // Records of removed networks are deleted with the network.
             if let Ok(network) = self.context.network_by_id(network).await {
-                let _lock = self.context.locks.lock(network.id).await;
+                let _lock = self.locks.lock(network.id).await;
                 self.release_intents(&network, ReleaseScope::All).await?;
             }
         }
@@ -172,19 +173,19 @@ impl IpamDrivers {
 
     /// Returns whether an endpoint of this node has the address, or an engine has reserved it.
     async fn is_ours(&self, network: NetworkId, address: IpAddr) -> Result<bool, ControllerError> {
-        let own = self.context.own_endpoint_at(network, address).await?;
-        Ok(own.is_some() || self.context.is_reserved(network, address).await?)
+        let own = self.store.own_endpoint_at(network, address).await?;
+        Ok(own.is_some() || self.store.is_reserved(network, address).await?)
     }
 
     pub(crate) async fn store_intent(&self, asked: AddressIntent) -> Result<(), ControllerError> {
-        self.context
-            .disk(move |store| store.put_address_intent(&asked))
+        self.store
+            .access(move |store| store.put_address_intent(&asked))
             .await
     }
 
     pub(crate) async fn remove_intent(&self, asked: AddressIntent) -> Result<(), ControllerError> {
-        self.context
-            .disk(move |store| store.remove_address_intent(&asked))
+        self.store
+            .access(move |store| store.remove_address_intent(&asked))
             .await
     }
 }

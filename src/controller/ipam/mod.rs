@@ -11,14 +11,17 @@ pub(super) mod journal;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use super::{
-    Context, ControllerError, CreateIpam, CreateNetwork, SubnetRequest, addresses::requests,
-    ipam::journal::ReleaseScope, networks::allocation,
+    Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, SubnetRequest,
+    addresses::requests,
+    context::{local_store::LocalStore, network_locks::NetworkLocks},
+    ipam::journal::ReleaseScope,
+    networks::allocation,
 };
 use crate::{
     core::model::{EndpointId, EndpointRecord, Family, Mac, Name, NetworkRecord, Prefix, Subnet},
     driver::{
-        AddressRequest, Capability, DriverError, IpamDriver, IpamError, Pool, PoolRequest, Scope,
-        pick_pool,
+        AddressRequest, Capability, DriverError, IpamDriver, IpamError, Pool, PoolRequest,
+        Registry, Scope, pick_pool,
     },
     runtime::RetryLog,
     store::AddressIntent,
@@ -34,11 +37,15 @@ const RESERVED: &str = "weft.ipam.reserved.";
 const OPTION: &str = "weft.ipam.option.";
 
 /// The endpoint that gets an address, and its MAC address if known.
-pub(super) type AddressOwner = (EndpointId, Option<Mac>);
+#[derive(Clone, Copy)]
+pub(crate) struct AddressOwner {
+    pub(super) endpoint: EndpointId,
+    pub(super) mac: Option<Mac>,
+}
 
 /// The IPAM driver of a network and its parameters, as stored in the network's options.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct NetworkIpam {
+pub(crate) struct NetworkIpam {
     pub(super) driver: Name,
     space: String,
     options: BTreeMap<String, String>,
@@ -126,7 +133,7 @@ impl NetworkIpam {
     }
 
     /// Finds a pool of a network by the driver's id.
-    pub(super) fn pool_of(&self, network: &NetworkRecord, id: &str) -> Option<Pool> {
+    fn pool_of(&self, network: &NetworkRecord, id: &str) -> Option<Pool> {
         let mut pools = network.subnets.iter().zip(&self.pools);
         let (subnet, _) = pools.find(|(_, of)| of.id == id)?;
         Some(self.pool(subnet, id))
@@ -136,7 +143,7 @@ impl NetworkIpam {
     pub(super) fn intent_for(
         &self,
         network: &NetworkRecord,
-        (endpoint, mac): AddressOwner,
+        AddressOwner { endpoint, mac }: AddressOwner,
         address: IpAddr,
     ) -> Option<AddressIntent> {
         let mut pools = network.subnets.iter().zip(&self.pools);
@@ -175,16 +182,22 @@ pub(super) fn check_options(options: &BTreeMap<String, String>) -> Result<(), Dr
 
 /// Requests address pools and addresses from IPAM drivers.
 #[derive(Clone)]
-pub(super) struct IpamDrivers {
-    pub(super) context: Context,
+pub(crate) struct IpamDrivers {
+    context: Context,
+    registry: Arc<Registry>,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
     /// Errors of address releases, which are retried. Repeated ones are not logged.
-    pub(super) unreturned: Arc<RetryLog>,
+    unreturned: Arc<RetryLog>,
 }
 
 impl IpamDrivers {
-    pub(super) fn new(context: Context) -> Self {
+    pub(super) fn new(parts: &Dependencies, context: &Context, locks: &Arc<NetworkLocks>) -> Self {
         Self {
-            context,
+            context: context.clone(),
+            registry: parts.registry.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
             unreturned: Arc::default(),
         }
     }
@@ -195,6 +208,7 @@ impl IpamDrivers {
         requested: CreateIpam,
         capability: Capability,
         request: &mut CreateNetwork,
+        routed: &[Prefix],
     ) -> Result<NetworkIpam, ControllerError> {
         let driver = self.ipam_driver(&requested.driver).await?;
         let spaces = driver.spaces();
@@ -219,13 +233,13 @@ impl IpamDrivers {
             any_v6 = Some(request.subnets.len() - 1);
         }
         // A pool without a requested prefix must also avoid the routes of all nodes.
-        let mut taken: Vec<Prefix> = self.routed().await?;
+        let mut taken = routed.to_vec();
         for network in self.context.network_list().await? {
             taken.extend(network.subnets.iter().map(|subnet| subnet.prefix));
         }
         for (at, subnet) in request.subnets.iter_mut().enumerate() {
             let v6 = is_v6(subnet) || any_v6 == Some(at);
-            match take_subnet(&*driver, &ipam, (subnet.clone(), v6), &taken).await {
+            match take_subnet(&*driver, &ipam, subnet.clone(), v6, &taken).await {
                 Ok((pool, given)) => {
                     ipam.pools.push(pool);
                     taken.extend(given.prefix);
@@ -257,18 +271,19 @@ impl IpamDrivers {
         &self,
         ipam: &NetworkIpam,
         network: &NetworkRecord,
-        (wanted, address_owner): (&[IpAddr], AddressOwner),
+        wanted: &[IpAddr],
+        address_owner: AddressOwner,
     ) -> Result<Vec<Prefix>, ControllerError> {
         let mut given = Vec::new();
-        for requested in requests(network, wanted)? {
+        for (family, wanted) in requests(network, wanted)? {
             match self
-                .ask_address(ipam, network, (requested, address_owner))
+                .ask_address(ipam, network, family, wanted, address_owner)
                 .await
             {
                 Ok(address) => given.extend(address),
-                Err(refused) => {
+                Err(error) => {
                     self.release_intents(network, ReleaseScope::Given).await?;
-                    return Err(refused);
+                    return Err(error);
                 }
             }
         }
@@ -280,11 +295,13 @@ impl IpamDrivers {
         &self,
         ipam: &NetworkIpam,
         network: &NetworkRecord,
-        ((family, wanted), (endpoint, mac)): ((Family, Option<IpAddr>), AddressOwner),
+        family: Family,
+        wanted: Option<IpAddr>,
+        AddressOwner { endpoint, mac }: AddressOwner,
     ) -> Result<Option<Prefix>, ControllerError> {
         let driver = self.ipam_driver(&ipam.driver).await?;
         self.replay(&*driver, ipam, network).await?;
-        let mut refused = None;
+        let mut failure = None;
         let pools = network.subnets.iter().zip(&ipam.pools);
         for (subnet, acquired) in pools.filter(|(subnet, _)| Family::of(subnet.gateway) == family) {
             if wanted.is_some_and(|wanted| !subnet.prefix.0.contains(&wanted)) {
@@ -306,7 +323,7 @@ impl IpamDrivers {
             {
                 Ok(address) => {
                     let checked = self
-                        .check_assigned(network, (subnet, acquired), address)
+                        .check_assigned(network, subnet, acquired, address)
                         .await;
                     if checked.is_err() {
                         // The address belongs to another endpoint: it must not be released.
@@ -316,11 +333,11 @@ impl IpamDrivers {
                 }
                 // The driver may have allocated an address in this pool. Do not try the next pool before this is resolved.
                 Err(uncertain) if self.has_intent(&asked).await? => return Err(uncertain),
-                Err(error) => refused = Some(error),
+                Err(error) => failure = Some(error),
             }
         }
-        match (refused, wanted) {
-            (Some(refused), _) => Err(refused),
+        match (failure, wanted) {
+            (Some(failure), _) => Err(failure),
             (None, Some(address)) => Err(ControllerError::NoSubnet {
                 network: network.name.clone(),
                 address,
@@ -330,7 +347,7 @@ impl IpamDrivers {
     }
 
     async fn has_intent(&self, asked: &AddressIntent) -> Result<bool, ControllerError> {
-        let all = self.context.disk(|store| store.address_intents()).await?;
+        let all = self.store.access(|store| store.address_intents()).await?;
         Ok(all.contains(asked))
     }
 
@@ -338,10 +355,11 @@ impl IpamDrivers {
     async fn check_assigned(
         &self,
         network: &NetworkRecord,
-        (subnet, pool): (&Subnet, &ReservedPool),
+        subnet: &Subnet,
+        pool: &ReservedPool,
         address: IpAddr,
     ) -> Result<Option<Prefix>, ControllerError> {
-        let holder = self.context.own_endpoint_at(network.id, address).await?;
+        let holder = self.store.own_endpoint_at(network.id, address).await?;
         if holder.is_some() || pool.own_addresses().any(|own| own == address) {
             return Err(ControllerError::AddressInUse { address });
         }
@@ -371,7 +389,7 @@ impl IpamDrivers {
                 v6: subnet.gateway.is_ipv6(),
             };
             let pool = driver.request_pool(&request).await?;
-            let own = self.context.own_records(network.id).await?;
+            let own = self.store.own_records(network.id).await?;
             let of_endpoints = own.iter().flat_map(EndpointRecord::addresses);
             let of_endpoints = of_endpoints.map(|address| address.0.addr());
             for address in of_endpoints.chain(acquired.own_addresses()) {
@@ -394,12 +412,7 @@ impl IpamDrivers {
         &self,
         name: &Name,
     ) -> Result<Arc<dyn IpamDriver>, ControllerError> {
-        Ok(self
-            .context
-            .parts
-            .registry
-            .ipam(name, self.context.now())
-            .await?)
+        Ok(self.registry.ipam(name, self.context.now()).await?)
     }
 }
 
@@ -408,7 +421,8 @@ impl IpamDrivers {
 async fn take_subnet(
     driver: &dyn IpamDriver,
     ipam: &NetworkIpam,
-    (requested, v6): (SubnetRequest, bool),
+    requested: SubnetRequest,
+    v6: bool,
     taken: &[Prefix],
 ) -> Result<(ReservedPool, SubnetRequest), IpamError> {
     let request = PoolRequest {
@@ -423,11 +437,11 @@ async fn take_subnet(
     let outcome = async {
         // Reserve these addresses first: otherwise the driver could choose one of them as the gateway.
         for reserved in &requested.reserved {
-            take_address(driver, (&pool, Some(*reserved), false), &mut asked).await?;
+            take_address(driver, &pool, Some(*reserved), false, &mut asked).await?;
         }
         match (requested.gateway, pool.gateway) {
             (None, Some(gateway)) => Ok(gateway),
-            (wanted, _) => take_address(driver, (&pool, wanted, true), &mut asked).await,
+            (wanted, _) => take_address(driver, &pool, wanted, true, &mut asked).await,
         }
     };
     match outcome.await {
@@ -455,7 +469,9 @@ async fn take_subnet(
 /// Requests an address that belongs to no endpoint, and appends it to `asked`.
 async fn take_address(
     driver: &dyn IpamDriver,
-    (pool, address, is_gateway): (&Pool, Option<IpAddr>, bool),
+    pool: &Pool,
+    address: Option<IpAddr>,
+    is_gateway: bool,
     asked: &mut Vec<IpAddr>,
 ) -> Result<IpAddr, IpamError> {
     let request = AddressRequest {

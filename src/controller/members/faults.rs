@@ -5,8 +5,6 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use crate::controller::PeerReachability;
-
 /// The current faults that one task has found. Each text states what failed and the command or setting that helps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Faults {
@@ -32,22 +30,9 @@ impl FaultTable {
         table.insert(source, found).unwrap_or_default()
     }
 
-    /// Returns the faults of all tasks.
-    pub(crate) fn all(&self) -> Faults {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut all = Faults::default();
-        for faults in table.values() {
-            all.problems.extend(faults.problems.iter().cloned());
-            all.warnings.extend(faults.warnings.iter().cloned());
-        }
-        all
-    }
-}
-
-impl PeerReachability {
     /// Replaces the faults that the task `source` reported before.
-    pub fn report_faults(&self, source: &'static str, found: Faults) {
-        let before = self.faults.replace(source, found.clone());
+    pub(super) fn report(&self, source: &'static str, found: Faults) {
+        let before = self.replace(source, found.clone());
         for text in found
             .texts()
             .filter(|text| !before.texts().any(|old| old == *text))
@@ -60,6 +45,17 @@ impl PeerReachability {
         {
             tracing::info!("no longer the case: {text}");
         }
+    }
+
+    /// Returns the faults of all tasks.
+    pub(crate) fn all(&self) -> Faults {
+        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = Faults::default();
+        for faults in table.values() {
+            all.problems.extend(faults.problems.iter().cloned());
+            all.warnings.extend(faults.warnings.iter().cloned());
+        }
+        all
     }
 }
 

@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use crate::{
     controller::{
         ControllerError, MemberDirectory,
-        context::table_names::{cluster_table, node_key},
+        context::{
+            pending_removals::remove_entry,
+            table_names::{cluster_table, node_key},
+        },
     },
     core::{
-        allocator::ACTIONS_VERSION,
         model::{
             CAPABILITIES_TABLE, CapabilitiesRecord, Key, LABELS_TABLE, LabelChange, Labels,
             LabelsRecord, Name, NetworkId, NodeId, TableEntry, TableName, Value,
@@ -25,25 +27,7 @@ use crate::{
 /// Maximum number of capabilities of a node that are shown. No version has as many.
 const CAPABILITIES_MAX: usize = 64;
 
-/// Prefix of the capability with the newest supported version of [actions](crate::core::allocator::Action::version).
-const READS_ACTIONS: &str = "actions.";
-
-/// Returns the capability to read all actions of this version.
-pub fn reads_actions() -> Name {
-    let word = format!("{READS_ACTIONS}{ACTIONS_VERSION}");
-    Name::new(&word).expect("letters and a number are a name")
-}
-
 impl MemberDirectory {
-    /// Returns an error if a live node does not read actions of this version.
-    pub(crate) async fn check_versions(&self, version: u8) -> Result<(), ControllerError> {
-        let versions = self.actions_versions().await?;
-        match versions.into_iter().find(|(_, reads)| *reads < version) {
-            Some((node, _)) => Err(ControllerError::Older(node.into())),
-            None => Ok(()),
-        }
-    }
-
     /// Returns the labels of this node.
     pub async fn labels(&self) -> Result<Labels, ControllerError> {
         let mut kept = self.labels.lock().await;
@@ -61,7 +45,7 @@ impl MemberDirectory {
     }
 
     /// Returns the capabilities of all live nodes.
-    pub(crate) async fn node_capabilities(
+    pub(super) async fn node_capabilities(
         &self,
     ) -> Result<BTreeMap<NodeId, Vec<Name>>, ControllerError> {
         let listed = self.list_node_entries(CAPABILITIES_TABLE).await?;
@@ -74,18 +58,6 @@ impl MemberDirectory {
         Ok(capabilities.collect())
     }
 
-    /// Returns the newest version of actions that each live node can decode. Nodes without this capability support version 3.
-    pub(crate) async fn actions_versions(&self) -> Result<BTreeMap<NodeId, u8>, ControllerError> {
-        let announced = self.node_capabilities().await?.into_iter();
-        let version = |capabilities: Vec<Name>| {
-            let mut capabilities = capabilities.iter();
-            capabilities.find_map(|name| name.as_str().strip_prefix(READS_ACTIONS)?.parse().ok())
-        };
-        Ok(announced
-            .map(|(node, capabilities)| (node, version(capabilities).unwrap_or(3)))
-            .collect())
-    }
-
     /// Changes labels of this node in the given order, all or none. Returns the new labels.
     pub async fn change_labels(
         &self,
@@ -93,7 +65,7 @@ impl MemberDirectory {
     ) -> Result<Labels, ControllerError> {
         let this = self.clone();
         self.context
-            .finish(async move { this.change_labels_now(&changes).await })
+            .run_to_completion(async move { this.change_labels_now(&changes).await })
             .await
     }
 
@@ -103,9 +75,9 @@ impl MemberDirectory {
         let after = before.after(changes)?;
         if after != before {
             self.remember_labels(after.clone()).await?;
-            if let Err(refused) = self.publish_labels(&after).await {
+            if let Err(error) = self.publish_labels(&after).await {
                 self.remember_labels(before).await?;
-                return Err(refused);
+                return Err(error);
             }
             tracing::info!(labels = %after, "labels of this node changed");
             *kept = Some(after.clone());
@@ -116,32 +88,31 @@ impl MemberDirectory {
     /// Returns the labels of this node. Reads them from disk on the first call.
     async fn labels_in(&self, kept: &mut Option<Labels>) -> Result<Labels, ControllerError> {
         if kept.is_none() {
-            let on_disk = self.context.disk(|store| store.labels()).await?;
-            *kept = Some(self.context.parts.labels.clone().over(&on_disk));
+            let on_disk = self.store.access(|store| store.labels()).await?;
+            *kept = Some(self.configured_labels.clone().over(&on_disk));
         }
         Ok(kept.clone().unwrap_or_default())
     }
 
     /// Stores the labels on disk, except for those from the start options.
     async fn remember_labels(&self, labels: Labels) -> Result<(), ControllerError> {
-        let is_configured =
-            |key: &str, value: &str| self.context.parts.labels.get(key) == Some(value);
+        let is_configured = |key: &str, value: &str| self.configured_labels.get(key) == Some(value);
         let gone: Vec<LabelChange> = labels
             .iter()
             .filter(|(key, value)| is_configured(key, value))
             .map(|(key, _)| LabelChange::Remove(key.to_owned()))
             .collect();
         let kept = labels.after(&gone)?;
-        self.context
-            .disk(move |store| store.set_labels(&kept))
+        self.store
+            .access(move |store| store.set_labels(&kept))
             .await
     }
 
     async fn publish_labels(&self, labels: &Labels) -> Result<(), ControllerError> {
         let Some(TableEntry { table, key, value }) = self.labels_entry(labels) else {
-            let (table, key) = (labels_table(), node_key(self.context.parts.node));
+            let (table, key) = (labels_table(), node_key(self.context.node()));
             let place = (NetworkId::CLUSTER, table, key);
-            return match self.publisher.remove(&place).await {
+            return match remove_entry(&self.handle, &place).await {
                 true => Ok(()),
                 false => Err(ControllerError::Backpressure),
             };
@@ -153,7 +124,7 @@ impl MemberDirectory {
         let labels = labels.clone();
         (!labels.is_empty()).then(|| TableEntry {
             table: labels_table(),
-            key: node_key(self.context.parts.node),
+            key: node_key(self.context.node()),
             value: Value::new(codec::encode(&LabelsRecord { labels }))
                 .expect("labels are few and short"),
         })
@@ -163,11 +134,11 @@ impl MemberDirectory {
     pub(crate) async fn initial_entries(&self) -> Result<Vec<TableEntry>, ControllerError> {
         let labels = self.labels().await?;
         let record = CapabilitiesRecord {
-            capabilities: self.context.parts.capabilities.clone(),
+            capabilities: self.capabilities.to_vec(),
         };
         let capabilities = TableEntry {
             table: table(CAPABILITIES_TABLE),
-            key: node_key(self.context.parts.node),
+            key: node_key(self.context.node()),
             value: Value::new(codec::encode(&record)).expect("capabilities are few and short"),
         };
         let labels = self.labels_entry(&labels);
@@ -175,18 +146,14 @@ impl MemberDirectory {
     }
 
     async fn list_node_entries(&self, of: &str) -> Result<Vec<EntryView>, ControllerError> {
-        let listed = self
-            .context
-            .parts
-            .handle
-            .list_filtered(cluster_table(table(of)));
+        let listed = self.handle.list_filtered(cluster_table(table(of)));
         let own_key = |entry: &EntryView| entry.key == node_key(entry.owner);
         Ok(listed.await?.0.into_iter().filter(own_key).collect())
     }
 
     async fn put_own(&self, table: TableName, key: Key, value: Value) -> Result<(), PutError> {
         let entry = (table, key, value);
-        let put = self.context.parts.handle.put(
+        let put = self.handle.put(
             NetworkId::CLUSTER,
             entry,
             crate::core::netdb::PutMode::Upsert,

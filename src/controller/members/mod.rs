@@ -1,21 +1,26 @@
 //! Cluster members: list, history with reasons, and a stream of changes.
 
 pub(super) mod faults;
-pub(super) mod labels;
+mod labels;
+mod leader;
 pub(super) mod reachability;
+pub(super) mod versions;
 pub(super) mod voters;
 
 use std::{collections::BTreeMap, sync::Arc, vec};
 
 use tokio::sync::watch;
 
-use super::{Context, ControllerError, EntryPublisher, NamedMember};
+use super::{
+    Context, ControllerError, Dependencies, NamedMember, context::local_store::LocalStore,
+};
 use crate::{
     core::{
         membership::TransitionCause,
         model::{Labels, Name, NodeId},
     },
-    runtime::{self, MembershipView, Stopped},
+    raft::Raft,
+    runtime::{self, Handle, MembershipView, Stopped},
 };
 
 /// Maximum number of transitions to read at once.
@@ -84,7 +89,7 @@ impl MemberWatch {
             };
             // Changes after this line wake the watch again.
             self.changed.mark_unchanged();
-            let handle = &self.members.context.parts.handle;
+            let handle = &self.members.handle;
             let Ok(transitions) = handle.transitions(at, EXAMINED_MAX).await? else {
                 self.at = None;
                 return Ok(MemberWatchEvent::Lagged);
@@ -104,17 +109,26 @@ impl MemberWatch {
 /// The members, their labels and their votes.
 #[derive(Clone)]
 pub struct MemberDirectory {
-    pub(super) context: Context,
-    pub(super) publisher: EntryPublisher,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    store: LocalStore,
+    /// The labels from the start options.
+    configured_labels: Labels,
+    capabilities: Arc<[Name]>,
     /// This node's labels after they were read from disk. Changes need this lock.
-    pub(super) labels: Arc<tokio::sync::Mutex<Option<Labels>>>,
+    labels: Arc<tokio::sync::Mutex<Option<Labels>>>,
 }
 
 impl MemberDirectory {
-    pub(super) fn new(publisher: EntryPublisher) -> Self {
+    pub(super) fn new(parts: &Dependencies, context: &Context) -> Self {
         Self {
-            context: publisher.context.clone(),
-            publisher,
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            store: LocalStore::new(&parts.store),
+            configured_labels: parts.labels.clone(),
+            capabilities: parts.capabilities.as_slice().into(),
             labels: Arc::default(),
         }
     }
@@ -125,15 +139,12 @@ impl MemberDirectory {
     }
 
     async fn list_at(&self) -> Result<(Vec<NamedMember>, u64), ControllerError> {
-        let (members, revision) = self.context.parts.handle.members_at().await?;
+        let (members, revision) = self.handle.members_at().await?;
         let records = self.context.node_records().await?;
         let mut labels = self.node_labels().await?;
         let mut capabilities = self.node_capabilities().await?;
         let names = self.member_names().await?;
-        let (leader, raft) = (
-            self.context.parts.raft.leader(),
-            self.context.parts.raft.status(),
-        );
+        let (leader, raft) = (self.raft.leader(), self.raft.status());
         let views = members.into_iter().map(|member| NamedMember {
             name: names.get(&member.node).cloned(),
             version: records
@@ -162,12 +173,7 @@ impl MemberDirectory {
         let rank = |view: &&NamedMember| u8::from(!view.member.state.is_alive());
         let found = members.iter().filter(|view| is_it(view)).min_by_key(rank);
         let member = found.cloned().ok_or_else(unknown)?;
-        let trail = self
-            .context
-            .parts
-            .handle
-            .member_history(member.member.node)
-            .await?;
+        let trail = self.handle.member_history(member.member.node).await?;
         let (transitions, dropped) = trail.ok_or_else(unknown)?;
         Ok(MemberWithHistory {
             member,
@@ -180,7 +186,7 @@ impl MemberDirectory {
     pub fn watch(&self, from: Option<u64>) -> MemberWatch {
         MemberWatch {
             members: self.clone(),
-            changed: self.context.parts.handle.transitions_changed(),
+            changed: self.handle.transitions_changed(),
             at: from,
             read: Vec::new().into_iter(),
         }
@@ -188,7 +194,7 @@ impl MemberDirectory {
 
     /// Returns the settings and statistics of the failure detector.
     pub async fn settings(&self) -> Result<MembershipView, ControllerError> {
-        Ok(self.context.parts.handle.membership().await?)
+        Ok(self.handle.membership().await?)
     }
 
     /// Returns the names of the members. The record of a down node is hidden, so its name comes from its admission.
@@ -218,7 +224,7 @@ impl MemberDirectory {
             TransitionCause::Update(by) => Some(by),
             TransitionCause::DownClaim(by) | TransitionCause::PeerReport(by) => by,
             TransitionCause::ProbeFailed { .. } | TransitionCause::NotRefuted => {
-                Some(self.context.parts.node)
+                Some(self.context.node())
             }
             TransitionCause::Started
             | TransitionCause::MemberList

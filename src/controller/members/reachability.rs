@@ -17,11 +17,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::{
-    controller::{Context, Faults, members::faults::FaultTable},
+    controller::{Context, Dependencies, Faults, members::faults::FaultTable},
     core::{membership::MemberUpdate, model::NodeId, wire::codec},
     runtime::{
-        Stopped,
-        streams::{CallRejection, Caller, Service, StreamError},
+        Handle, Stopped,
+        streams::{CallRejection, Caller, Dialer, Service, StreamError, Tls},
     },
 };
 
@@ -107,18 +107,34 @@ impl Callers {
 /// Checks whether nodes reach each other at their advertised addresses, and reports the faults of background tasks.
 #[derive(Clone)]
 pub struct PeerReachability {
-    pub(crate) context: Context,
-    pub(crate) faults: Arc<FaultTable>,
-    pub(crate) callers: Arc<Callers>,
+    context: Context,
+    handle: Handle,
+    tls: Tls,
+    dialer: Dialer,
+    faults: Arc<FaultTable>,
+    callers: Arc<Callers>,
 }
 
 impl PeerReachability {
-    pub(crate) fn new(context: Context) -> Self {
+    pub(crate) fn new(parts: &Dependencies, context: &Context) -> Self {
         Self {
-            context,
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            tls: parts.tls.clone(),
+            dialer: parts.dialer.clone(),
             faults: Arc::default(),
             callers: Arc::default(),
         }
+    }
+
+    /// Replaces the faults that the task `source` reported before.
+    pub fn report_faults(&self, source: &'static str, found: Faults) {
+        self.faults.report(source, found);
+    }
+
+    /// Returns the faults of all tasks.
+    pub(crate) fn faults(&self) -> Faults {
+        self.faults.all()
     }
 
     pub(crate) fn record_caller(&self, caller: Caller) {
@@ -141,7 +157,7 @@ impl PeerReachability {
         node: NodeId,
         addr: SocketAddr,
     ) -> Result<Reachability, StreamError> {
-        let ours = self.context.parts.handle.own_state().await;
+        let ours = self.handle.own_state().await;
         let member =
             ours.map_err(|stopped| StreamError::Refused(CallRejection(stopped.to_string())))?;
         let request = codec::encode(&ReachabilityRequest {
@@ -149,7 +165,7 @@ impl PeerReachability {
             called: addr,
         });
         let service = Service::Reachability;
-        let dialer = &self.context.parts.dialer;
+        let dialer = &self.dialer;
         let answer = dialer.call(node, addr, service, request.into(), ANSWER_WITHIN);
         codec::decode(&answer.await?).map_err(|malformed| StreamError::BadAnswer {
             addr,
@@ -160,7 +176,8 @@ impl PeerReachability {
     /// Connects to the caller. Only addresses that it advertises or uses are contacted.
     pub(crate) async fn answer_reachability(
         &self,
-        (from, source): (NodeId, IpAddr),
+        from: NodeId,
+        source: IpAddr,
         request: &[u8],
     ) -> Result<Bytes, CallRejection> {
         let request: ReachabilityRequest =
@@ -171,7 +188,7 @@ impl PeerReachability {
                 "the request describes another node".to_owned(),
             ));
         }
-        let ours = self.context.parts.handle.own_state().await;
+        let ours = self.handle.own_state().await;
         let ours = ours.map_err(|stopped| CallRejection(stopped.to_string()))?;
         let called = request.called.ip();
         let is_other = called != ours.identity.addr.ip();
@@ -193,12 +210,7 @@ impl PeerReachability {
         self.callers.record_check(from, silent);
         if at_advertised {
             // This node may not know the caller yet, or only its former address.
-            let reported = self
-                .context
-                .parts
-                .handle
-                .apply_members(vec![request.member])
-                .await;
+            let reported = self.handle.apply_members(vec![request.member]).await;
             reported.map_err(|stopped| CallRejection(stopped.to_string()))?;
         }
         Ok(codec::encode(&Reachability {
@@ -210,7 +222,7 @@ impl PeerReachability {
     }
 
     async fn answers_at(&self, node: NodeId, addr: SocketAddr) -> bool {
-        let there = self.context.parts.tls.node_at(addr, CONNECTED_WITHIN).await;
+        let there = self.tls.node_at(addr, CONNECTED_WITHIN).await;
         there.is_ok_and(|there| there == node)
     }
 
@@ -220,7 +232,7 @@ impl PeerReachability {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             let callers = self.callers.recent();
-            let members = self.context.parts.handle.members().await?;
+            let members = self.handle.members().await?;
             let suspicious = members.iter().filter_map(|member| {
                 let call = callers.get(&member.node)?;
                 let is_elsewhere = call.source != member.addr.ip() && member.health.direct == 0;

@@ -23,14 +23,7 @@ impl MemberDirectory {
     pub(crate) async fn hand_over_vote(&self) {
         let mut ticks = tokio::time::interval(VOTE_CHECK_INTERVAL);
         let handed_over = async {
-            while self
-                .context
-                .parts
-                .raft
-                .status()
-                .voters
-                .contains(&self.context.parts.node)
-            {
+            while self.raft.status().voters.contains(&self.context.node()) {
                 ticks.tick().await;
             }
         };
@@ -46,7 +39,7 @@ impl MemberDirectory {
 
     /// Asks the leader for the voters and the reasons of their selection. Adds the known node names.
     pub async fn voters(&self) -> Result<(VotersReport, BTreeMap<NodeId, Name>), ControllerError> {
-        let report = self.context.parts.raft.voters().await;
+        let report = self.raft.voters().await;
         let mut names = self.context.admitted_names().await?;
         names.extend(self.context.node_names().await?);
         Ok((report, names))
@@ -54,23 +47,17 @@ impl MemberDirectory {
 
     /// Returns what this node waits for before it changes the voters; `None` if it does not lead.
     pub fn voters_wait(&self) -> Option<VotersWait> {
-        self.context.parts.raft.voters_wait()
+        self.raft.voters_wait()
     }
 
     /// Returns whether a majority of the voters confirms a leader.
     pub async fn has_quorum(&self) -> bool {
-        self.context.parts.raft.confirmed().await.is_some()
+        self.raft.confirmed().await.is_some()
     }
 
     /// Gives the vote of this node to another one, before this node leaves the cluster.
     pub async fn release_vote(&self) -> Result<(), VoteNeeded> {
-        let Err(wait) = self
-            .context
-            .parts
-            .raft
-            .release_vote(self.context.parts.node)
-            .await
-        else {
+        let Err(wait) = self.raft.release_vote(self.context.node()).await else {
             return Ok(());
         };
         let names = self.context.admitted_names().await.unwrap_or_default();

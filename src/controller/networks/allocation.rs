@@ -7,18 +7,24 @@
 //! all nodes use the same options. Each node stores its calls on disk and releases the allocation when the network is removed, even
 //! if another node leads by then.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    controller::{Context, ControllerError, Setup, error::ignore_refusal, ipam::for_driver},
+    controller::{
+        Context, ControllerError, Dependencies, Setup,
+        context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
+        error::ignore_refusal,
+        ipam::for_driver,
+    },
     core::{
         allocator::Action,
         model::{Name, NetworkId, NetworkRecord},
     },
-    driver::{DriverError, NetworkAllocator, RegistryError},
-    runtime::{Backoff, RetryLog},
+    driver::{DriverError, NetworkAllocator, Registry, RegistryError},
+    raft::Raft,
+    runtime::{Backoff, Handle, RetryLog},
     store::NetworkIntent,
 };
 
@@ -40,7 +46,7 @@ pub(crate) fn is_own(name: &str) -> bool {
 }
 
 /// Marks a network as waiting for its allocator.
-pub(crate) fn mark_awaiting_allocator(options: &mut BTreeMap<String, String>) {
+pub(super) fn mark_awaiting_allocator(options: &mut BTreeMap<String, String>) {
     options.insert(STAGE.to_owned(), STAGE_PENDING.to_owned());
 }
 
@@ -66,16 +72,32 @@ fn reason(network: &NetworkRecord) -> Option<&String> {
 /// Requests the options of new networks from the allocators of their drivers.
 #[derive(Clone)]
 pub(crate) struct NetworkAllocators {
-    pub(crate) context: Context,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    registry: Arc<Registry>,
+    store: LocalStore,
+    locks: Arc<NetworkLocks>,
 }
 
 impl NetworkAllocators {
+    pub(crate) fn new(parts: &Dependencies, context: &Context, locks: &Arc<NetworkLocks>) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            registry: parts.registry.clone(),
+            store: LocalStore::new(&parts.store),
+            locks: locks.clone(),
+        }
+    }
+
     /// Waits for the answer of the network's allocator. A failed allocator has allocated no resources.
-    pub(crate) async fn until_allocated(
+    pub(super) async fn until_allocated(
         &self,
         network: NetworkRecord,
     ) -> Result<NetworkRecord, ControllerError> {
-        let mut revision = self.context.parts.handle.revision();
+        let mut revision = self.handle.revision();
         let answered = async {
             loop {
                 revision.borrow_and_update();
@@ -108,13 +130,14 @@ impl NetworkAllocators {
 
     /// Calls the allocator for a network whenever this node leads, until the network record changes.
     pub(crate) async fn allocate_with_retries(
-        self,
+        self: Arc<Self>,
         network: NetworkRecord,
         changed: CancellationToken,
     ) {
         let reason = reason(&network).cloned();
         let reason = reason.or_else(|| Some("waiting for the allocator of its driver".to_owned()));
-        self.context.show(network.id, Setup::Pending { reason });
+        self.context
+            .set_setup(network.id, Setup::Pending { reason });
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {
@@ -124,7 +147,7 @@ impl NetworkAllocators {
             }
             {
                 // The release of the allocation waits for the same lock.
-                let _lock = self.context.locks.lock(network.id).await;
+                let _lock = self.locks.lock(network.id).await;
                 if changed.is_cancelled() {
                     return;
                 }
@@ -150,8 +173,8 @@ impl NetworkAllocators {
     }
 
     async fn until_leader(&self) {
-        let mut leadership = self.context.parts.raft.leadership();
-        let us = Some(self.context.parts.node);
+        let mut leadership = self.raft.leadership();
+        let us = Some(self.context.node());
         if leadership.wait_for(|now| now.leader == us).await.is_err() {
             // The node is stopping.
             std::future::pending::<()>().await;
@@ -178,7 +201,7 @@ impl NetworkAllocators {
         allocator: &dyn NetworkAllocator,
         network: &NetworkRecord,
     ) -> Result<BTreeMap<String, String>, ControllerError> {
-        let raft = &self.context.parts.raft;
+        let raft = &self.raft;
         let others: Vec<NetworkRecord> = raft.read(|state| {
             let all = state.networks().values();
             let of_it = all.filter(|other| other.driver == network.driver && is_allocated(other));
@@ -201,8 +224,8 @@ impl NetworkAllocators {
         network: &NetworkRecord,
     ) -> Result<(), ControllerError> {
         let (id, driver) = (network.id, network.driver.clone());
-        self.context
-            .disk(move |store| store.put_network_intent((NetworkIntent::Allocate, id), &driver))
+        self.store
+            .access(move |store| store.put_network_intent((NetworkIntent::Allocate, id), &driver))
             .await
     }
 
@@ -228,15 +251,15 @@ impl NetworkAllocators {
     ) -> Result<(), ControllerError> {
         let (id, was) = (network.id, network.options.clone());
         let action = Action::ReplaceOptions { id, was, options };
-        self.context.propose(action).await.map(drop)
+        propose(&self.raft, action).await.map(drop)
     }
 
     /// Releases what this node's allocator has allocated for a removed network. Retries until it succeeds.
-    pub(crate) async fn release_with_retries(self, network: NetworkId) {
+    pub(crate) async fn release_with_retries(self: Arc<Self>, network: NetworkId) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {
-            let leases = self.context.locks.lock(network).await;
+            let leases = self.locks.lock(network).await;
             let freed = self.free_allocation(network).await;
             drop(leases);
             match freed {
@@ -249,10 +272,8 @@ impl NetworkAllocators {
             }
             backoff.wait().await;
         }
-        self.context.locks.forget(network);
-        self.context.setups.send_modify(|setups| {
-            setups.remove(&network);
-        });
+        self.locks.forget(network);
+        self.context.remove_setup(network);
     }
 
     /// Releases what this node's allocator has allocated for a network, if it was called.
@@ -269,8 +290,8 @@ impl NetworkAllocators {
             Ok(None) | Err(ControllerError::Registry(RegistryError::NotFound(_))) => {}
             Err(error) => return Err(error),
         }
-        self.context
-            .disk(move |store| store.remove_network_intent(NetworkIntent::Allocate, network))
+        self.store
+            .access(move |store| store.remove_network_intent(NetworkIntent::Allocate, network))
             .await
     }
 
@@ -281,8 +302,8 @@ impl NetworkAllocators {
         network: NetworkId,
     ) -> Result<Option<Name>, ControllerError> {
         let all = self
-            .context
-            .disk(move |store| store.network_intents(asked))
+            .store
+            .access(move |store| store.network_intents(asked))
             .await?;
         let mut of_it = all.into_iter().filter(|(of, _)| *of == network);
         Ok(of_it.next().map(|(_, driver)| driver))
@@ -291,8 +312,8 @@ impl NetworkAllocators {
     async fn allocator(
         &self,
         driver: &Name,
-    ) -> Result<Option<std::sync::Arc<dyn NetworkAllocator>>, ControllerError> {
-        let registry = &self.context.parts.registry;
+    ) -> Result<Option<Arc<dyn NetworkAllocator>>, ControllerError> {
+        let registry = &self.registry;
         Ok(registry.get_allocator(driver, self.context.now()).await?)
     }
 }

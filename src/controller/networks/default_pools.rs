@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    controller::{ControllerError, Networks},
+    controller::{ControllerError, Networks, context::propose},
     core::{
         allocator::{Action, POOLS_TABLE, site_of},
         ipam::{AddressSpaceName, DefaultPools, SubnetPool},
@@ -37,7 +37,7 @@ impl Networks {
         let networks = self.context.network_list().await?;
         let subnets = networks.iter().flat_map(|network| &network.subnets);
         let subnets: Vec<Prefix> = subnets.map(|subnet| subnet.prefix).collect();
-        let site = site_of(self.context.parts.cluster);
+        let site = site_of(self.context.cluster());
         let of_space = |space| [false, true].map(|v6| (space, configured.of(space, v6, site)));
         let mut views = Vec::new();
         for (space, (pools, configured)) in AddressSpaceName::ALL.into_iter().flat_map(of_space) {
@@ -59,11 +59,7 @@ impl Networks {
 
     async fn configured_pools(&self) -> Result<DefaultPools, ControllerError> {
         let table = TableName::new(POOLS_TABLE).expect("letters are a table name");
-        let listed = self
-            .context
-            .parts
-            .handle
-            .list(NetworkId::CLUSTER, Some(table));
+        let listed = self.handle.list(NetworkId::CLUSTER, Some(table));
         let listed = listed.await?;
         let newest = listed.first();
         let pools = newest.and_then(|entry| codec::decode(entry.value.as_bytes()).ok());
@@ -74,9 +70,6 @@ impl Networks {
     /// again. Existing networks keep their subnets.
     pub async fn set_default_pools(&self, pools: DefaultPools) -> Result<(), ControllerError> {
         pools.check_ranges()?;
-        self.context
-            .propose(Action::SetPools(pools))
-            .await
-            .map(drop)
+        propose(&self.raft, Action::SetPools(pools)).await.map(drop)
     }
 }

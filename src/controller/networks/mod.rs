@@ -3,16 +3,17 @@
 pub(super) mod allocation;
 pub(super) mod default_pools;
 pub(super) mod encryption;
-pub(super) mod routes;
+mod routes;
 pub(super) mod usage;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
 use super::{
-    Context, ControllerError, CreateIpam, CreateNetwork, EndpointView, IpamDrivers, ListedNetwork,
-    MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
+    Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
+    ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
+    context::{local_store::LocalStore, propose},
     ipam::{NetworkIpam, check_options},
 };
 use crate::{
@@ -23,10 +24,12 @@ use crate::{
         netdb::SyncState,
         overlay::is_encrypted,
     },
-    driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Scope},
+    driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Registry, Scope},
+    raft::Raft,
+    runtime::Handle,
 };
 
-/// How long `network_create` waits for the setup on this node. The network exists even if the setup takes longer.
+/// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.
 const SETUP_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of endpoints that the error for a network in use names.
 const NAMED_MAX: usize = 8;
@@ -34,17 +37,42 @@ const NAMED_MAX: usize = 8;
 /// Creates, lists and removes networks.
 #[derive(Clone)]
 pub struct Networks {
-    pub(super) context: Context,
-    pub(super) members: MemberDirectory,
-    pub(super) ipam: IpamDrivers,
-    pub(super) allocators: NetworkAllocators,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    registry: Arc<Registry>,
+    store: LocalStore,
+    members: Arc<MemberDirectory>,
+    ipam: Arc<IpamDrivers>,
+    allocators: Arc<NetworkAllocators>,
     /// Subnets of networks that overlap a route of this host.
-    pub(super) route_overlaps: watch::Sender<Vec<String>>,
+    route_overlaps: watch::Sender<Vec<String>>,
     /// Why networks are missing in this host's container engine.
-    pub(super) engine_problems: watch::Sender<BTreeMap<NetworkId, String>>,
+    engine_problems: watch::Sender<BTreeMap<NetworkId, String>>,
 }
 
 impl Networks {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        members: &MemberDirectory,
+        ipam: &IpamDrivers,
+        allocators: &NetworkAllocators,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            registry: parts.registry.clone(),
+            store: LocalStore::new(&parts.store),
+            members: Arc::new(members.clone()),
+            ipam: Arc::new(ipam.clone()),
+            allocators: Arc::new(allocators.clone()),
+            route_overlaps: watch::Sender::default(),
+            engine_problems: watch::Sender::default(),
+        }
+    }
+
     /// Creates a network through the leader, and waits briefly until this node can use it.
     pub async fn create(
         &self,
@@ -54,23 +82,23 @@ impl Networks {
         let named = request.subnets.iter().filter_map(|subnet| subnet.prefix);
         let mut named = named.filter(|prefix| !prefix.0.addr().is_unspecified());
         named.try_for_each(check_range)?;
-        let registry = &self.context.parts.registry;
+        let registry = &self.registry;
         let driver = registry.get(&request.driver, self.context.now()).await?;
         check_options(&request.options)?;
         driver.check_options(&request.options)?;
-        encryption::apply_default(&self.context, &mut request).await?;
+        self.apply_default_encryption(&mut request).await?;
         let allocator = registry
             .get_allocator(&request.driver, self.context.now())
             .await?;
         let allocation = allocator.as_ref().map(|allocator| allocator.needs());
         let mut allocation = allocation.unwrap_or_default();
-        let avoid = self.ipam.routed().await?;
+        let avoid = self.routed().await?;
         let ipam = match address_source(request.ipam.take())? {
             AddressSource::Driver(spec) => {
                 let capability = driver.capability();
                 Some(
                     self.ipam
-                        .request_pools(spec, capability, &mut request)
+                        .request_pools(spec, capability, &mut request, &avoid)
                         .await?,
                 )
             }
@@ -90,7 +118,7 @@ impl Networks {
             Scope::Global => Action::AllocateNetwork(spec),
             Scope::Local => Action::AllocateLocalScope(spec),
         };
-        let outcome = match self.context.propose(action).await {
+        let outcome = match propose(&self.raft, action).await {
             Ok(outcome) => outcome,
             // The network may exist, so its pools may be in use.
             Err(late @ ControllerError::Timeout(_)) => return Err(late),
@@ -98,9 +126,9 @@ impl Networks {
             Err(ControllerError::NoSuchNetwork(_)) => {
                 return Err(ControllerError::RemovedAgain(name));
             }
-            Err(refused) => {
+            Err(error) => {
                 self.return_pools_of(ipam.as_ref()).await;
-                return Err(refused);
+                return Err(error);
             }
         };
         let ActionResult::Network(record) = outcome else {
@@ -120,7 +148,8 @@ impl Networks {
 
     /// Turns on the encryption of a network. Succeeds if it is already encrypted.
     pub async fn encrypt(&self, network: &str) -> Result<NetworkRecord, ControllerError> {
-        encryption::turn_on(&self.members, self.context.network(network).await?).await
+        self.turn_on_encryption(self.context.network(network).await?)
+            .await
     }
 
     /// Waits for the network's allocator. If it fails, removes the network.
@@ -130,17 +159,17 @@ impl Networks {
         ipam: Option<&NetworkIpam>,
     ) -> Result<NetworkRecord, ControllerError> {
         let id = record.id;
-        let refused = match self.allocators.until_allocated(record).await {
+        let failure = match self.allocators.until_allocated(record).await {
             Ok(record) => return Ok(record),
-            Err(refused) => refused,
+            Err(failure) => failure,
         };
-        match self.context.propose(Action::RemoveNetwork { id }).await {
+        match propose(&self.raft, Action::RemoveNetwork { id }).await {
             Ok(_) | Err(ControllerError::NoSuchNetwork(_)) => self.return_pools_of(ipam).await,
             Err(error) => {
                 tracing::warn!(network = %id, %error, "cannot remove a network after its allocation failed: the allocation is retried");
             }
         }
-        Err(refused)
+        Err(failure)
     }
 
     async fn return_pools_of(&self, ipam: Option<&NetworkIpam>) {
@@ -152,7 +181,7 @@ impl Networks {
     /// Lists the networks, ordered by id, with their state on this node.
     pub async fn states(&self) -> Result<Vec<ListedNetwork>, ControllerError> {
         let records = self.context.network_list().await?;
-        let carried = self.context.parts.handle.networks().await?;
+        let carried = self.handle.networks().await?;
         let listed = records.into_iter().map(|record| ListedNetwork {
             setup: self.context.setup(record.id),
             sync: state_of(&carried, record.id),
@@ -168,10 +197,7 @@ impl Networks {
         limit: Duration,
     ) -> Result<NetworkView, ControllerError> {
         let id = self.context.network(network).await?.id;
-        let (mut setups, mut synced) = (
-            self.context.setups.subscribe(),
-            self.context.parts.handle.synced(),
-        );
+        let (mut setups, mut synced) = (self.context.setups(), self.handle.synced());
         let usable = async {
             setups
                 .wait_for(|setups| setups.get(&id) == Some(&Setup::Ready))
@@ -191,14 +217,14 @@ impl Networks {
     pub async fn inspect(&self, network: &str) -> Result<NetworkView, ControllerError> {
         let record = self.context.network(network).await?;
         let endpoints = self.context.endpoints_of(record.id).await?;
-        let driver_state = match self.context.parts.registry.driver(&record.driver) {
+        let driver_state = match self.registry.driver(&record.driver) {
             Some(driver) => driver.inspect(record.id).await,
             None => serde_json::Value::Null,
         };
-        let carried = self.context.parts.handle.networks().await?;
+        let carried = self.handle.networks().await?;
         let id = record.id;
         let encryption = match is_encrypted(&record.options) {
-            true => encryption::view(&self.context, &record.driver).await,
+            true => encryption::view(&self.registry, &record.driver).await,
             false => None,
         };
         Ok(NetworkView {
@@ -222,9 +248,7 @@ impl Networks {
                 by: self.endpoint_labels(&endpoints).await?,
             });
         }
-        self.context
-            .propose(Action::RemoveNetwork { id: record.id })
-            .await?;
+        propose(&self.raft, Action::RemoveNetwork { id: record.id }).await?;
         self.context
             .until(record.id, SETUP_WAIT, |setup| setup.is_none())
             .await;
@@ -248,6 +272,25 @@ impl Networks {
             named.push(format!("{} more", endpoints.len() - NAMED_MAX));
         }
         Ok(named)
+    }
+
+    /// Records why a network is missing in this host's container engine; `None` if there is no problem.
+    pub(super) fn set_engine_problem(&self, network: NetworkId, problem: Option<String>) {
+        self.engine_problems.send_modify(|problems| {
+            match problem {
+                Some(problem) => problems.insert(network, problem),
+                None => problems.remove(&network),
+            };
+        });
+    }
+
+    pub(super) fn engine_problems(&self) -> BTreeMap<NetworkId, String> {
+        self.engine_problems.borrow().clone()
+    }
+
+    /// Describes the subnets that overlap a route of this host.
+    pub(super) fn route_overlaps(&self) -> Vec<String> {
+        self.route_overlaps.borrow().clone()
     }
 }
 

@@ -14,7 +14,7 @@ use ipnet::{IpNet, Ipv4Net};
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    controller::{IpamDrivers, Networks, context::table_names::node_key},
+    controller::{Networks, context::table_names::node_key},
     core::{
         allocator::AVOIDED_PREFIXES_MAX,
         ipam::AddressSpace,
@@ -57,8 +57,8 @@ impl Networks {
                 continue;
             }
             let value = Value::new(codec::encode(&routed)).expect("a thousand prefixes are short");
-            let entry = (routes_table(), node_key(self.context.parts.node), value);
-            let handle = &self.context.parts.handle;
+            let entry = (routes_table(), node_key(self.context.node()), value);
+            let handle = &self.handle;
             match handle.put(NetworkId::CLUSTER, entry, PutMode::Upsert).await {
                 Ok(_version) => announced = Some(routed),
                 Err(PutError::Stopped(stopped)) => return Err(stopped),
@@ -68,12 +68,10 @@ impl Networks {
             }
         }
     }
-}
 
-impl IpamDrivers {
     /// Returns the known routes of all nodes, without prefixes that are part of another one.
     pub(crate) async fn routed(&self) -> Result<Vec<Prefix>, Stopped> {
-        let handle = &self.context.parts.handle;
+        let handle = &self.handle;
         let listed = handle
             .list(NetworkId::CLUSTER, Some(routes_table()))
             .await?;

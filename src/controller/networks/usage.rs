@@ -69,7 +69,7 @@ impl Networks {
     /// Returns the size of each subnet, its leased addresses, and the addresses in use as far as this node knows.
     pub async fn ipam(&self) -> Result<Vec<SubnetUsage>, ControllerError> {
         let names = self.context.node_names().await?;
-        let handle = &self.context.parts.handle;
+        let handle = &self.handle;
         let blocks = handle
             .list(NetworkId::CLUSTER, Some(blocks_table()))
             .await?;
@@ -77,7 +77,7 @@ impl Networks {
             .iter()
             .filter_map(|entry| codec::decode(entry.value.as_bytes()).ok());
         let blocks: Vec<BlockRecord> = blocks.collect();
-        let held = self.context.disk(|store| store.engine_addresses()).await?;
+        let held = self.store.access(|store| store.engine_addresses()).await?;
         let mut pools = Vec::new();
         for network in self.context.network_list().await? {
             let endpoints = self.context.endpoints_of(network.id).await?.into_iter();
@@ -92,7 +92,7 @@ impl Networks {
                     .iter()
                     .filter(|ip| subnet.prefix.0.contains(*ip))
                     .count() as u64,
-                ..usage(&network, subnet, (&leased, &used), &names)
+                ..usage(&network, subnet, &leased, &used, &names)
             };
             pools.extend(network.subnets.iter().map(pool));
         }
@@ -106,7 +106,7 @@ impl Networks {
         let mut warned = BTreeSet::new();
         loop {
             ticks.tick().await;
-            if self.context.parts.raft.leader() != Some(self.context.parts.node) {
+            if self.raft.leader() != Some(self.context.node()) {
                 warned.clear();
                 continue;
             }
@@ -138,7 +138,8 @@ fn newly_low<'a>(warned: &mut BTreeSet<Prefix>, pools: &'a [SubnetUsage]) -> Vec
 fn usage(
     network: &NetworkRecord,
     subnet: &Subnet,
-    (leased, used): (&[&BlockRecord], &BTreeSet<IpAddr>),
+    leased: &[&BlockRecord],
+    used: &BTreeSet<IpAddr>,
     names: &BTreeMap<NodeId, Name>,
 ) -> SubnetUsage {
     let use_of = |prefix: Prefix| {

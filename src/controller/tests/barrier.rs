@@ -46,7 +46,7 @@ async fn confirmed_leave_is_visible_on_all_nodes() {
 async fn deferred_entries_are_sent_later_even_if_no_write_follows() {
     let disks = (tempdir().unwrap(), tempdir().unwrap());
     let (a, b, network) = start_pair(&disks, &Spy::new().0).await;
-    let handle = &a.controller.context.parts.handle;
+    let handle = &a.controller.parts.handle;
     let sent = async || handle.status().await.unwrap().stats.datagrams_sent;
     let mut deferred = 0;
 
@@ -94,15 +94,15 @@ async fn barrier_fails_while_a_removal_is_pending() {
     let (a, b, network) = start_pair(&disks, &Spy::new().0).await;
     let t = TableName::new("t").unwrap();
     let entry = (t.clone(), key("k"), Value::new(&b"v"[..]).unwrap());
-    let handle = &a.controller.context.parts.handle;
+    let handle = &a.controller.parts.handle;
     handle
         .put(network.id, entry, PutMode::Create)
         .await
         .unwrap();
     a.controller.context.applied("app", LONG).await.unwrap();
-    let leases = a.controller.context.locks.lock(network.id).await;
+    let leases = a.controller.locks.lock(network.id).await;
     let place = (network.id, t, key("k"));
-    a.controller.context.removals.add([place]);
+    a.controller.context.removals().add([place]);
 
     let early = a.controller.context.applied("app", SHORT).await.unwrap();
     drop(leases);
@@ -111,13 +111,7 @@ async fn barrier_fails_while_a_removal_is_pending() {
     assert_eq!(early.lacking, [second_node()]);
     assert_eq!(late.lacking, []);
     assert_eq!(late.version.seq, early.version.seq + 1);
-    let there = b
-        .controller
-        .context
-        .parts
-        .handle
-        .list(network.id, None)
-        .await;
+    let there = b.controller.parts.handle.list(network.id, None).await;
     assert_eq!(there.unwrap(), []);
 }
 
@@ -157,7 +151,7 @@ async fn watch_reports_synced_after_all_entries() {
     for n in 0..ENTRIES {
         let value = Value::new(&b"v"[..]).unwrap();
         let entry = (TableName::new("t").unwrap(), key(&format!("k{n}")), value);
-        let handle = &a.controller.context.parts.handle;
+        let handle = &a.controller.parts.handle;
         let put = handle.put(network.id, entry, PutMode::Create);
         put.await.unwrap();
     }
@@ -166,7 +160,7 @@ async fn watch_reports_synced_after_all_entries() {
         network: Some(network.id),
         ..WatchFilter::default()
     };
-    let mut watch = b.controller.context.parts.handle.watch(filter, None);
+    let mut watch = b.controller.parts.handle.watch(filter, None);
     assert!(
         matches!(next(&mut watch).await, WatcherEvent::Snapshot { entries, .. } if entries.is_empty())
     );
@@ -254,7 +248,7 @@ async fn network_removed_before_the_attachment_is_detached() {
         tokio::time::timeout(LONG, attend).await.unwrap();
     }
 
-    let carried = a.controller.context.parts.handle.networks().await.unwrap();
+    let carried = a.controller.parts.handle.networks().await.unwrap();
     assert_eq!(carried.len(), 1);
 }
 
@@ -270,7 +264,7 @@ async fn start_pair(disks: &(TempDir, TempDir), spy: &Spy) -> (Node, Node, Netwo
         assert_eq!(view.unwrap().sync, Some(SyncState::Synced));
         // Wait until each node knows that the other one has attached.
         let attached = async {
-            let handle = &node.controller.context.parts.handle;
+            let handle = &node.controller.parts.handle;
             let mut revision = handle.revision();
             while handle.attached(network.id).await.unwrap().len() < 2 {
                 revision.changed().await.unwrap();

@@ -113,10 +113,10 @@ impl TestCluster {
             ca_key_der: Secret(self.ca.key_der.to_vec()),
             keyring: self.keyring.clone(),
             token_secret: TokenSecret(SECRET),
-            founder: node.controller.context.parts.node,
-            name: node.controller.context.parts.name.clone(),
+            founder: node.controller.parts.node,
+            name: node.controller.parts.name.clone(),
         };
-        let founded = node.controller.context.parts.raft.bootstrap(genesis);
+        let founded = node.controller.parts.raft.bootstrap(genesis);
         founded.await.unwrap();
     }
 
@@ -155,16 +155,16 @@ impl TestCluster {
     pub(super) async fn lease(&mut self, network: &NetworkRecord, node: &Node) {
         let leased = self.agree(Action::LeaseBlock {
             network: network.id,
-            node: node.controller.context.parts.node,
+            node: node.controller.parts.node,
             family: Family::V4,
         });
-        let id = node.controller.context.parts.node;
+        let id = node.controller.parts.node;
         let expected = ActionResult::Leases {
             network: network.id,
             node: id,
             blocks: Vec::new(),
         };
-        let mut leases = node.controller.context.locks.lock(network.id).await;
+        let mut leases = node.controller.locks.lock(network.id).await;
         for outcome in [expected, leased] {
             let answer = (LeaseRequest::Confirm, LeaseReply::Applied(outcome));
             leases.handle_answer((network, id), answer, &[], Instant::default());
@@ -181,7 +181,7 @@ impl TestCluster {
         let (log_entries, floor) = self.allocator.cluster_log();
         let through = log_entries.last().map_or(floor, |log_entry| log_entry.seq);
         for node in nodes {
-            let handle = &node.controller.context.parts.handle;
+            let handle = &node.controller.parts.handle;
             handle
                 .cluster_log(log_entries.clone(), floor, through)
                 .await
@@ -315,16 +315,8 @@ pub(super) struct Node {
 impl Node {
     /// Adds the members that another node knows to this one.
     pub(super) async fn connect(&self, other: &Self) {
-        let states = other
-            .controller
-            .context
-            .parts
-            .handle
-            .member_states()
-            .await
-            .unwrap();
+        let states = other.controller.parts.handle.member_states().await.unwrap();
         self.controller
-            .context
             .parts
             .handle
             .apply_members(states)
@@ -336,9 +328,9 @@ impl Node {
     pub(super) async fn until_leader(&self) {
         self.until(NetworkId::CLUSTER, "leader", |entries| entries == 1)
             .await;
-        let raft = &self.controller.context.parts.raft;
+        let raft = &self.controller.parts.raft;
         let led = async {
-            let mut revision = self.controller.context.parts.handle.revision();
+            let mut revision = self.controller.parts.handle.revision();
             while raft.leader().is_none() {
                 revision.changed().await.unwrap();
             }
@@ -353,7 +345,7 @@ impl Node {
 
     /// Stops the node and closes its data file.
     pub(super) async fn stop(self) {
-        self.controller.context.parts.raft.shutdown().await;
+        self.controller.parts.raft.shutdown().await;
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
@@ -366,7 +358,7 @@ impl Node {
         table: &str,
         wanted: impl Fn(usize) -> bool,
     ) {
-        let handle = &self.controller.context.parts.handle;
+        let handle = &self.controller.parts.handle;
         let table = TableName::new(table).unwrap();
         let mut revision = handle.revision();
         let reached = async {

@@ -9,9 +9,11 @@ use tempfile::tempdir;
 use super::cluster::{Node, Spy, TestCluster};
 use crate::{
     controller::{
-        context::entropy,
-        trust::authority::AuthoritiesReply,
-        trust::keys::{TrustRequest, VoterReply},
+        context::{entropy, propose},
+        trust::{
+            authority::AuthoritiesReply,
+            requests::{TrustRequest, VoterReply},
+        },
     },
     core::{
         allocator::Action,
@@ -63,7 +65,7 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
     let voter = cluster.start(1, &disks.0, Spy::new().0).await;
     let member = cluster.start(2, &disks.1, Spy::new().0).await;
     cluster.init_cluster(&voter).await;
-    finish_rotation(&cluster, &member, 2).await;
+    store_identity(&cluster, &member, 2);
     let before = member.controller.trust.keys.own_ring().await.unwrap();
     let own = Ca::create(CLUSTER).unwrap();
     let forged = CommittedKeyring {
@@ -101,14 +103,8 @@ async fn keyring_and_authorities_are_accepted_only_from_voters() {
         member.controller.trust.keys.own_ring().await.unwrap(),
         before
     );
-    let credentials: Credentials = member
-        .controller
-        .trust
-        .keys
-        .trust
-        .own_credentials()
-        .await
-        .unwrap();
+    let identity = member.controller.parts.store.identity().unwrap().unwrap();
+    let credentials = Credentials::from_bytes(&identity.credentials).unwrap();
     assert_eq!(credentials.trusts_version(), 0);
 }
 
@@ -118,11 +114,11 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
     let voter = cluster.start(1, &disks.0, Spy::new().0).await;
     let member = cluster.start(2, &disks.1, Spy::new().0).await;
     cluster.init_cluster(&voter).await;
-    finish_rotation(&cluster, &member, 2).await;
-    let own = &voter.controller.context.parts;
+    store_identity(&cluster, &member, 2);
+    let own = &voter.controller.parts;
     let old = own.raft.read(|state| state.ring()).unwrap();
     let key = ClusterKey::random(&mut entropy());
-    let added = voter.controller.context.propose(Action::AddKey { key });
+    let added = propose(&voter.controller.parts.raft, Action::AddKey { key });
     added.await.unwrap();
     let address = own.handle.address(NodeId(1)).await.unwrap().unwrap();
 
@@ -158,11 +154,7 @@ async fn older_keyring_of_a_voter_is_not_adopted_again() {
 }
 
 /// Stores the identity that makes a node a member.
-async fn finish_rotation(cluster: &TestCluster, node: &Node, number: u64) {
+fn store_identity(cluster: &TestCluster, node: &Node, number: u64) {
     let identity = cluster.identity(NodeId(number));
-    let written = node
-        .controller
-        .context
-        .disk(move |store| store.set_identity(&identity));
-    written.await.unwrap();
+    node.controller.parts.store.set_identity(&identity).unwrap();
 }

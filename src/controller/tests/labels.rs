@@ -31,7 +31,7 @@ async fn changed_labels_are_published_and_survive_a_restart() {
         .change_labels(changes(&["zone=b", "rack=7", "none-"]));
 
     assert_eq!(changed.await.unwrap(), labels(&["rack=7", "zone=b"]));
-    let handle = &a.controller.context.parts.handle;
+    let handle = &a.controller.parts.handle;
     let applied = handle.applied(NetworkId::CLUSTER, SOON).await.unwrap();
     assert_eq!(applied.1, BarrierResult::Everywhere);
     assert_eq!(seen(&b).await.labels, labels(&["rack=7", "zone=b"]));

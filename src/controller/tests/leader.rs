@@ -6,7 +6,10 @@ use tempfile::tempdir;
 
 use super::cluster::{Node, SECRET, SOON, Spy, TIMINGS, TestCluster, key, name};
 use crate::{
-    controller::{ControllerError, CreateIpam, CreateNetwork, trust::certificate::CertifyReply},
+    controller::{
+        ControllerError, CreateIpam, CreateNetwork, context::propose,
+        trust::certificate::CertifyReply,
+    },
     core::{
         allocator::Action,
         model::{ClusterId, NetworkId, NodeId, TableName},
@@ -57,13 +60,7 @@ async fn requested_address_is_leased_alone_and_released_with_its_endpoint() {
     let made = made.await.unwrap();
 
     assert_eq!(made.record.address.unwrap().0.addr(), wanted);
-    let blocks = || {
-        a.controller
-            .context
-            .parts
-            .raft
-            .read(|state| state.blocks().count())
-    };
+    let blocks = || a.controller.parts.raft.read(|state| state.blocks().count());
     assert_eq!(blocks(), 1);
     a.controller.endpoints.remove("app", "web").await.unwrap();
     a.until(NetworkId::CLUSTER, "blocks", |blocks| blocks == 0)
@@ -91,12 +88,7 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
         driver: name("nosuch"),
         options: BTreeMap::new(),
     };
-    let before = a
-        .controller
-        .context
-        .parts
-        .raft
-        .read(|state| state.last_entry_seq());
+    let before = a.controller.parts.raft.read(|state| state.last_entry_seq());
 
     let refused = a.controller.networks.create(unknown).await;
     let of_ipam = a.controller.networks.create(CreateNetwork {
@@ -106,12 +98,7 @@ async fn unknown_driver_is_rejected_before_the_network_is_committed() {
 
     assert!(matches!(refused, Err(ControllerError::Registry(_))));
     assert!(matches!(of_ipam.await, Err(ControllerError::Registry(_))));
-    let after = a
-        .controller
-        .context
-        .parts
-        .raft
-        .read(|state| state.last_entry_seq());
+    let after = a.controller.parts.raft.read(|state| state.last_entry_seq());
     assert_eq!(after, before);
     assert!(a.controller.networks.create(request("app")).await.is_ok());
 }
@@ -192,7 +179,7 @@ async fn certificate_is_renewed_only_for_members_and_their_own_key() {
         .await;
     assert!(matches!(garbage, CertifyReply::Refused(_)));
 
-    let removed = a.controller.context.propose(Action::RemoveMember { node });
+    let removed = propose(&a.controller.parts.raft, Action::RemoveMember { node });
     removed.await.unwrap();
     let removed = a
         .controller
@@ -294,16 +281,8 @@ async fn leaving_node_removes_its_endpoints_and_transfers_its_vote() {
     a.controller.left().await;
     b.until(network.id, "endpoints", |entries| entries == 0)
         .await;
-    assert!(
-        a.controller
-            .context
-            .parts
-            .store
-            .identity()
-            .unwrap()
-            .is_none()
-    );
-    assert_eq!(b.controller.context.parts.raft.status().voters, [NodeId(2)]);
+    assert!(a.controller.parts.store.identity().unwrap().is_none());
+    assert_eq!(b.controller.parts.raft.status().voters, [NodeId(2)]);
     let still = b.controller.networks.create(request("more")).await;
     assert!(still.is_ok());
 }
@@ -334,27 +313,18 @@ async fn endpoints_are_deleted_only_if_the_leader_confirms_that_their_network_is
     let a = cluster.start(1, &disk, Spy::new().0).await;
     // Without a leader, a missing network does not prove that it was removed.
     a.controller.attachments.sweep_now().await.unwrap();
-    let own = a
-        .controller
-        .context
-        .own_endpoints(network.id)
-        .await
-        .unwrap();
+    let own = a.controller.store.own_endpoints(network.id).await.unwrap();
     assert_eq!(own.len(), 1);
 
     cluster.init_cluster(&a).await;
-    let before = a.controller.context.parts.raft.status().last_log;
+    let before = a.controller.parts.raft.status().last_log;
     a.controller.attachments.sweep_now().await.unwrap();
 
     assert_eq!(
-        a.controller
-            .context
-            .own_endpoints(network.id)
-            .await
-            .unwrap(),
+        a.controller.store.own_endpoints(network.id).await.unwrap(),
         []
     );
-    let after = a.controller.context.parts.raft.status().last_log;
+    let after = a.controller.parts.raft.status().last_log;
     assert_eq!(after, before, "a question needs no entry in the Raft log");
 }
 
@@ -423,12 +393,7 @@ async fn restarted_node_confirms_its_leases_before_it_allocates() {
 
     let had = [web.record.address, gone.record.address];
     assert!(!had.contains(&db.record.address), "{db:?}");
-    let blocks = a
-        .controller
-        .context
-        .parts
-        .raft
-        .read(|state| state.blocks().count());
+    let blocks = a.controller.parts.raft.read(|state| state.blocks().count());
     assert_eq!(blocks, 2, "the first block is in its cool-down");
 }
 
@@ -444,7 +409,7 @@ async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
         .unwrap();
     let app = a.controller.networks.create(request("app")).await.unwrap();
     let both = async {
-        let handle = &a.controller.context.parts.handle;
+        let handle = &a.controller.parts.handle;
         let mut revision = handle.revision();
         while handle.attached(app.id).await.unwrap().len() < 2 {
             revision.changed().await.unwrap();
@@ -454,18 +419,12 @@ async fn lease_is_returned_after_all_nodes_know_that_its_endpoint_is_gone() {
     let address = app.subnets[0].prefix.0.hosts().nth(99);
     let made = a.controller.endpoints.create("app", name("web"), address);
     made.await.unwrap();
-    let blocks = || {
-        a.controller
-            .context
-            .parts
-            .raft
-            .read(|state| state.blocks().count())
-    };
+    let blocks = || a.controller.parts.raft.read(|state| state.blocks().count());
     // Pending removals are executed in order. The first one waits for this lock.
-    let turn = a.controller.context.locks.lock(first.id).await;
+    let turn = a.controller.locks.lock(first.id).await;
     let table = TableName::new("t").unwrap();
     let places = [first.id, app.id].map(|network| (network, table.clone(), key("k")));
-    a.controller.context.removals.add(places);
+    a.controller.context.removals().add(places);
 
     a.controller.endpoints.remove("app", "web").await.unwrap();
     a.controller

@@ -180,7 +180,7 @@ async fn join_with_a_rejected_entry_publishes_no_entries() {
         Value::new(&b"theirs"[..]).unwrap(),
     );
     // Bypass the controller: it rejects writes to the tables of drivers.
-    let handle = &b.controller.context.parts.handle;
+    let handle = &b.controller.parts.handle;
     let put = handle.put(network.id, taken, PutMode::Create);
     put.await.unwrap();
     a.until(network.id, "spied", |entries| entries == 1).await;
@@ -281,7 +281,7 @@ async fn removed_network_deletes_its_endpoints() {
     let a = cluster.start(1, &disk, spy.clone()).await;
     let network = cluster.network("app", &[&a]).await;
     join(&a, "web").await;
-    let mut setups = a.controller.context.setups.subscribe();
+    let mut setups = a.controller.context.setups();
 
     cluster.remove_network(network.id, &[&a]).await;
 
@@ -291,12 +291,7 @@ async fn removed_network_deletes_its_endpoints() {
         .unwrap();
     assert_eq!(spy.called("delete_endpoint"), 1);
     assert_eq!(spy.called("delete_network"), 1);
-    let left = a
-        .controller
-        .context
-        .own_endpoints(network.id)
-        .await
-        .unwrap();
+    let left = a.controller.store.own_endpoints(network.id).await.unwrap();
     assert_eq!(left, []);
     let gone = a.controller.networks.inspect("app").await;
     assert!(matches!(gone, Err(ControllerError::NoSuchNetwork(_))));
@@ -321,7 +316,7 @@ async fn failed_removal_is_retried_until_the_entry_is_gone() {
     put.await.unwrap();
 
     let place = (network.id, entry.table, entry.key);
-    a.controller.context.removals.add([place]);
+    a.controller.context.removals().add([place]);
 
     a.until(network.id, "t", |entries| entries == 0).await;
 }
@@ -343,7 +338,7 @@ async fn write_above_the_limit_is_rejected_and_not_stored() {
     loop {
         let TableEntry { table, key, value } = entry(n);
         let put = (table, key, value);
-        let handle = &a.controller.context.parts.handle;
+        let handle = &a.controller.parts.handle;
         match handle.put(network.id, put, PutMode::Create).await {
             Ok(_version) => n += 1,
             Err(refused) => {
@@ -356,7 +351,7 @@ async fn write_above_the_limit_is_rejected_and_not_stored() {
     let refused = a.controller.tables.put("app", entry(n), PutMode::Upsert);
 
     assert!(matches!(refused.await, Err(ControllerError::Backpressure)));
-    assert_eq!(a.controller.context.parts.store.entries().unwrap(), []);
+    assert_eq!(a.controller.parts.store.entries().unwrap(), []);
 }
 
 #[tokio::test]

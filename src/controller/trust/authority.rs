@@ -7,6 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,13 +20,15 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use super::client::TrustClient;
 use crate::{
     controller::{
-        Certificates, Context, ControllerError, OwnerNode, TrustClient,
-        context::entropy,
+        Certificates, Context, ControllerError, Dependencies, OwnerNode,
+        context::{entropy, propose},
         trust::{
             certificate::hex,
-            keys::{ASK_AGAIN, NEWEST_WITHIN, REQUESTS_MAX, TrustRequest},
+            keys::{ASK_AGAIN, NEWEST_WITHIN, REQUESTS_MAX},
+            requests::TrustRequest,
         },
     },
     core::{
@@ -39,8 +42,10 @@ use crate::{
             codec,
         },
     },
+    raft::Raft,
     runtime::{
-        Stopped, clock,
+        Handle, Stopped, clock,
+        streams::Tls,
         trust::{CaSigned, JoinToken, Statement, digest},
     },
 };
@@ -108,20 +113,42 @@ pub struct Authority {
 /// Replaces the certificate authority.
 #[derive(Clone)]
 pub struct AuthorityRotation {
-    pub(crate) context: Context,
-    pub(crate) trust: TrustClient,
-    pub(crate) certificates: Certificates,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    tls: Tls,
+    trust: Arc<TrustClient>,
+    certificates: Arc<Certificates>,
+    certificate_lifetime: Duration,
     /// Members that the rotation waits for, while this node leads.
-    pub(crate) pending_members: watch::Sender<BTreeSet<NodeId>>,
+    pending_members: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl AuthorityRotation {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        trust: &TrustClient,
+        certificates: &Certificates,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            tls: parts.tls.clone(),
+            trust: Arc::new(trust.clone()),
+            certificates: Arc::new(certificates.clone()),
+            certificate_lifetime: parts.lifetimes.certificate,
+            pending_members: watch::Sender::default(),
+        }
+    }
+
     /// Replaces the authority or continues a rotation. Returns its state when it is complete, or after 20 seconds. With
     /// `skips_unreachable`, it does not wait for members that do not answer.
     pub async fn rotate(&self, skips_unreachable: bool) -> Result<Authority, ControllerError> {
         let this = self.clone();
         self.context
-            .finish(async move { this.rotate_now(skips_unreachable).await })
+            .run_to_completion(async move { this.rotate_now(skips_unreachable).await })
             .await
     }
 
@@ -180,16 +207,11 @@ impl AuthorityRotation {
 
     /// Asks the leader to start a rotation.
     async fn request_rotation(&self, skips_unreachable: bool) -> Result<(), ControllerError> {
-        let leader = self
-            .context
-            .parts
-            .raft
-            .leader()
-            .ok_or(ControllerError::NoLeader)?;
-        let answer = if leader == self.context.parts.node {
+        let leader = self.raft.leader().ok_or(ControllerError::NoLeader)?;
+        let answer = if leader == self.context.node() {
             self.begin_ca_rotation(skips_unreachable).await
         } else {
-            let address = self.context.parts.handle.address(leader).await?;
+            let address = self.handle.address(leader).await?;
             let peer = (leader, address.ok_or(ControllerError::NoLeader)?);
             let request = TrustRequest::RotateCa { skips_unreachable };
             let answer = self.trust.ask(peer, &request).await;
@@ -213,24 +235,27 @@ impl AuthorityRotation {
         let Some(present) = self.certificates.authority().filter(|_| self.is_leader()) else {
             return CaRotationReply::NotLeader;
         };
-        let (next, cross_der) = match present.successor(self.context.parts.cluster) {
+        let (next, cross_der) = match present.successor(self.context.cluster()) {
             Ok(made) => made,
             Err(error) => {
                 tracing::error!(%error, "cannot create a certificate authority");
                 return CaRotationReply::Refused(error.to_string());
             }
         };
-        let announced = self.context.propose(Action::AnnounceAuthority {
-            cert_der: next.cert_der,
-            key_der: Secret(next.key_der.to_vec()),
-            cross_der,
-            skips_unreachable,
-        });
+        let announced = propose(
+            &self.raft,
+            Action::AnnounceAuthority {
+                cert_der: next.cert_der,
+                key_der: Secret(next.key_der.to_vec()),
+                cross_der,
+                skips_unreachable,
+            },
+        );
         let begun = match announced.await {
             Err(ControllerError::Refused(AllocatorError::AuthoritiesChanged))
                 if skips_unreachable =>
             {
-                ignore_conflict(self.context.propose(Action::ForceCaRotation).await)
+                ignore_conflict(propose(&self.raft, Action::ForceCaRotation).await)
             }
             announced => ignore_conflict(announced),
         };
@@ -243,7 +268,7 @@ impl AuthorityRotation {
     }
 
     fn is_leader(&self) -> bool {
-        self.context.parts.raft.leader() == Some(self.context.parts.node)
+        self.raft.leader() == Some(self.context.node())
     }
 
     /// Executes the steps of [`CaRotationPlanner`] while this node leads.
@@ -258,7 +283,7 @@ impl AuthorityRotation {
                 clock::next_tick(CHECK_INTERVAL).await;
                 continue;
             };
-            let life = self.context.parts.lifetimes.certificate;
+            let life = self.certificate_lifetime;
             let machine = change.get_or_insert_with(|| CaRotationPlanner::new(life));
             match self.execute_step(machine, &agreed).await {
                 Ok(true) => {}
@@ -280,7 +305,7 @@ impl AuthorityRotation {
         let others = self.trust.live_others().await?;
         let present = self.members_by_state(&others);
         let version = agreed.version;
-        match change.step(agreed, &present, self.context.parts.clock.now()) {
+        match change.step(agreed, &present, self.context.time()) {
             CaRotationStep::Distribute(members) => {
                 self.pending_members.send_replace(members.clone());
                 for (node, has) in self.distribute_authorities(members, &others, version).await {
@@ -291,20 +316,14 @@ impl AuthorityRotation {
                 let token = JoinToken::random([0; 32], &mut entropy());
                 let secret = TokenSecret(token.secret);
                 ignore_conflict(
-                    self.context
-                        .propose(Action::PromoteAuthority { version, secret })
-                        .await,
+                    propose(&self.raft, Action::PromoteAuthority { version, secret }).await,
                 )?;
                 tracing::info!(
                     "new certificate authority is active; earlier join tokens are invalid"
                 );
             }
             CaRotationStep::Retire => {
-                ignore_conflict(
-                    self.context
-                        .propose(Action::RetireAuthority { version })
-                        .await,
-                )?;
+                ignore_conflict(propose(&self.raft, Action::RetireAuthority { version }).await)?;
                 tracing::info!("previous certificate authority removed");
             }
             CaRotationStep::Wait(pause, members) => {
@@ -317,11 +336,11 @@ impl AuthorityRotation {
     }
 
     fn members_by_state(&self, others: &BTreeMap<NodeId, SocketAddr>) -> MembersByState {
-        let members = self.context.parts.raft.read(|state| {
+        let members = self.raft.read(|state| {
             let members = state.members().keys();
             members.copied().collect::<BTreeSet<_>>()
         });
-        let is_live = |node: &NodeId| *node == self.context.parts.node || others.contains_key(node);
+        let is_live = |node: &NodeId| *node == self.context.node() || others.contains_key(node);
         let (live, away) = members.into_iter().partition(is_live);
         MembersByState { live, away }
     }
@@ -334,7 +353,7 @@ impl AuthorityRotation {
         version: u64,
     ) -> Vec<(NodeId, MemberTrust)> {
         let responses = stream::iter(members).map(|node| async move {
-            if node == self.context.parts.node {
+            if node == self.context.node() {
                 return Some((node, self.update_trust(version, node).await.ok()?));
             }
             let peer = (node, *others.get(&node)?);
@@ -353,10 +372,10 @@ impl AuthorityRotation {
         from: NodeId,
     ) -> Result<MemberTrust, ControllerError> {
         if self.trust.own_credentials().await?.trusts_version() < version {
-            let leader = self.context.parts.raft.leader().unwrap_or(from);
+            let leader = self.raft.leader().unwrap_or(from);
             self.fetch_authorities(leader).await?;
         }
-        if *self.trust.superseded.borrow()
+        if self.trust.is_superseded()
             && let Err(error) = self.certificates.renew().await
         {
             tracing::warn!(%error, "cannot renew the certificate with the new authority, retrying");
@@ -369,7 +388,7 @@ impl AuthorityRotation {
     }
 
     /// Fetches the committed authorities from a voter, and trusts them.
-    pub(crate) async fn fetch_authorities(&self, voter: NodeId) -> Result<(), ControllerError> {
+    pub(super) async fn fetch_authorities(&self, voter: NodeId) -> Result<(), ControllerError> {
         if let Some(known) = self.authorities_of(voter).await? {
             self.adopt_authorities(known.agreed).await?;
         }
@@ -380,10 +399,10 @@ impl AuthorityRotation {
         &self,
         voter: NodeId,
     ) -> Result<Option<AuthoritiesReply>, ControllerError> {
-        if voter == self.context.parts.node {
+        if voter == self.context.node() {
             return Ok(self.own_authorities());
         }
-        match self.context.parts.handle.address(voter).await? {
+        match self.handle.address(voter).await? {
             Some(address) => self.authorities_from((voter, address)).await,
             None => Ok(None),
         }
@@ -407,7 +426,7 @@ impl AuthorityRotation {
             // This node does not trust the signing authority yet. A trusted authority must have signed it.
             false => credentials.trusting(agreed).map(|_changed| ()),
         };
-        match checked.and_then(|()| known.check(self.context.parts.cluster, &[&signs])) {
+        match checked.and_then(|()| known.check(self.context.cluster(), &[&signs])) {
             Ok(known) => Ok(Some(known)),
             Err(error) => {
                 tracing::warn!(node = %peer.0, %error, "rejected the node's list of certificate authorities");
@@ -438,8 +457,8 @@ impl AuthorityRotation {
     }
 
     fn committed_authorities(&self) -> Option<CommittedAuthorities> {
-        let raft = &self.context.parts.raft;
-        let is_voter = raft.status().voters.contains(&self.context.parts.node);
+        let raft = &self.raft;
+        let is_voter = raft.status().voters.contains(&self.context.node());
         is_voter.then(|| raft.read(|state| state.authorities()))?
     }
 
@@ -447,7 +466,7 @@ impl AuthorityRotation {
     async fn newest_authorities(&self) -> Result<AuthoritiesReply, ControllerError> {
         let asked = timeout(NEWEST_WITHIN, async {
             loop {
-                if let Some(confirmed) = self.context.parts.raft.confirmed().await
+                if let Some(confirmed) = self.raft.confirmed().await
                     && let Some(known) = self.authorities_of(confirmed.leader).await?
                 {
                     return Ok(known);
@@ -459,24 +478,16 @@ impl AuthorityRotation {
     }
 
     /// Returns the digest of the authority that signs, for a new token.
-    pub(crate) async fn signing_authority(&self) -> Result<[u8; 32], ControllerError> {
-        let leader = self
-            .context
-            .parts
-            .raft
-            .leader()
-            .ok_or(ControllerError::NoLeader)?;
+    pub(super) async fn signing_authority(&self) -> Result<[u8; 32], ControllerError> {
+        let leader = self.raft.leader().ok_or(ControllerError::NoLeader)?;
         let known = self.authorities_of(leader).await?;
         // Without an answer, the leader runs a version that never changes the authority.
-        Ok(known.map_or_else(
-            || self.context.parts.tls.ca_digest(),
-            |known| digest(&known.agreed.signs),
-        ))
+        Ok(known.map_or_else(|| self.tls.ca_digest(), |known| digest(&known.agreed.signs)))
     }
 
     /// Trusts other authorities if they are newer than the current ones. Stores them on disk first.
     async fn adopt_authorities(&self, agreed: CommittedAuthorities) -> Result<(), ControllerError> {
-        let _one = self.trust.adopting.lock().await;
+        let _one = self.trust.lock().await;
         let credentials = self.trust.own_credentials().await?;
         if credentials.trusts_version() >= agreed.version {
             return Ok(());
@@ -495,10 +506,10 @@ impl AuthorityRotation {
     }
 
     /// Replaces the secret of the join token. The previous token becomes invalid.
-    pub(crate) async fn rotate_token(&self) -> Result<JoinToken, ControllerError> {
+    pub(super) async fn rotate_token(&self) -> Result<JoinToken, ControllerError> {
         let token = JoinToken::random(self.signing_authority().await?, &mut entropy());
         let secret = TokenSecret(token.secret);
-        self.context.propose(Action::RotateToken { secret }).await?;
+        propose(&self.raft, Action::RotateToken { secret }).await?;
         Ok(token)
     }
 }

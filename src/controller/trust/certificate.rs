@@ -15,9 +15,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+use super::client::TrustClient;
 use crate::{
     controller::{
-        Context, ControllerError, TrustClient, context::entropy, trust::keys::TrustRequest,
+        Context, ControllerError, Dependencies,
+        context::{entropy, propose},
+        trust::requests::TrustRequest,
     },
     core::{
         allocator::Action,
@@ -27,8 +30,9 @@ use crate::{
             renewal::{CertificateStatus, Renewal, RenewalAction, Validity},
         },
     },
+    raft::Raft,
     runtime::{
-        Stopped, clock,
+        Handle, Stopped, clock,
         streams::Tls,
         trust::{Ca, CertifiedName, NodeKey, TrustError, VALID_FOR, key_digest},
     },
@@ -100,16 +104,33 @@ pub(crate) enum RenewError {
 /// Renews the certificate of this node, and signs those of others.
 #[derive(Clone)]
 pub struct Certificates {
-    pub(crate) context: Context,
-    pub(crate) trust: TrustClient,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    tls: Tls,
+    trust: Arc<TrustClient>,
+    /// Validity of the certificates that this node signs.
+    lifetime: Duration,
     /// Only one renewal at a time.
-    pub(crate) renewing: Arc<tokio::sync::Mutex<()>>,
+    renewing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Certificates {
+    pub(super) fn new(parts: &Dependencies, context: &Context, trust: &TrustClient) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            tls: parts.tls.clone(),
+            trust: Arc::new(trust.clone()),
+            lifetime: parts.lifetimes.certificate,
+            renewing: Arc::default(),
+        }
+    }
+
     /// Returns this node's certificate.
     pub fn current(&self) -> Certificate {
-        let tls = &self.context.parts.tls;
+        let tls = &self.tls;
         let (until, now) = (tls.validity().until.0 / 1000, clock::wall().0 / 1000);
         Certificate {
             expires: until,
@@ -120,15 +141,15 @@ impl Certificates {
 
     /// Returns whether this node can sign its own certificate: a voter has the authority's key.
     pub fn holds_authority(&self) -> bool {
-        let raft = &self.context.parts.raft;
-        raft.status().voters.contains(&self.context.parts.node)
+        let raft = &self.raft;
+        raft.status().voters.contains(&self.context.node())
             && raft.read(|state| state.ca().is_some())
     }
 
     /// Returns the time for issuing and renewing certificates. Unless other members confirm it, it is at least the start of this
     /// node's certificate: if this host's clock is behind, a certificate from that time would already have expired for others.
     fn certificate_time(&self) -> UnixMillis {
-        let (tls, time) = (&self.context.parts.tls, self.context.parts.tls.time());
+        let (tls, time) = (&self.tls, self.tls.time());
         let now = time.now();
         if !time.is_confirmed() || now < clock::EARLIEST {
             return now.max(tls.validity().from);
@@ -139,22 +160,18 @@ impl Certificates {
     /// Renews the certificate when it is due.
     pub(crate) async fn renew_when_due(self) -> Result<(), Stopped> {
         let mut rng = entropy();
-        let mut renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng);
-        let mut superseded = self.trust.superseded.subscribe();
-        match self.trust.own_credentials().await {
-            Ok(own) => drop(self.trust.superseded.send_replace(own.is_superseded())),
-            Err(error) => tracing::warn!(%error, "cannot read this node's credentials"),
-        }
+        let mut renewal = Renewal::new(self.tls.validity(), &mut rng);
+        let mut superseded = self.trust.follow_superseded().await;
         loop {
-            if renewal.validity() != self.context.parts.tls.validity() {
-                renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng);
+            if renewal.validity() != self.tls.validity() {
+                renewal = Renewal::new(self.tls.validity(), &mut rng);
             }
             if *superseded.borrow_and_update() {
                 renewal.handle_superseded();
             }
             let now = Now {
                 wall: self.certificate_time(),
-                ..self.context.parts.clock.now()
+                ..self.context.time()
             };
             match renewal.due(now) {
                 RenewalAction::After(pause) => {
@@ -162,7 +179,7 @@ impl Certificates {
                     let _ = timeout(pause, superseded.changed()).await;
                 }
                 RenewalAction::Now => match self.renew().await {
-                    Ok(()) => renewal = Renewal::new(self.context.parts.tls.validity(), &mut rng),
+                    Ok(()) => renewal = Renewal::new(self.tls.validity(), &mut rng),
                     Err(error) => {
                         log_failure(&error, renewal.validity(), self.certificate_time());
                         renewal.handle_failed(self.context.now());
@@ -172,18 +189,15 @@ impl Certificates {
         }
     }
 
-    pub(crate) async fn renew(&self) -> Result<(), RenewError> {
-        let is_superseded = || *self.trust.superseded.borrow();
-        let was_superseded = is_superseded();
+    pub(super) async fn renew(&self) -> Result<(), RenewError> {
+        let was_superseded = self.trust.is_superseded();
         let _one = self.renewing.lock().await;
-        if was_superseded && !is_superseded() {
+        if was_superseded && !self.trust.is_superseded() {
             return Ok(()); // Renewed by a concurrent call.
         }
         let credentials = self.trust.own_credentials().await?;
         let key = NodeKey::from(credentials.key_der.clone());
-        let certified = self
-            .ask_certificate(key.csr(self.context.parts.node)?)
-            .await?;
+        let certified = self.ask_certificate(key.csr(self.context.node())?).await?;
         let validity = self.use_certificate(certified).await?;
         let days = validity.life().as_secs() / (24 * 3600);
         tracing::info!(days, until = validity.until.0 / 1000, "certificate renewed");
@@ -191,28 +205,23 @@ impl Certificates {
     }
 
     async fn ask_certificate(&self, csr_der: Vec<u8>) -> Result<IssuedCertificate, RenewError> {
-        let validity = self.context.parts.tls.validity();
+        let validity = self.tls.validity();
         let is_valid = validity.status(self.certificate_time()) == CertificateStatus::Valid;
         match self.ask_to_certify(csr_der.clone()).await {
             // There may be a leader that rejects the certificate.
             Err(RenewError::NoLeader) if !is_valid && self.holds_authority() => {
-                Ok(self.sign(&csr_der, self.context.parts.node)?)
+                Ok(self.sign(&csr_der, self.context.node())?)
             }
             answered => answered,
         }
     }
 
     async fn ask_to_certify(&self, csr_der: Vec<u8>) -> Result<IssuedCertificate, RenewError> {
-        let leader = self
-            .context
-            .parts
-            .raft
-            .leader()
-            .ok_or(RenewError::NoLeader)?;
-        let answer = if leader == self.context.parts.node {
+        let leader = self.raft.leader().ok_or(RenewError::NoLeader)?;
+        let answer = if leader == self.context.node() {
             self.certify_member(leader, &csr_der).await
         } else {
-            let address = self.context.parts.handle.address(leader).await;
+            let address = self.handle.address(leader).await;
             let address = address.map_err(ControllerError::from)?;
             let peer = (leader, address.ok_or(RenewError::NoLeader)?);
             let answer = self.trust.ask(peer, &TrustRequest::Certify(csr_der)).await;
@@ -228,7 +237,7 @@ impl Certificates {
 
     /// Checks a certificate, stores it, then uses it.
     async fn use_certificate(&self, certified: IssuedCertificate) -> Result<Validity, RenewError> {
-        let _one = self.trust.adopting.lock().await;
+        let _one = self.trust.lock().await;
         let IssuedCertificate {
             ca_cert_der,
             cert_der,
@@ -248,7 +257,7 @@ impl Certificates {
 
     /// Answers a member's request for a new certificate.
     pub(crate) async fn certify_member(&self, from: NodeId, csr_der: &[u8]) -> CertifyReply {
-        if self.context.parts.raft.leader() != Some(self.context.parts.node) {
+        if self.raft.leader() != Some(self.context.node()) {
             return CertifyReply::NotLeader;
         }
         let key = match key_digest(csr_der) {
@@ -256,14 +265,10 @@ impl Certificates {
             Err(error) => return CertifyReply::Refused(error.to_string()),
         };
         let record = Action::RecordKey { node: from, key };
-        let recorded = self
-            .context
-            .parts
-            .raft
-            .read(|state| state.member_key(from).copied());
+        let recorded = self.raft.read(|state| state.member_key(from).copied());
         // Usually the key is recorded already. The cluster rejects unknown and removed nodes.
         if recorded != Some(key)
-            && let Err(error) = self.context.propose(record).await
+            && let Err(error) = propose(&self.raft, record).await
         {
             if let ControllerError::Refused(why) = error {
                 return CertifyReply::Refused(why.to_string());
@@ -285,7 +290,7 @@ impl Certificates {
 
     /// The authority that signs, as this node has applied it; `None` if the node is no voter.
     pub(crate) fn authority(&self) -> Option<Ca> {
-        self.context.parts.raft.read(|state| {
+        self.raft.read(|state| {
             let (cert_der, key_der) = state.ca()?;
             Some(Ca {
                 cert_der: cert_der.to_vec(),
@@ -304,16 +309,9 @@ impl Certificates {
         let ca = ca.ok_or_else(|| TrustError::BadCa("this node has none".to_owned()))?;
         let name = CertifiedName {
             node,
-            cluster: self.context.parts.cluster,
+            cluster: self.context.cluster(),
         };
-        let cert_der = ca.sign(
-            csr_der,
-            name,
-            (
-                self.certificate_time(),
-                self.context.parts.lifetimes.certificate,
-            ),
-        )?;
+        let cert_der = ca.sign(csr_der, name, (self.certificate_time(), self.lifetime))?;
         Ok(IssuedCertificate {
             ca_cert_der: ca.cert_der,
             cert_der,
@@ -336,6 +334,6 @@ fn log_failure(error: &RenewError, validity: Validity, now: UnixMillis) {
     }
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
+pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,10 +1,10 @@
 //! Requests for keys and certificates to other members, and the credentials of this node.
 
-use std::time::Duration;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use bincode::Decode;
@@ -13,16 +13,17 @@ use tokio::sync::watch;
 
 use crate::{
     controller::{
-        Context, ControllerError,
-        trust::keys::{TrustRequest, VoterReply},
+        Context, ControllerError, Dependencies,
+        context::local_store::LocalStore,
+        trust::requests::{TrustRequest, VoterReply},
     },
     core::{
         model::{Name, NodeId},
         wire::codec,
     },
     runtime::{
-        Stopped,
-        streams::{Service, StreamError},
+        Handle, Stopped,
+        streams::{Dialer, Service, StreamError, Tls},
         trust::Credentials,
     },
     store::NodeIdentity,
@@ -34,22 +35,57 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// Requests keys and certificates from other members, and owns the credentials of this node.
 #[derive(Clone)]
 pub(crate) struct TrustClient {
-    pub(crate) context: Context,
+    context: Context,
+    handle: Handle,
+    tls: Tls,
+    dialer: Dialer,
+    store: LocalStore,
     /// Only one change of the credentials or the keyring at a time.
-    pub(crate) adopting: Arc<tokio::sync::Mutex<()>>,
+    adopting: Arc<tokio::sync::Mutex<()>>,
     /// Whether the authority that signed the certificate of this node was replaced.
-    pub(crate) superseded: watch::Sender<bool>,
+    superseded: watch::Sender<bool>,
 }
 
 impl TrustClient {
-    /// Stores credentials, then uses them. The caller must hold the lock `adopting`.
-    pub(crate) async fn replace_credentials(
+    pub(super) fn new(parts: &Dependencies, context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            tls: parts.tls.clone(),
+            dialer: parts.dialer.clone(),
+            store: LocalStore::new(&parts.store),
+            adopting: Arc::default(),
+            superseded: watch::Sender::default(),
+        }
+    }
+
+    /// Excludes other changes of the credentials and the keyring.
+    pub(super) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.adopting.lock().await
+    }
+
+    /// Returns whether the authority that signed the certificate of this node was replaced.
+    pub(super) fn is_superseded(&self) -> bool {
+        *self.superseded.borrow()
+    }
+
+    /// Follows [`Self::is_superseded`], beginning with the credentials on disk.
+    pub(super) async fn follow_superseded(&self) -> watch::Receiver<bool> {
+        match self.own_credentials().await {
+            Ok(own) => drop(self.superseded.send_replace(own.is_superseded())),
+            Err(error) => tracing::warn!(%error, "cannot read this node's credentials"),
+        }
+        self.superseded.subscribe()
+    }
+
+    /// Stores credentials, then uses them. The caller must have called [`Self::lock`].
+    pub(super) async fn replace_credentials(
         &self,
         credentials: Credentials,
     ) -> Result<(), ControllerError> {
         let bytes = credentials.to_bytes();
-        self.context
-            .disk(move |store| {
+        self.store
+            .access(move |store| {
                 let Some(mut identity) = store.identity()? else {
                     return Ok(());
                 };
@@ -57,11 +93,11 @@ impl TrustClient {
                 store.set_identity(&identity)
             })
             .await?;
-        let replaced = self.context.parts.tls.replace(&credentials);
+        let replaced = self.tls.replace(&credentials);
         replaced.map_err(|_checked_before| {
             ControllerError::Broken("the certificate does not match its key")
         })?;
-        self.context.parts.handle.renew_trust().await?;
+        self.handle.renew_trust().await?;
         self.superseded.send_replace(credentials.is_superseded());
         Ok(())
     }
@@ -85,23 +121,21 @@ impl TrustClient {
         Ok(nodes.into_iter().map(name).collect())
     }
 
-    pub(crate) async fn live_others(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {
-        let members = self.context.parts.handle.members().await?.into_iter();
+    pub(super) async fn live_others(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {
+        let members = self.handle.members().await?.into_iter();
         let others = members.filter(|member| !member.ours && member.state.is_alive());
         Ok(others.map(|member| (member.node, member.addr)).collect())
     }
 
-    pub(crate) async fn ask(
+    pub(super) async fn ask(
         &self,
         peer: (NodeId, SocketAddr),
         request: &TrustRequest,
     ) -> Option<Bytes> {
         let request = codec::encode(request).into();
-        let call =
-            self.context
-                .parts
-                .dialer
-                .call(peer.0, peer.1, Service::Keys, request, ANSWER_WITHIN);
+        let call = self
+            .dialer
+            .call(peer.0, peer.1, Service::Keys, request, ANSWER_WITHIN);
         match call.await {
             Ok(answer) => Some(answer),
             Err(error @ StreamError::Refused(_)) => {
@@ -116,7 +150,7 @@ impl TrustClient {
     }
 
     /// Sends a request for a voter to the node at an address, or to the leader that it names.
-    pub(crate) async fn ask_voter<T: Decode<()>>(
+    pub(super) async fn ask_voter<T: Decode<()>>(
         &self,
         mut peer: (NodeId, SocketAddr),
         request: &TrustRequest,
@@ -132,8 +166,8 @@ impl TrustClient {
         None
     }
 
-    pub(crate) async fn own_identity(&self) -> Result<NodeIdentity, ControllerError> {
-        let identity = self.context.disk(|store| store.identity()).await?;
+    pub(super) async fn own_identity(&self) -> Result<NodeIdentity, ControllerError> {
+        let identity = self.store.access(|store| store.identity()).await?;
         identity.ok_or(ControllerError::Broken(
             "the data directory has no cluster identity",
         ))

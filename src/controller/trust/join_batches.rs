@@ -7,56 +7,56 @@ use std::sync::{Mutex, PoisonError};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
 use crate::{
-    controller::{ControllerError, JoinService},
+    controller::{ControllerError, context::propose},
     core::allocator::{Action, NodeAdmission},
+    raft::Raft,
 };
 
 /// Maximum number of nodes in one Raft entry.
 const BATCH_MAX: usize = 256;
 
 /// Joining nodes that wait for admission. The channel of each is notified after its batch was proposed.
-#[derive(Default)]
+
 pub(crate) struct Admissions {
     waiting: Mutex<Vec<(NodeAdmission, oneshot::Sender<()>)>>,
     turn: AsyncMutex<()>,
+    raft: Raft,
 }
 
 impl Admissions {
+    pub(super) fn new(raft: Raft) -> Self {
+        Self {
+            waiting: Mutex::default(),
+            turn: AsyncMutex::default(),
+            raft,
+        }
+    }
+
     fn waiting(&self) -> std::sync::MutexGuard<'_, Vec<(NodeAdmission, oneshot::Sender<()>)>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-impl JoinService {
     /// Admits a node, in a batch with others that wait. Returns the reason if the cluster rejects it.
-    pub(crate) async fn propose_admission(
-        &self,
-        newcomer: NodeAdmission,
-    ) -> Result<(), ControllerError> {
-        let admissions = &self.admissions;
+    pub(crate) async fn admit(&self, newcomer: NodeAdmission) -> Result<(), ControllerError> {
         let (done, mut is_done) = oneshot::channel();
-        admissions.waiting().push((newcomer.clone(), done));
-        let turn = admissions.turn.lock().await;
+        self.waiting().push((newcomer.clone(), done));
+        let turn = self.turn.lock().await;
         // The previous batch may have included this node.
         if is_done.try_recv().is_err() {
             self.propose_waiting().await?;
         }
         drop(turn);
-        let is_written = self
-            .context
-            .parts
-            .raft
-            .read(|state| state.has_admitted(&newcomer));
+        let is_written = self.raft.read(|state| state.has_admitted(&newcomer));
         if is_written {
             return Ok(());
         }
         // The cluster rejected the node, or the batch was cancelled: propose it alone to get the reason.
-        self.context.propose(alone(newcomer)).await.map(drop)
+        propose(&self.raft, alone(newcomer)).await.map(drop)
     }
 
     async fn propose_waiting(&self) -> Result<(), ControllerError> {
         let waiting = {
-            let mut waiting = self.admissions.waiting();
+            let mut waiting = self.waiting();
             let together = waiting.len().min(BATCH_MAX);
             waiting.drain(..together).collect::<Vec<_>>()
         };
@@ -64,8 +64,8 @@ impl JoinService {
         let proposed = match newcomers.len() {
             0 => return Ok(()),
             // Release 0.1.0 only knows the action for one node.
-            1 => self.context.propose(alone(newcomers.remove(0))).await,
-            _ => self.context.propose(Action::AdmitNodes(newcomers)).await,
+            1 => propose(&self.raft, alone(newcomers.remove(0))).await,
+            _ => propose(&self.raft, Action::AdmitNodes(newcomers)).await,
         };
         match proposed {
             // After a rejection, each node proposes itself alone. The same applies while a voter runs an older version.

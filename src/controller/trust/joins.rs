@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     controller::{
-        AuthorityRotation, Certificates, Context, ControllerError, NodeRemoval,
+        AuthorityRotation, Certificates, Context, ControllerError, Dependencies, NodeRemoval,
         trust::join_batches::Admissions,
     },
     core::{
@@ -22,9 +22,11 @@ use crate::{
         model::NodeId,
         wire::codec,
     },
+    raft::Raft,
     runtime::{
+        Handle,
         join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},
-        streams::{Caller, Service},
+        streams::{Caller, Dialer, Service, Tls},
         trust::{JoinToken, TrustError, digest, key_digest, secrets_match},
     },
 };
@@ -53,16 +55,41 @@ pub(crate) type WholeTokenAnswer = Option<([u8; 16], [u8; 32])>;
 /// Admits joining nodes.
 #[derive(Clone)]
 pub struct JoinService {
-    pub(crate) context: Context,
-    pub(crate) certificates: Certificates,
-    pub(crate) authorities: AuthorityRotation,
-    pub(crate) removal: NodeRemoval,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    tls: Tls,
+    dialer: Dialer,
+    certificates: Arc<Certificates>,
+    authorities: Arc<AuthorityRotation>,
+    removal: Arc<NodeRemoval>,
     /// Digest of the last secret with which the leader accepted a join that this node forwarded.
-    pub(crate) admitted_with: watch::Sender<Option<[u8; 32]>>,
-    pub(crate) admissions: Arc<Admissions>,
+    admitted_with: watch::Sender<Option<[u8; 32]>>,
+    admissions: Arc<Admissions>,
 }
 
 impl JoinService {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        certificates: &Certificates,
+        authorities: &AuthorityRotation,
+        removal: &NodeRemoval,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            tls: parts.tls.clone(),
+            dialer: parts.dialer.clone(),
+            certificates: Arc::new(certificates.clone()),
+            authorities: Arc::new(authorities.clone()),
+            removal: Arc::new(removal.clone()),
+            admitted_with: watch::Sender::default(),
+            admissions: Arc::new(Admissions::new(parts.raft.clone())),
+        }
+    }
+
     /// Answers a call of the join service: from a joining node, from a member that forwards a join, or from a member that needs the
     /// token.
     pub async fn answer_join(&self, caller: Caller, request: &[u8]) -> Bytes {
@@ -86,9 +113,9 @@ impl JoinService {
     /// Admits a node if its token is valid and its id and name are free.
     pub async fn admit(&self, mut request: JoinRequest, caller: Caller) -> JoinReply {
         request.listen = request.address(caller.addr);
-        let leader = self.context.parts.raft.leader();
+        let leader = self.raft.leader();
         match leader.ok_or(JoinRefusal::NoLeader)? {
-            leader if leader == self.context.parts.node => self.admit_as_leader(request).await,
+            leader if leader == self.context.node() => self.admit_as_leader(request).await,
             _ if caller.node.is_some() => Err(JoinRefusal::NoLeader),
             leader => self.forward(leader, &request).await,
         }
@@ -111,7 +138,7 @@ impl JoinService {
             name: request.name.clone(),
             key,
         };
-        self.propose_admission(newcomer).await.map_err(refusal)?;
+        self.admissions.admit(newcomer).await.map_err(refusal)?;
         let joined = self.certify(&request).await?;
         tracing::info!(node = %request.node, name = %request.name, address = %request.listen, "node admitted to the cluster");
         Ok(joined)
@@ -123,7 +150,7 @@ impl JoinService {
     ///
     /// **Invariant:** a node that is alive according to the failure detector, or that answers at its last address, is not removed.
     async fn remove_predecessor(&self, request: &JoinRequest) -> Result<(), JoinRefusal> {
-        let named = self.context.parts.raft.read(|state| {
+        let named = self.raft.read(|state| {
             let mut members = state.members().iter();
             let found = members.find(|(_, member)| member.name == request.name);
             found.map(|(node, _)| *node)
@@ -146,7 +173,7 @@ impl JoinService {
     }
 
     async fn may_be_alive(&self, node: NodeId) -> Result<bool, JoinRefusal> {
-        let members = self.context.parts.handle.members().await;
+        let members = self.handle.members().await;
         let mut members = members
             .map_err(|_stopped| JoinRefusal::NoLeader)?
             .into_iter();
@@ -156,17 +183,12 @@ impl JoinService {
         if member.state.is_alive() || member.doubted {
             return Ok(true);
         }
-        let there = self
-            .context
-            .parts
-            .tls
-            .node_at(member.addr, LIVENESS_TIMEOUT)
-            .await;
+        let there = self.tls.node_at(member.addr, LIVENESS_TIMEOUT).await;
         Ok(there.is_ok_and(|there| there == node))
     }
 
     async fn certify(&self, request: &JoinRequest) -> JoinReply {
-        let ring = self.context.parts.raft.read(|state| state.ring());
+        let ring = self.raft.read(|state| state.ring());
         let ring = ring.ok_or(JoinRefusal::NoLeader)?;
         let signed = self.certificates.sign(&request.csr_der, request.node);
         let certified = signed.map_err(|error| match error {
@@ -180,15 +202,15 @@ impl JoinService {
                 JoinRefusal::Busy
             }
         })?;
-        let members = self.context.parts.handle.member_states().await;
+        let members = self.handle.member_states().await;
         let members = members.map_err(|_stopped| JoinRefusal::NoLeader)?;
         Ok(JoinGrant {
-            cluster: self.context.parts.cluster,
+            cluster: self.context.cluster(),
             ca_cert_der: certified.ca_cert_der,
             cert_der: certified.cert_der,
             ring,
             members: codec::encode(&members),
-            leader: Some(self.context.parts.node),
+            leader: Some(self.context.node()),
         })
     }
 
@@ -223,8 +245,8 @@ impl JoinService {
 
     /// Returns the join token. The leader's answer is preferred: another voter may not have applied the latest rotation yet.
     /// Without a leader, this node's own copy is used; no node can join until there is a leader.
-    pub(crate) async fn ask_token(&self) -> Result<JoinToken, ControllerError> {
-        let is_leader = self.context.parts.raft.leader() == Some(self.context.parts.node);
+    pub(super) async fn ask_token(&self) -> Result<JoinToken, ControllerError> {
+        let is_leader = self.raft.leader() == Some(self.context.node());
         let asked = match is_leader {
             true => None,
             false => self.ask_leader_for_token().await,
@@ -235,7 +257,7 @@ impl JoinService {
     }
 
     async fn ask_leader_for_token(&self) -> WholeTokenAnswer {
-        let leader = self.context.parts.raft.leader()?;
+        let leader = self.raft.leader()?;
         let answer = self.ask_leader(leader, Bytes::from_static(FULL_TOKEN_REQUEST));
         if let Ok(known) = codec::decode::<WholeTokenAnswer>(&answer.await?) {
             return known;
@@ -243,25 +265,14 @@ impl JoinService {
         // The leader runs a version without rotation of the certificate authority.
         let answer = self.ask_leader(leader, Bytes::from_static(TOKEN_REQUEST));
         let secret = codec::decode::<TokenAnswer>(&answer.await?).ok()??;
-        Some((secret, self.context.parts.tls.ca_digest()))
+        Some((secret, self.tls.ca_digest()))
     }
 
     async fn ask_leader(&self, leader: NodeId, request: Bytes) -> Option<Bytes> {
-        let address = self
-            .context
-            .parts
-            .handle
-            .address(leader)
-            .await
-            .ok()
-            .flatten()?;
-        let call = self.context.parts.dialer.call(
-            leader,
-            address,
-            Service::Join,
-            request,
-            LEADER_DEADLINE,
-        );
+        let address = self.handle.address(leader).await.ok().flatten()?;
+        let call = self
+            .dialer
+            .call(leader, address, Service::Join, request, LEADER_DEADLINE);
         match call.await {
             Ok(answer) => Some(answer),
             Err(error) => {
@@ -273,15 +284,12 @@ impl JoinService {
 
     /// The secret that this node has applied; `None` if the node is no voter.
     fn own_secret(&self) -> TokenAnswer {
-        self.context
-            .parts
-            .raft
-            .read(|state| Some(state.token_secret()?.0))
+        self.raft.read(|state| Some(state.token_secret()?.0))
     }
 
     /// The secret and the authority's digest that this node has applied; `None` if the node is no voter.
     fn own_token(&self) -> WholeTokenAnswer {
-        let raft = &self.context.parts.raft;
+        let raft = &self.raft;
         raft.read(|state| Some((state.token_secret()?.0, digest(state.ca()?.0))))
     }
 

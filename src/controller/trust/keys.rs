@@ -10,17 +10,17 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use bincode::{Decode, Encode};
 use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::client::TrustClient;
 use crate::{
     controller::{
-        AuthorityRotation, Certificate, Certificates, Context, ControllerError, TrustClient,
-        addresses::transfers::AddressQuery,
-        context::{entropy, table_names::cluster_table},
+        AuthorityRotation, Certificate, Certificates, Context, ControllerError, Dependencies,
+        context::{entropy, local_store::LocalStore, propose, table_names::cluster_table},
+        trust::requests::{TrustRequest, VoterReply},
     },
     core::{
         allocator::{Action, ActionResult, AllocatorError, KEYS_TABLE},
@@ -32,8 +32,9 @@ use crate::{
             keyring::{ClusterKey, CommittedKeyring, KeyId},
         },
     },
+    raft::Raft,
     runtime::{
-        Backoff, Stopped, WatcherEvent, clock,
+        Backoff, Handle, Stopped, WatcherEvent, clock,
         trust::{CaSigned, Statement, TrustError},
     },
 };
@@ -41,50 +42,16 @@ use crate::{
 /// Minimum and maximum interval at which the leader checks whether a rotation is due.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
 /// Maximum number of members that are notified concurrently.
-pub(crate) const REQUESTS_MAX: usize = 16;
+pub(super) const REQUESTS_MAX: usize = 16;
 /// Time limit for the leader's answer with its keyring, and delay before a retry.
-pub(crate) const NEWEST_WITHIN: Duration = Duration::from_secs(10);
-pub(crate) const ASK_AGAIN: Duration = Duration::from_millis(200);
+pub(super) const NEWEST_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Interval of the check for missing keys, its maximum after checks without a result, the maximum for a node without live peers,
 /// and the number of peers to ask. These limits apply because any host can send datagrams that cause such a check.
 const MISSING_KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MISSING_KEY_INTERVAL: Duration = Duration::from_mins(1);
 const MISSING_KEY_INTERVAL_ALONE: Duration = Duration::from_secs(5);
 const ASKED_MAX: usize = 8;
-
-/// Request of a member to another one.
-#[derive(Encode, Decode)]
-pub(crate) enum TrustRequest {
-    /// Requests the keyring.
-    Ring,
-    /// Asks the member to fetch the keyring if its own is older than this version. The answer is its version afterwards.
-    Fetch(u64),
-    /// Requests a certificate for this signing request. The answer is a [`CertifyReply`](super::certificate::CertifyReply).
-    Certify(Vec<u8>),
-    /// Requests the list of trusted certificate authorities.
-    Authorities,
-    /// Asks the member to trust this version of the authorities and to renew its certificate. The answer is its
-    /// [state](crate::core::wire::ca_rotation::MemberTrust) afterwards.
-    Trust(u64),
-    /// Asks the leader to replace the authority. The answer is a [`CaRotationReply`](super::authority::CaRotationReply).
-    RotateCa {
-        /// Whether to continue without members that do not answer.
-        skips_unreachable: bool,
-    },
-    /// Requests an address from the leases of the member. The answer is a [`TransferReply`](crate::core::allocator::TransferReply).
-    TransferAddress(AddressQuery),
-}
-
-/// Answer to [`TrustRequest::Ring`] and [`TrustRequest::Authorities`]. Only voters have this data, and they [sign](CaSigned) it.
-#[derive(Encode, Decode)]
-pub(crate) enum VoterReply<T> {
-    /// The answer of a voter.
-    Has(T),
-    /// The node is no voter. This is the leader that it knows.
-    Ask(NodeId, SocketAddr),
-    /// The node is no voter, and knows no leader.
-    Unknown,
-}
 
 /// Result of a key rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -114,15 +81,40 @@ pub struct Keys {
 /// Rotates the keys of datagrams, and fetches them.
 #[derive(Clone)]
 pub struct DatagramKeys {
-    pub(crate) context: Context,
-    pub(crate) trust: TrustClient,
-    pub(crate) certificates: Certificates,
-    pub(crate) authorities: AuthorityRotation,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    store: LocalStore,
+    trust: Arc<TrustClient>,
+    certificates: Arc<Certificates>,
+    authorities: Arc<AuthorityRotation>,
+    /// How long a key encrypts new datagrams.
+    lifetime: Duration,
     /// Only one rotation at a time.
-    pub(crate) rotating: Arc<tokio::sync::Mutex<()>>,
+    rotating: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl DatagramKeys {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        trust: &TrustClient,
+        certificates: &Certificates,
+        authorities: &AuthorityRotation,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            store: LocalStore::new(&parts.store),
+            trust: Arc::new(trust.clone()),
+            certificates: Arc::new(certificates.clone()),
+            authorities: Arc::new(authorities.clone()),
+            lifetime: parts.lifetimes.datagram_key,
+            rotating: Arc::default(),
+        }
+    }
+
     /// Returns the keyring of this node.
     pub async fn ring(&self) -> Result<Keys, ControllerError> {
         let ring = self.own_ring().await?;
@@ -143,12 +135,12 @@ impl DatagramKeys {
             KeyRotationGoal::Rotate
         };
         self.context
-            .finish(async move { this.rotate_now(goal).await })
+            .run_to_completion(async move { this.rotate_now(goal).await })
             .await
     }
 
     /// Executes the steps of [`KeyRotationPlanner`].
-    pub(crate) async fn rotate_now(
+    pub(super) async fn rotate_now(
         &self,
         goal: KeyRotationGoal,
     ) -> Result<KeyRotationReport, ControllerError> {
@@ -161,8 +153,7 @@ impl DatagramKeys {
             match rotation.step(&ring, &members, self.context.now()) {
                 KeyRotationStep::Add => {
                     let key = ClusterKey::random(&mut entropy());
-                    let ActionResult::Key(id) =
-                        self.context.propose(Action::AddKey { key }).await?
+                    let ActionResult::Key(id) = propose(&self.raft, Action::AddKey { key }).await?
                     else {
                         return Err(ControllerError::Broken(
                             "the cluster added a key without an id",
@@ -183,12 +174,12 @@ impl DatagramKeys {
                 }
                 KeyRotationStep::Promote(id) => self.promote(id).await?,
                 KeyRotationStep::Retire => {
-                    self.context.propose(Action::RetireKeys).await?;
+                    propose(&self.raft, Action::RetireKeys).await?;
                 }
                 KeyRotationStep::Pause(pause) => sleep(pause).await,
                 KeyRotationStep::Done(key) => {
                     let behind = rotation.behind(ring.version, &members);
-                    return self.rotated((key, goal), behind).await;
+                    return self.rotated(key, goal, behind).await;
                 }
                 KeyRotationStep::Overtaken => return Err(ControllerError::Overtaken),
             }
@@ -196,7 +187,7 @@ impl DatagramKeys {
     }
 
     async fn promote(&self, id: KeyId) -> Result<(), ControllerError> {
-        match self.context.propose(Action::PromoteKey { id }).await {
+        match propose(&self.raft, Action::PromoteKey { id }).await {
             // A newer key is primary already. The next iteration reads the new keyring.
             Ok(_) | Err(ControllerError::Refused(AllocatorError::NoSuchKey(_))) => Ok(()),
             Err(error) => Err(error),
@@ -205,7 +196,8 @@ impl DatagramKeys {
 
     async fn rotated(
         &self,
-        (key, goal): (KeyId, KeyRotationGoal),
+        key: KeyId,
+        goal: KeyRotationGoal,
         behind: BTreeSet<NodeId>,
     ) -> Result<KeyRotationReport, ControllerError> {
         let retired = goal == KeyRotationGoal::Replace;
@@ -221,7 +213,7 @@ impl DatagramKeys {
     async fn newest_ring(&self) -> Result<CommittedKeyring, ControllerError> {
         let fetched = timeout(NEWEST_WITHIN, async {
             loop {
-                if let Some(confirmed) = self.context.parts.raft.confirmed().await
+                if let Some(confirmed) = self.raft.confirmed().await
                     && self.fetch_from_node(confirmed.leader).await?
                 {
                     return self.own_ring().await;
@@ -263,10 +255,10 @@ impl DatagramKeys {
         if let Some(known) = known {
             return VoterReply::Has(known);
         }
-        let Some(leader) = self.context.parts.raft.leader() else {
+        let Some(leader) = self.raft.leader() else {
             return VoterReply::Unknown;
         };
-        match self.context.parts.handle.address(leader).await {
+        match self.handle.address(leader).await {
             Ok(Some(address)) => VoterReply::Ask(leader, address),
             Ok(None) | Err(Stopped) => VoterReply::Unknown,
         }
@@ -276,7 +268,7 @@ impl DatagramKeys {
     pub(crate) fn ca_signed<T: Statement>(&self, known: Option<T>) -> Option<CaSigned<T>> {
         match CaSigned::sign(
             &self.certificates.authority()?,
-            self.context.parts.cluster,
+            self.context.cluster(),
             known?,
         ) {
             Ok(ca_signed) => Some(ca_signed),
@@ -289,20 +281,20 @@ impl DatagramKeys {
 
     /// The keyring that this node has applied; `None` if it is no voter.
     pub(crate) fn committed_ring(&self) -> Option<CommittedKeyring> {
-        let raft = &self.context.parts.raft;
-        let is_voter = raft.status().voters.contains(&self.context.parts.node);
+        let raft = &self.raft;
+        let is_voter = raft.status().voters.contains(&self.context.node());
         is_voter.then(|| raft.read(|state| state.ring()))?
     }
 
     /// Fetches and adopts the keyring of a node. Returns whether the node had one.
-    pub(crate) async fn fetch_from_node(&self, node: NodeId) -> Result<bool, ControllerError> {
-        if node == self.context.parts.node {
+    pub(super) async fn fetch_from_node(&self, node: NodeId) -> Result<bool, ControllerError> {
+        if node == self.context.node() {
             return match self.committed_ring() {
                 Some(ring) => self.adopt_ring(ring).await.map(|()| true),
                 None => Ok(false),
             };
         }
-        match self.context.parts.handle.address(node).await? {
+        match self.handle.address(node).await? {
             Some(address) => self.fetch_from((node, address)).await,
             None => Ok(false),
         }
@@ -337,7 +329,7 @@ impl DatagramKeys {
     ) -> Result<Result<CommittedKeyring, TrustError>, ControllerError> {
         let credentials = self.trust.own_credentials().await?;
         let checked = ring.clone();
-        Ok(checked.check(self.context.parts.cluster, &credentials.trusted()))
+        Ok(checked.check(self.context.cluster(), &credentials.trusted()))
     }
 
     pub(crate) async fn own_ring(&self) -> Result<CommittedKeyring, ControllerError> {
@@ -347,9 +339,9 @@ impl DatagramKeys {
     /// Uses a keyring if it is newer than the current one. Stores it on disk first, so that a restart does not restore the older
     /// one. A different keyring with the same version replaces the current one, which came unsigned with the join.
     async fn adopt_ring(&self, ring: CommittedKeyring) -> Result<(), ControllerError> {
-        let _one = self.trust.adopting.lock().await;
+        let _one = self.trust.lock().await;
         let newer = ring.clone();
-        let written = self.context.disk(move |store| match store.identity()? {
+        let written = self.store.access(move |store| match store.identity()? {
             Some(mut identity)
                 if identity.ring.version <= newer.version && identity.ring != newer =>
             {
@@ -364,7 +356,7 @@ impl DatagramKeys {
                 primary = ring.keys.primary().0.0,
                 "new datagram keys adopted"
             );
-            self.context.parts.handle.set_keyring(ring.keys).await?;
+            self.handle.set_keyring(ring.keys).await?;
         }
         Ok(())
     }
@@ -372,7 +364,7 @@ impl DatagramKeys {
     /// Fetches the keyring and the authorities after each change in the cluster log. Retries until a voter answers.
     pub(crate) async fn follow_keys(self) -> Result<(), Stopped> {
         let table = TableName::new(KEYS_TABLE).expect("letters are a table name");
-        let mut watcher = self.context.parts.handle.watch(cluster_table(table), None);
+        let mut watcher = self.handle.watch(cluster_table(table), None);
         loop {
             match watcher.next().await? {
                 WatcherEvent::Snapshot { .. } | WatcherEvent::Change(_) => {}
@@ -387,7 +379,7 @@ impl DatagramKeys {
 
     /// Fetches the keyring and the authorities from the leader. Returns whether the leader had them.
     async fn renew_from_leader(&self) -> bool {
-        let Some(leader) = self.context.parts.raft.leader() else {
+        let Some(leader) = self.raft.leader() else {
             return false;
         };
         let fetched = async {
@@ -410,14 +402,14 @@ impl DatagramKeys {
         let (mut seen, mut pause) = (0, MISSING_KEY_CHECK_INTERVAL);
         loop {
             clock::next_tick(pause).await;
-            let status = self.context.parts.handle.status().await?;
+            let status = self.handle.status().await?;
             let not_ca_signed = status
                 .stats
                 .netdb
                 .refused
                 .get(&netdb::RejectReason::NotCaSigned);
             let unknown = status.stats.rejections.unknown_key + not_ca_signed.unwrap_or(&0);
-            let members = self.context.parts.handle.members().await?;
+            let members = self.handle.members().await?;
             let is_alone = status.alive <= 1 && members.len() > 1;
             if unknown == std::mem::replace(&mut seen, unknown) && !is_alone {
                 pause = MISSING_KEY_CHECK_INTERVAL;
@@ -447,14 +439,14 @@ impl DatagramKeys {
     /// Rotates the keys when it is due, while this node leads.
     pub(crate) async fn rotate_when_due(self) -> Result<(), Stopped> {
         let since = clock::wall();
-        let life = self.context.parts.lifetimes.datagram_key;
+        let life = self.lifetime;
         loop {
             sleep((life / 10).clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1)).await;
-            if self.context.parts.raft.leader() != Some(self.context.parts.node) {
+            if self.raft.leader() != Some(self.context.node()) {
                 continue;
             }
             // Without an earlier rotation, the first one is due one key lifetime after the leader's start.
-            let agreed = self.context.parts.raft.read(|state| {
+            let agreed = self.raft.read(|state| {
                 let added = state.rotated().map_or(since, |at| at.wall());
                 Some((state.ring()?, added))
             });
@@ -465,5 +457,18 @@ impl DatagramKeys {
                 tracing::warn!(%error, "key rotation failed, retrying");
             }
         }
+    }
+
+    /// Fetches the keyring from the leader if the own one is older than `version`. Returns the own version afterwards.
+    pub(crate) async fn update_ring(
+        &self,
+        version: u64,
+        from: NodeId,
+    ) -> Result<u64, ControllerError> {
+        if self.own_ring().await?.version < version {
+            self.fetch_from_node(self.raft.leader().unwrap_or(from))
+                .await?;
+        }
+        Ok(self.own_ring().await?.version)
     }
 }

@@ -2,8 +2,47 @@
 
 pub(super) mod authority;
 pub(super) mod certificate;
-pub(super) mod client;
-pub(super) mod join_batches;
+mod client;
+mod join_batches;
 pub(super) mod joins;
 pub(super) mod keys;
 pub(super) mod node_removal;
+pub(super) mod requests;
+
+use self::client::TrustClient;
+use super::{
+    AuthorityRotation, Certificates, Context, DatagramKeys, Dependencies, JoinService, NodeRemoval,
+};
+
+/// The services for keys, certificates and the admission of nodes.
+#[derive(Clone)]
+pub struct TrustServices {
+    /// The certificates of this node and of others.
+    pub certificates: Certificates,
+    /// The certificate authority.
+    pub authorities: AuthorityRotation,
+    /// The keys of datagrams.
+    pub keys: DatagramKeys,
+    /// Removal of nodes.
+    pub removal: NodeRemoval,
+    /// Joining nodes.
+    pub joins: JoinService,
+}
+
+impl TrustServices {
+    pub(super) fn new(parts: &Dependencies, context: &Context) -> Self {
+        let trust = TrustClient::new(parts, context);
+        let certificates = Certificates::new(parts, context, &trust);
+        let authorities = AuthorityRotation::new(parts, context, &trust, &certificates);
+        let keys = DatagramKeys::new(parts, context, &trust, &certificates, &authorities);
+        let removal = NodeRemoval::new(parts, context, &authorities, &keys);
+        let joins = JoinService::new(parts, context, &certificates, &authorities, &removal);
+        Self {
+            certificates,
+            authorities,
+            keys,
+            removal,
+            joins,
+        }
+    }
+}

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     controller::{
-        AuthorityRotation, Context, ControllerError, DatagramKeys, KeyRotationReport,
-        context::table_names::cluster_table,
+        AuthorityRotation, Context, ControllerError, DatagramKeys, Dependencies, KeyRotationReport,
+        context::{propose, table_names::cluster_table},
     },
     core::{
         allocator::{Action, REMOVED_TABLE},
@@ -25,7 +25,8 @@ use crate::{
         watch::RevisedChange,
         wire::key_rotation::KeyRotationGoal,
     },
-    runtime::{Backoff, Stopped, WatcherEvent},
+    raft::Raft,
+    runtime::{Backoff, Handle, Stopped, WatcherEvent},
 };
 
 /// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.
@@ -48,20 +49,41 @@ pub struct RemovedMember {
 /// Removes nodes from the cluster, and follows removals by other nodes.
 #[derive(Clone)]
 pub struct NodeRemoval {
-    pub(crate) context: Context,
-    pub(crate) authorities: AuthorityRotation,
-    pub(crate) keys: DatagramKeys,
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    authorities: Arc<AuthorityRotation>,
+    keys: Arc<DatagramKeys>,
     /// Nodes that the cluster has removed, as far as this node knows.
-    pub(crate) removed: watch::Sender<BTreeSet<NodeId>>,
+    removed: watch::Sender<BTreeSet<NodeId>>,
     /// Locked while this node tries to leave.
-    pub(crate) leave_attempt: Arc<Mutex<()>>,
+    leave_attempt: Arc<Mutex<()>>,
     /// Cancelled when the leave of this node is final.
-    pub(crate) leaving: CancellationToken,
+    leaving: CancellationToken,
     /// Cancelled when this node learns that it is no longer a member.
-    pub(crate) own_removal: CancellationToken,
+    own_removal: CancellationToken,
 }
 
 impl NodeRemoval {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        authorities: &AuthorityRotation,
+        keys: &DatagramKeys,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            authorities: Arc::new(authorities.clone()),
+            keys: Arc::new(keys.clone()),
+            removed: watch::Sender::default(),
+            leave_attempt: Arc::default(),
+            leaving: CancellationToken::new(),
+            own_removal: CancellationToken::new(),
+        }
+    }
+
     /// Removes another node, alive or not. Rejects the removal of the only voter: other nodes would ignore it, so it could not
     /// transfer its vote.
     pub async fn remove(
@@ -72,7 +94,7 @@ impl NodeRemoval {
         let this = self.clone();
         let which = which.to_owned();
         self.context
-            .finish(async move { this.remove_now(&which, keep_token).await })
+            .run_to_completion(async move { this.remove_now(&which, keep_token).await })
             .await
     }
 
@@ -82,18 +104,18 @@ impl NodeRemoval {
         keep_token: bool,
     ) -> Result<RemovedMember, ControllerError> {
         let (node, name) = self.find_member(which).await?;
-        if node == self.context.parts.node {
+        if node == self.context.node() {
             return Err(ControllerError::CannotRemoveSelf(
-                self.context.parts.name.clone(),
+                self.context.own_name().clone(),
             ));
         }
-        if self.context.parts.raft.status().voters == [node] {
+        if self.raft.status().voters == [node] {
             let name = name.map_or_else(|| node.to_string(), |name| name.to_string());
             return Err(ControllerError::OnlyVoter(name));
         }
         if !self.is_removed(node) {
             // All nodes ignore a removed node, so another node must lead, and the cluster should not need its vote.
-            let raft = &self.context.parts.raft;
+            let raft = &self.raft;
             if raft.leader().is_some()
                 && let Err(wait) = raft.release_vote(node).await
             {
@@ -102,7 +124,7 @@ impl NodeRemoval {
             if !raft.transfer_leadership(node).await {
                 return Err(ControllerError::NoLeader);
             }
-            self.context.propose(Action::RemoveMember { node }).await?;
+            propose(&self.raft, Action::RemoveMember { node }).await?;
             tracing::info!(%node, "node removed from the cluster");
             self.exclude_node(node).await?;
         }
@@ -139,11 +161,11 @@ impl NodeRemoval {
     /// Removes this node from the member list. Unless `once` is set, waits for a leader: the node has already returned its
     /// addresses, so it cannot stay a member.
     pub(crate) async fn remove_self(&self, once: bool) -> Result<(), ControllerError> {
-        let node = self.context.parts.node;
+        let node = self.context.node();
         let deadline = Instant::now() + LEAVE_DEADLINE;
         let mut backoff = Backoff::new(LEAVE_RETRY);
         loop {
-            match self.context.propose(Action::RemoveMember { node }).await {
+            match propose(&self.raft, Action::RemoveMember { node }).await {
                 // If the response to a proposal was lost, the leader rejects the next one, or the connection.
                 Ok(_) | Err(ControllerError::Refused(_)) => return Ok(()),
                 Err(_) if self.own_removal.is_cancelled() => return Ok(()),
@@ -167,7 +189,7 @@ impl NodeRemoval {
     /// Follows removals in the cluster log. If another node has removed this one, the daemon stops.
     pub(crate) async fn follow_removed(self) -> Result<(), Stopped> {
         let table = TableName::new(REMOVED_TABLE).expect("letters are a table name");
-        let mut watcher = self.context.parts.handle.watch(cluster_table(table), None);
+        let mut watcher = self.handle.watch(cluster_table(table), None);
         loop {
             let keys: Vec<Key> = match watcher.next().await? {
                 WatcherEvent::Snapshot { entries, .. } => entries
@@ -193,21 +215,21 @@ impl NodeRemoval {
 
     /// Handles a rejection by another node because of this node's removal. A node that was offline may learn of it only in this
     /// way.
-    pub async fn follow_rejections(self, refused: CancellationToken) {
-        refused.cancelled().await;
+    pub async fn follow_rejections(self, error: CancellationToken) {
+        error.cancelled().await;
         self.own_removal.cancel();
     }
 
     /// Ignores all messages of a node from now on.
     async fn exclude_node(&self, node: NodeId) -> Result<(), Stopped> {
-        if node == self.context.parts.node {
+        if node == self.context.node() {
             self.own_removal.cancel();
             return Ok(());
         }
         self.removed.send_modify(|removed| {
             removed.insert(node);
         });
-        self.context.parts.handle.remove_member(node).await
+        self.handle.remove_member(node).await
     }
 
     /// Waits until another node has removed this one.
@@ -216,5 +238,10 @@ impl NodeRemoval {
         if self.leaving.is_cancelled() {
             pending::<()>().await;
         }
+    }
+
+    /// Called when the leave of this node is final.
+    pub(crate) fn mark_leaving(&self) {
+        self.leaving.cancel();
     }
 }

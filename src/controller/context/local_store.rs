@@ -1,0 +1,105 @@
+//! Access to the data file from asynchronous code, and queries of this node's endpoints.
+
+use std::net::IpAddr;
+
+use tokio::{sync::oneshot, task::spawn_blocking};
+
+use super::result_of;
+use crate::{
+    controller::ControllerError,
+    core::model::{EndpointId, EndpointRecord, Name, NetworkId},
+    store::{EndpointIndex, Store, StoreError, StoredEndpoint},
+};
+
+/// The data file of this node.
+#[derive(Clone)]
+pub(crate) struct LocalStore {
+    store: Store,
+}
+
+impl LocalStore {
+    pub(crate) fn new(store: &Store) -> Self {
+        Self {
+            store: store.clone(),
+        }
+    }
+
+    /// Accesses the data file in a thread that may block.
+    pub(crate) async fn access<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        let store = self.store.clone();
+        let (sender, result) = oneshot::channel();
+        let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(work(&store))));
+        let task = spawn_blocking(work);
+        Ok(result_of(task, result, "an access to the data file panicked").await??)
+    }
+
+    /// Queries the endpoints of this node. Needs another thread only if they are not in memory.
+    pub(crate) async fn query_endpoints<T: Send + 'static>(
+        &self,
+        query: impl Fn(&EndpointIndex) -> T + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        if let Some(found) = self.store.try_query_endpoints(&query) {
+            return Ok(found);
+        }
+        self.access(move |store| store.query_endpoints(query)).await
+    }
+
+    /// Returns the stored endpoints of this node in a network.
+    pub(crate) async fn own_endpoints(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<StoredEndpoint>, ControllerError> {
+        self.query_endpoints(move |own| own.of_network(network).cloned().collect())
+            .await
+    }
+
+    pub(crate) async fn own_records(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<EndpointRecord>, ControllerError> {
+        let own = self.own_endpoints(network).await?.into_iter();
+        Ok(own.map(|endpoint| endpoint.record).collect())
+    }
+
+    pub(crate) async fn own_endpoint_by_id(
+        &self,
+        network: NetworkId,
+        id: EndpointId,
+    ) -> Result<Option<StoredEndpoint>, ControllerError> {
+        let found = self
+            .query_endpoints(move |own| own.get(id).cloned())
+            .await?;
+        Ok(found.filter(|found| found.record.network == network))
+    }
+
+    pub(crate) async fn own_endpoint_named(
+        &self,
+        network: NetworkId,
+        name: Name,
+    ) -> Result<Option<StoredEndpoint>, ControllerError> {
+        self.query_endpoints(move |own| own.named(network, &name).next().cloned())
+            .await
+    }
+
+    pub(crate) async fn own_endpoint_at(
+        &self,
+        network: NetworkId,
+        address: IpAddr,
+    ) -> Result<Option<StoredEndpoint>, ControllerError> {
+        self.query_endpoints(move |own| own.at(network, address).cloned())
+            .await
+    }
+
+    /// Returns whether an engine has reserved the address. Then it is not free after the removal of its endpoint.
+    pub(crate) async fn is_reserved(
+        &self,
+        network: NetworkId,
+        address: IpAddr,
+    ) -> Result<bool, ControllerError> {
+        self.access(move |store| store.is_engine_address(network, address))
+            .await
+    }
+}

@@ -1,0 +1,102 @@
+//! Details of one endpoint, for diagnosis.
+
+use std::time::Duration;
+
+use super::{Endpoints, publish::entry_keys};
+use crate::{
+    controller::{ControllerError, EndpointDetailView, EntryDetail},
+    core::{model::TableEntry, netdb::EntryView},
+    driver::Driver,
+    store::StoredEndpoint,
+};
+
+/// Maximum number of table entries that a driver is asked to decode.
+const EXPLAINED_MAX: usize = 64;
+
+impl Endpoints {
+    /// Returns an endpoint and its table entries. For a local endpoint, also the nodes that may not have applied these entries.
+    pub async fn inspect(
+        &self,
+        network: &str,
+        endpoint: &str,
+    ) -> Result<EndpointDetailView, ControllerError> {
+        let network = self.context.network(network).await?;
+        let all = self.context.endpoints_of(network.id).await?;
+        let by_name = |ours: bool| {
+            all.iter().find(|one| {
+                (one.node == self.context.node()) == ours && one.record.name.as_str() == endpoint
+            })
+        };
+        let by_id = || all.iter().find(|one| one.record.id.to_string() == endpoint);
+        let found = by_name(true).or_else(|| by_name(false)).or_else(by_id);
+        let view = found
+            .cloned()
+            .ok_or_else(|| ControllerError::NoSuchEndpoint {
+                network: network.name.clone(),
+                endpoint: endpoint.to_owned(),
+            })?;
+        let own = self.store.own_endpoints(network.id).await?;
+        let stored = own.into_iter().find(|own| own.record.id == view.record.id);
+        let applied = match &stored {
+            Some(_) => Some(self.context.barrier(network.id, Duration::ZERO).await?),
+            None => None,
+        };
+        let driver = self.driver(&network).await.ok();
+        let mut entries = Vec::new();
+        for entry in self.handle.list(network.id, None).await? {
+            let explained = match &driver {
+                Some(driver) if entries.len() < EXPLAINED_MAX => explain(&**driver, &entry).await,
+                Some(_) | None => None,
+            };
+            let is_its = match &stored {
+                Some(stored) => is_of(stored, &entry),
+                None => {
+                    let key = view.record.id.0.to_be_bytes();
+                    let is_described = explained
+                        .as_ref()
+                        .is_some_and(|explained| explained.endpoint == Some(view.record.id));
+                    entry.owner == view.node && (is_described || *entry.key.as_bytes() == key)
+                }
+            };
+            if is_its {
+                entries.push(EntryDetail { entry, explained });
+            }
+        }
+        let dataplane = match &driver {
+            Some(driver) => driver.dataplane(network.id).await,
+            None => None,
+        };
+        let dataplane = dataplane.map(|mut seen| {
+            seen.compared.retain(|one| one.is_of(&view.record));
+            (network.clone(), seen)
+        });
+        Ok(EndpointDetailView {
+            dataplane,
+            view,
+            driver: network.driver,
+            entries,
+            applied,
+        })
+    }
+}
+
+/// Asks a driver to decode an entry. Returns `None` if the driver cannot decode it or fails.
+async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<crate::driver::Decoded> {
+    let asked = TableEntry {
+        table: entry.table.clone(),
+        key: entry.key.clone(),
+        value: entry.value.clone(),
+    };
+    match driver.decode(&asked).await {
+        Ok(explained) => explained,
+        Err(error) => {
+            tracing::debug!(%error, "a driver failed to decode a table entry");
+            None
+        }
+    }
+}
+
+fn is_of(stored: &StoredEndpoint, entry: &EntryView) -> bool {
+    let place = (entry.network, entry.table.clone(), entry.key.clone());
+    entry.ours && entry_keys(stored).contains(&place)
+}

@@ -1,0 +1,134 @@
+//! The table `leader`: only voters learn the leader from Raft, so the leader also publishes its term by gossip.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bincode::{Decode, Encode};
+
+use super::MemberDirectory;
+use crate::{
+    controller::context::{
+        pending_removals::{FIRST_RETRY, remove_entry},
+        table_names::{cluster_table, node_key},
+    },
+    core::{
+        model::{NetworkId, NodeId, TableName, Value},
+        netdb::{EntryChangeKind, PutMode, RemovalReason},
+        watch::RevisedChange,
+        wire::codec,
+    },
+    raft::{Leadership, RaftHint},
+    runtime::{PutError, Stopped, WatcherEvent, clock::next_tick},
+};
+
+/// Interval at which the leader checks whether the voters have changed.
+const VOTERS_EVERY: Duration = Duration::from_millis(500);
+
+/// Value of a leader's entry in the cluster scope.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+struct LeaderRecord {
+    /// Its Raft term.
+    term: u64,
+    /// The voters.
+    voters: Vec<NodeId>,
+}
+
+impl MemberDirectory {
+    /// Notifies Raft on this node of the leader, because non-voters do not receive it otherwise. Reports a failed leader
+    /// immediately.
+    ///
+    /// Each leader publishes its term under its own key. The entry with the highest term is valid.
+    pub(crate) async fn follow_leader(self) -> Result<(), Stopped> {
+        let (mut published, mut newest) = (BTreeMap::new(), LeaderRecord::default());
+        let mut watcher = self.handle.watch(cluster_table(leader_table()), None);
+        loop {
+            match watcher.next().await? {
+                WatcherEvent::Snapshot { entries, .. } => {
+                    let read = entries
+                        .iter()
+                        .map(|entry| (entry.owner, decode_leader(&entry.value)));
+                    published = read.collect();
+                }
+                WatcherEvent::Change(RevisedChange { change, .. }) => {
+                    match &change.value {
+                        Some(value) => published.insert(change.owner, decode_leader(value)),
+                        None => published.remove(&change.owner),
+                    };
+                    if change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
+                        self.raft.report_down(change.owner);
+                    }
+                }
+                // Missing entries arrive as changes. After a lag, a snapshot follows.
+                WatcherEvent::State { .. } | WatcherEvent::Lagged => continue,
+            }
+            let leader = published.iter().max_by_key(|(_, record)| record.term);
+            // Keep the last known voters while there is no leader.
+            if let Some((_, record)) = leader.filter(|(_, record)| record.term >= newest.term) {
+                newest.clone_from(record);
+            }
+            self.raft.hint(RaftHint {
+                leader: leader.map(|(node, _)| *node),
+                voters: newest.voters.clone(),
+            });
+        }
+    }
+
+    /// Writes the `leader` entry while this node leads.
+    pub(crate) async fn announce_leadership(self) -> Result<(), Stopped> {
+        let raft = &self.raft;
+        let mut leadership = raft.leadership();
+        let mut announced = None;
+        loop {
+            let Leadership { leader, term } = *leadership.borrow_and_update();
+            let record = (leader == Some(self.context.node())).then(|| LeaderRecord {
+                term,
+                voters: raft.status().voters,
+            });
+            if record != announced && self.announce(record.as_ref()).await? {
+                let before = announced.as_ref().map(|record: &LeaderRecord| record.term);
+                if let Some(record) = record.as_ref().filter(|record| Some(record.term) != before) {
+                    tracing::info!(term = record.term, "this node leads");
+                }
+                announced.clone_from(&record);
+            }
+            // The voters may change during a term.
+            let pause = match record == announced {
+                true => VOTERS_EVERY,
+                false => FIRST_RETRY,
+            };
+            tokio::select! {
+                () = next_tick(pause) => {}
+                changed = leadership.changed() => if changed.is_err() {
+                    return Ok(());
+                },
+            }
+        }
+    }
+
+    /// Writes or removes the `leader` entry. Returns whether it succeeded.
+    async fn announce(&self, record: Option<&LeaderRecord>) -> Result<bool, Stopped> {
+        let (table, key) = (leader_table(), node_key(self.context.node()));
+        let Some(record) = record else {
+            return Ok(remove_entry(&self.handle, &(NetworkId::CLUSTER, table, key)).await);
+        };
+        let value = Value::new(codec::encode(record)).expect("a number and seven ids are short");
+        let entry = (table, key, value);
+        let put = self.handle.put(NetworkId::CLUSTER, entry, PutMode::Upsert);
+        match put.await {
+            Ok(_version) => Ok(true),
+            Err(PutError::Stopped(stopped)) => Err(stopped),
+            Err(PutError::Write(error)) => {
+                tracing::warn!(%error, "cannot publish the leader entry, retrying");
+                Ok(false)
+            }
+        }
+    }
+}
+
+/// Decodes a leader entry. An invalid one gets the lowest term.
+fn decode_leader(value: &Value) -> LeaderRecord {
+    codec::decode(value.as_bytes()).unwrap_or_default()
+}
+
+fn leader_table() -> TableName {
+    TableName::new("leader").expect("letters are a table name")
+}

@@ -1,0 +1,88 @@
+//! The versions of Raft actions that the members can read, and the report of the members to Raft.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::MemberDirectory;
+use crate::{
+    controller::ControllerError,
+    core::{
+        allocator::ACTIONS_VERSION,
+        model::{Labels, Name, NodeId},
+    },
+    runtime::{Stopped, clock::next_tick},
+};
+
+/// Label of nodes that can fail together. The voters are distributed over zones.
+const ZONE: &str = "zone";
+/// Interval at which Raft receives the list of live members.
+const MEMBERS_EVERY: Duration = Duration::from_millis(500);
+/// The version of actions that release 0.1.0 reads. It is assumed for voters that have been down since this node started.
+const OLDEST_ACTIONS: u8 = 4;
+/// Prefix of the capability with the newest supported version of [actions](crate::core::allocator::Action::version).
+const READS_ACTIONS: &str = "actions.";
+
+/// Returns the capability to read all actions of this version.
+pub fn reads_actions() -> Name {
+    let word = format!("{READS_ACTIONS}{ACTIONS_VERSION}");
+    Name::new(&word).expect("letters and a number are a name")
+}
+
+impl MemberDirectory {
+    /// Returns an error if a live node does not read actions of this version.
+    pub(crate) async fn check_versions(&self, version: u8) -> Result<(), ControllerError> {
+        let versions = self.actions_versions().await?;
+        match versions.into_iter().find(|(_, reads)| *reads < version) {
+            Some((node, _)) => Err(ControllerError::Older(node.into())),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the newest version of actions that each live node can decode. Nodes without this capability support version 3.
+    pub(crate) async fn actions_versions(&self) -> Result<BTreeMap<NodeId, u8>, ControllerError> {
+        let announced = self.node_capabilities().await?.into_iter();
+        let version = |capabilities: Vec<Name>| {
+            let mut capabilities = capabilities.iter();
+            capabilities.find_map(|name| name.as_str().strip_prefix(READS_ACTIONS)?.parse().ok())
+        };
+        Ok(announced
+            .map(|(node, capabilities)| (node, version(capabilities).unwrap_or(3)))
+            .collect())
+    }
+
+    /// Sends Raft the live members, with their zones and versions.
+    pub(crate) async fn report_members(self) -> Result<(), Stopped> {
+        let mut changed = self.handle.members_changed();
+        let mut revision = self.handle.revision();
+        revision.mark_changed();
+        let (mut labels, mut published, mut versions) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        loop {
+            let members = self.handle.members().await?;
+            let alive = members.iter().filter(|member| member.state.is_alive());
+            let alive: Vec<NodeId> = alive.map(|member| member.node).collect();
+            // Use the admitted members: a leader that has just started has not discovered the others yet.
+            let raft = &self.raft;
+            let all: Vec<NodeId> = raft.read(|state| state.members().keys().copied().collect());
+            // Listing a table reads all keys of the cluster scope.
+            if revision.borrow_and_update().has_changed() {
+                labels = self.node_labels().await.unwrap_or_default();
+                published = self.actions_versions().await.unwrap_or_default();
+            }
+            let zone =
+                |(node, labels): (&NodeId, &Labels)| Some((*node, labels.get(ZONE)?.to_owned()));
+            let zones: BTreeMap<NodeId, String> = labels.iter().filter_map(zone).collect();
+            raft.set_members(&alive, &all, &zones);
+            // A voter that is down may return with the program that it had before.
+            versions.extend(&published);
+            versions.retain(|node, _| all.contains(node));
+            for voter in raft.status().voters {
+                versions.entry(voter).or_insert(OLDEST_ACTIONS);
+            }
+            raft.set_versions(versions.clone());
+            tokio::select! {
+                () = next_tick(MEMBERS_EVERY) => {}
+                seen = changed.changed() => seen.map_err(|_closed| Stopped)?,
+            }
+        }
+    }
+}
