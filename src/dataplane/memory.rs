@@ -1,12 +1,10 @@
 //! An in-memory data plane that follows the rules of the kernel but transports no packets. For tests, and for nodes
 //! without a data plane.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::PoisonError};
 
 use futures_util::future::{self, BoxFuture};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{Dataplane, DataplaneError, Step};
 use crate::core::{

@@ -3,11 +3,12 @@
 //! Then one call is sent. If it also times out or never ends, the time starts again.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use tokio::time::Instant;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 /// Maximum number of consecutive timeouts.
 const LATE_MAX: u32 = 3;

@@ -19,7 +19,7 @@ mod tls;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -28,6 +28,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
+use tracing_mutex::stdsync::Mutex;
 
 pub use activations::Activations;
 pub use client::{CallError, Client, PluginAddress, SocketIdentity};

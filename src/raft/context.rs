@@ -2,13 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use openraft::{EmptyNode, RaftMetrics, ServerState};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::stdsync::Mutex;
 
 use super::{
     Leadership, RaftHint, RaftService, RaftStatus, RaftTimings, RaftTransport, Role,
@@ -105,19 +106,21 @@ impl RaftContext {
         if !is_settled {
             return false;
         }
+        // Read these first: a borrowed channel is a held lock.
+        let is_voter = self.is_voter();
+        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let voters: BTreeSet<u64> = {
+            let hint = self.hint.lock().unwrap_or_else(PoisonError::into_inner);
+            hint.voters.iter().map(|voter| voter.0).collect()
+        };
         let members = self.members.borrow();
         let is_up = |node: &u64| *node == self.node.0 || members.alive.contains(node);
-        if !self.is_voter() {
+        if !is_voter {
             let others = |nodes: &BTreeSet<u64>| nodes.iter().any(|node| *node != self.node.0);
             let is_alone = others(&members.all) && !others(&members.alive);
-            let voters = self.hint.lock().unwrap_or_else(PoisonError::into_inner);
-            let voters: BTreeSet<u64> = voters.voters.iter().map(|voter| voter.0).collect();
             return is_alone || (!voters.is_empty() && !is_joint_majority([&voters], is_up));
         }
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let membership = metrics.membership_config.membership();
-        !is_joint_majority(membership.get_joint_config(), is_up)
+        !is_joint_majority(membership.membership().get_joint_config(), is_up)
     }
 
     /// Returns the last log id of this node; the outer `None` means that the disk cannot be read.
@@ -128,8 +131,11 @@ impl RaftContext {
 
     /// Returns the leader that this node knows.
     pub(super) fn leader(&self) -> Option<NodeId> {
-        let hint = self.hint.lock().unwrap_or_else(PoisonError::into_inner);
-        let hint = hint.leader;
+        let hint = self
+            .hint
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .leader;
         let known = self.leadership.borrow().leader;
         // The Raft state of a node with a full disk is stale.
         let known = known.filter(|leader| *leader != self.node || !self.disk.is_full());
@@ -159,6 +165,7 @@ impl RaftContext {
 
     /// Returns the state of Raft as this node knows it.
     pub(super) fn status(&self) -> RaftStatus {
+        let missed_leader = *self.missed_leader.borrow();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
@@ -175,11 +182,7 @@ impl RaftContext {
         RaftStatus {
             role,
             term: metrics.current_term,
-            leader: leader(
-                &metrics,
-                self.timings.quorum_timeout(),
-                *self.missed_leader.borrow(),
-            ),
+            leader: leader(&metrics, self.timings.quorum_timeout(), missed_leader),
             voters: membership.voter_ids().map(NodeId).collect(),
             learners: membership.learner_ids().map(NodeId).collect(),
             applied: index(metrics.last_applied),
@@ -215,9 +218,10 @@ pub(super) async fn follow_leadership(
     let mut metrics = raft.metrics();
     loop {
         let leadership = {
+            let missed_leader = *missed_leader.borrow_and_update();
             let metrics = metrics.borrow_and_update();
             Leadership {
-                leader: leader(&metrics, quorum_timeout, *missed_leader.borrow_and_update()),
+                leader: leader(&metrics, quorum_timeout, missed_leader),
                 term: metrics.vote.leader_id.term,
             }
         };

@@ -36,7 +36,7 @@ mod tests;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use bytes::Bytes;
@@ -48,6 +48,7 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing_mutex::stdsync::Mutex;
 
 pub use autopilot::{VoterReason, VoterReport, VoterRole, VotersReport, VotersWait};
 pub use config::{RaftConfig, RaftError, RaftTimings};

@@ -9,7 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use tokio::{
     sync::Notify,
     time::{Instant, sleep},
 };
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{
     context::RaftContext,

@@ -2,13 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use openraft::error::{ClientWriteError, RaftError};
 use rand::{RngExt, rngs::StdRng};
 use tokio::time::{Instant, timeout};
+use tracing_mutex::stdsync::Mutex;
 
 use super::{
     Role,

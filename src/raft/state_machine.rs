@@ -2,7 +2,7 @@
 
 use std::{
     io::Cursor,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use openraft::{
@@ -10,6 +10,7 @@ use openraft::{
 };
 use redb::ReadableTable;
 use tokio::sync::{Notify, watch};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{
     disk::RaftDisk,

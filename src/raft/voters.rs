@@ -92,9 +92,8 @@ impl VoterService {
         if self.context.leader() != Some(self.context.node) {
             return None;
         }
+        let metrics = self.context.raft.metrics().borrow().clone();
         let view = self.autopilot_view.borrow();
-        let metrics = self.context.raft.metrics();
-        let metrics = metrics.borrow();
         Some(leader_report(view.as_ref()?, &metrics, Instant::now()))
     }
 

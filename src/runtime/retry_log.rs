@@ -1,10 +1,8 @@
 //! Logs the failures of a retried operation: each reason once, however often it is retried.
 
-use std::{
-    collections::BTreeSet,
-    fmt,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeSet, fmt, sync::PoisonError};
+
+use tracing_mutex::stdsync::Mutex;
 
 /// How many reasons are remembered. At the limit all are forgotten, so each may be logged a second time.
 const REASONS_MAX: usize = 256;

@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::PoisonError,
 };
 
 use redb::TableDefinition;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{Store, StoreError, StoredEndpoint, container_engine, intent};
 use crate::core::{
@@ -56,9 +57,8 @@ impl IndexCache {
 
     fn lock(&self) -> MutexGuard<'_, Option<EndpointIndex>> {
         self.0.lock().unwrap_or_else(|poisoned| {
-            self.0.clear_poison();
             let mut index = PoisonError::into_inner(poisoned);
-            // A panic may have left it incomplete.
+            // A panic may have left it incomplete. From then on, each query reads the disk.
             *index = None;
             index
         })

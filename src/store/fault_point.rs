@@ -5,9 +5,12 @@
 
 #[cfg(any(debug_assertions, feature = "mutations"))]
 use std::sync::{
-    Arc, Mutex,
+    Arc,
     atomic::{AtomicU32, Ordering},
 };
+
+#[cfg(any(debug_assertions, feature = "mutations"))]
+use tracing_mutex::stdsync::Mutex;
 
 /// Before or after the commit of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

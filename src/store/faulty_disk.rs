@@ -2,13 +2,10 @@
 
 #![expect(clippy::unwrap_in_result, reason = "a test may panic")]
 
-use std::{
-    io,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{io, path::Path, sync::Arc};
 
 use redb::{Database, DatabaseError, StorageBackend};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{Store, StoreError, fault_point::FaultPoint, file::DataFile, medium::StorageMedium};
 

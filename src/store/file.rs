@@ -8,7 +8,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
     path::{Path, PathBuf},
     sync::{
-        PoisonError, RwLock,
+        PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -17,6 +17,7 @@ use redb::{
     Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, TableDefinition,
     WriteTransaction,
 };
+use tracing_mutex::stdsync::RwLock;
 
 use super::{
     error::{StorageFault, StoreError},

@@ -1,12 +1,7 @@
 //! The storage medium of the database: a file, or a simulated disk in tests.
 
 use std::{
-    collections::BTreeMap,
-    fs::File,
-    io,
-    os::unix::fs::FileExt,
-    path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
+    collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::PoisonError,
 };
 
 use nix::{
@@ -14,6 +9,7 @@ use nix::{
     sys::statvfs::statvfs,
 };
 use redb::{Database, DatabaseError, StorageBackend};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 /// Cache size of redb. Its default of one gigabyte is too large here, and the kernel caches the file as well.
 const CACHE_BYTES: usize = 1024 * 1024;

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     net::{Ipv6Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, PoisonError, Weak},
 };
 
 use gotatun::{
@@ -15,6 +15,7 @@ use gotatun::{
     tun::MtuWatcher,
     x25519::{PublicKey, StaticSecret},
 };
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardPublicKey, WireguardSecret};
 
 use crate::{control::DeviceStatus, udp::Datagram};
@@ -31,7 +32,7 @@ const DESTINATION: usize = 24;
 
 /// The peers of the interface.
 ///
-/// **Invariant:** a thread that has locked `index` does not wait for a peer.
+/// **Invariant:** a thread holds only one lock at a time: that of `index` or that of a peer.
 pub(crate) struct PeerTable {
     private: StaticSecret,
     public: PublicKey,
@@ -127,7 +128,9 @@ impl PeerTable {
         let message = peer
             .protocol
             .handle_outgoing_packet(packet, Some(&mut mtu))?;
-        Some((peer.config.endpoint?, self.encode(&shared, message)))
+        let endpoint = peer.config.endpoint?;
+        drop(peer);
+        Some((endpoint, self.encode(&shared, message)))
     }
 
     /// Handles a datagram. Returns its IPv6 packet, if the datagram is authentic and the packet has the address of the peer.
@@ -152,22 +155,26 @@ impl PeerTable {
         let may_send = !matches!(message, WgKind::HandshakeInit(_));
         let shared = self.sender_of(&message)?;
         let mut peer = lock(&shared);
+        let mut messages = Vec::new();
         let packet = match peer.protocol.handle_incoming_packet(message) {
             TunnResult::Done | TunnResult::Err(_) => return None,
             TunnResult::WriteToTunnel(packet) => Some(packet),
             TunnResult::WriteToNetwork(response) => {
-                responses.push((from, self.encode(&shared, response)));
+                messages.push(response);
                 None
             }
         };
         peer.config.endpoint = Some(from);
         if may_send {
             let mut mtu = MtuWatcher::new(NO_MTU);
-            let queued = peer.protocol.get_queued_packets(&mut mtu);
-            responses.extend(queued.map(|message| (from, self.encode(&shared, message))));
+            messages.extend(peer.protocol.get_queued_packets(&mut mtu));
         }
-        let mut packet =
-            packet.filter(|packet| address(packet, SOURCE) == Some(peer.config.address))?;
+        let source = peer.config.address;
+        drop(peer);
+        for message in messages {
+            responses.push((from, self.encode(&shared, message)));
+        }
+        let mut packet = packet.filter(|packet| address(packet, SOURCE) == Some(source))?;
         let payload = u16::from_be_bytes(*packet.get(PAYLOAD_LENGTH..)?.first_chunk()?);
         packet.truncate(HEADER + usize::from(payload));
         Some(packet)
@@ -184,8 +191,9 @@ impl PeerTable {
                     .format_handshake_initiation(false)
                     .map(Into::into)
             });
-            let due = due.map(|message| self.encode(&shared, message));
-            datagrams.extend(peer.config.endpoint.zip(due));
+            let endpoint = peer.config.endpoint;
+            drop(peer);
+            datagrams.extend(endpoint.zip(due.map(|message| self.encode(&shared, message))));
         }
         let mut index = lock(&self.index);
         index.by_address.retain(|_, peer| peer.strong_count() > 0);

@@ -10,7 +10,7 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     os::unix::net::{UnixListener, UnixStream},
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex},
+    sync::Arc,
     thread,
     time::Duration,
 };
@@ -20,6 +20,7 @@ use benches::cluster::{Cluster, build};
 use clap::Parser;
 use serde::Serialize;
 use tokio::time::Instant;
+use tracing_mutex::stdsync::{Condvar, Mutex};
 use weft::{
     api::{
         client::Client,

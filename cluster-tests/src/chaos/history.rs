@@ -9,11 +9,12 @@ use std::{
     collections::BTreeMap,
     fmt,
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use serde::Serialize;
 use tokio::time::Instant;
+use tracing_mutex::stdsync::Mutex;
 use weft::core::model::{Name, NetworkId, Prefix, Vni};
 
 use super::linear::{LockOperation, Operation, Violation, check};

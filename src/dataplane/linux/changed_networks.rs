@@ -1,11 +1,9 @@
 //! Networks that another program has probably changed.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::PoisonError};
 
 use tokio::sync::Notify;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use crate::core::model::NetworkId;
 

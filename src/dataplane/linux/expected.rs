@@ -4,13 +4,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::PoisonError,
 };
 
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     neighbour::{NeighbourFlags, NeighbourMessage},
 };
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{fdb, link, neighbour};
 use crate::core::model::{Mac, Vni};

@@ -35,7 +35,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -44,6 +44,7 @@ use tokio::{
     sync::{Mutex as AsyncMutex, mpsc},
     task::JoinSet,
 };
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use host_routes::{HostRoute, host_routes};
 pub use namespace::inside as run_in_namespace;

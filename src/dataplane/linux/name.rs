@@ -5,8 +5,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::PoisonError,
 };
+
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use crate::{
     core::{

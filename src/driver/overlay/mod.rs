@@ -14,12 +14,13 @@ mod tunnels;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use serde_json::json;
 use tokio::sync::{Notify, watch};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use self::encryption::Encryption;
 use self::{
@@ -150,6 +151,11 @@ impl Overlay {
     fn networks(&self) -> MutexGuard<'_, BTreeMap<NetworkId, Arc<OverlayNetwork>>> {
         // A change is one insert or remove, so a panic cannot leave it half done.
         self.networks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a copy of the list, so that the caller holds no lock while it takes those of the networks.
+    fn all_networks(&self) -> Vec<Arc<OverlayNetwork>> {
+        self.networks().values().cloned().collect()
     }
 
     fn network(&self, id: NetworkId) -> Result<Arc<OverlayNetwork>, DriverError> {
@@ -488,11 +494,11 @@ impl Driver for Overlay {
 
     fn dataplane_health(&self) -> Option<DataplaneHealth> {
         if self.carries() {
-            let networks = self.networks();
+            let networks = self.all_networks();
             let failures = networks
                 .iter()
-                .filter_map(|(id, network)| Some((*id, network.failure()?)));
-            let unrouted = networks.values().filter(|network| {
+                .filter_map(|network| Some((network.record.id, network.failure()?)));
+            let unrouted = networks.iter().filter(|network| {
                 let families = [false, true].into_iter();
                 let mut unrouted = families.filter(|is_v6| !self.dataplane.can_route(*is_v6));
                 unrouted.any(|is_v6| network.has_routes(is_v6))

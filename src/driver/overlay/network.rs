@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -10,6 +10,7 @@ use tokio::{
     sync::{Mutex, Notify},
     time::Instant,
 };
+use tracing_mutex::stdsync::RwLock;
 
 use super::{
     options::has_mtu,

@@ -1,8 +1,8 @@
 //! Repairs the kernel state of overlay networks: periodically, and after changes by other programs or of the underlay.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use super::{Overlay, network::OverlayNetwork, options::settings};
+use super::{Overlay, options::settings};
 use crate::{ReconcileCause, core::model::NetworkId};
 
 /// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
@@ -43,11 +43,11 @@ impl Overlay {
 
     /// Returns the networks to reconcile in an interval: those whose last reconciliation failed, and a share of the others.
     pub(super) fn due(&self, interval: usize) -> Vec<NetworkId> {
-        let networks = self.networks();
-        let due = (0..).zip(networks.iter()).filter(|(number, (_, of))| {
+        let networks = self.all_networks();
+        let due = (0..).zip(networks).filter(|(number, of)| {
             number % INTERVALS_PER_ROUND == interval % INTERVALS_PER_ROUND || of.failure().is_some()
         });
-        due.map(|(_, (id, _))| *id).collect()
+        due.map(|(_, of)| of.record.id).collect()
     }
 
     pub(super) async fn repair_all(&self, why: ReconcileCause) {
@@ -82,8 +82,7 @@ impl Overlay {
         if let Some(encryption) = self.encryption() {
             encryption.set_underlay(now).await;
         }
-        let networks: Vec<Arc<OverlayNetwork>> = self.networks().values().cloned().collect();
-        for network in networks {
+        for network in self.all_networks() {
             let mut state = network.state.lock().await;
             let underlay = self.underlay_for(state.overlay.is_encrypted());
             // The options were valid when the network was created.

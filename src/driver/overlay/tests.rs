@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     core::model::{Mac, Name, NodeId, Subnet, Vni, Vtep},
-    core::overlay::{Link, LinkId},
+    core::overlay::{Link, LinkId, ProbeKey, ProbeKind, ProbeMessage},
     dataplane::{DataplaneError, Memory, Placement, SandboxAttachment, SandboxId, Step},
 };
 
@@ -332,6 +332,37 @@ fn health_distinguishes_missing_and_disabled_data_plane() {
     assert_eq!(unavailable, Some(DataplaneHealth::Unavailable { missing }));
     let disabled = overlay().dataplane_health();
     assert_eq!(disabled, Some(DataplaneHealth::Disabled));
+}
+
+/// A debug build panics as soon as it has seen both orders, so the test needs no race.
+#[tokio::test]
+async fn probe_and_health_check_take_no_locks_in_opposite_order() {
+    let driver = Overlay::new(Underlay::assumed(vtep(1)), Arc::new(Refusing::default()));
+    driver.create_network(&network()).await.unwrap();
+    let key = ProbeKey::default();
+    driver.start_probes(NodeId(1), key);
+    let request = ProbeMessage {
+        kind: ProbeKind::Request,
+        from: NodeId(2),
+        to: NodeId(1),
+        number: 1,
+    };
+
+    driver.handle_probe(Default::default(), NETWORK, &request.seal(&key));
+    let health = driver.dataplane_health();
+
+    assert!(matches!(health, Some(DataplaneHealth::Active { .. })));
+}
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "cycle")]
+fn debug_build_detects_locks_in_opposite_order() {
+    let (driver, _memory) = driver();
+    let other = Mutex::new(());
+
+    drop((driver.networks(), other.lock()));
+    drop((other.lock(), driver.networks()));
 }
 
 #[tokio::test]

@@ -3,11 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use tokio::time::{Instant, MissedTickBehavior};
+use tracing_mutex::stdsync::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::{Encryption, Overlay};
 use crate::{
@@ -218,7 +219,7 @@ impl Overlay {
     /// Lists the nodes that have endpoints in the same networks as this one, and respond to probes.
     fn update_tunnels(&self) {
         let (mut sizes, mut paths) = (BTreeMap::new(), BTreeMap::new());
-        let networks: Vec<_> = self.networks().values().cloned().collect();
+        let networks = self.all_networks();
         for tunnels in networks.iter().filter_map(|network| network.tunnels()) {
             for vtep in &tunnels.members {
                 let Some(node) = self.underlays.node(*vtep) else {
@@ -290,9 +291,8 @@ impl Overlay {
     }
 
     /// Handles a message of another node. Messages that are not authentic are ignored.
-    fn handle_probe(&self, now: model::Instant, network: NetworkId, bytes: &[u8]) {
-        let mut state = self.probing.lock();
-        let Some((own, key)) = state.own else {
+    pub(super) fn handle_probe(&self, now: model::Instant, network: NetworkId, bytes: &[u8]) {
+        let Some((own, key)) = self.probing.lock().own else {
             return;
         };
         let message = ProbeMessage::open(bytes, &key);
@@ -301,7 +301,7 @@ impl Overlay {
         };
         let is_thorough = message.kind == ProbeKind::ThoroughRequest;
         if message.kind == ProbeKind::Response {
-            let probes = &mut state.probes;
+            let probes = &mut self.probing.lock().probes;
             probes.handle_response(now, message.from, message.number);
             return;
         }
@@ -314,8 +314,10 @@ impl Overlay {
             return;
         };
         let tunnel = self.tunnel_to(message.from, &tunnels);
-        state.probes.handle_request(now, tunnel, is_thorough);
-        drop(state);
+        self.probing
+            .lock()
+            .probes
+            .handle_request(now, tunnel, is_thorough);
         let response = ProbeMessage {
             kind: ProbeKind::Response,
             from: own,

@@ -7,11 +7,12 @@
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{Agreed, Allocation, Capability, Driver, IpamDriver, NetworkAllocator, Null, Overlay};
 use crate::{

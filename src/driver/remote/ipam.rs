@@ -6,13 +6,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::PoisonError,
 };
 
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{link::PluginSession, message::EmptyReply};
 use crate::{

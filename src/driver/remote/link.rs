@@ -3,14 +3,11 @@
 //! The protocols do not support repeated calls: a plugin may refuse to create an existing object. So if it is not known
 //! whether a call was executed, it is reverted, either immediately or before the next call of the same kind.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::PoisonError, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::message::EmptyReply;
 use crate::{

@@ -20,13 +20,14 @@ mod tables;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use ipam::RemoteIpam;
 pub use plugins::Plugins;

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use futures_util::future::BoxFuture;
+use tracing_mutex::stdsync::Mutex;
 
 use super::{Remote, RemoteIpam, link::truncate};
 use crate::{

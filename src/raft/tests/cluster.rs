@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use rand::{SeedableRng, rngs::StdRng};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
+use tracing_mutex::stdsync::Mutex;
 
 use crate::{
     Raft, RaftConfig, RaftService, RaftTimings, RaftTransport, Role, TransportError, VotersWait,

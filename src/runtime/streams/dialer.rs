@@ -5,7 +5,7 @@ use std::{
     io,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use tokio::{sync::Semaphore, task::JoinSet, time::Instant};
+use tracing_mutex::stdsync::Mutex;
 
 use super::{BODY_MAX, Connection, Limits, Service, StreamError, Tls, tls::expired_alert};
 use crate::core::model::NodeId;

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::stdsync::Mutex;
 
 use super::{
     ANONYMOUS_BODY_MAX, BODY_MAX, CallRejection, Caller, CloseReason, Handler, Limits, Service,

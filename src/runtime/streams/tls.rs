@@ -10,7 +10,7 @@
 use std::{
     fmt,
     net::SocketAddr,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -31,6 +31,7 @@ use rustls::{
     version::TLS13,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tracing_mutex::stdsync::RwLock;
 
 use super::{
     CloseReason, ClusterTime, Counters, StreamError, StreamStats,

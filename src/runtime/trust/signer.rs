@@ -6,7 +6,7 @@
 
 use std::{
     fmt,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, PoisonError},
 };
 
 use aws_lc_rs::{
@@ -15,6 +15,7 @@ use aws_lc_rs::{
         ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, UnparsedPublicKey,
     },
 };
+use tracing_mutex::stdsync::RwLock;
 use x509_parser::parse_x509_certificate;
 
 use super::{Ca, CertifiedName, Credentials, PrivateKey, TrustError, ca::has_signed};

@@ -5,10 +5,12 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     os::unix::net::{UnixListener, UnixStream},
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::Arc,
     thread,
     time::Duration,
 };
+
+use tracing_mutex::stdsync::Mutex;
 
 use crate::{
     DriverError, IpamError, Remote, RemoteIpam,
