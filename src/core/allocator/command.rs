@@ -235,32 +235,47 @@ pub enum Action {
     EncryptByDefault,
 }
 
-/// The newest version of actions. Version 4 adds the CA rotation, [`Action::ReportLeases`], [`Action::AllocateLocalScope`] and
-/// [`Action::AdmitNodes`]; version 5 adds [`Action::LeaseIdleBlock`] and [`Action::SplitLease`]; version 6 adds
-/// [`Action::EncryptByDefault`].
+/// The newest [version of actions](Action::version).
 pub const ACTIONS_VERSION: u8 = 6;
 
 impl Action {
     /// Returns the version of actions that a voter needs to decode this one. Versions up to 3 are not distinguished.
+    ///
+    /// A new action gets a version that no release has, and an example in the golden file of that version.
     pub fn version(&self) -> u8 {
-        if matches!(self, Self::EncryptByDefault) {
-            return 6;
-        }
-        let is_of_4 = matches!(
-            self,
+        match self {
+            Self::Genesis { .. }
+            | Self::Unused1
+            | Self::RemoveNetwork { .. }
+            | Self::Unused3
+            | Self::Unused4
+            | Self::ReturnBlock { .. }
+            | Self::Unused6
+            | Self::RemoveMember { .. }
+            | Self::RotateToken { .. }
+            | Self::AllocateNetwork(_)
+            | Self::RenewLeases { .. }
+            | Self::Unused11
+            | Self::LeaseAddress { .. }
+            | Self::ReturnLease { .. }
+            | Self::AddKey { .. }
+            | Self::PromoteKey { .. }
+            | Self::RetireKeys
+            | Self::ReplaceOptions { .. }
+            | Self::AdmitNode { .. }
+            | Self::RecordKey { .. }
+            | Self::LeaseBlock { .. }
+            | Self::Unused21
+            | Self::SetPools(_) => 3,
             Self::AnnounceAuthority { .. }
-                | Self::PromoteAuthority { .. }
-                | Self::RetireAuthority { .. }
-                | Self::ForceCaRotation
-                | Self::ReportLeases { .. }
-                | Self::AllocateLocalScope(_)
-                | Self::AdmitNodes(_)
-        );
-        let is_of_5 = matches!(self, Self::LeaseIdleBlock { .. } | Self::SplitLease { .. });
-        match (is_of_5, is_of_4) {
-            (true, _) => 5,
-            (false, true) => 4,
-            (false, false) => 3,
+            | Self::PromoteAuthority { .. }
+            | Self::RetireAuthority { .. }
+            | Self::ForceCaRotation
+            | Self::ReportLeases { .. }
+            | Self::AllocateLocalScope(_)
+            | Self::AdmitNodes(_) => 4,
+            Self::LeaseIdleBlock { .. } | Self::SplitLease { .. } => 5,
+            Self::EncryptByDefault => 6,
         }
     }
 

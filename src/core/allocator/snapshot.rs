@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use bincode::{Decode, Encode};
 
 use super::{
-    Allocator, block::Blocks, ca_rotation::CaRotation, keys::ClusterCredentials, log::ClusterLog,
-    member::MemberRecord, recover::MissingReports, reply::StoredReply,
+    Allocator, AllocatorError, block::Blocks, ca_rotation::CaRotation, keys::ClusterCredentials,
+    log::ClusterLog, member::MemberRecord, recover::MissingReports, reply::StoredReply,
 };
 use crate::{
     ipam::DefaultPools,
@@ -17,12 +17,9 @@ use crate::{
     wire::codec::{self, CodecError},
 };
 
-/// The newest version of the snapshot format. Version 4 adds the CA rotation, missing lease reports after a recovery, and the separate address space for local scope.
+/// The newest version of the snapshot format. A snapshot has the lowest version that has all its parts, so that an older program
+/// can read it until a newer feature is used.
 pub const SNAPSHOT_VERSION: u16 = 4;
-
-/// The version that is written when the additions of version 4 are not needed, so that voters with an older program can read
-/// it.
-const SNAPSHOT_PLAIN: u16 = 3;
 
 /// The oldest version that this program reads.
 pub const SNAPSHOT_OLDEST: u16 = 3;
@@ -48,7 +45,7 @@ pub enum SnapshotError {
 
 /// One part of the snapshot. New variants are only added at the end.
 #[derive(Encode, Decode)]
-enum SnapshotPart {
+pub(super) enum SnapshotPart {
     Counters {
         last_network: u32,
         last_vni: u32,
@@ -83,19 +80,86 @@ enum SnapshotPart {
     Apart(NetworkId),
 }
 
+impl SnapshotPart {
+    /// Returns the first version of the format that has this part.
+    pub(super) fn version(&self) -> u16 {
+        match self {
+            Self::StoredReply(_, reply) => reply_version(reply),
+            Self::Counters { .. }
+            | Self::ClusterCredentials(_)
+            | Self::Member(..)
+            | Self::Removed(_)
+            | Self::Network(_)
+            | Self::NextBlock(..)
+            | Self::Block(_)
+            | Self::LogItem(_)
+            | Self::End
+            | Self::Range(..)
+            | Self::QuarantinedSubnet(..)
+            | Self::QuarantinedBlock(..)
+            | Self::Rotated(..)
+            | Self::MemberKey(..)
+            | Self::Pools(_) => 3,
+            Self::CaRotation(_) | Self::MissingReports(_) | Self::Apart(_) => 4,
+        }
+    }
+}
+
+fn reply_version(reply: &StoredReply) -> u16 {
+    match reply {
+        StoredReply::Refused(error) => error_version(error),
+        StoredReply::Done
+        | StoredReply::Network(_)
+        | StoredReply::Block(_)
+        | StoredReply::Leased(..)
+        | StoredReply::Leases(..)
+        | StoredReply::Key(_) => 3,
+    }
+}
+
+fn error_version(error: &AllocatorError) -> u16 {
+    match error {
+        AllocatorError::NotInitialised
+        | AllocatorError::AlreadyInitialised
+        | AllocatorError::NetworkExists { .. }
+        | AllocatorError::NoSuchNetwork(_)
+        | AllocatorError::Overlap { .. }
+        | AllocatorError::BadSubnet(_)
+        | AllocatorError::BadGateway { .. }
+        | AllocatorError::TooLarge { .. }
+        | AllocatorError::TooManySubnets { .. }
+        | AllocatorError::NoFreeSubnet { .. }
+        | AllocatorError::NoFreeVni
+        | AllocatorError::VniInUse(_)
+        | AllocatorError::BadVni { .. }
+        | AllocatorError::NoSubnet(_)
+        | AllocatorError::NoFreeAddress(_)
+        | AllocatorError::BadAddress { .. }
+        | AllocatorError::AddressLeased { .. }
+        | AllocatorError::NoSuchBlock { .. }
+        | AllocatorError::NotMember(_)
+        | AllocatorError::NameTaken { .. }
+        | AllocatorError::IdTaken { .. }
+        | AllocatorError::Removed(_)
+        | AllocatorError::BadPool(_)
+        | AllocatorError::AddressReserved(_)
+        | AllocatorError::AddressInCoolDown { .. }
+        | AllocatorError::StaleLease { .. }
+        | AllocatorError::NoSuchKey(_)
+        | AllocatorError::NetworkChanged(_)
+        | AllocatorError::NotItsKey(_) => 3,
+        AllocatorError::AuthoritiesChanged | AllocatorError::LeasesNotReported(_) => 4,
+    }
+}
+
 impl Allocator {
     /// Encodes the state. Equal states give equal bytes.
     pub fn snapshot(&self) -> Vec<u8> {
-        let is_plain = self.trust.authorities == CaRotation::default()
-            && self.leases.missing_reports == MissingReports::default()
-            && self.networks.local_scope.is_empty();
-        let version = if is_plain {
-            SNAPSHOT_PLAIN
-        } else {
-            SNAPSHOT_VERSION
-        };
+        let parts = self.parts();
+        let versions = parts.iter().map(SnapshotPart::version);
+        let version = versions.fold(SNAPSHOT_OLDEST, u16::max);
         let mut bytes = codec::encode(&version);
-        for part in self.parts() {
+        for part in parts {
             bytes.extend(codec::encode(&part));
         }
         bytes

@@ -1,7 +1,141 @@
 //! Compatibility tests: golden files with data of earlier versions, which this version must read.
+//!
+//! The files never change. A new version gets new files: write `codec::encode(&commands)` and `allocator.snapshot()` once.
+
+use std::collections::BTreeSet;
+
+use bincode::{
+    Decode, Encode,
+    error::{AllowedEnumVariants, DecodeError},
+};
 
 use super::*;
-use crate::ipam::{PoolError, SubnetPool};
+use crate::{
+    allocator::snapshot::SnapshotPart,
+    ipam::{PoolError, SubnetPool},
+};
+
+/// The golden files of commands, each with the version of actions that it needs.
+const COMMANDS: &[(u8, &[u8])] = &[
+    (3, include_bytes!("golden/commands.v2.bin")),
+    (3, include_bytes!("golden/commands.v3.bin")),
+    (3, include_bytes!("golden/commands.v3-rest.bin")),
+    (4, include_bytes!("golden/commands.v4.bin")),
+    (4, include_bytes!("golden/commands.v4-rest.bin")),
+    (5, include_bytes!("golden/commands.v5.bin")),
+    (6, include_bytes!("golden/commands.v6.bin")),
+];
+
+/// The golden files of snapshots, by the version of the commands that led to them. Each begins with the version of its format.
+const SNAPSHOTS: &[&[u8]] = &[
+    include_bytes!("golden/snapshot.v3.bin"),
+    include_bytes!("golden/snapshot.v4.bin"),
+    include_bytes!("golden/snapshot.v5.bin"),
+    include_bytes!("golden/snapshot.v6.bin"),
+];
+
+const REPLIES: &[&[u8]] = &[
+    include_bytes!("golden/replies.v1.bin"),
+    include_bytes!("golden/replies.v2.bin"),
+    include_bytes!("golden/replies.v3.bin"),
+    include_bytes!("golden/replies.v4.bin"),
+];
+
+#[test]
+fn each_action_has_the_version_of_its_first_golden_file() {
+    let mut first = BTreeMap::new();
+
+    for (version, bytes) in COMMANDS {
+        for Proposal { action, .. } in codec::decode::<Vec<Proposal>>(bytes).unwrap() {
+            let first = *first.entry(variant(&action)).or_insert(*version);
+            assert_eq!(action.version(), first, "{action:?}");
+        }
+    }
+
+    assert_all_variants::<Action>(first.keys().copied().collect());
+    let versions: BTreeSet<u8> = first.into_values().collect();
+    assert_eq!(versions, (3..=ACTIONS_VERSION).collect());
+}
+
+#[test]
+fn each_part_of_a_snapshot_has_the_version_of_its_oldest_golden_file() {
+    let mut oldest = BTreeMap::new();
+    let mut parts = Vec::new();
+
+    for bytes in SNAPSHOTS {
+        let (version, mut at) = codec::decode_prefix::<u16>(bytes).unwrap();
+        while at < bytes.len() {
+            let (part, used) = codec::decode_prefix::<SnapshotPart>(&bytes[at..]).unwrap();
+            at += used;
+            let oldest = oldest.entry(variant(&part)).or_insert(version);
+            *oldest = version.min(*oldest);
+            parts.push(part);
+        }
+    }
+
+    for part in parts {
+        let variant = variant(&part);
+        assert_eq!(part.version(), oldest[&variant], "variant {variant}");
+    }
+    assert_all_variants::<SnapshotPart>(oldest.keys().copied().collect());
+    let versions: BTreeSet<u16> = oldest.into_values().collect();
+    assert_eq!(versions, (SNAPSHOT_OLDEST..=SNAPSHOT_VERSION).collect());
+}
+
+#[test]
+fn each_reply_is_in_a_golden_file() {
+    let (mut results, mut errors, mut of_pools) =
+        <(BTreeSet<_>, BTreeSet<_>, BTreeSet<_>)>::default();
+
+    for bytes in REPLIES {
+        for reply in codec::decode::<Vec<Result<ActionResult, AllocatorError>>>(bytes).unwrap() {
+            match &reply {
+                Ok(result) => results.insert(variant(result)),
+                Err(error) => errors.insert(variant(error)),
+            };
+            if let Err(AllocatorError::BadPool(error)) = &reply {
+                of_pools.insert(variant(error));
+            }
+        }
+    }
+
+    assert_all_variants::<ActionResult>(results);
+    assert_all_variants::<AllocatorError>(errors);
+    assert_all_variants::<PoolError>(of_pools);
+}
+
+#[test]
+fn stored_error_of_version_4_needs_a_snapshot_of_version_4() {
+    let mut allocator = third_version().1;
+
+    let reply = allocator.apply(&Proposal {
+        at: Hlc(1 << 40),
+        request: 1 << 100,
+        action: Action::RetireAuthority { version: 9 },
+    });
+
+    assert_eq!(reply, Err(AllocatorError::AuthoritiesChanged));
+    assert_eq!(
+        codec::decode_prefix::<u16>(&allocator.snapshot())
+            .unwrap()
+            .0,
+        4
+    );
+}
+
+#[test]
+fn remaining_commands_of_versions_3_and_4_are_encoded_unchanged() {
+    let (third, fourth) = remaining_commands();
+
+    assert_eq!(
+        codec::encode(&third),
+        include_bytes!("golden/commands.v3-rest.bin")
+    );
+    assert_eq!(
+        codec::encode(&fourth),
+        include_bytes!("golden/commands.v4-rest.bin")
+    );
+}
 
 #[test]
 fn commands_of_version_2_are_decoded_and_encoded_unchanged() {
@@ -52,6 +186,20 @@ fn commands_of_version_5_give_a_snapshot_of_version_3() {
 
     assert_eq!(read, wanted);
     assert_eq!(codec::encode(&read), commands);
+    assert_eq!(Allocator::restore(bytes).unwrap(), allocator);
+    assert_eq!(allocator.snapshot(), bytes);
+    assert_eq!(codec::decode_prefix::<u16>(bytes).unwrap().0, 3);
+}
+
+#[test]
+fn commands_of_version_6_give_a_snapshot_of_version_3() {
+    let bytes = include_bytes!("golden/snapshot.v6.bin");
+    let (commands, allocator) = sixth_version();
+
+    assert_eq!(
+        codec::encode(&commands),
+        include_bytes!("golden/commands.v6.bin")
+    );
     assert_eq!(Allocator::restore(bytes).unwrap(), allocator);
     assert_eq!(allocator.snapshot(), bytes);
     assert_eq!(codec::decode_prefix::<u16>(bytes).unwrap().0, 3);
@@ -383,13 +531,78 @@ fn fifth_version() -> (Vec<Proposal>, Allocator) {
     ])
 }
 
-fn applied<const N: usize>(actions: [Action; N]) -> (Vec<Proposal>, Allocator) {
+/// The action that version 6 added, and the resulting state. It also has removed members, removed networks and rotated keys.
+fn sixth_version() -> (Vec<Proposal>, Allocator) {
+    let earlier = second_version().0.into_iter().map(|command| command.action);
+    applied(earlier.chain([Action::EncryptByDefault]))
+}
+
+/// The actions of versions 3 and 4 that the other files lack.
+fn remaining_commands() -> (Vec<Proposal>, Vec<Proposal>) {
+    let node = NodeId(2);
+    let third = [
+        Action::ReturnBlock {
+            network: NetworkId(1),
+            node,
+            prefix: prefix("10.0.1.0/28"),
+        },
+        Action::RotateToken {
+            secret: TokenSecret([7; 16]),
+        },
+        Action::Unused1,
+        Action::Unused3,
+        Action::Unused4,
+        Action::Unused6,
+        Action::Unused11,
+        Action::Unused21,
+    ];
+    let admission = NodeAdmission {
+        node,
+        name: name("n2"),
+        key: [2; 32],
+    };
+    (
+        proposals(third),
+        proposals([Action::AdmitNodes(vec![admission])]),
+    )
+}
+
+/// Returns the position of a variant in its enum.
+fn variant(value: &impl Encode) -> u32 {
+    codec::decode_prefix(&codec::encode(value)).unwrap().0
+}
+
+/// Checks that these are the positions of all variants of an enum. The decoder knows their number.
+#[track_caller]
+fn assert_all_variants<T: Decode<()>>(found: BTreeSet<u32>) {
+    let decoded =
+        bincode::decode_from_slice::<T, _>(&codec::encode(&u32::MAX), bincode::config::standard());
+    let Err(DecodeError::UnexpectedVariant {
+        allowed: &AllowedEnumVariants::Range { min, max },
+        type_name,
+        ..
+    }) = decoded
+    else {
+        panic!("not an enum");
+    };
+    let missing: Vec<u32> = (min..=max).filter(|at| !found.contains(at)).collect();
+    assert!(
+        missing.is_empty(),
+        "no golden file has the variants {missing:?} of {type_name}"
+    );
+}
+
+fn proposals(actions: impl IntoIterator<Item = Action>) -> Vec<Proposal> {
     let command = |(n, action): (u64, Action)| Proposal {
         at: Hlc(n << 16),
         request: n.into(),
         action,
     };
-    let commands: Vec<Proposal> = (1..).zip(actions).map(command).collect();
+    (1..).zip(actions).map(command).collect()
+}
+
+fn applied(actions: impl IntoIterator<Item = Action>) -> (Vec<Proposal>, Allocator) {
+    let commands = proposals(actions);
     let mut allocator = Allocator::default();
     for command in &commands {
         let applied = allocator.apply(command);
