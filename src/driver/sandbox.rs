@@ -11,8 +11,10 @@ use crate::{
 /// Moves `link` into the sandbox. Returns its name there and the record to store.
 pub(super) async fn enter(
     dataplane: &dyn Dataplane,
-    (endpoint, joined): (&EndpointRecord, &Joined),
-    (link, sandbox): (&str, &SandboxPlace),
+    endpoint: &EndpointRecord,
+    joined: &Joined,
+    link: &str,
+    sandbox: &SandboxPlace,
 ) -> Result<(String, Option<SandboxAttachment>), DriverError> {
     let mut placement = placement(endpoint, joined, sandbox);
     let placed = dataplane.place(link, &sandbox.path, &placement).await;
@@ -38,8 +40,10 @@ pub(super) async fn enter(
 /// Returns the record of a link that a container engine moves into a sandbox. The engine provides the default route, so
 /// there are no gateways.
 pub(super) fn by_engine(
-    (endpoint, joined): (&EndpointRecord, &Joined),
-    (link, sandbox): (String, &Path),
+    endpoint: &EndpointRecord,
+    joined: &Joined,
+    link: String,
+    sandbox: &Path,
 ) -> SandboxAttachment {
     let place = SandboxPlace {
         path: sandbox.to_owned(),

@@ -210,7 +210,8 @@ pub(super) fn leader(
 
 /// Publishes each change of the leader.
 pub(super) async fn follow_leadership(
-    (raft, mut missed_leader): (openraft::Raft<RaftTypes>, watch::Receiver<FailedLeader>),
+    raft: openraft::Raft<RaftTypes>,
+    mut missed_leader: watch::Receiver<FailedLeader>,
     quorum_timeout: Duration,
     sender: watch::Sender<Leadership>,
     stop: CancellationToken,

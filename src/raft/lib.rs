@@ -128,7 +128,8 @@ impl Raft {
         let (missed_leader, missed_leader_changes) = watch::channel(FailedLeader::default());
         let tasks = TaskTracker::new();
         tasks.spawn(follow_leadership(
-            (raft.clone(), missed_leader_changes),
+            raft.clone(),
+            missed_leader_changes,
             timings.quorum_timeout(),
             leadership_sender,
             stop.clone(),

@@ -314,19 +314,21 @@ impl LeaseTable {
     pub(super) fn renew_leases(
         &mut self,
         log: &mut LogWriter<'_>,
-        (network, node): (NetworkId, NodeId),
+        network: NetworkId,
+        node: NodeId,
     ) -> ActionResult {
         for record in self.blocks_of(network, node) {
             self.lease(log, &record);
         }
-        self.leases(|key| log.number(blocks_table(), key), (network, node))
+        self.leases(|key| log.number(blocks_table(), key), network, node)
     }
 
     /// Returns the current leases of a node in a network. `number` returns the number of a lease.
     pub(super) fn leases(
         &self,
         number: impl Fn(Key) -> Option<u64>,
-        (network, node): (NetworkId, NodeId),
+        network: NetworkId,
+        node: NodeId,
     ) -> ActionResult {
         let number = |record: BlockRecord| {
             let key = block_key(network, record.prefix);
@@ -351,8 +353,10 @@ impl LeaseTable {
     pub(super) fn return_block(
         &mut self,
         log: &mut LogWriter<'_>,
-        (network, node): (NetworkId, NodeId),
-        (prefix, lease): (Prefix, Option<u64>),
+        network: NetworkId,
+        node: NodeId,
+        prefix: Prefix,
+        lease: Option<u64>,
     ) -> Result<ActionResult, AllocatorError> {
         let key = block_key(network, prefix);
         let blocks = self
@@ -410,7 +414,7 @@ impl LeaseTable {
                 existing: overlap.existing,
             })?;
         }
-        self.return_block(log, (network, node), (prefix, Some(lease)))?;
+        self.return_block(log, network, node, prefix, Some(lease))?;
         let leases = kept.iter().map(|part| (*part, node));
         for (prefix, node) in leases.chain([(given, to)]) {
             let record = BlockRecord {
@@ -420,7 +424,7 @@ impl LeaseTable {
             };
             self.lease(log, &record);
         }
-        Ok(self.leases(|key| log.number(blocks_table(), key), (network, node)))
+        Ok(self.leases(|key| log.number(blocks_table(), key), network, node))
     }
 
     /// The removed node may still use its blocks, because it may not have received its removal. They are not leased during the

@@ -139,7 +139,7 @@ impl LeaseClient {
                     address,
                 })
             }
-            LeaseRequest::Transfer(transfer) => self.transfer((network, node), transfer, now),
+            LeaseRequest::Transfer(transfer) => self.transfer(network, node, transfer, now),
             LeaseRequest::Return(ReturnableLease { prefix, .. }) => {
                 self.pending_returns.remove(&prefix.0.addr());
                 // Keep the lease if the address is in use again.
@@ -188,7 +188,8 @@ impl LeaseClient {
     /// Chooses the part of a block that another node gets, and stops using the block.
     fn transfer(
         &mut self,
-        (network, node): (NetworkId, NodeId),
+        network: NetworkId,
+        node: NodeId,
         Transfer {
             to,
             wanted,

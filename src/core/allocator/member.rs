@@ -77,7 +77,8 @@ impl MemberRegistry {
     pub(super) fn admit_with_key(
         &mut self,
         log: &mut LogWriter<'_>,
-        (node, name): (NodeId, &Name),
+        node: NodeId,
+        name: &Name,
         key: [u8; 32],
     ) -> Result<ActionResult, AllocatorError> {
         let is_member = self.members.contains_key(&node);
@@ -96,7 +97,7 @@ impl MemberRegistry {
     ) -> ActionResult {
         for NodeAdmission { node, name, key } in newcomers {
             // The proposer checks with `has_admitted` which nodes were admitted.
-            let _passed_over = self.admit_with_key(log, (*node, name), *key);
+            let _passed_over = self.admit_with_key(log, *node, name, *key);
         }
         ActionResult::Done
     }

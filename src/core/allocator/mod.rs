@@ -136,7 +136,7 @@ impl Allocator {
                 Ok(ActionResult::Done)
             }
             Action::ReplaceOptions { id, was, options } => {
-                self.networks.replace_options(log, *id, (was, options))
+                self.networks.replace_options(log, *id, was, options)
             }
             Action::RemoveMember { node } => {
                 self.members.remove(log, *node)?;
@@ -146,7 +146,7 @@ impl Allocator {
                 Ok(ActionResult::Done)
             }
             Action::AdmitNode { node, name, key } => {
-                self.members.admit_with_key(log, (*node, name), *key)
+                self.members.admit_with_key(log, *node, name, *key)
             }
             Action::AdmitNodes(newcomers) => Ok(self.members.admit_all(log, newcomers)),
             Action::RecordKey { node, key } => self.members.record_key(*node, *key),
@@ -164,13 +164,13 @@ impl Allocator {
                 network,
                 node,
                 family,
-            } => self.lease_block(*at, (*network, *node, *family), None),
+            } => self.lease_block(*at, *network, *node, *family, None),
             Action::LeaseIdleBlock {
                 network,
                 node,
                 family,
                 idle,
-            } => self.lease_block(*at, (*network, *node, *family), Some(*idle)),
+            } => self.lease_block(*at, *network, *node, *family, Some(*idle)),
             Action::LeaseAddress {
                 network,
                 node,
@@ -179,27 +179,31 @@ impl Allocator {
                 let request = LeaseTarget {
                     network: *network,
                     node: *node,
-                    subnets: subnets_for(&self.networks, &self.members, (*network, *node))?,
+                    subnets: subnets_for(&self.networks, &self.members, *network, *node)?,
                 };
                 self.leases.lease_address(log, request, *address)
             }
             Action::RenewLeases { network, node } => {
-                subnets_for(&self.networks, &self.members, (*network, *node))?;
-                Ok(self.leases.renew_leases(log, (*network, *node)))
+                subnets_for(&self.networks, &self.members, *network, *node)?;
+                Ok(self.leases.renew_leases(log, *network, *node))
             }
             Action::ReturnBlock {
                 network,
                 node,
                 prefix,
-            } => (self.leases).return_block(log, (*network, *node), (*prefix, None)),
+            } => self
+                .leases
+                .return_block(log, *network, *node, *prefix, None),
             Action::ReturnLease {
                 network,
                 node,
                 prefix,
                 lease,
-            } => (self.leases).return_block(log, (*network, *node), (*prefix, Some(*lease))),
+            } => self
+                .leases
+                .return_block(log, *network, *node, *prefix, Some(*lease)),
             Action::SplitLease { network, to, .. } => {
-                subnets_for(&self.networks, &self.members, (*network, *to))?;
+                subnets_for(&self.networks, &self.members, *network, *to)?;
                 self.leases.split_lease(log, action)
             }
             Action::ReportLeases {
@@ -208,9 +212,8 @@ impl Allocator {
                 owned,
             } => {
                 self.members.check(*node)?;
-                let report = (*node, *recovered, owned.as_slice());
                 self.leases
-                    .handle_report(log, &self.networks.networks, report);
+                    .handle_report(log, &self.networks.networks, *node, *recovered, owned);
                 Ok(ActionResult::Done)
             }
             Action::Unused1
@@ -225,10 +228,12 @@ impl Allocator {
     fn lease_block(
         &mut self,
         at: Hlc,
-        (network, node, family): (NetworkId, NodeId, Family),
+        network: NetworkId,
+        node: NodeId,
+        family: Family,
         idle: Option<u64>,
     ) -> Result<ActionResult, AllocatorError> {
-        let subnets = subnets_for(&self.networks, &self.members, (network, node))?;
+        let subnets = subnets_for(&self.networks, &self.members, network, node)?;
         let subnets = subnets.iter();
         let subnets = subnets.filter(|subnet| Family::of(subnet.gateway) == family);
         let subnets: Vec<Subnet> = subnets.cloned().collect();
@@ -360,7 +365,8 @@ impl Allocator {
 fn subnets_for<'a>(
     networks: &'a NetworkRegistry,
     members: &MemberRegistry,
-    (network, node): (NetworkId, NodeId),
+    network: NetworkId,
+    node: NodeId,
 ) -> Result<&'a [Subnet], AllocatorError> {
     members.check(node)?;
     let record = networks.get(network)?;

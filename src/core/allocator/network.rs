@@ -123,7 +123,8 @@ impl NetworkRegistry {
         &mut self,
         log: &mut LogWriter<'_>,
         id: NetworkId,
-        (was, options): (&BTreeMap<String, String>, &BTreeMap<String, String>),
+        was: &BTreeMap<String, String>,
+        options: &BTreeMap<String, String>,
     ) -> Result<ActionResult, AllocatorError> {
         let existing = self.get(id)?;
         if existing.options != *was {

@@ -130,7 +130,9 @@ impl LeaseTable {
         &mut self,
         log: &mut LogWriter<'_>,
         networks: &BTreeMap<NetworkId, NetworkRecord>,
-        (node, recovered, owned): (NodeId, Hlc, &[(NetworkId, Prefix)]),
+        node: NodeId,
+        recovered: Hlc,
+        owned: &[(NetworkId, Prefix)],
     ) {
         let is_asked = self.missing_reports.recovered == recovered;
         if !is_asked || self.missing_reports.silent.remove(&node).is_none() {

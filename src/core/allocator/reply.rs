@@ -84,7 +84,7 @@ impl Allocator {
             StoredReply::Leased(record, lease) => Ok(ActionResult::Leased(record, lease)),
             StoredReply::Leases(network, node) => {
                 let number = |key| self.log.number(blocks_table(), key);
-                Ok(self.leases.leases(number, (network, node)))
+                Ok(self.leases.leases(number, network, node))
             }
         }
     }

@@ -108,8 +108,8 @@ impl OverlayState {
             self.add_peer(self.peers.get(id), &mut after);
         }
         for (id, former) in &changed.locals {
-            self.add_local(bridge, (*id, former.as_ref()), &mut before);
-            self.add_local(bridge, (*id, self.locals.get(id)), &mut after);
+            self.add_local(bridge, *id, former.as_ref(), &mut before);
+            self.add_local(bridge, *id, self.locals.get(id), &mut after);
         }
         if changed.has_other_vteps {
             after.allowlists = self.allowlists(&after, &self.vteps().collect());

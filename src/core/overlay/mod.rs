@@ -347,7 +347,7 @@ impl OverlayState {
             return plane;
         };
         for (endpoint, local) in &self.locals {
-            self.add_local(bridge, (*endpoint, Some(local)), &mut plane);
+            self.add_local(bridge, *endpoint, Some(local), &mut plane);
         }
         let mut taken = self.taken(&plane);
         for (vni, peer) in self.reachable() {
@@ -449,7 +449,8 @@ impl OverlayState {
     fn add_local(
         &self,
         bridge: Vni,
-        (endpoint, local): (EndpointId, Option<&LocalEndpoint>),
+        endpoint: EndpointId,
+        local: Option<&LocalEndpoint>,
         plane: &mut DataplaneState,
     ) {
         let Some(local) = local else { return };

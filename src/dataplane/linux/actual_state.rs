@@ -27,7 +27,8 @@ const UNFINISHED: Link = Link::Vxlan {
 /// Adds the links of a namespace to `plane`, and returns its VXLAN interfaces: the VNI by index.
 pub(super) async fn read_links(
     netlink: &Netlink,
-    (found, isolates): (&[link::KernelLink], bool),
+    found: &[link::KernelLink],
+    isolates: bool,
     plane: &mut DataplaneState,
 ) -> Result<BTreeMap<u32, Vni>, DataplaneError> {
     let addresses = address::list(netlink).await?;

@@ -60,10 +60,10 @@ fn change_entry(tunnel: u32, step: &Step) -> Option<(NetlinkChange, Object, bool
     let fdb = |mac| Object::Fdb(tunnel, mac);
     let neighbour = |address| Object::Neighbour(tunnel, address);
     match *step {
-        Step::SetFdb { mac, vtep, .. } => Some((fdb::set(tunnel, (mac, vtep)), fdb(mac), true)),
+        Step::SetFdb { mac, vtep, .. } => Some((fdb::set(tunnel, mac, vtep), fdb(mac), true)),
         Step::RemoveFdb { mac, .. } => Some((fdb::remove(tunnel, mac), fdb(mac), false)),
         Step::SetNeighbour { address, mac, .. } => {
-            let change = neighbour::set(tunnel, (address, mac));
+            let change = neighbour::set(tunnel, address, mac);
             Some((change, neighbour(address), true))
         }
         Step::RemoveNeighbour { address, .. } => {

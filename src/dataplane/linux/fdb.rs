@@ -81,7 +81,7 @@ fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
 }
 
 /// Creates or replaces an entry.
-pub(super) fn set(tunnel: u32, (mac, vtep): (Mac, Vtep)) -> NetlinkChange {
+pub(super) fn set(tunnel: u32, mac: Mac, vtep: Vtep) -> NetlinkChange {
     let mut message = message(tunnel, mac);
     message.header.flags = NeighbourFlags::Own;
     let destination = NeighbourAttribute::Destination(vtep.0.into());

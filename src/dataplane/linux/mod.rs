@@ -225,7 +225,7 @@ impl Kernel {
             let found = link::list(&space.netlink).await?;
             self.record_names(network, &found);
             let isolates = self.features.isolates;
-            let tunnels = read_links(&space.netlink, (&found, isolates), &mut plane).await?;
+            let tunnels = read_links(&space.netlink, &found, isolates, &mut plane).await?;
             if !tunnels.is_empty() {
                 plane.fdb = fdb::list(&space.netlink, &tunnels).await?;
                 plane.neighbours = neighbour::list(&space.netlink, &tunnels).await?;
@@ -260,7 +260,7 @@ impl Kernel {
             }
         }
         if let Some(space) = &space {
-            self.follow_mtu((network, space), &steps).await?;
+            self.follow_mtu(network, space, &steps).await?;
             if let Err(error) = announce_changes(space, &steps).await {
                 tracing::debug!(%network, %error, "new MAC addresses not announced: endpoints may use older ones for up to 42 s");
             }
@@ -278,7 +278,8 @@ impl Kernel {
     /// Changes the MTU of the outer ends of updated veth pairs. New pairs already have the same MTU on both ends.
     async fn follow_mtu(
         &self,
-        (network, space): (NetworkId, &NetworkNamespace),
+        network: NetworkId,
+        space: &NetworkNamespace,
         steps: &[Step],
     ) -> Result<(), DataplaneError> {
         let mut ends = Vec::new();
@@ -526,7 +527,7 @@ impl Dataplane for Kernel {
         sandbox: &'a Path,
         placement: &'a Placement,
     ) -> BoxFuture<'a, Result<String, DataplaneError>> {
-        Box::pin(sandbox::place((&self.host, link), sandbox, placement))
+        Box::pin(sandbox::place(&self.host, link, sandbox, placement))
     }
 
     fn withdraw<'a>(

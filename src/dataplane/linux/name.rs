@@ -226,7 +226,7 @@ pub(super) fn read(name: &str, alias: Option<&str>, mtu: u32) -> Option<(LinkId,
                 "address",
                 address,
             ],
-        ) => read_endpoint(endpoint, vni, (mac, address, mtu)),
+        ) => read_endpoint(endpoint, vni, mac, address, mtu),
         (LinkId::Bridge(_) | LinkId::Vxlan(_) | LinkId::Endpoint(_), _) => None,
     };
     Some(match read {
@@ -238,7 +238,9 @@ pub(super) fn read(name: &str, alias: Option<&str>, mtu: u32) -> Option<(LinkId,
 fn read_endpoint(
     endpoint: &str,
     bridge: &str,
-    (mac, addresses, mtu): (&str, &str, u32),
+    mac: &str,
+    addresses: &str,
+    mtu: u32,
 ) -> Option<(LinkId, Link)> {
     let link = Link::Endpoint {
         bridge: bridge.parse().ok().and_then(Vni::new)?,

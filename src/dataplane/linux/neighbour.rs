@@ -86,7 +86,7 @@ pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
 }
 
 /// Creates or replaces a neighbour entry.
-pub(super) fn set(tunnel: u32, (address, mac): (IpAddr, Mac)) -> NetlinkChange {
+pub(super) fn set(tunnel: u32, address: IpAddr, mac: Mac) -> NetlinkChange {
     let mut message = message(tunnel, address);
     message.header.state = NeighbourState::Permanent;
     let mac = NeighbourAttribute::LinkLayerAddress(mac.0.to_vec());

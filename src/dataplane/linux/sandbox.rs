@@ -34,7 +34,8 @@ const HOST: &str = "/proc/self/ns/net";
 /// Moves the endpoint's link, `outer` in the host's namespace, into the sandbox, unless it is already there. Then adds
 /// its addresses and routes.
 pub(super) async fn place(
-    (host, outer): (&Netlink, &str),
+    host: &Netlink,
+    outer: &str,
     sandbox: &Path,
     placement: &Placement,
 ) -> Result<String, DataplaneError> {
@@ -48,7 +49,7 @@ pub(super) async fn place(
                 Some(name) => name.clone(),
                 None => free_name(&there, &placement.prefix),
             };
-            move_in((host, outer), &file, (&name, placement.mac)).await?;
+            move_in(host, outer, &file, &name, placement.mac).await?;
             name
         }
     };
@@ -106,9 +107,11 @@ fn free_name(there: &[link::KernelLink], prefix: &str) -> String {
 }
 
 async fn move_in(
-    (host, outer): (&Netlink, &str),
+    host: &Netlink,
+    outer: &str,
     sandbox: &File,
-    (name, mac): (&str, Mac),
+    name: &str,
+    mac: Mac,
 ) -> Result<(), DataplaneError> {
     let what = format!("move link {outer} into the sandbox as {name}");
     let Some(found) = link::find(host, outer).await? else {
@@ -163,7 +166,7 @@ async fn set_up(inside: &Netlink, name: &str, placement: &Placement) -> Result<(
         given.map_err(refused(format!("add address {prefix} to link {name}")))?;
     }
     for (destination, via) in &placement.routes {
-        let added = add_route(inside, found.index, (*destination, *via)).await;
+        let added = add_route(inside, found.index, *destination, *via).await;
         added.map_err(refused(format!(
             "add a route to {destination} over link {name}"
         )))?;
@@ -175,7 +178,8 @@ async fn set_up(inside: &Netlink, name: &str, placement: &Placement) -> Result<(
 async fn add_route(
     inside: &Netlink,
     link: u32,
-    (destination, via): (Prefix, Option<IpAddr>),
+    destination: Prefix,
+    via: Option<IpAddr>,
 ) -> io::Result<()> {
     let Some(message) = route(link, destination, via) else {
         return Ok(());

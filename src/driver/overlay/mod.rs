@@ -176,8 +176,12 @@ impl Overlay {
         let create = || {
             let overlay =
                 overlay::OverlayState::new(underlay.vtep, settings, record.subnets.clone());
-            let shared = (self.dataplane.clone(), self.underlays.clone());
-            Arc::new(OverlayNetwork::new(record, overlay, shared))
+            Arc::new(OverlayNetwork::new(
+                record,
+                overlay,
+                self.dataplane.clone(),
+                self.underlays.clone(),
+            ))
         };
         let network = self
             .networks()
@@ -269,7 +273,7 @@ impl Overlay {
         let network = self.network(endpoint.network)?;
         let mut state = network.state.lock().await;
         let link = self.dataplane.link_name(endpoint.network, endpoint.id);
-        let placed = sandbox::enter(&*self.dataplane, (endpoint, joined), (&link, place));
+        let placed = sandbox::enter(&*self.dataplane, endpoint, joined, &link, place);
         let (name, placed) = placed.await?;
         if let Some(placed) = placed {
             state.remember(placed);
@@ -285,7 +289,7 @@ impl Overlay {
     ) {
         if let Ok(network) = self.network(endpoint.network) {
             let link = self.dataplane.link_name(endpoint.network, endpoint.id);
-            let placed = sandbox::by_engine((endpoint, joined), (link, path));
+            let placed = sandbox::by_engine(endpoint, joined, link, path);
             network.state.lock().await.remember(placed);
         }
     }

@@ -84,7 +84,8 @@ impl OverlayNetwork {
     pub(super) fn new(
         record: &NetworkRecord,
         overlay: overlay::OverlayState,
-        (dataplane, underlays): (Arc<dyn Dataplane>, Arc<Underlays>),
+        dataplane: Arc<dyn Dataplane>,
+        underlays: Arc<Underlays>,
     ) -> Self {
         let mut sandboxes = Sandboxes::default();
         for placed in dataplane.remembered(record.id) {

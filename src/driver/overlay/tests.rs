@@ -216,7 +216,7 @@ async fn deleted_sandbox_is_reported_after_another_reconciliation() {
     let joined = driver.join(&endpoint(1)).await.unwrap();
     let placed = SandboxAttachment {
         sandbox: Some(SandboxId(1)),
-        ..sandbox::by_engine((&endpoint(1), &joined), ("weft1".to_owned(), "/1".as_ref()))
+        ..sandbox::by_engine(&endpoint(1), &joined, "weft1".to_owned(), "/1".as_ref())
     };
     let network = driver.network(NETWORK).unwrap();
     network.state.lock().await.remember(placed);

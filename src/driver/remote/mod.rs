@@ -145,11 +145,13 @@ impl Remote {
     /// Calls a method that creates an object. If it is not known whether the object was created, the call is reverted.
     async fn call_create<T: DeserializeOwned>(
         &self,
-        (method, request): (&str, &impl Serialize),
-        (undoing, what): (&'static str, &impl Serialize),
+        method: &str,
+        request: &impl Serialize,
+        undo_method: &'static str,
+        undo_request: &impl Serialize,
         existing: IfExists,
     ) -> Result<T, DriverError> {
-        self.link.revert_pending(undoing, what).await?;
+        self.link.revert_pending(undo_method, undo_request).await?;
         match self.link.ask(method, request).await? {
             Ok(answer) => Ok(answer),
             Err(CallError::Failed { message, .. })
@@ -167,7 +169,7 @@ impl Remote {
                     IfExists::Keep => serde_json::from_value(serde_json::json!({}))
                         .map_err(|error| self.link.protocol_error(method, &error.to_string())),
                     IfExists::Recreate => {
-                        self.link.undo(undoing, what).await;
+                        self.link.undo(undo_method, undo_request).await;
                         self.link.call(method, request).await
                     }
                 }
@@ -175,7 +177,7 @@ impl Remote {
             Err(error) => {
                 let failure = self.link.failure(&error);
                 if error.may_have_succeeded() {
-                    self.link.undo(undoing, what).await;
+                    self.link.undo(undo_method, undo_request).await;
                 }
                 Err(failure)
             }

@@ -19,7 +19,7 @@ impl Remote {
         let made = joined.interface.as_ref();
         let link = made.filter(|made| !made.source.is_empty());
         let link = link.ok_or(DriverError::NoInterface(endpoint.network))?;
-        let entered = sandbox::enter(&*self.links, (endpoint, joined), (&link.source, place));
+        let entered = sandbox::enter(&*self.links, endpoint, joined, &link.source, place);
         let (name, placed) = entered.await?;
         if let Some(placed) = placed
             && let Err(error) = self.links.remember(endpoint.network, &placed)

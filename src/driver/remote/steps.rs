@@ -28,10 +28,16 @@ impl Remote {
             None => {}
         }
         let skipped = self.check_gateways(network).await?;
-        let undo = ("DeleteNetwork", &NetworkCall::of(network.id));
+        let undo = NetworkCall::of(network.id);
         let request = CreateNetwork::of(network, &skipped);
         let reply: NetworkReply = self
-            .call_create(("CreateNetwork", &request), undo, IfExists::Keep)
+            .call_create(
+                "CreateNetwork",
+                &request,
+                "DeleteNetwork",
+                &undo,
+                IfExists::Keep,
+            )
             .await?;
         let interests = if self.has_tables {
             tables::read_interests(reply)
@@ -41,7 +47,7 @@ impl Remote {
         let interests = match interests {
             Ok(interests) => interests,
             Err(wrong) => {
-                self.link.undo(undo.0, undo.1).await;
+                self.link.undo("DeleteNetwork", &undo).await;
                 return Err(self.link.protocol_error("CreateNetwork", &wrong));
             }
         };
@@ -85,12 +91,15 @@ impl Remote {
             };
         }
         let request = CreateEndpoint::of(endpoint);
-        let undo = (
-            "DeleteEndpoint",
-            &EndpointCall::of(endpoint.network, endpoint.id),
-        );
+        let undo = EndpointCall::of(endpoint.network, endpoint.id);
         let reply: InterfaceReply = self
-            .call_create(("CreateEndpoint", &request), undo, IfExists::Keep)
+            .call_create(
+                "CreateEndpoint",
+                &request,
+                "DeleteEndpoint",
+                &undo,
+                IfExists::Keep,
+            )
             .await?;
         let given = match reply
             .interface
@@ -99,7 +108,7 @@ impl Remote {
         {
             Ok(given) => given,
             Err(wrong) => {
-                self.link.undo(undo.0, undo.1).await;
+                self.link.undo("DeleteEndpoint", &undo).await;
                 return Err(self.link.protocol_error("CreateEndpoint", &wrong));
             }
         };
@@ -113,18 +122,20 @@ impl Remote {
             return Ok(joined.clone());
         }
         let request = Join::of(endpoint);
-        let undo = ("Leave", &EndpointCall::of(endpoint.network, endpoint.id));
+        let undo = EndpointCall::of(endpoint.network, endpoint.id);
         let is_in_use = self.placed(endpoint.network, endpoint.id).is_some();
         let existing = match is_in_use {
             // Reverting the join would remove the plugin's link from the sandbox.
             true => IfExists::Keep,
             false => IfExists::Recreate,
         };
-        let reply: JoinReply = self.call_create(("Join", &request), undo, existing).await?;
+        let reply: JoinReply = self
+            .call_create("Join", &request, "Leave", &undo, existing)
+            .await?;
         let joined = match self.read(&reply) {
             Ok(joined) => joined,
             Err(wrong) => {
-                self.link.undo(undo.0, undo.1).await;
+                self.link.undo("Leave", &undo).await;
                 return Err(self.link.protocol_error("Join", &wrong));
             }
         };

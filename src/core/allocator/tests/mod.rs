@@ -69,7 +69,7 @@ impl TestAllocator {
 
     fn leases(&self, network: NetworkId, node: NodeId) -> ActionResult {
         let number = |key| self.allocator.log.number(log::blocks_table(), key);
-        self.allocator.leases.leases(number, (network, node))
+        self.allocator.leases.leases(number, network, node)
     }
 
     fn lease(&mut self, network: NetworkId, node: NodeId) -> Prefix {
