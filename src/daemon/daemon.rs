@@ -305,7 +305,7 @@ impl Daemon {
             .follow_rejections(removed);
         self.spawn(refusals);
         let overlay = self.overlay.clone();
-        self.spawn(async move { overlay.keep().await });
+        self.spawn(async move { overlay.run_repairs().await });
         let exchange = self.controller.clone();
         let exchange = exchange.drivers.exchange_underlays(self.overlay.clone());
         self.spawn(exchange);

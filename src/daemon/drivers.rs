@@ -162,7 +162,7 @@ fn warn_of_stale_state(config: &Config) {
 
 /// Creates the driver registry of a node.
 pub(super) fn registry(overlay: Arc<Overlay>, plugins: plugin::GetterConfig) -> Registry {
-    let source = Plugins::new(Getter::new(plugins), overlay.carrier());
+    let source = Plugins::new(Getter::new(plugins), overlay.shared_dataplane());
     Registry::built_in(overlay).with_source(Arc::new(source))
 }
 

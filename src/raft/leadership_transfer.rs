@@ -33,7 +33,7 @@ use crate::core::model::NodeId;
 const CATCH_UP: Duration = Duration::from_millis(500);
 
 /// Timeout of a request to another voter.
-const ANSWER: Duration = Duration::from_millis(300);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Time limit for the election of the target.
 const ELECTION: Duration = Duration::from_secs(1);
@@ -156,10 +156,12 @@ impl LeadershipTransfer {
     async fn send(&self, nodes: &[NodeId], message: &RaftMessage) {
         let request = wire::encode(message);
         let send = |node: &NodeId| {
-            let call =
-                self.context
-                    .transport
-                    .call(*node, RaftService::Raft, request.clone(), ANSWER);
+            let call = self.context.transport.call(
+                *node,
+                RaftService::Raft,
+                request.clone(),
+                ANSWER_TIMEOUT,
+            );
             async move { call.await.is_ok() }
         };
         // A voter that misses the message notices the missing heartbeats.

@@ -492,7 +492,7 @@ impl Dataplane for Kernel {
             let next = self.received_probes.lock().await.recv().await;
             match next {
                 Some(received) => received,
-                // This value has a sender, so the channel stays open.
+                // `self.probes` is a sender, so the channel never closes.
                 None => std::future::pending().await,
             }
         })

@@ -109,14 +109,26 @@ impl Overlay {
     }
 
     /// Repairs the kernel state after changes by other programs, and probes the tunnels. Runs until it is dropped.
-    pub async fn keep(&self) {
+    pub async fn run_repairs(&self) {
         let encryption = OptionFuture::from(self.encryption().map(Encryption::repair));
         tokio::join!(self.repair(), self.probe_tunnels(), encryption);
     }
 
     /// Returns the data plane, for other components that move interfaces.
-    pub fn carrier(&self) -> Arc<dyn Dataplane> {
+    pub fn shared_dataplane(&self) -> Arc<dyn Dataplane> {
         self.dataplane.clone()
+    }
+
+    /// Former name of [`Self::run_repairs`].
+    #[deprecated(note = "renamed to `run_repairs`")]
+    pub async fn keep(&self) {
+        self.run_repairs().await;
+    }
+
+    /// Former name of [`Self::shared_dataplane`].
+    #[deprecated(note = "renamed to `shared_dataplane`")]
+    pub fn carrier(&self) -> Arc<dyn Dataplane> {
+        self.shared_dataplane()
     }
 
     fn underlay(&self) -> Underlay {
@@ -239,12 +251,12 @@ impl Overlay {
             mac: endpoint.mac,
         };
         state.overlay.handle_join(endpoint.id, local);
-        if let Err(refused) = state.apply(ReconcileCause::Join).await {
+        if let Err(error) = state.apply(ReconcileCause::Join).await {
             if !had_joined {
                 state.overlay.handle_leave(endpoint.id);
                 state.undo_join().await;
             }
-            return Err(refused);
+            return Err(error);
         }
         Ok(joined(
             &*self.dataplane,

@@ -37,11 +37,11 @@ pub(super) fn peers(
 pub(super) fn summary(view: &DataplaneView) -> serde_json::Value {
     let differing = view.compared.iter().filter(|one| one.differs()).count();
     let last = view.last.as_ref();
-    let refused = last.and_then(|last| last.outcome.as_ref().err());
+    let error = last.and_then(|last| last.outcome.as_ref().err());
     json!({
         "carries_packets": view.carries_packets,
         "as_desired": view.is_as_desired(),
         "differences": differing,
-        "problem": view.problem.as_ref().or(refused),
+        "problem": view.problem.as_ref().or(error),
     })
 }

@@ -426,7 +426,7 @@ impl Registry {
             name: name.clone(),
             deadline: SOURCE_DEADLINE,
         })?;
-        answer.map_err(|refused| match refused {
+        answer.map_err(|error| match error {
             SourceError::NotFound => {
                 self.remember_miss(kind, name, now);
                 not_found()
