@@ -1,14 +1,12 @@
 //! The arrival times of the current write at all nodes.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::PoisonError, time::Duration};
 
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
 };
+use tracing_mutex::stdsync::Mutex;
 
 /// Records the arrivals of consecutive writes, as reported by the nodes.
 #[derive(Debug)]

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use tokio::sync::OwnedMutexGuard;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use crate::core::{
     allocator::LeaseClient,

@@ -8,11 +8,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::PathBuf,
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use tokio::{sync::watch, time::sleep};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use crate::{
     controller::{
@@ -59,7 +60,7 @@ pub struct EngineEndpoints {
     networks: Arc<Networks>,
     endpoints: Arc<Endpoints>,
     /// Addresses that the engine has requested since this daemon started.
-    reserved_since_start: Arc<std::sync::Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
+    reserved_since_start: Arc<Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
     /// The state of the engine, after the first check.
     state: watch::Sender<Option<EngineView>>,
 }

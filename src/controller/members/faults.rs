@@ -1,9 +1,8 @@
 //! Faults that background tasks of this node find. They are logged when they begin and end, and shown by `weft status`.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::PoisonError};
+
+use tracing_mutex::stdsync::Mutex;
 
 /// The current faults that one task has found. Each text states what failed and the command or setting that helps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

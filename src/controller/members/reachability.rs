@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
     vec,
 };
@@ -15,6 +15,7 @@ use std::{
 use bincode::{Decode, Encode};
 use bytes::Bytes;
 use tokio::time::Instant;
+use tracing_mutex::stdsync::Mutex;
 
 use crate::{
     controller::{Context, Dependencies, Faults, members::faults::FaultTable},

@@ -1,15 +1,11 @@
 //! Test nodes in one process: real event loops over loopback, real data files, and a driver that records its calls.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing_mutex::stdsync::Mutex;
 
 use crate::{
     controller::{Controller, Dependencies, Lifetimes, RaftStreams, reads_actions},

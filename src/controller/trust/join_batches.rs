@@ -2,9 +2,10 @@
 //!
 //! A commit waits for the disks of most voters. One commit per node would limit joins to a few dozen per second.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::PoisonError;
 
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use crate::{
     controller::{ControllerError, context::propose},
@@ -32,7 +33,7 @@ impl Admissions {
         }
     }
 
-    fn waiting(&self) -> std::sync::MutexGuard<'_, Vec<(NodeAdmission, oneshot::Sender<()>)>> {
+    fn waiting(&self) -> MutexGuard<'_, Vec<(NodeAdmission, oneshot::Sender<()>)>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -5,7 +5,7 @@ use std::{
     fmt,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, PoisonError,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
@@ -22,6 +22,7 @@ use memberlist::{
     transport::{Connection, PacketSubscriber, StreamSubscriber, Transport},
 };
 use smol_str::SmolStr;
+use tracing_mutex::stdsync::Mutex;
 
 use super::{Cluster, Settings};
 use crate::{arrivals::Arrivals, payload};

@@ -4,10 +4,11 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     os::unix::net::{UnixListener, UnixStream},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use serde_json::{Value, json};
+use tracing_mutex::stdsync::Mutex;
 
 /// The mock stops when this value is dropped.
 pub(super) struct Engine {

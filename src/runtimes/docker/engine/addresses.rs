@@ -10,12 +10,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use futures_util::{StreamExt, stream};
 use tokio::{sync::Notify, time::sleep};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{
     ReconcileError,

@@ -3,10 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use tokio::sync::mpsc;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{
     addresses::ContainerAddresses,

@@ -6,10 +6,11 @@ use std::{
     fmt,
     net::IpAddr,
     str::FromStr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 use ipnet::IpNet;
+use tracing_mutex::stdsync::Mutex;
 
 use super::call::{NETWORK_OPTION, PluginCallError};
 use crate::{
