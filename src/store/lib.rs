@@ -19,6 +19,8 @@ mod record;
 #[expect(clippy::unwrap_used, reason = "a test may panic")]
 pub mod faulty_disk;
 #[cfg(test)]
+mod golden;
+#[cfg(test)]
 mod tests;
 
 use std::{path::Path, sync::Arc};
