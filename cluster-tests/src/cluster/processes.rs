@@ -99,7 +99,18 @@ impl Cluster {
 
     /// Starts a cluster with one node on each host, and waits until all are members and follow a leader.
     pub async fn start_on(program: &str, underlay: Underlay, count: usize) -> anyhow::Result<Self> {
+        Self::start_on_with(program, underlay, count, Profile::Lan).await
+    }
+
+    /// As [`Self::start_on`], with the given failure detector profile.
+    pub async fn start_on_with(
+        program: &str,
+        underlay: Underlay,
+        count: usize,
+        profile: Profile,
+    ) -> anyhow::Result<Self> {
         let mut cluster = Self::empty_on(program, underlay)?;
+        cluster.profile = profile;
         cluster.fill(count).await?;
         Ok(cluster)
     }

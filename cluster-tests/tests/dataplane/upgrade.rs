@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Capture, Cluster, Observation, Release, Underlay, until};
+use cluster_tests::cluster::{Capture, Cluster, Observation, Profile, Release, Underlay, until};
 
 use super::{Member, Traffic, WEFT, join, leave_all};
 
@@ -23,7 +23,8 @@ async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
     let previous = Release::PREVIOUS.program()?;
     let underlay = Underlay::create(2)?;
     let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
-    let mut cluster = Cluster::start_on(&previous, underlay, 2).await?;
+    // On a busy machine a restart takes seconds. A node that is considered down loses its routes.
+    let mut cluster = Cluster::start_on_with(&previous, underlay, 2, Profile::Wan).await?;
     let option = format!("encrypted={is_encrypted}");
     cluster[1]
         .run(&["network", "create", "app", "-o", &option])
@@ -49,6 +50,15 @@ async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
     traffic.end().await?;
     let is_readable = capture.contains(here.address, there.address).await?;
     ensure!(is_readable != is_encrypted, "plain text: {is_readable}");
+    cluster[0].client().endpoint_remove("app", "here").await?;
+    cluster[1].client().endpoint_remove("app", "there").await?;
+    // The WireGuard link exists as long as an encrypted network does.
+    until("the network is removed", async || {
+        Ok(Observation::Satisfied(
+            cluster[0].client().network_remove("app").await?,
+        ))
+    })
+    .await?;
     leave_all(&cluster).await?;
     cluster.end().await
 }

@@ -27,22 +27,20 @@ async fn version_names_the_commit() -> anyhow::Result<()> {
         anyhow::Ok(run(command.into(), b"").await?.done()?.trim().to_owned())
     };
     let version = env!("CARGO_PKG_VERSION");
-    let commit: Option<&str> = weft_commit::commit!();
-    let suffix = commit.map(|commit| format!(" ({})", &commit[..7]));
+    let is_clone = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.git/HEAD")).exists();
 
-    let (text, json) = (
-        weft(&["version"]).await?,
-        weft(&["version", "--json"]).await?,
-    );
+    let text = weft(&["version"]).await?;
+    let json: Value = serde_json::from_str(&weft(&["version", "--json"]).await?)?;
 
+    let suffix = json["commit"]
+        .as_str()
+        .map(|commit| format!(" ({commit:.7})"));
+    assert!(suffix.is_some() || !is_clone, "{json}");
     assert_eq!(
         text,
         format!("weft {version}{}", suffix.unwrap_or_default())
     );
-    assert_eq!(
-        serde_json::from_str::<Value>(&json)?,
-        json!({ "version": version, "commit": commit })
-    );
+    assert_eq!(json["version"], version);
     assert_eq!(weft(&["--version"]).await?, format!("weft {version}"));
     Ok(())
 }

@@ -5,12 +5,13 @@ use std::path::Path;
 use anyhow::Context;
 use cluster_tests::cluster::{Cluster, Observation, Release};
 use serde_json::Value;
-use weft::{api::http::types::CreateNetwork, core::model::Name};
+use tokio::task::JoinSet;
+use weft::{api::http::pools::SetPools, raft::RaftTimings};
 
 use crate::{WEFT, released::until_entries};
 
-/// Number of Raft log entries after which the voters write a snapshot.
-const SNAPSHOT_EVERY: u64 = 1_000;
+/// Number of concurrent clients that fill the Raft log.
+const WRITERS: u64 = 20;
 
 #[tokio::test]
 #[ignore = "needs the program of the previous release"]
@@ -84,14 +85,24 @@ async fn operate(cluster: &mut Cluster, round: u8) -> anyhow::Result<()> {
     cluster.until_leader().await.map(drop)
 }
 
+/// Appends as many entries to the Raft log as the voters need to write a snapshot.
 async fn write_snapshot(cluster: &Cluster) -> anyhow::Result<()> {
-    let client = cluster[cluster.until_leader().await?].client();
-    let network = CreateNetwork::overlay(Name::new("temporary")?);
-    while client.status().await?.raft.applied <= SNAPSHOT_EVERY {
-        client.network_create(&network).await?;
-        client.network_remove("temporary").await?;
+    let leader = cluster.until_leader().await?;
+    let mut writers = JoinSet::new();
+    for _ in 0..WRITERS {
+        let client = cluster[leader].client().clone();
+        let pool = "base=10.200.0.0/16,size=24"
+            .parse()
+            .map_err(anyhow::Error::msg)?;
+        let pools = SetPools { pools: vec![pool] };
+        writers.spawn(async move {
+            for _ in 0..RaftTimings::default().snapshot_every.div_ceil(WRITERS) {
+                client.set_default_pools(&pools).await?;
+            }
+            anyhow::Ok(())
+        });
     }
-    Ok(())
+    writers.join_all().await.into_iter().collect()
 }
 
 /// Returns what each node lists.
