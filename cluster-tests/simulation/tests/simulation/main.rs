@@ -4,13 +4,16 @@
 mod addresses;
 mod closed_udp;
 mod loads;
+#[cfg(any(debug_assertions, feature = "mutations"))]
+mod mutations;
 mod silent;
+#[cfg(any(debug_assertions, feature = "mutations"))]
 mod tables;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use simulation::{Chaos, EventCounts, Report, SimulationCounters, Violation, schedule::Size};
-use weft_core::model::{Key, Mutation, NetworkId, TableName, Value};
+use simulation::{Chaos, EventCounts, Report, SimulationCounters, schedule::Size};
+use weft_core::model::{Key, NetworkId, TableName, Value};
 use weft_sim::{NoObserver, Simulation, SimulationSettings, world::machine_of};
 
 /// Seeds that failed in the past, kept as regression tests.
@@ -18,9 +21,6 @@ const KEPT: &[u64] = &[
     22, 37, 67, 82, 125, 142, 148, 214, 305, 1005, 1300, 3310, 3464, 4474, 8662, 9721, 9755, 15922,
     3497, 3605, 16257, 18070, 21856, 68982, 274, 55041, 100592, 102802, 13440, 850, 48292,
 ];
-
-/// A defect must be detected within this number of seeds.
-const SEEDS_TO_CATCH: u64 = 60;
 
 #[test]
 fn nodes_converge_after_chaos() {
@@ -90,43 +90,6 @@ fn two_clusters_that_know_each_others_addresses_do_not_merge() {
 }
 
 #[test]
-fn expiry_of_refuted_suspicion_is_detected() {
-    is_caught(Mutation::RunRefutedTimer);
-}
-
-#[test]
-fn trust_in_reports_of_partitioned_nodes_is_detected() {
-    is_caught(Mutation::AcceptIndirectClaims);
-}
-
-#[test]
-fn endless_suspicion_is_detected() {
-    is_caught(Mutation::NeverExpireSuspicion);
-}
-
-#[test]
-fn truncated_response_that_skips_entries_is_detected() {
-    is_caught(Mutation::CompleteTruncatedLog);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
-fn missing_snapshot_below_floor_is_detected() {
-    is_caught(Mutation::SkipSnapshot);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
-fn ignored_order_of_owners_is_detected() {
-    is_caught(Mutation::IgnoreOrder);
-}
-
-#[test]
-fn duplicate_entry_in_ihave_is_detected() {
-    is_caught(Mutation::DuplicateDigestItem);
-}
-
-#[test]
 fn same_seed_gives_same_trace() {
     for seed in [3, 17] {
         let first = small(seed).run();
@@ -179,24 +142,6 @@ fn small(seed: u64) -> Chaos {
         ..Chaos::new(seed).size
     };
     Chaos::sized(seed, size)
-}
-
-/// Runs seeds with a defect until a checker detects it. The same seed without the defect must pass.
-fn is_caught(mutation: Mutation) {
-    let caught = |seed: u64| -> Option<(u64, Violation)> {
-        let violation = Chaos::new(seed).mutated(mutation).run().err()?;
-        Some((seed, violation))
-    };
-
-    let (seed, _) = (0..SEEDS_TO_CATCH)
-        .find_map(caught)
-        .unwrap_or_else(|| panic!("{SEEDS_TO_CATCH} seeds did not detect {mutation:?}"));
-
-    let valid = Chaos::new(seed).run();
-    assert!(
-        valid.is_ok(),
-        "seed {seed} fails without the defect: {valid:?}"
-    );
 }
 
 /// Runs the schedule of a seed, and panics if it violates an invariant.
