@@ -9,7 +9,8 @@ use crate::{
     systems::Contender,
 };
 
-/// The results of one system with one number of nodes. Times are in milliseconds.
+/// The results of one system with one number of nodes. Times are in milliseconds; they are `None` if they fall on a
+/// lost write, which counts as slower than all others.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct SystemResults {
     /// The system and its settings.
@@ -18,18 +19,18 @@ pub struct SystemResults {
     pub nodes: usize,
     /// Number of writes.
     pub rounds: usize,
-    /// Number of writes that did not reach all nodes within the limit. They are counted with the limit as their time.
+    /// Number of writes that did not reach all nodes within the limit.
     pub lost: usize,
     /// Minimum time until a write reached all nodes.
-    pub min_ms: f64,
+    pub min_ms: Option<f64>,
     /// Median time.
-    pub median_ms: f64,
+    pub median_ms: Option<f64>,
     /// 99th percentile.
-    pub p99_ms: f64,
+    pub p99_ms: Option<f64>,
     /// Maximum time.
-    pub max_ms: f64,
-    /// Average bytes that a node sends per write, above its idle traffic.
-    pub bytes_per_update: f64,
+    pub max_ms: Option<f64>,
+    /// Average bytes that a node sends per write, above its idle traffic; `None` if that varies too much to measure them.
+    pub bytes_per_update: Option<f64>,
     /// Variation of this value between the turns: half the difference of maximum and minimum.
     pub bytes_per_update_spread: f64,
     /// Bytes that a node sends per second without writes.
@@ -40,11 +41,11 @@ pub struct SystemResults {
 
 impl SystemResults {
     /// Computes the results.
-    pub fn of(contender: Contender, nodes: usize, samples: &[Sample], limit: Duration) -> Self {
+    pub fn of(contender: Contender, nodes: usize, samples: &[Sample]) -> Self {
         let rounds: Vec<_> = samples.iter().flat_map(|sample| &sample.rounds).collect();
-        let mut times: Vec<Duration> = rounds.iter().map(|round| round.unwrap_or(limit)).collect();
-        times.sort_unstable();
-        let at = |quantile| 1e3 * percentile(&times, quantile).as_secs_f64();
+        let mut times: Vec<Option<Duration>> = rounds.iter().map(|round| **round).collect();
+        times.sort_unstable_by_key(|time| time.unwrap_or(Duration::MAX));
+        let at = |quantile| Some(1e3 * percentile(&times, quantile)?.as_secs_f64());
         let idle = sum(samples.iter().map(|sample| sample.idle));
         let busy = sum(samples.iter().map(|sample| sample.busy));
         let turns = samples.iter().map(|sample| {
@@ -54,6 +55,8 @@ impl SystemResults {
         let (least, most) = turns.fold((f64::MAX, f64::MIN), |(least, most), bytes| {
             (bytes.min(least), bytes.max(most))
         });
+        let bytes = beyond_idle(idle, busy) / (rounds.len() * nodes) as f64;
+        let spread = (most - least) / 2.0;
         Self {
             system: contender.to_string(),
             nodes,
@@ -63,8 +66,8 @@ impl SystemResults {
             median_ms: at(0.5),
             p99_ms: at(0.99),
             max_ms: at(1.0),
-            bytes_per_update: beyond_idle(idle, busy) / (rounds.len() * nodes) as f64,
-            bytes_per_update_spread: (most - least) / 2.0,
+            bytes_per_update: (least > 0.0 && bytes > spread).then_some(bytes),
+            bytes_per_update_spread: spread,
             idle_bytes_per_second: per_second(idle) / nodes as f64,
             idle_cpu_percent: 100.0 * idle.processor.as_secs_f64() / idle.time.as_secs_f64(),
         }
@@ -84,11 +87,11 @@ fn sum(used: impl Iterator<Item = ResourceUse>) -> ResourceUse {
     used.fold(ResourceUse::default(), |sum, used| sum + used)
 }
 
-/// Returns a quantile of the sorted times (nearest rank); zero if there are none.
-pub fn percentile(sorted: &[Duration], quantile: f64) -> Duration {
+/// Returns a quantile of the sorted times (nearest rank); `None` if it is a lost write, or there are no times.
+pub fn percentile(sorted: &[Option<Duration>], quantile: f64) -> Option<Duration> {
     let rank = (quantile * sorted.len() as f64).ceil() as usize;
     let place = rank.clamp(1, sorted.len().max(1)) - 1;
-    sorted.get(place).copied().unwrap_or_default()
+    *sorted.get(place)?
 }
 
 #[cfg(test)]
@@ -103,31 +106,26 @@ mod tests {
 
     #[test]
     fn percentiles_are_values_of_the_samples() {
-        let times: Vec<_> = (1..=20).map(Duration::from_millis).collect();
+        let times: Vec<_> = (1..=20).map(Duration::from_millis).map(Some).collect();
 
-        let at = |quantile| percentile(&times, quantile).as_millis();
+        let at = |quantile| percentile(&times, quantile).unwrap().as_millis();
 
         assert_eq!([at(0.0), at(0.5), at(0.99), at(1.0)], [1, 10, 20, 20]);
-        assert_eq!(percentile(&times[..1], 0.5).as_millis(), 1);
-        assert_eq!(percentile(&[], 0.5), Duration::ZERO);
+        assert_eq!(percentile(&times[..1], 0.5), times[0]);
+        assert_eq!(percentile(&[], 0.5), None);
     }
 
     #[test]
     fn idle_traffic_is_not_counted_for_writes() {
-        let used = |seconds, bytes| ResourceUse {
-            time: Duration::from_secs(seconds),
-            processor: Duration::from_millis(10 * seconds),
-            bytes,
-        };
         let turn = |bytes_per_update: u64| Sample {
             rounds: vec![Some(Duration::from_millis(3)); 5],
             idle: used(2, 2_000),
             busy: used(10, 10_000 + 5 * 4 * bytes_per_update),
         };
 
-        let figures = SystemResults::of(WEFT, 4, &[turn(600), turn(800)], Duration::from_secs(1));
+        let figures = SystemResults::of(WEFT, 4, &[turn(600), turn(800)]);
 
-        assert_eq!(figures.bytes_per_update, 700.0);
+        assert_eq!(figures.bytes_per_update, Some(700.0));
         assert_eq!(figures.bytes_per_update_spread, 100.0);
         assert_eq!(figures.idle_bytes_per_second, 250.0);
         assert_eq!(figures.idle_cpu_percent, 1.0);
@@ -135,15 +133,38 @@ mod tests {
     }
 
     #[test]
-    fn lost_write_counts_with_the_time_limit() {
+    fn cost_of_a_write_is_unknown_if_idle_traffic_hides_it() {
+        let turn = |busy_bytes| Sample {
+            rounds: vec![Some(Duration::from_millis(3))],
+            idle: used(2, 2_000),
+            busy: used(10, busy_bytes),
+        };
+
+        for turns in [[turn(8_000), turn(9_000)], [turn(9_000), turn(20_000)]] {
+            assert_eq!(SystemResults::of(WEFT, 4, &turns).bytes_per_update, None);
+        }
+    }
+
+    #[test]
+    fn lost_write_has_no_time_but_moves_the_median() {
+        let after = |seconds| Some(Duration::from_secs(seconds));
         let sample = Sample {
-            rounds: vec![Some(Duration::from_millis(3)), None],
+            rounds: vec![None, after(2), after(1)],
             idle: ResourceUse::default(),
             busy: ResourceUse::default(),
         };
 
-        let figures = SystemResults::of(WEFT, 4, &[sample], Duration::from_secs(9));
+        let figures = SystemResults::of(WEFT, 4, &[sample]);
 
-        assert_eq!((figures.lost, figures.max_ms), (1, 9_000.0));
+        assert_eq!((figures.lost, figures.max_ms), (1, None));
+        assert_eq!(figures.median_ms, Some(2_000.0));
+    }
+
+    fn used(seconds: u64, bytes: u64) -> ResourceUse {
+        ResourceUse {
+            time: Duration::from_secs(seconds),
+            processor: Duration::from_millis(10 * seconds),
+            bytes,
+        }
     }
 }

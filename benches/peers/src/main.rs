@@ -91,6 +91,6 @@ async fn measure(args: &Args, nodes: usize) -> anyhow::Result<Vec<SystemResults>
     }
     let figures = contenders
         .iter()
-        .map(|(contender, samples)| SystemResults::of(*contender, nodes, samples, limit));
+        .map(|(contender, samples)| SystemResults::of(*contender, nodes, samples));
     Ok(figures.collect())
 }

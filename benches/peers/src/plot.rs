@@ -1,5 +1,6 @@
 //! The diagram. It has a panel for each number of nodes, with a line for each system from its fastest to its slowest
-//! write and a dot at the median. The axis is logarithmic, because the systems differ by three orders of magnitude.
+//! write and a dot at the median. The axis is logarithmic, because the systems differ by three orders of magnitude. The
+//! line of a system that lost writes has no end.
 
 use std::path::Path;
 
@@ -43,9 +44,16 @@ pub fn draw(rows: &[SystemResults], path: &Path) -> anyhow::Result<()> {
     // A white background, so that the diagram is readable on dark pages too.
     root.fill(&WHITE).map_err(failed)?;
     let (title, mut rest) = root.split_vertically(TITLE_HEIGHT);
-    write(&title, "Time until a write reaches all nodes", (16, 14), 20, INK)?;
+    write(
+        &title,
+        "Time until a write reaches all nodes",
+        16,
+        14,
+        20,
+        INK,
+    )?;
     let legend = "milliseconds, logarithmic; dot: median, line: fastest to slowest; all nodes in one process on loopback";
-    write(&title, legend, (16, 38), 13, PEERS)?;
+    write(&title, legend, 16, 38, 13, PEERS)?;
     for (panel, height) in panels.iter().zip(heights) {
         let (area, below) = rest.split_vertically(height);
         draw_panel(&area, panel, limits(rows))?;
@@ -56,7 +64,10 @@ pub fn draw(rows: &[SystemResults], path: &Path) -> anyhow::Result<()> {
 
 /// Returns the range of all times, rounded to powers of ten.
 fn limits(rows: &[SystemResults]) -> (f64, f64) {
-    let times = rows.iter().flat_map(|row| [row.min_ms, row.max_ms]);
+    let times = rows
+        .iter()
+        .flat_map(|row| [row.min_ms, row.median_ms, row.max_ms])
+        .flatten();
     let (least, most) = times.fold((f64::MAX, f64::MIN), |(least, most), time| {
         (time.min(least), time.max(most))
     });
@@ -73,7 +84,7 @@ fn draw_panel(
     (least, most): (f64, f64),
 ) -> anyhow::Result<()> {
     let nodes = rows.first().map_or(0, |row| row.nodes);
-    write(area, &format!("{nodes} nodes"), (16, 10), 16, INK)?;
+    write(area, &format!("{nodes} nodes"), 16, 10, 16, INK)?;
     let mut chart = ChartBuilder::on(area)
         .margin_top(32)
         .margin_right(30)
@@ -110,14 +121,25 @@ fn draw_row(
     height: f64,
 ) -> anyhow::Result<()> {
     let colour = if row.system == "weft" { OURS } else { PEERS };
+    let end = chart.x_range().end;
+    let (_, top) = area.get_base_pixel();
+    let (_, at) = chart.backend_coord(&(end, height));
+    write(area, &row.system, 16, at - top - 7, 14, INK)?;
+    let (Some(min), Some(median)) = (row.min_ms, row.median_ms) else {
+        return Ok(());
+    };
+    let text = match row.lost {
+        0 => milliseconds(median),
+        lost => format!("{}, {lost} lost", milliseconds(median)),
+    };
     let line = PathElement::new(
-        [(row.min_ms, height), (row.max_ms, height)],
+        [(min, height), (row.max_ms.unwrap_or(end), height)],
         colour.mix(0.45).stroke_width(6),
     );
-    let log_entry = Circle::new((row.median_ms, height), 6, colour.filled());
-    let label = EmptyElement::at((row.median_ms, height))
+    let dot = Circle::new((median, height), 6, colour.filled());
+    let label = EmptyElement::at((median, height))
         + Text::new(
-            milliseconds(row.median_ms),
+            text,
             (0, -9),
             (FONT, 12, &INK)
                 .into_text_style(area)
@@ -125,16 +147,20 @@ fn draw_row(
         );
     let series = chart.plotting_area();
     series.draw(&line).map_err(failed)?;
-    series.draw(&log_entry).map_err(failed)?;
-    series.draw(&label).map_err(failed)?;
-    let (_, top) = area.get_base_pixel();
-    let (_, at) = chart.backend_coord(&(row.median_ms, height));
-    write(area, &row.system, (16, at - top - 7), 14, INK)
+    series.draw(&dot).map_err(failed)?;
+    series.draw(&label).map_err(failed)
 }
 
-fn write(area: &Area<'_>, text: &str, at: (i32, i32), size: i32, colour: RGBColor) -> anyhow::Result<()> {
+fn write(
+    area: &Area<'_>,
+    text: &str,
+    x: i32,
+    y: i32,
+    size: i32,
+    colour: RGBColor,
+) -> anyhow::Result<()> {
     let style = (FONT, size, &colour).into_text_style(area);
-    area.draw_text(text, &style, at).map_err(failed)
+    area.draw_text(text, &style, (x, y)).map_err(failed)
 }
 
 fn failed<E: std::error::Error + Send + Sync>(error: DrawingAreaErrorKind<E>) -> anyhow::Error {

@@ -7,6 +7,9 @@ use crate::figures::SystemResults;
 /// The index of the text column; all others contain numbers.
 const SYSTEM: usize = 1;
 
+/// The cell of a value that could not be measured.
+const UNKNOWN: &str = "–";
+
 /// Returns the table.
 pub fn table(rows: &[SystemResults]) -> String {
     let mut table = Table::new();
@@ -17,25 +20,23 @@ pub fn table(rows: &[SystemResults]) -> String {
             "nodes",
             "system",
             "median ms",
-            "p99 ms",
             "max ms",
             "lost",
             "B per node and update",
             "idle: B/s per node",
             "idle: % of a core, all nodes",
         ]);
+    let time = |time: Option<f64>| time.map_or(UNKNOWN.to_owned(), milliseconds);
     for row in rows {
         table.add_row([
             row.nodes.to_string(),
             row.system.clone(),
-            milliseconds(row.median_ms),
-            milliseconds(row.p99_ms),
-            milliseconds(row.max_ms),
+            time(row.median_ms),
+            time(row.max_ms),
             format!("{} of {}", row.lost, row.rounds),
-            format!(
-                "{:.0} ± {:.0}",
-                row.bytes_per_update, row.bytes_per_update_spread
-            ),
+            row.bytes_per_update.map_or(UNKNOWN.to_owned(), |bytes| {
+                format!("{bytes:.0} ± {:.0}", row.bytes_per_update_spread)
+            }),
             format!("{:.0}", row.idle_bytes_per_second),
             format!("{:.1}", row.idle_cpu_percent),
         ]);
@@ -68,11 +69,11 @@ mod tests {
             nodes: 16,
             rounds: 20,
             lost: 1,
-            min_ms: 0.5,
-            median_ms: 1.234,
-            p99_ms: 56.7,
-            max_ms: 89.0,
-            bytes_per_update: 1_000.4,
+            min_ms: Some(0.5),
+            median_ms: Some(1.234),
+            p99_ms: None,
+            max_ms: None,
+            bytes_per_update: Some(1_000.4),
             bytes_per_update_spread: 9.6,
             idle_bytes_per_second: 400.0,
             idle_cpu_percent: 0.75,
@@ -88,8 +89,7 @@ mod tests {
                 "16",
                 "weft",
                 "1.2",
-                "57",
-                "89",
+                "–",
                 "1 of 20",
                 "1000 ± 10",
                 "400",

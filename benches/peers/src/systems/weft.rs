@@ -7,20 +7,18 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft::{
-    core::{
-        membership::MembershipConfig,
-        model::{Boot, ClusterId, Generation, Key, NetworkId, NodeId, TableName, Value},
-        netdb::{self, PutMode, SyncState},
-        node,
-        watch::WatchFilter,
-        wire::keyring::{ClusterKey, KeyId, Keyring},
-    },
-    runtime::{
-        self, Handle, Sockets, Watcher, WatcherEvent, clock,
-        streams::{self, CallRejection, Caller, Dialer, Handler, Limits, Service, Tls},
-        trust::{Ca, CertifiedName, NodeKey, VALID_FOR},
-    },
+use weft_core::{
+    membership::MembershipConfig,
+    model::{Boot, ClusterId, Generation, Key, NetworkId, NodeId, TableName, Value},
+    netdb::{self, PutMode, SyncState},
+    node,
+    watch::WatchFilter,
+    wire::keyring::{ClusterKey, KeyId, Keyring},
+};
+use weft_runtime::{
+    self as runtime, Handle, Sockets, Watcher, WatcherEvent, clock,
+    streams::{self, CallRejection, Caller, Dialer, Handler, Limits, Service, Tls},
+    trust::{Ca, CertifiedName, NodeKey, VALID_FOR},
 };
 
 use super::{Cluster, Settings};
@@ -149,7 +147,7 @@ impl WeftCluster {
             keyring: keyring.clone(),
             membership: MembershipConfig::lan(),
             signer: tls.signer().clone(),
-            newest: weft::core::wire::versions::NEWEST,
+            newest: weft_core::wire::versions::NEWEST,
             netdb: netdb::NetDbConfig::default(),
             seed: clock::seed(),
         };
