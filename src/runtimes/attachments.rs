@@ -77,7 +77,7 @@ impl Attachments {
     ) -> Result<Endpoint, ClientError> {
         let id = self.id(interface);
         let is_new = match self.create(id, wanted).await {
-            Err(refused) if has_code(&refused, Code::EndpointExists) => {
+            Err(error) if has_code(&error, Code::EndpointExists) => {
                 self.replace_unless_usable(id, wanted).await?
             }
             created => created.map(|_endpoint| true)?,
@@ -143,7 +143,7 @@ impl Attachments {
         is_wanted: impl Fn(&Endpoint) -> bool,
     ) -> Result<Option<Endpoint>, ClientError> {
         let all = match self.client.endpoints(Some(&self.network)).await {
-            Err(refused) if is_gone(&refused) => return Ok(None),
+            Err(error) if is_gone(&error) => return Ok(None),
             all => all?,
         };
         let mut ours = all.into_iter().filter(|of| of.node == self.node);
@@ -153,7 +153,7 @@ impl Attachments {
     /// Removes an endpoint of this node, by its name or id. Returns `false` if it does not exist.
     pub(super) async fn remove(&self, endpoint: &str) -> Result<bool, ClientError> {
         match self.client.endpoint_remove(&self.network, endpoint).await {
-            Err(refused) if is_gone(&refused) => Ok(false),
+            Err(error) if is_gone(&error) => Ok(false),
             removed => removed.map(|()| true),
         }
     }
@@ -162,7 +162,7 @@ impl Attachments {
     pub(super) async fn keep_only(&self, valid: &[ContainerInterface]) -> Result<(), ClientError> {
         let valid: Vec<EndpointId> = valid.iter().map(|valid| self.id(valid)).collect();
         let all = match self.client.endpoints(Some(&self.network)).await {
-            Err(refused) if is_gone(&refused) => return Ok(()),
+            Err(error) if is_gone(&error) => return Ok(()),
             all => all?,
         };
         let is_ours = |of: &&Endpoint| of.node == self.node && of.id.0 as u64 == self.group;
@@ -208,19 +208,19 @@ fn hash(texts: &[&str]) -> u64 {
     u64::from_be_bytes(first)
 }
 
-pub(super) fn has_code(refused: &ClientError, code: Code) -> bool {
-    matches!(refused, ClientError::Refused(failure) if failure.code == code)
+pub(super) fn has_code(error: &ClientError, code: Code) -> bool {
+    matches!(error, ClientError::Refused(failure) if failure.code == code)
 }
 
 /// Returns whether this node does not have the endpoint or the network.
-fn is_gone(refused: &ClientError) -> bool {
+fn is_gone(error: &ClientError) -> bool {
     let codes = [
         Code::NoSuchEndpoint,
         Code::NoSuchNetwork,
         // An endpoint of another node has the name.
         Code::NotOwner,
     ];
-    codes.into_iter().any(|code| has_code(refused, code))
+    codes.into_iter().any(|code| has_code(error, code))
 }
 
 #[cfg(test)]

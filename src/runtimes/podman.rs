@@ -182,12 +182,12 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
     let name = Name::new(described.network())?;
     let network = match client.network(name.as_str()).await {
         Ok(found) => found.network,
-        Err(refused) if has_code(&refused, Code::NoSuchNetwork) => {
+        Err(error) if has_code(&error, Code::NoSuchNetwork) => {
             client
                 .network_create(&network_request(name, &described))
                 .await?
         }
-        Err(refused) => return Err(refused.into()),
+        Err(error) => return Err(error.into()),
     };
     describe(&mut described, &network)?;
     if is_encrypted(&described.options) && !is_encrypted(&network.options) {

@@ -77,7 +77,7 @@ impl CniError {
             Self::TooLong | Self::Configuration(_) => 7,
             Self::Unavailable(_) => 50,
             Self::NotAttached(_) => 101,
-            Self::Daemon(refused) if attachment::is_transient(refused) => 11,
+            Self::Daemon(error) if attachment::is_transient(error) => 11,
             Self::Daemon(_) => 100,
             Self::Uplink(_) => 102,
         }
