@@ -50,7 +50,7 @@ fn show_labels(labels: &Labels) -> String {
 
 pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
     let columns = [
-        "NAME", "NODE", "ADDRESS", "STATE", "SINCE", "RTT", "HEALTH", "ROLE", "VERSION", "LABELS",
+        "NAME", "NODE", "ADDRESS", "STATE", "SINCE", "RTT", "HEALTH", "ROLE", "LABELS", "VERSION",
     ];
     let mut listing = Listing::new(&columns);
     for member in members {
@@ -81,8 +81,8 @@ pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
                     .percent
                     .map_or_else(none, |share| format!("{share} %")),
                 role.to_owned(),
-                member.version.clone().unwrap_or_else(none),
                 member.labels.to_string(),
+                member.version.clone().unwrap_or_else(none),
             ],
         );
     }
@@ -166,9 +166,9 @@ mod tests {
         let shown = show_members(&members, UnixMillis(66_000));
 
         insta::assert_snapshot!(anstream::adapter::strip_str(&shown).to_string(), @r"
-        NAME  NODE              ADDRESS         STATE  SINCE      RTT      HEALTH  ROLE    VERSION  LABELS
-        n1    0000000000000001  127.0.0.1:9338  alive  1 min 5 s  0.42 ms  93 %    leader  0.1.0    rack=7,zone=a
-        n2 *  0000000000000002  127.0.0.1:9338  alive  1 min 5 s  -        -       voter   0.1.0
+        NAME  NODE              ADDRESS         STATE  SINCE      RTT      HEALTH  ROLE    LABELS         VERSION
+        n1    0000000000000001  127.0.0.1:9338  alive  1 min 5 s  0.42 ms  93 %    leader  rack=7,zone=a  0.1.0
+        n2 *  0000000000000002  127.0.0.1:9338  alive  1 min 5 s  -        -       voter                  0.1.0
         ");
 
         members[0].state = MemberState::Down;

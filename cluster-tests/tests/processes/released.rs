@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Node, Observation, Profile, Release, run};
+use cluster_tests::cluster::{Cluster, Node, Observation, Profile, Release, run, until};
 use serde_json::{Value, json};
 
 use crate::WEFT;
@@ -200,6 +200,20 @@ async fn mixed_cluster_works(
         cluster.until_leader().await?;
     }
     cluster.until_members(3).await?;
+
+    let expected = [release.0, env!("CARGO_PKG_VERSION"), release.0];
+    until("`node ls` ends with the release of each node", async || {
+        let output = cluster[1].run(&["node", "ls"]).await?;
+        let listed = output.done()?;
+        let rows = listed.lines().skip(1);
+        let versions: Vec<&str> = rows
+            .filter_map(|row| row.split_whitespace().last())
+            .collect();
+        Ok(Observation::when(versions == expected, || {
+            listed.to_owned()
+        }))
+    })
+    .await?;
 
     let mut endpoints = Vec::new();
     for (at, name) in ["web", "db", "cache"].into_iter().enumerate() {

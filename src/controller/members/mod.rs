@@ -147,9 +147,10 @@ impl MemberDirectory {
         let (leader, raft) = (self.raft.leader(), self.raft.status());
         let views = members.into_iter().map(|member| NamedMember {
             name: names.get(&member.node).cloned(),
-            version: records
-                .get(&member.node)
-                .map(|record| record.version.clone()),
+            version: records.get(&member.node).map(|record| {
+                let capabilities = capabilities.get(&member.node);
+                versions::release(&record.version, capabilities.map_or(&[], Vec::as_slice))
+            }),
             labels: labels.remove(&member.node).unwrap_or_default(),
             capabilities: capabilities.remove(&member.node).unwrap_or_default(),
             is_leader: leader == Some(member.node),

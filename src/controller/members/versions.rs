@@ -27,6 +27,21 @@ pub fn reads_actions() -> Name {
     Name::new(&word).expect("letters and a number are a name")
 }
 
+/// Returns the release that a node runs. Release 0.2.0 publishes the version 0.1.0, but reads newer actions.
+pub(super) fn release(published: &str, capabilities: &[Name]) -> String {
+    match published == "0.1.0" && actions_version(capabilities) > OLDEST_ACTIONS {
+        true => "0.2.0".to_owned(),
+        false => published.to_owned(),
+    }
+}
+
+/// Returns the newest version of actions that a node can decode. Nodes without this capability support version 3.
+fn actions_version(capabilities: &[Name]) -> u8 {
+    let mut names = capabilities.iter();
+    let version = names.find_map(|name| name.as_str().strip_prefix(READS_ACTIONS)?.parse().ok());
+    version.unwrap_or(3)
+}
+
 impl MemberDirectory {
     /// Returns an error if a live node does not read actions of this version.
     pub(crate) async fn check_versions(&self, version: u8) -> Result<(), ControllerError> {
@@ -37,15 +52,11 @@ impl MemberDirectory {
         }
     }
 
-    /// Returns the newest version of actions that each live node can decode. Nodes without this capability support version 3.
+    /// Returns the newest version of actions that each live node can decode.
     pub(crate) async fn actions_versions(&self) -> Result<BTreeMap<NodeId, u8>, ControllerError> {
         let announced = self.node_capabilities().await?.into_iter();
-        let version = |capabilities: Vec<Name>| {
-            let mut capabilities = capabilities.iter();
-            capabilities.find_map(|name| name.as_str().strip_prefix(READS_ACTIONS)?.parse().ok())
-        };
         Ok(announced
-            .map(|(node, capabilities)| (node, version(capabilities).unwrap_or(3)))
+            .map(|(node, capabilities)| (node, actions_version(&capabilities)))
             .collect())
     }
 
