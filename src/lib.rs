@@ -50,6 +50,7 @@
 //! | [`core::membership`] | members and failure detection (SWIM, on foca) |
 //! | [`core::netdb`] | network database: logs, entries, dissemination, anti-entropy |
 //! | [`core::watch`] | subscriptions to table changes |
+//! | [`core::tables`] | Weft's own tables: name, scope, key and record |
 //! | [`core::ipam`], [`core::allocator`] | state replicated by Raft: networks, VNIs, pools, blocks, members |
 //! | [`core::prevote`] | leader election: when a voter becomes a candidate, and the pre-vote |
 //! | [`core::overlay`] | peer records → desired links, forwarding entries, neighbours |

@@ -33,6 +33,7 @@ const ORDER: [(&str, &[&str]); 2] = [
             "ipam",
             "prevote",
             "overlay",
+            "tables",
             "allocator",
             "node",
         ],

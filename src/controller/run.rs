@@ -6,19 +6,11 @@ use futures_util::FutureExt;
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    Controller, ControllerError,
-    context::{
-        pending_removals::FIRST_RETRY,
-        table_names::{node_key, nodes_table},
-    },
-    status::VERSION,
-};
+use super::{Controller, ControllerError, context::pending_removals::FIRST_RETRY, status::VERSION};
 use crate::{
     core::{
-        model::{NetworkId, NodeRecord, TableEntry, Value},
-        netdb::PutMode,
-        wire::codec,
+        model::{NetworkId, NodeRecord, TableEntry},
+        tables::NODES,
     },
     raft::ClusterLogUpdate,
     runtime::Stopped,
@@ -39,6 +31,7 @@ impl Controller {
     ) -> Result<(), ControllerError> {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.clone().forward_cluster_log(updates).boxed());
+        tasks.spawn(self.attachments.clone().feed_cluster_tables().boxed());
         match self.restore_entries().await {
             // Stopped during the start. The cause of the stop is logged elsewhere.
             Err(ControllerError::Stopped) => return Ok(()),
@@ -123,11 +116,10 @@ impl Controller {
             name: self.context.own_name().clone(),
             version: VERSION.to_owned(),
         };
-        let value = Value::new(codec::encode(&record)).expect("a node's record is short");
-        let (table, key) = (nodes_table(), node_key(self.context.node()));
+
         let mut published = self.members.initial_entries().await?;
         // The node counts as ready when its name is published, so this entry is the last one.
-        published.push(TableEntry { table, key, value });
+        published.push(NODES.entry(&self.context.node(), &record));
         for entry in published {
             self.put_until_done(NetworkId::CLUSTER, entry).await?;
         }
@@ -152,11 +144,7 @@ impl Controller {
         entry: TableEntry,
     ) -> Result<(), ControllerError> {
         loop {
-            let TableEntry { table, key, value } = entry.clone();
-            let put = self
-                .parts
-                .handle
-                .put(network, (table, key, value), PutMode::Upsert);
+            let put = self.parts.handle.put_entry(network, entry.clone());
             let Err(error) = put.await else {
                 return Ok(());
             };

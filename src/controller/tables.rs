@@ -8,14 +8,14 @@ use super::{
     Context, ControllerError, Dependencies, TableSummary,
     context::{
         local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
-        table_names::endpoints_table,
     },
-    endpoints::publish::{entry_keys, is_names_table},
+    endpoints::publish::entry_keys,
 };
 use crate::{
     core::{
         model::{Key, NetworkId, TableEntry, TableName, Value},
         netdb::{EntryView, PutMode},
+        tables::is_reserved,
         watch::WatchFilter,
     },
     runtime::{Handle, Watcher},
@@ -201,8 +201,8 @@ impl NetworkTables {
                 .get(&network)
                 .is_some_and(|tables| tables.contains(table))
         };
-        let is_ours = *table == endpoints_table() || is_names_table(table);
-        if kept || of_driver || is_ours {
+
+        if kept || of_driver || is_reserved(table) {
             return Err(ControllerError::ReservedTable(table.to_string()));
         }
         Ok(())

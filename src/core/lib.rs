@@ -11,5 +11,6 @@ pub mod netdb;
 pub mod node;
 pub mod overlay;
 pub mod prevote;
+pub mod tables;
 pub mod watch;
 pub mod wire;

@@ -425,6 +425,15 @@ pub trait Driver: Send + Sync {
         events: &'a [TableEvent],
     ) -> BoxFuture<'a, Result<(), DriverError>>;
 
+    /// Returns the [tables](crate::core::tables) of the cluster scope whose entries the driver wants to receive, with or without
+    /// networks. Called once at the start of the node, for the drivers that are registered then.
+    ///
+    /// The entries of other nodes and of the leader arrive like those of a network, with the id [`NetworkId::CLUSTER`]: in
+    /// [`Self::event_batch`], followed by [`Self::initial_sync_done`].
+    fn cluster_tables(&self) -> Vec<TableInterest> {
+        Vec::new()
+    }
+
     /// Returns the endpoint and the contents of an entry, for users.
     fn decode_table_entry(
         &self,

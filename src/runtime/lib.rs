@@ -15,6 +15,7 @@ mod members;
 mod retry_log;
 mod sockets;
 pub mod streams;
+mod tables;
 pub mod trust;
 mod waiting_reads;
 mod watcher;
@@ -24,6 +25,7 @@ pub use handle::{Handle, NodeStatus, PutError, Stopped, SyncStates};
 pub use members::{MemberView, MembershipView, TransitionView};
 pub use retry_log::RetryLog;
 pub use sockets::{BindError, Sockets, listen_tcp};
+pub use tables::{RowEvent, TableWatcher};
 pub use waiting_reads::ReadChanges;
 pub use watcher::{ChangeReader, Watcher, WatcherEvent};
 

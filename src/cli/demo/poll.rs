@@ -14,7 +14,7 @@ use crate::{
 /// Interval of the check that all nodes still run.
 const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The table from which the overlay driver reads its peers.
-const PEERS: &str = "overlay_peers";
+const PEERS: &str = crate::core::tables::OVERLAY_PEERS.as_str();
 
 /// State of a node in one poll.
 pub(super) enum NodeObservation {

@@ -11,38 +11,26 @@ use crate::{
         context::{
             pending_removals::{FIRST_RETRY, LAST_RETRY},
             propose,
-            table_names::{cluster_table, node_key},
         },
     },
     core::{
-        allocator::{Action, CLAIMS_TABLE},
-        model::{Hlc, NetworkId, Prefix, TableName, Value},
-        watch::{RevisedChange, WatchFilter},
-        wire::codec,
+        allocator::Action,
+        model::{Hlc, NetworkId, Prefix},
+        tables::{CLAIMS, Row},
     },
-    runtime::{Backoff, Stopped, WatcherEvent},
+    runtime::{Backoff, Stopped},
 };
 
 impl AddressLeases {
     /// Reports the addresses of this node whenever the cluster log requests it.
     pub(crate) async fn follow_claims(self) -> Result<(), Stopped> {
-        let table = TableName::new(CLAIMS_TABLE).expect("letters are a table name");
-        let filter = WatchFilter {
-            prefix: node_key(self.context.node()).as_bytes().to_vec(),
-            ..cluster_table(table)
-        };
-        let mut watcher = self.handle.watch(filter, None);
+        let mut watcher = self.handle.watch_table(CLAIMS);
         loop {
-            let asked = match watcher.next().await? {
-                WatcherEvent::Snapshot { entries, .. } => {
-                    entries.first().and_then(|entry| recovered(&entry.value))
-                }
-                WatcherEvent::Change(RevisedChange { change, .. }) => {
-                    change.value.as_ref().and_then(recovered)
-                }
-                WatcherEvent::State { .. } | WatcherEvent::Lagged => None,
+            let rows = watcher.next().await?.into_rows();
+            let own = rows.into_iter().find(|row| row.key == self.context.node());
+            let Some(Row { record: asked, .. }) = own else {
+                continue;
             };
-            let Some(asked) = asked else { continue };
             let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));
             while let Err(error) = self.report_own_leases(asked).await {
                 if matches!(error, ControllerError::Stopped) {
@@ -98,8 +86,4 @@ impl AddressLeases {
             .collect();
         Ok(blocks.into_iter().chain(beside).collect())
     }
-}
-
-fn recovered(value: &Value) -> Option<Hlc> {
-    codec::decode(value.as_bytes()).ok()
 }

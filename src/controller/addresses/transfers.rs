@@ -12,9 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     controller::{
-        AddressLeases, ControllerError,
-        addresses::APPLIED_WITHIN,
-        context::{lookups::has_address, table_names::blocks_table},
+        AddressLeases, ControllerError, addresses::APPLIED_WITHIN, context::lookups::has_address,
         trust::requests::TrustRequest,
     },
     core::{
@@ -24,6 +22,7 @@ use crate::{
         },
         ipam::AddressBlock,
         model::{BlockRecord, Family, NetworkId, NetworkRecord, NodeId},
+        tables::BLOCKS,
         wire::codec,
     },
     runtime::streams::{Service, StreamError},
@@ -230,10 +229,8 @@ impl AddressLeases {
         family: Family,
     ) -> Result<Vec<NodeId>, ControllerError> {
         let handle = &self.handle;
-        let table = Some(blocks_table());
-        let listed = handle.list(NetworkId::CLUSTER, table).await?.into_iter();
-        let blocks = listed.filter_map(|entry| codec::decode(entry.value.as_bytes()).ok());
-        let blocks = blocks.filter(|block: &BlockRecord| block.network == network.id);
+        let blocks = handle.rows(BLOCKS).await?.into_iter().map(|row| row.record);
+        let blocks = blocks.filter(|block| block.network == network.id);
         let mut free: BTreeMap<NodeId, u128> = BTreeMap::new();
         for BlockRecord { prefix, node, .. } in blocks {
             let mut subnets = network.subnets.iter();

@@ -1,5 +1,6 @@
 //! Lifecycle of one network on this node: setup, event feed, removal.
 
+mod cluster_tables;
 mod feed;
 mod removed;
 mod tasks;
@@ -232,7 +233,7 @@ impl NetworkAttachments {
         let completed = async {
             // A driver without tables of interest receives no entries.
             let _ = all_delivered.await;
-            report_initial_sync(&*ready.driver, network).await;
+            report_initial_sync(&*ready.driver, network.id, network.name.as_str()).await;
         };
         tokio::select! {
             () = completed => {}
@@ -534,14 +535,14 @@ impl AcquiredDrivers {
 }
 
 /// Notifies a driver that it has received all existing entries.
-async fn report_initial_sync(driver: &dyn Driver, network: &NetworkRecord) {
+async fn report_initial_sync(driver: &dyn Driver, network: NetworkId, name: &str) {
     let mut backoff = Backoff::new(RETRY);
     let log = RetryLog::default();
-    while let Err(error) = driver.initial_sync_done(network.id).await {
+    while let Err(error) = driver.initial_sync_done(network).await {
         if log.is_new(&error) {
-            tracing::warn!(network = %network.name, %error, "cannot delete the driver's state of an earlier run, retrying");
+            tracing::warn!(network = name, %error, "cannot delete the driver's state of an earlier run, retrying");
         }
         backoff.wait().await;
     }
-    tracing::debug!(network = %network.name, "initial sync of the driver completed");
+    tracing::debug!(network = name, "initial sync of the driver completed");
 }

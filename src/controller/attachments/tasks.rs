@@ -6,19 +6,13 @@ use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    controller::{
-        NetworkAttachments,
-        context::table_names::{cluster_table, networks_table},
-        networks::allocation,
-    },
+    controller::{NetworkAttachments, networks::allocation},
     core::{
-        model::{NetworkId, NetworkRecord, Value},
-        netdb::EntryView,
+        model::{NetworkId, NetworkRecord},
         overlay::is_encrypted,
-        watch::RevisedChange,
-        wire::codec,
+        tables::NETWORKS,
     },
-    runtime::{Stopped, WatcherEvent},
+    runtime::{RowEvent, Stopped},
 };
 
 impl NetworkAttachments {
@@ -28,7 +22,7 @@ impl NetworkAttachments {
             known: BTreeMap::new(),
             tasks: JoinSet::new(),
         };
-        let mut watcher = self.handle.watch(cluster_table(networks_table()), None);
+        let mut watcher = self.handle.watch_table(NETWORKS);
         loop {
             let event = tokio::select! {
                 event = watcher.next() => event?,
@@ -40,16 +34,16 @@ impl NetworkAttachments {
                 }
             };
             match event {
-                WatcherEvent::Snapshot { entries, .. } => networks.handle_list(&entries),
-                WatcherEvent::Change(RevisedChange { change, .. }) => {
-                    match (change.value, change.previous) {
-                        (Some(now), _) => networks.handle_record(&now),
-                        (None, Some(before)) => networks.handle_removal(&before),
-                        (None, None) => {}
-                    }
+                RowEvent::Snapshot(rows) => {
+                    networks.handle_list(rows.into_iter().map(|row| row.record).collect());
                 }
-                // Missing entries arrive as changes. After a lag, a snapshot follows.
-                WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
+                RowEvent::Put { row, .. } => networks.add(row.record),
+                RowEvent::Removed {
+                    key,
+                    reason: Some(_),
+                } => networks.remove(key),
+                // A network keeps running if this node cannot read its new record.
+                RowEvent::Removed { reason: None, .. } | RowEvent::Synced => {}
             }
         }
     }
@@ -73,11 +67,7 @@ struct NetworkTask {
 }
 
 impl NetworkTasks {
-    fn handle_list(&mut self, listed: &[EntryView]) {
-        let records: Vec<NetworkRecord> = listed
-            .iter()
-            .filter_map(|entry| read(&entry.value))
-            .collect();
+    fn handle_list(&mut self, records: Vec<NetworkRecord>) {
         let listed = |id: &NetworkId| records.iter().any(|record| record.id == *id);
         let gone: Vec<NetworkId> = self
             .known
@@ -90,18 +80,6 @@ impl NetworkTasks {
         }
         for record in records {
             self.add(record);
-        }
-    }
-
-    fn handle_record(&mut self, value: &Value) {
-        if let Some(record) = read(value) {
-            self.add(record);
-        }
-    }
-
-    fn handle_removal(&mut self, previous: &Value) {
-        if let Some(record) = read(previous) {
-            self.remove(record.id);
         }
     }
 
@@ -145,16 +123,6 @@ impl NetworkTasks {
             let attachments = self.attachments.clone();
             self.tasks
                 .spawn(attachments.allocators.release_with_retries(network));
-        }
-    }
-}
-
-fn read(value: &Value) -> Option<NetworkRecord> {
-    match codec::decode(value.as_bytes()) {
-        Ok(record) => Some(record),
-        Err(malformed) => {
-            tracing::error!(%malformed, "cannot decode a network record, ignored: upgrade this node");
-            None
         }
     }
 }

@@ -3,16 +3,10 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use crate::{
-    controller::{
-        Context, ControllerError, EndpointState, EndpointView, Sandbox,
-        context::table_names::{endpoints_table, networks_table, nodes_table},
-    },
+    controller::{Context, ControllerError, EndpointState, EndpointView, Sandbox},
     core::{
-        allocator::{MEMBERS_TABLE, MemberRecord},
-        model::{
-            EndpointRecord, Key, Name, NetworkId, NetworkRecord, NodeId, NodeRecord, TableName,
-        },
-        wire::codec,
+        model::{EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord},
+        tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES},
     },
     driver::Joined,
     store::StoredEndpoint,
@@ -25,21 +19,14 @@ impl Context {
     ) -> Result<Vec<EndpointView>, ControllerError> {
         let own = self.store.own_endpoints(network).await?;
         let mut endpoints: Vec<EndpointView> = own.iter().map(|own| self.view(own, None)).collect();
-        let table = endpoints_table();
-        let listed = self.handle.list(network, Some(table)).await?;
-        for entry in listed.into_iter().filter(|entry| !entry.ours) {
-            match codec::decode(entry.value.as_bytes()) {
-                Ok(record) => endpoints.push(EndpointView {
-                    record,
-                    node: entry.owner,
-                    state: EndpointState::Joined,
-                    sandbox: None,
-                }),
-                Err(malformed) => {
-                    tracing::warn!(owner = %entry.owner, %network, %malformed, "invalid endpoint record, ignored");
-                }
-            }
-        }
+        let rows = self.handle.rows(ENDPOINTS.of(network)).await?.into_iter();
+        let of_others = rows.filter(|row| row.owner != self.node);
+        endpoints.extend(of_others.map(|row| EndpointView {
+            record: row.record,
+            node: row.owner,
+            state: EndpointState::Joined,
+            sandbox: None,
+        }));
         endpoints.sort_by(|a, b| (&a.record.name, a.node).cmp(&(&b.record.name, b.node)));
         Ok(endpoints)
     }
@@ -63,14 +50,8 @@ impl Context {
 
     /// Lists the networks, ordered by id. Works without a leader.
     pub async fn network_list(&self) -> Result<Vec<NetworkRecord>, ControllerError> {
-        let listed = self
-            .handle
-            .list(NetworkId::CLUSTER, Some(networks_table()))
-            .await?;
-        let records = listed
-            .iter()
-            .filter_map(|entry| codec::decode(entry.value.as_bytes()).ok());
-        Ok(records.collect())
+        let rows = self.handle.rows(NETWORKS).await?;
+        Ok(rows.into_iter().map(|row| row.record).collect())
     }
 
     /// Finds a network by name, or else by id.
@@ -99,12 +80,7 @@ impl Context {
 
     /// Finds a network by its id.
     pub async fn network_by_id(&self, id: NetworkId) -> Result<NetworkRecord, ControllerError> {
-        let key = Key::new(id.0.to_be_bytes()).expect("an id is short");
-        let entry = self
-            .handle
-            .get(NetworkId::CLUSTER, networks_table(), key)
-            .await?;
-        let found = entry.and_then(|entry| codec::decode(entry.value.as_bytes()).ok());
+        let found = self.handle.record(NETWORKS, id).await?;
         found.ok_or_else(|| ControllerError::NoSuchNetwork(id.to_string()))
     }
 
@@ -128,31 +104,15 @@ impl Context {
 
     /// Returns the names under which the members were admitted.
     pub(crate) async fn admitted_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
-        let table = TableName::new(MEMBERS_TABLE).expect("letters are a table name");
-        let listed = self.handle.list(NetworkId::CLUSTER, Some(table)).await?;
-        let names = listed.into_iter().filter_map(|entry| {
-            let node = entry
-                .key
-                .as_bytes()
-                .try_into()
-                .map(u64::from_be_bytes)
-                .ok()?;
-            let record: MemberRecord = codec::decode(entry.value.as_bytes()).ok()?;
-            Some((NodeId(node), record.name))
-        });
-        Ok(names.collect())
+        let rows = self.handle.rows(MEMBERS).await?.into_iter();
+        Ok(rows.map(|row| (row.key, row.record.name)).collect())
     }
 
     pub(crate) async fn node_records(
         &self,
     ) -> Result<BTreeMap<NodeId, NodeRecord>, ControllerError> {
-        let table = Some(nodes_table());
-        let listed = self.handle.list(NetworkId::CLUSTER, table).await?;
-        let records = listed.into_iter().filter_map(|entry| {
-            let record = codec::decode(entry.value.as_bytes()).ok()?;
-            Some((entry.owner, record))
-        });
-        Ok(records.collect())
+        let rows = self.handle.rows(NODES).await?.into_iter();
+        Ok(rows.map(|row| (row.key, row.record)).collect())
     }
 }
 

@@ -5,9 +5,7 @@ mod error_names;
 pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
-pub(super) mod node_records;
 pub(super) mod pending_removals;
-pub(super) mod table_names;
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 

@@ -1,141 +1,86 @@
-//! The underlays of the nodes. Each node publishes its tunnel endpoint and MTU, and a key for tunnel probes. The overlay driver of the
-//! others uses the smallest MTU in a network, and probes the tunnels.
+//! Publishes the tunnel endpoint, the MTU and the keys of this node's overlay driver. The drivers of other nodes follow these tables.
 
 use std::{convert::Infallible, sync::Arc};
 
 use rand::RngExt;
+use tokio::sync::watch;
 
+use super::DriverReports;
 use crate::{
-    controller::{
-        DriverReports,
-        context::{
-            entropy,
-            node_records::{self, NodeRecordEvent, NodeRecords},
-            table_names::cluster_table,
-        },
-        networks::encryption::{WIREGUARD_TABLE, table},
-    },
+    controller::context::{entropy, pending_removals::FIRST_RETRY},
     core::{
-        allocator::KEYS_TABLE,
-        model::{NodeId, TableName},
-        netdb::SyncState,
+        model::{NetworkId, NodeId},
         overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret},
+        tables::{KEYS, Table, TableRecord, UNDERLAYS, WIREGUARD},
     },
     driver::{Encryption, Overlay},
-    runtime::{Handle, Stopped, WatcherEvent},
+    runtime::{PutError, RowEvent, Stopped},
 };
 
 impl DriverReports {
-    /// Publishes the underlay and the WireGuard keys of this node, and passes those of other nodes to the driver. Returns when the
-    /// node stops.
+    /// Publishes the underlay and the WireGuard keys of this node. Returns when the node stops.
     pub async fn exchange_underlays(self, overlay: Arc<Overlay>) {
         if overlay.carries() {
-            let Err(Stopped) = tokio::try_join!(
-                publish(&self.handle, self.context.node(), &overlay),
-                follow(&self.handle, self.context.node(), &overlay),
-                exchange_keys(&self.handle, self.context.node(), &overlay)
-            );
+            let Err(Stopped) =
+                tokio::try_join!(self.publish_underlay(&overlay), self.publish_keys(&overlay));
         }
     }
-}
 
-async fn publish(handle: &Handle, node: NodeId, overlay: &Overlay) -> Result<Infallible, Stopped> {
-    let key: ProbeKey = entropy().random();
-    overlay.start_probes(node, key);
-    let record = |&Underlay { vtep, mtu, .. }: &Underlay| UnderlayRecord { vtep, mtu, key };
-    node_records::publish(
-        handle,
-        node,
-        underlays_table(),
-        overlay.underlay_changes(),
-        record,
-    )
-    .await
-}
-
-async fn follow(handle: &Handle, node: NodeId, overlay: &Overlay) -> Result<Infallible, Stopped> {
-    let mut records = NodeRecords::follow(handle, node, underlays_table());
-    loop {
-        if let NodeRecordEvent::Changed(changed) = records.next().await? {
-            for (node, record) in changed {
-                overlay.set_underlay_of(node, record);
-            }
-        }
-    }
-}
-
-fn underlays_table() -> TableName {
-    TableName::new("underlays").expect("letters are a table name")
-}
-
-impl DriverReports {
     /// Publishes the public keys before a restarted node becomes ready. Otherwise the other nodes would miss them for a moment, and end
     /// their sessions.
     pub async fn restore_keys(&self, overlay: &Overlay) {
         if let Some(encryption) = overlay.encryption() {
-            let record = *encryption.own_record().borrow();
-            // `exchange_keys` retries after an error.
-            let _ = node_records::put(
-                &self.handle,
-                self.context.node(),
-                table(WIREGUARD_TABLE),
-                record,
-            )
-            .await;
+            let entry = WIREGUARD.entry(&self.context.node(), &encryption.own_record().borrow());
+            // `publish_keys` retries after an error.
+            let _ = self.handle.put_entry(NetworkId::CLUSTER, entry).await;
         }
     }
-}
 
-/// Publishes the public keys of this node, and passes those of other nodes to the driver.
-async fn exchange_keys(handle: &Handle, node: NodeId, overlay: &Overlay) -> Result<(), Stopped> {
-    let Some(encryption) = overlay.encryption() else {
-        return Ok(());
-    };
-    let own = node_records::publish(
-        handle,
-        node,
-        table(WIREGUARD_TABLE),
-        encryption.own_record(),
-        Clone::clone,
-    );
-    tokio::try_join!(
-        own,
-        follow_keys(handle, node, encryption),
-        rotate_keys(handle, encryption)
-    )
-    .map(drop)
-}
-
-async fn follow_keys(
-    handle: &Handle,
-    node: NodeId,
-    encryption: &Encryption,
-) -> Result<Infallible, Stopped> {
-    let mut records = NodeRecords::follow(handle, node, table(WIREGUARD_TABLE));
-    loop {
-        match records.next().await? {
-            NodeRecordEvent::Synced => encryption.mark_synced().await,
-            NodeRecordEvent::Changed(changed) => {
-                for (node, record) in changed {
-                    encryption.set_record_of(node, record).await;
-                }
-            }
-        }
+    async fn publish_underlay(&self, overlay: &Overlay) -> Result<Infallible, Stopped> {
+        let key: ProbeKey = entropy().random();
+        overlay.start_probes(self.context.node(), key);
+        let record = |&Underlay { vtep, mtu, .. }: &Underlay| UnderlayRecord { vtep, mtu, key };
+        self.publish(UNDERLAYS, overlay.underlay_changes(), record)
+            .await
     }
-}
 
-/// Rotates the key of this node whenever the cluster rotates its keys.
-async fn rotate_keys(handle: &Handle, encryption: &Encryption) -> Result<Infallible, Stopped> {
-    let mut watcher = handle.watch(cluster_table(table(KEYS_TABLE)), None);
-    let mut is_synced = false;
-    loop {
-        match watcher.next().await? {
-            WatcherEvent::State { state, .. } => is_synced |= state == Some(SyncState::Synced),
-            WatcherEvent::Change(_) | WatcherEvent::Lagged if is_synced => {
+    async fn publish_keys(&self, overlay: &Overlay) -> Result<(), Stopped> {
+        let Some(encryption) = overlay.encryption() else {
+            return Ok(());
+        };
+        let publish = self.publish(WIREGUARD, encryption.own_record(), Clone::clone);
+        tokio::try_join!(publish, self.rotate_keys(encryption)).map(drop)
+    }
+
+    /// Rotates the key of this node whenever the cluster rotates its keys.
+    async fn rotate_keys(&self, encryption: &Encryption) -> Result<Infallible, Stopped> {
+        let mut watcher = self.handle.watch_table(KEYS);
+        while watcher.next().await? != RowEvent::Synced {}
+        loop {
+            if watcher.next().await? != RowEvent::Synced {
                 let key = WireguardSecret::random(&mut entropy());
                 encryption.rotate(key).await;
             }
-            WatcherEvent::Snapshot { .. } | WatcherEvent::Change(_) | WatcherEvent::Lagged => {}
+        }
+    }
+
+    /// Publishes the record of this node, and again after each change of its source.
+    async fn publish<S, V: TableRecord>(
+        &self,
+        table: Table<NodeId, V>,
+        mut source: watch::Receiver<S>,
+        record: impl Fn(&S) -> V,
+    ) -> Result<Infallible, Stopped> {
+        loop {
+            let entry = table.entry(&self.context.node(), &record(&source.borrow_and_update()));
+            match self.handle.put_entry(NetworkId::CLUSTER, entry).await {
+                Ok(()) => source.changed().await.map_err(|_gone| Stopped)?,
+                Err(PutError::Stopped(stopped)) => return Err(stopped),
+                Err(PutError::Write(error)) => {
+                    tracing::debug!(table = table.as_str(), %error, "cannot publish the record of this node, retrying");
+                    tokio::time::sleep(FIRST_RETRY).await;
+                }
+            }
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Endpoints, publish::entry_keys};
 use crate::{
     controller::{ControllerError, EndpointDetailView, EntryDetail},
-    core::{model::TableEntry, netdb::EntryView},
+    core::{model::TableEntry, netdb::EntryView, tables::ENDPOINTS},
     driver::Driver,
     store::StoredEndpoint,
 };
@@ -51,11 +51,11 @@ impl Endpoints {
             let is_its = match &stored {
                 Some(stored) => is_of(stored, &entry),
                 None => {
-                    let key = view.record.id.0.to_be_bytes();
                     let is_described = explained
                         .as_ref()
                         .is_some_and(|explained| explained.endpoint == Some(view.record.id));
-                    entry.owner == view.node && (is_described || *entry.key.as_bytes() == key)
+                    entry.owner == view.node
+                        && (is_described || entry.key == ENDPOINTS.key(&view.record.id))
                 }
             };
             if is_its {

@@ -3,16 +3,12 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    controller::{
-        ControllerError, Endpoints,
-        endpoints::publish::{endpoint_key, is_names_table},
-    },
+    controller::{ControllerError, Endpoints, endpoints::publish::is_names_table},
     core::{
         model::{
-            DNS_NAMES_TABLE, DnsName, DnsNamesRecord, EndpointId, EndpointRecord, NAMES_TABLE,
-            Name, NamesRecord, NetworkId, TableEntry, TableName, Value,
+            DnsName, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
         },
-        wire::codec,
+        tables::{DNS_NAMES, NAMES},
     },
     store::StoredEndpoint,
 };
@@ -140,25 +136,16 @@ fn put_aliases(endpoint: &mut StoredEndpoint, mut all: Vec<DnsName>) {
     all.dedup();
     let (short, long): (Vec<DnsName>, Vec<DnsName>) =
         all.into_iter().partition(|name| short(name).is_some());
-    let key = endpoint_key(endpoint.record.id);
+    let id = endpoint.record.id;
     let entries = &mut endpoint.entries;
     entries.retain(|entry| !is_names_table(&entry.table));
-    let mut put = |table: &str, record: Vec<u8>| {
-        entries.push(TableEntry {
-            table: TableName::new(table).expect("the constant is a table name"),
-            key: key.clone(),
-            value: Value::new(record).expect("callers limit the number of names"),
-        });
-    };
+
     if !short.is_empty() {
         let names = short.iter().filter_map(self::short).collect();
-        put(NAMES_TABLE, codec::encode(&NamesRecord { names }));
+        entries.push(NAMES.entry(&id, &NamesRecord { names }));
     }
     if !long.is_empty() {
-        put(
-            DNS_NAMES_TABLE,
-            codec::encode(&DnsNamesRecord { names: long }),
-        );
+        entries.push(DNS_NAMES.entry(&id, &DnsNamesRecord { names: long }));
     }
 }
 
@@ -173,15 +160,15 @@ fn aliases(endpoint: &StoredEndpoint) -> Vec<DnsName> {
         let mut entries = endpoint.entries.iter();
         entries.find(|entry| entry.table.as_str() == table)
     };
-    let short = record(NAMES_TABLE)
-        .and_then(|entry| codec::decode::<NamesRecord>(entry.value.as_bytes()).ok())
+    let short = record(NAMES.as_str())
+        .and_then(|entry| NAMES.read_record(&entry.value).ok())
         .map(|record| record.names);
     let short = short.unwrap_or_default();
     let short = short
         .iter()
         .filter_map(|name| DnsName::new(name.as_str()).ok());
-    let long = record(DNS_NAMES_TABLE)
-        .and_then(|entry| codec::decode::<DnsNamesRecord>(entry.value.as_bytes()).ok())
+    let long = record(DNS_NAMES.as_str())
+        .and_then(|entry| DNS_NAMES.read_record(&entry.value).ok())
         .map(|record| record.names);
     short.chain(long.unwrap_or_default()).collect()
 }

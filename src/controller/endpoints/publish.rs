@@ -9,12 +9,11 @@ use crate::{
             local_store::LocalStore,
             network_locks::NetworkLocks,
             pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
-            table_names::endpoints_table,
         },
     },
     core::{
-        model::{DNS_NAMES_TABLE, EndpointId, Key, NAMES_TABLE, TableEntry, TableName, Value},
-        wire::codec,
+        model::{TableEntry, TableName},
+        tables::{DNS_NAMES, ENDPOINTS, NAMES, has_reserved_prefix},
     },
     runtime::{Backoff, Handle, Stopped},
     store::StoredEndpoint,
@@ -181,12 +180,7 @@ fn entries(endpoint: &StoredEndpoint) -> Vec<TableEntry> {
     if !endpoint.joined {
         return Vec::new();
     }
-    let record = TableEntry {
-        table: endpoints_table(),
-        key: endpoint_key(endpoint.record.id),
-        value: Value::new(codec::encode(&endpoint.record))
-            .expect("an endpoint's record is far below the limit"),
-    };
+    let record = ENDPOINTS.entry(&endpoint.record.id, &endpoint.record);
     // Publish the record with the name last: a node that resolves the name then has the forwarding entry.
     let others = endpoint.entries.iter().cloned();
     others.chain([record]).collect()
@@ -202,7 +196,8 @@ pub(crate) fn entry_keys(endpoint: &StoredEndpoint) -> Vec<Place> {
 }
 
 fn check_tables(endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
-    let reserved = |entry: &&TableEntry| entry.table == endpoints_table();
+    let reserved =
+        |entry: &&TableEntry| ENDPOINTS.is(&entry.table) || has_reserved_prefix(&entry.table);
     match endpoint.entries.iter().find(reserved) {
         Some(entry) => Err(ControllerError::ReservedTable(entry.table.to_string())),
         None => Ok(()),
@@ -211,9 +206,5 @@ fn check_tables(endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
 
 /// Returns whether a table has names of endpoints.
 pub(crate) fn is_names_table(table: &TableName) -> bool {
-    [NAMES_TABLE, DNS_NAMES_TABLE].contains(&table.as_str())
-}
-
-pub(super) fn endpoint_key(endpoint: EndpointId) -> Key {
-    Key::new(endpoint.0.to_be_bytes()).expect("16 bytes are a key")
+    NAMES.is(table) || DNS_NAMES.is(table)
 }

@@ -6,22 +6,14 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    controller::{
-        ControllerError, MemberDirectory,
-        context::{
-            pending_removals::remove_entry,
-            table_names::{cluster_table, node_key},
-        },
-    },
+    controller::{ControllerError, MemberDirectory, context::pending_removals::remove_entry},
     core::{
         model::{
-            CAPABILITIES_TABLE, CapabilitiesRecord, Key, LABELS_TABLE, LabelChange, Labels,
-            LabelsRecord, Name, NetworkId, NodeId, TableEntry, TableName, Value,
+            CapabilitiesRecord, LabelChange, Labels, LabelsRecord, Name, NetworkId, NodeId,
+            TableEntry,
         },
-        netdb::EntryView,
-        wire::codec,
+        tables::{CAPABILITIES, LABELS},
     },
-    runtime::PutError,
 };
 
 /// Maximum number of capabilities of a node that are shown. No version has as many.
@@ -36,24 +28,18 @@ impl MemberDirectory {
 
     /// Returns the labels of all live nodes that have any, including this one.
     pub async fn node_labels(&self) -> Result<BTreeMap<NodeId, Labels>, ControllerError> {
-        let listed = self.list_node_entries(LABELS_TABLE).await?;
-        let labels = listed.into_iter().filter_map(|entry| {
-            let record: LabelsRecord = codec::decode(entry.value.as_bytes()).ok()?;
-            Some((entry.owner, record.labels))
-        });
-        Ok(labels.collect())
+        let rows = self.handle.rows(LABELS).await?.into_iter();
+        Ok(rows.map(|row| (row.key, row.record.labels)).collect())
     }
 
     /// Returns the capabilities of all live nodes.
     pub(super) async fn node_capabilities(
         &self,
     ) -> Result<BTreeMap<NodeId, Vec<Name>>, ControllerError> {
-        let listed = self.list_node_entries(CAPABILITIES_TABLE).await?;
-        let capabilities = listed.into_iter().filter_map(|entry| {
-            let record: CapabilitiesRecord = codec::decode(entry.value.as_bytes()).ok()?;
-            let mut capabilities = record.capabilities;
-            capabilities.truncate(CAPABILITIES_MAX);
-            Some((entry.owner, capabilities))
+        let rows = self.handle.rows(CAPABILITIES).await?.into_iter();
+        let capabilities = rows.map(|mut row| {
+            row.record.capabilities.truncate(CAPABILITIES_MAX);
+            (row.key, row.record.capabilities)
         });
         Ok(capabilities.collect())
     }
@@ -109,25 +95,23 @@ impl MemberDirectory {
     }
 
     async fn publish_labels(&self, labels: &Labels) -> Result<(), ControllerError> {
-        let Some(TableEntry { table, key, value }) = self.labels_entry(labels) else {
-            let (table, key) = (labels_table(), node_key(self.context.node()));
-            let place = (NetworkId::CLUSTER, table, key);
+        let Some(entry) = self.labels_entry(labels) else {
+            let place = (
+                NetworkId::CLUSTER,
+                LABELS.name(),
+                LABELS.key(&self.context.node()),
+            );
             return match remove_entry(&self.handle, &place).await {
                 true => Ok(()),
                 false => Err(ControllerError::Backpressure),
             };
         };
-        self.put_own(table, key, value).await.map_err(Into::into)
+        Ok(self.handle.put_entry(NetworkId::CLUSTER, entry).await?)
     }
 
     fn labels_entry(&self, labels: &Labels) -> Option<TableEntry> {
         let labels = labels.clone();
-        (!labels.is_empty()).then(|| TableEntry {
-            table: labels_table(),
-            key: node_key(self.context.node()),
-            value: Value::new(codec::encode(&LabelsRecord { labels }))
-                .expect("labels are few and short"),
-        })
+        (!labels.is_empty()).then(|| LABELS.entry(&self.context.node(), &LabelsRecord { labels }))
     }
 
     /// Returns the labels and capabilities of this node, to publish at the start.
@@ -136,36 +120,8 @@ impl MemberDirectory {
         let record = CapabilitiesRecord {
             capabilities: self.capabilities.to_vec(),
         };
-        let capabilities = TableEntry {
-            table: table(CAPABILITIES_TABLE),
-            key: node_key(self.context.node()),
-            value: Value::new(codec::encode(&record)).expect("capabilities are few and short"),
-        };
+        let capabilities = CAPABILITIES.entry(&self.context.node(), &record);
         let labels = self.labels_entry(&labels);
         Ok(labels.into_iter().chain([capabilities]).collect())
     }
-
-    async fn list_node_entries(&self, of: &str) -> Result<Vec<EntryView>, ControllerError> {
-        let listed = self.handle.list_filtered(cluster_table(table(of)));
-        let own_key = |entry: &EntryView| entry.key == node_key(entry.owner);
-        Ok(listed.await?.0.into_iter().filter(own_key).collect())
-    }
-
-    async fn put_own(&self, table: TableName, key: Key, value: Value) -> Result<(), PutError> {
-        let entry = (table, key, value);
-        let put = self.handle.put(
-            NetworkId::CLUSTER,
-            entry,
-            crate::core::netdb::PutMode::Upsert,
-        );
-        put.await.map(|_version| ())
-    }
-}
-
-fn labels_table() -> TableName {
-    table(LABELS_TABLE)
-}
-
-fn table(name: &str) -> TableName {
-    TableName::new(name).expect("letters are a table name")
 }

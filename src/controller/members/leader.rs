@@ -2,35 +2,20 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bincode::{Decode, Encode};
-
 use super::MemberDirectory;
 use crate::{
-    controller::context::{
-        pending_removals::{FIRST_RETRY, remove_entry},
-        table_names::{cluster_table, node_key},
-    },
+    controller::context::pending_removals::{FIRST_RETRY, remove_entry},
     core::{
-        model::{NetworkId, NodeId, TableName, Value},
-        netdb::{EntryChangeKind, PutMode, RemovalReason},
-        watch::RevisedChange,
-        wire::codec,
+        model::{LeaderRecord, NetworkId},
+        netdb::RemovalReason,
+        tables::LEADER,
     },
     raft::{Leadership, RaftHint},
-    runtime::{PutError, Stopped, WatcherEvent, clock::next_tick},
+    runtime::{PutError, RowEvent, Stopped, clock::next_tick},
 };
 
 /// Interval at which the leader checks whether the voters have changed.
 const VOTERS_EVERY: Duration = Duration::from_millis(500);
-
-/// Value of a leader's entry in the cluster scope.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
-struct LeaderRecord {
-    /// Its Raft term.
-    term: u64,
-    /// The voters.
-    voters: Vec<NodeId>,
-}
 
 impl MemberDirectory {
     /// Notifies Raft on this node of the leader, because non-voters do not receive it otherwise. Reports a failed leader
@@ -39,26 +24,20 @@ impl MemberDirectory {
     /// Each leader publishes its term under its own key. The entry with the highest term is valid.
     pub(crate) async fn follow_leader(self) -> Result<(), Stopped> {
         let (mut published, mut newest) = (BTreeMap::new(), LeaderRecord::default());
-        let mut watcher = self.handle.watch(cluster_table(leader_table()), None);
+        let mut watcher = self.handle.watch_table(LEADER);
         loop {
             match watcher.next().await? {
-                WatcherEvent::Snapshot { entries, .. } => {
-                    let read = entries
-                        .iter()
-                        .map(|entry| (entry.owner, decode_leader(&entry.value)));
-                    published = read.collect();
+                RowEvent::Snapshot(rows) => {
+                    published = rows.into_iter().map(|row| (row.key, row.record)).collect();
                 }
-                WatcherEvent::Change(RevisedChange { change, .. }) => {
-                    match &change.value {
-                        Some(value) => published.insert(change.owner, decode_leader(value)),
-                        None => published.remove(&change.owner),
-                    };
-                    if change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
-                        self.raft.report_down(change.owner);
+                RowEvent::Put { row, .. } => drop(published.insert(row.key, row.record)),
+                RowEvent::Removed { key, reason } => {
+                    published.remove(&key);
+                    if reason == Some(RemovalReason::OwnerDown) {
+                        self.raft.report_down(key);
                     }
                 }
-                // Missing entries arrive as changes. After a lag, a snapshot follows.
-                WatcherEvent::State { .. } | WatcherEvent::Lagged => continue,
+                RowEvent::Synced => continue,
             }
             let leader = published.iter().max_by_key(|(_, record)| record.term);
             // Keep the last known voters while there is no leader.
@@ -106,15 +85,17 @@ impl MemberDirectory {
 
     /// Writes or removes the `leader` entry. Returns whether it succeeded.
     async fn announce(&self, record: Option<&LeaderRecord>) -> Result<bool, Stopped> {
-        let (table, key) = (leader_table(), node_key(self.context.node()));
+        let node = self.context.node();
         let Some(record) = record else {
-            return Ok(remove_entry(&self.handle, &(NetworkId::CLUSTER, table, key)).await);
+            return Ok(remove_entry(
+                &self.handle,
+                &(NetworkId::CLUSTER, LEADER.name(), LEADER.key(&node)),
+            )
+            .await);
         };
-        let value = Value::new(codec::encode(record)).expect("a number and seven ids are short");
-        let entry = (table, key, value);
-        let put = self.handle.put(NetworkId::CLUSTER, entry, PutMode::Upsert);
-        match put.await {
-            Ok(_version) => Ok(true),
+        let entry = LEADER.entry(&node, record);
+        match self.handle.put_entry(NetworkId::CLUSTER, entry).await {
+            Ok(()) => Ok(true),
             Err(PutError::Stopped(stopped)) => Err(stopped),
             Err(PutError::Write(error)) => {
                 tracing::warn!(%error, "cannot publish the leader entry, retrying");
@@ -122,13 +103,4 @@ impl MemberDirectory {
             }
         }
     }
-}
-
-/// Decodes a leader entry. An invalid one gets the lowest term.
-fn decode_leader(value: &Value) -> LeaderRecord {
-    codec::decode(value.as_bytes()).unwrap_or_default()
-}
-
-fn leader_table() -> TableName {
-    TableName::new("leader").expect("letters are a table name")
 }

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::{
     controller::{ControllerError, Networks, context::propose},
     core::{
-        allocator::{Action, POOLS_TABLE, site_of},
+        allocator::{Action, site_of},
         ipam::{AddressSpaceName, DefaultPools, SubnetPool},
-        model::{NetworkId, Prefix, TableName},
-        wire::codec,
+        model::Prefix,
+        tables::POOLS,
     },
 };
 
@@ -33,7 +33,7 @@ pub struct PoolInUse {
 impl Networks {
     /// Lists the default pools in the order of their use. Works without a leader.
     pub async fn default_pools(&self) -> Result<Vec<PoolInUse>, ControllerError> {
-        let configured = self.configured_pools().await?;
+        let configured = self.handle.record(POOLS, ()).await?.unwrap_or_default();
         let networks = self.context.network_list().await?;
         let subnets = networks.iter().flat_map(|network| &network.subnets);
         let subnets: Vec<Prefix> = subnets.map(|subnet| subnet.prefix).collect();
@@ -55,15 +55,6 @@ impl Networks {
             }));
         }
         Ok(views)
-    }
-
-    async fn configured_pools(&self) -> Result<DefaultPools, ControllerError> {
-        let table = TableName::new(POOLS_TABLE).expect("letters are a table name");
-        let listed = self.handle.list(NetworkId::CLUSTER, Some(table));
-        let listed = listed.await?;
-        let newest = listed.first();
-        let pools = newest.and_then(|entry| codec::decode(entry.value.as_bytes()).ok());
-        Ok(pools.unwrap_or_default())
     }
 
     /// Replaces the default pools of the cluster. An address space and family without an entry in `pools` uses the built-in pools

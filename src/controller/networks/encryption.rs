@@ -11,17 +11,16 @@ use crate::{
         status::OVERLAY,
     },
     core::{
-        allocator::{Action, ENCRYPTION_TABLE},
-        model::{Name, NetworkId, NetworkRecord, TableName},
+        allocator::Action,
+        model::{Name, NetworkRecord},
         overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted},
+        tables::{ENCRYPTION, WIREGUARD},
     },
     driver::{DriverError, EncryptionView, Registry},
     runtime::Stopped,
     store::NetworkIntent,
 };
 
-/// The table of [`WireguardRecord`](crate::core::overlay::WireguardRecord)s.
-pub(crate) const WIREGUARD_TABLE: &str = "wireguard";
 /// How long a node that has just started waits for the default of the cluster.
 const DEFAULT_WITHIN: Duration = Duration::from_secs(10);
 
@@ -50,11 +49,7 @@ impl Networks {
         };
         let admitted = tokio::time::timeout(DEFAULT_WITHIN, admitted).await;
         admitted.map_err(|_elapsed| ControllerError::NoLeader)??;
-        if !handle
-            .list(NetworkId::CLUSTER, Some(table(ENCRYPTION_TABLE)))
-            .await?
-            .is_empty()
-        {
+        if handle.record(ENCRYPTION, ()).await?.is_some() {
             set_encrypted(&mut request.options);
         }
         Ok(())
@@ -77,12 +72,9 @@ impl Networks {
         }
         let versions = self.members.actions_versions().await?;
         let endpoints = self.context.endpoints_of(record.id).await?;
-        let keys = self
-            .handle
-            .list(NetworkId::CLUSTER, Some(table(WIREGUARD_TABLE)))
-            .await?;
+        let keys = self.handle.rows(WIREGUARD).await?;
         for (node, name) in self.context.admitted_names().await? {
-            let has_keys = keys.iter().any(|entry| entry.owner == node);
+            let has_keys = keys.iter().any(|row| row.key == node);
             let reason = match versions.get(&node) {
                 None => {
                     "is down and may continue to send plain text: start it, or remove it with `weft node rm`"
@@ -135,8 +127,4 @@ pub(crate) async fn pin(
 /// Returns the state of a driver's encryption.
 pub(crate) async fn view(registry: &Registry, driver: &Name) -> Option<EncryptionView> {
     registry.driver(driver)?.encryption_view().await
-}
-
-pub(crate) fn table(name: &str) -> TableName {
-    TableName::new(name).expect("letters are a table name")
 }

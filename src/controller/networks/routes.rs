@@ -14,13 +14,12 @@ use ipnet::{IpNet, Ipv4Net};
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    controller::{Networks, context::table_names::node_key},
+    controller::Networks,
     core::{
         allocator::AVOIDED_PREFIXES_MAX,
         ipam::AddressSpace,
-        model::{Name, NetworkId, NetworkRecord, Prefix, TableName, Value},
-        netdb::PutMode,
-        wire::codec,
+        model::{Name, NetworkId, NetworkRecord, Prefix},
+        tables::ROUTES,
     },
     dataplane::{HostRoute, host_routes},
     runtime::{PutError, Stopped},
@@ -56,11 +55,9 @@ impl Networks {
             if announced.as_ref() == Some(&routed) {
                 continue;
             }
-            let value = Value::new(codec::encode(&routed)).expect("a thousand prefixes are short");
-            let entry = (routes_table(), node_key(self.context.node()), value);
-            let handle = &self.handle;
-            match handle.put(NetworkId::CLUSTER, entry, PutMode::Upsert).await {
-                Ok(_version) => announced = Some(routed),
+            let entry = ROUTES.entry(&self.context.node(), &routed);
+            match self.handle.put_entry(NetworkId::CLUSTER, entry).await {
+                Ok(()) => announced = Some(routed),
                 Err(PutError::Stopped(stopped)) => return Err(stopped),
                 Err(PutError::Write(error)) => {
                     tracing::debug!(%error, "cannot publish the routes of this node, retrying");
@@ -71,17 +68,13 @@ impl Networks {
 
     /// Returns the known routes of all nodes, without prefixes that are part of another one.
     pub(crate) async fn routed(&self) -> Result<Vec<Prefix>, Stopped> {
-        let handle = &self.handle;
-        let listed = handle
-            .list(NetworkId::CLUSTER, Some(routes_table()))
-            .await?;
+        let rows = self.handle.rows(ROUTES).await?;
         let mut space = AddressSpace::default();
         for prefix in prefixes(&specific_routes().await) {
             space.cover(prefix);
         }
-        for entry in listed {
-            let announced: Vec<Prefix> = codec::decode(entry.value.as_bytes()).unwrap_or_default();
-            announced
+        for row in rows {
+            row.record
                 .into_iter()
                 .take(PUBLISHED_MAX)
                 .for_each(|prefix| space.cover(prefix));
@@ -182,10 +175,6 @@ fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<String> {
         ))
     });
     described.take(OVERLAPS_MAX).collect()
-}
-
-fn routes_table() -> TableName {
-    TableName::new("routes").expect("letters are a table name")
 }
 
 #[cfg(test)]

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    controller::{ControllerError, Networks, context::table_names::blocks_table},
+    controller::{ControllerError, Networks},
     core::{
         ipam::{AddressBlock, Utilisation},
         model::{BlockRecord, Name, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
-        wire::codec,
+        tables::BLOCKS,
     },
     runtime::Stopped,
 };
@@ -69,14 +69,8 @@ impl Networks {
     /// Returns the size of each subnet, its leased addresses, and the addresses in use as far as this node knows.
     pub async fn ipam(&self) -> Result<Vec<SubnetUsage>, ControllerError> {
         let names = self.context.node_names().await?;
-        let handle = &self.handle;
-        let blocks = handle
-            .list(NetworkId::CLUSTER, Some(blocks_table()))
-            .await?;
-        let blocks = blocks
-            .iter()
-            .filter_map(|entry| codec::decode(entry.value.as_bytes()).ok());
-        let blocks: Vec<BlockRecord> = blocks.collect();
+        let blocks = self.handle.rows(BLOCKS).await?.into_iter();
+        let blocks: Vec<BlockRecord> = blocks.map(|row| row.record).collect();
         let held = self.store.access(|store| store.engine_addresses()).await?;
         let mut pools = Vec::new();
         for network in self.context.network_list().await? {

@@ -377,6 +377,8 @@ pub(super) struct Spy {
     pub(super) received: mpsc::Sender<TableEvent>,
     pub(super) scope: Scope,
     pub(super) table: &'static str,
+    /// The tables of the cluster scope that it follows.
+    pub(super) cluster_tables: Vec<TableName>,
     /// Whether it outlives the daemon, like a plugin.
     pub(super) is_older: bool,
     /// Maximum number of events that it accepts at once.
@@ -391,6 +393,7 @@ impl Spy {
             received,
             scope: Scope::Global,
             table: "spied",
+            cluster_tables: Vec::new(),
             is_older: false,
             takes: usize::MAX,
             calls: Arc::default(),
@@ -497,6 +500,14 @@ impl Driver for Spy {
     fn leave(&self, _: NetworkId, _: EndpointId) -> BoxFuture<'_, Result<(), DriverError>> {
         self.note("leave");
         done()
+    }
+
+    fn cluster_tables(&self) -> Vec<TableInterest> {
+        let interest = |table| TableInterest {
+            table,
+            object: ObjectType::Opaque,
+        };
+        self.cluster_tables.iter().cloned().map(interest).collect()
     }
 
     fn event_notify<'a>(

@@ -12,6 +12,7 @@ mod keys;
 mod labels;
 mod leader;
 mod restarts;
+mod tables;
 
 use tempfile::tempdir;
 
@@ -195,25 +196,6 @@ async fn join_with_a_rejected_entry_publishes_no_entries() {
         .await;
     let after = a.controller.endpoints.list(Some("app")).await.unwrap();
     assert_eq!(after[0].state, EndpointState::Created);
-}
-
-#[tokio::test]
-async fn driver_cannot_write_the_endpoints_table() {
-    let mut cluster = TestCluster::new();
-    let disk = tempdir().unwrap();
-    let (spy, _receiver) = Spy::new();
-    let greedy = Spy {
-        table: "endpoints",
-        ..spy
-    };
-    let a = cluster.start(1, &disk, greedy).await;
-    cluster.network("app", &[&a]).await;
-    let made = a.controller.endpoints.create("app", name("web"), None);
-    made.await.unwrap();
-
-    let refused = a.controller.endpoints.join("app", "web").await;
-
-    assert!(matches!(refused, Err(ControllerError::ReservedTable(_))));
 }
 
 #[tokio::test]

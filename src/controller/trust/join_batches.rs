@@ -17,7 +17,6 @@ use crate::{
 const BATCH_MAX: usize = 256;
 
 /// Joining nodes that wait for admission. The channel of each is notified after its batch was proposed.
-
 pub(crate) struct Admissions {
     waiting: Mutex<Vec<(NodeAdmission, oneshot::Sender<()>)>>,
     turn: AsyncMutex<()>,

@@ -19,13 +19,14 @@ use super::client::TrustClient;
 use crate::{
     controller::{
         AuthorityRotation, Certificate, Certificates, Context, ControllerError, Dependencies,
-        context::{entropy, local_store::LocalStore, propose, table_names::cluster_table},
+        context::{entropy, local_store::LocalStore, propose},
         trust::requests::{TrustRequest, VoterReply},
     },
     core::{
-        allocator::{Action, ActionResult, AllocatorError, KEYS_TABLE},
-        model::{Name, NodeId, TableName},
+        allocator::{Action, ActionResult, AllocatorError},
+        model::{Name, NodeId},
         netdb,
+        tables::KEYS,
         wire::{
             codec,
             key_rotation::{KeyRotationGoal, KeyRotationPlanner, KeyRotationStep, is_due},
@@ -34,7 +35,7 @@ use crate::{
     },
     raft::Raft,
     runtime::{
-        Backoff, Handle, Stopped, WatcherEvent, clock,
+        Backoff, Handle, RowEvent, Stopped, clock,
         trust::{CaSigned, Statement, TrustError},
     },
 };
@@ -363,12 +364,10 @@ impl DatagramKeys {
 
     /// Fetches the keyring and the authorities after each change in the cluster log. Retries until a voter answers.
     pub(crate) async fn follow_keys(self) -> Result<(), Stopped> {
-        let table = TableName::new(KEYS_TABLE).expect("letters are a table name");
-        let mut watcher = self.handle.watch(cluster_table(table), None);
+        let mut watcher = self.handle.watch_table(KEYS);
         loop {
-            match watcher.next().await? {
-                WatcherEvent::Snapshot { .. } | WatcherEvent::Change(_) => {}
-                WatcherEvent::State { .. } | WatcherEvent::Lagged => continue,
+            if watcher.next().await? == RowEvent::Synced {
+                continue;
             }
             let mut backoff = Backoff::new((ASK_AGAIN, MISSING_KEY_INTERVAL_ALONE));
             while !self.renew_from_leader().await {

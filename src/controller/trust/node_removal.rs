@@ -17,16 +17,16 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     controller::{
         AuthorityRotation, Context, ControllerError, DatagramKeys, Dependencies, KeyRotationReport,
-        context::{propose, table_names::cluster_table},
+        context::propose,
     },
     core::{
-        allocator::{Action, REMOVED_TABLE},
-        model::{Key, Name, NodeId, TableName},
-        watch::RevisedChange,
+        allocator::Action,
+        model::{Name, NodeId},
+        tables::REMOVED,
         wire::key_rotation::KeyRotationGoal,
     },
     raft::Raft,
-    runtime::{Backoff, Handle, Stopped, WatcherEvent},
+    runtime::{Backoff, Handle, Stopped},
 };
 
 /// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.
@@ -188,27 +188,10 @@ impl NodeRemoval {
 
     /// Follows removals in the cluster log. If another node has removed this one, the daemon stops.
     pub(crate) async fn follow_removed(self) -> Result<(), Stopped> {
-        let table = TableName::new(REMOVED_TABLE).expect("letters are a table name");
-        let mut watcher = self.handle.watch(cluster_table(table), None);
+        let mut watcher = self.handle.watch_table(REMOVED);
         loop {
-            let keys: Vec<Key> = match watcher.next().await? {
-                WatcherEvent::Snapshot { entries, .. } => entries
-                    .into_iter()
-                    .filter(|entry| entry.owner == NodeId::CLUSTER)
-                    .map(|entry| entry.key)
-                    .collect(),
-                WatcherEvent::Change(RevisedChange { change, .. })
-                    if change.value.is_some() && change.owner == NodeId::CLUSTER =>
-                {
-                    vec![change.key]
-                }
-                WatcherEvent::Change(_) | WatcherEvent::State { .. } | WatcherEvent::Lagged => {
-                    continue;
-                }
-            };
-            let nodes = keys.iter().filter_map(|key| key.as_bytes().try_into().ok());
-            for node in nodes.map(|bytes| NodeId(u64::from_be_bytes(bytes))) {
-                self.exclude_node(node).await?;
+            for row in watcher.next().await?.into_rows() {
+                self.exclude_node(row.key).await?;
             }
         }
     }

@@ -5,16 +5,12 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 
 use super::{
-    Action, ActionResult, AllocatorError, SubnetSpec,
-    log::{LogWriter, blocks_table},
-    recover::MissingReports,
+    Action, ActionResult, AllocatorError, SubnetSpec, log::LogWriter, recover::MissingReports,
 };
 use crate::{
     ipam::{AddressSpace, COOL_DOWN, PoolError, Quarantine, checked, is_usable},
-    model::{
-        BlockRecord, Hlc, Key, NetworkId, NetworkRecord, NodeId, Prefix, Subnet, UnixMillis, Value,
-    },
-    wire::codec,
+    model::{BlockRecord, Hlc, Key, NetworkId, NetworkRecord, NodeId, Prefix, Subnet, UnixMillis},
+    tables::BLOCKS,
 };
 
 /// The blocks of one network.
@@ -320,7 +316,7 @@ impl LeaseTable {
         for record in self.blocks_of(network, node) {
             self.lease(log, &record);
         }
-        self.leases(|key| log.number(blocks_table(), key), network, node)
+        self.leases(|key| log.number(BLOCKS.name(), key), network, node)
     }
 
     /// Returns the current leases of a node in a network. `number` returns the number of a lease.
@@ -331,7 +327,7 @@ impl LeaseTable {
         node: NodeId,
     ) -> ActionResult {
         let number = |record: BlockRecord| {
-            let key = block_key(network, record.prefix);
+            let key = BLOCKS.key(&(network, record.prefix));
             Some((record.prefix, number(key)?))
         };
         let owned = self.blocks_of(network, node);
@@ -358,7 +354,7 @@ impl LeaseTable {
         prefix: Prefix,
         lease: Option<u64>,
     ) -> Result<ActionResult, AllocatorError> {
-        let key = block_key(network, prefix);
+        let key = BLOCKS.key(&(network, prefix));
         let blocks = self
             .blocks
             .get_mut(&network)
@@ -370,13 +366,13 @@ impl LeaseTable {
                 prefix,
             });
         }
-        let newest = log.number(blocks_table(), key.clone());
+        let newest = log.number(BLOCKS.name(), key.clone());
         if let Some(lease) = lease.filter(|lease| Some(*lease) != newest) {
             return Err(AllocatorError::StaleLease { prefix, lease });
         }
         blocks.remove(prefix, node);
         blocks.quarantine.add(log.at.wall(), prefix, false);
-        log.delete(blocks_table(), key);
+        log.delete(BLOCKS, &(network, prefix));
         Ok(ActionResult::Done)
     }
 
@@ -424,7 +420,7 @@ impl LeaseTable {
             };
             self.lease(log, &record);
         }
-        Ok(self.leases(|key| log.number(blocks_table(), key), network, node))
+        Ok(self.leases(|key| log.number(BLOCKS.name(), key), network, node))
     }
 
     /// The removed node may still use its blocks, because it may not have received its removal. They are not leased during the
@@ -438,7 +434,7 @@ impl LeaseTable {
             {
                 blocks.remove(record.prefix, node);
                 blocks.quarantine.add(log.at.wall(), record.prefix, true);
-                log.delete(blocks_table(), block_key(*network, record.prefix));
+                log.delete(BLOCKS, &(*network, record.prefix));
             }
         }
     }
@@ -470,7 +466,7 @@ impl LeaseTable {
     pub(super) fn remove_network(&mut self, log: &mut LogWriter<'_>, network: NetworkId) {
         let blocks = self.blocks.remove(&network).unwrap_or_default();
         for record in blocks.records(network) {
-            log.delete(blocks_table(), block_key(network, record.prefix));
+            log.delete(BLOCKS, &(network, record.prefix));
         }
     }
 
@@ -485,9 +481,7 @@ impl LeaseTable {
     pub(super) fn lease(&mut self, log: &mut LogWriter<'_>, record: &BlockRecord) -> u64 {
         let blocks = self.blocks.entry(record.network).or_default();
         blocks.insert(record.prefix, record.node);
-        let value = Value::new(codec::encode(record)).expect("a block's record is small");
-        let key = block_key(record.network, record.prefix);
-        log.put(blocks_table(), key, value)
+        log.put(BLOCKS.entry(&(record.network, record.prefix), record))
     }
 }
 
@@ -503,11 +497,4 @@ fn after(prefix: Prefix) -> Option<IpAddr> {
             .checked_add(1)
             .map(|bits| IpAddr::V6(bits.into())),
     }
-}
-
-/// Returns the key of a block in table `blocks`: the network id, then the prefix.
-pub(super) fn block_key(network: NetworkId, prefix: Prefix) -> Key {
-    let mut bytes = network.0.to_be_bytes().to_vec();
-    bytes.extend(codec::encode(&prefix));
-    Key::new(bytes).expect("a few bytes are within the limits")
 }

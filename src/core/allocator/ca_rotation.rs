@@ -4,12 +4,11 @@
 use bincode::{Decode, Encode};
 
 use super::{
-    Action, ActionResult, AllocatorError, Secret, TokenSecret,
-    keys::{ClusterTrust, table, version_value},
-    log::LogWriter,
+    Action, ActionResult, AllocatorError, Secret, TokenSecret, keys::ClusterTrust, log::LogWriter,
 };
 use crate::{
-    model::{Hlc, Key},
+    model::Hlc,
+    tables::{KEYS, KeyMaterial},
     wire::ca_rotation::{CommittedAuthorities, OtherAuthority},
 };
 
@@ -160,11 +159,7 @@ impl ClusterTrust {
     /// Increases the version of the CA set and publishes it.
     pub(super) fn renumber_authorities(&mut self, log: &mut LogWriter<'_>, by: u64) {
         self.authorities.version += by;
-        let version = version_value(self.authorities.version);
-        log.put(table(), authorities_key(), version);
+        let version = self.authorities.version.to_be_bytes();
+        log.put(KEYS.entry(&KeyMaterial::Authorities, &version));
     }
-}
-
-fn authorities_key() -> Key {
-    Key::new(b"authorities").expect("a constant within the limits")
 }

@@ -4,11 +4,12 @@
 use bincode::{Decode, Encode};
 
 use super::{
-    Action, ActionResult, AllocatorError, KEYS_TABLE, Secret, TokenSecret, ca_rotation::CaRotation,
+    Action, ActionResult, AllocatorError, Secret, TokenSecret, ca_rotation::CaRotation,
     log::LogWriter,
 };
 use crate::{
-    model::{ClusterId, Hlc, Key, TableName, Value},
+    model::{ClusterId, Hlc},
+    tables::{KEYS, KeyMaterial},
     wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
 
@@ -143,19 +144,6 @@ impl ClusterTrust {
     /// Increases the version of the keyring and publishes it.
     pub(super) fn renumber_ring(&mut self, log: &mut LogWriter<'_>, by: u64) {
         self.ring_version += by;
-        let version = version_value(self.ring_version);
-        log.put(table(), ring_key(), version);
+        log.put(KEYS.entry(&KeyMaterial::Ring, &self.ring_version.to_be_bytes()));
     }
-}
-
-pub(super) fn table() -> TableName {
-    TableName::new(KEYS_TABLE).expect("a constant within the limits")
-}
-
-fn ring_key() -> Key {
-    Key::new(b"ring").expect("a constant within the limits")
-}
-
-pub(super) fn version_value(version: u64) -> Value {
-    Value::new(version.to_be_bytes()).expect("eight bytes are short")
 }

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{BLOCKS_TABLE, MEMBERS_TABLE, NETWORKS_TABLE};
-use crate::model::{Hlc, Key, OwnedLogEntry, TableName, Value};
+use crate::{
+    model::{Hlc, Key, OwnedLogEntry, TableEntry, TableName, Value},
+    tables::{Table, TableKey},
+};
 
 /// Maximum number of tombstones. A replica that missed more is below the floor and gets the complete log.
 pub const TOMBSTONES_MAX: usize = 1_024;
@@ -30,14 +32,14 @@ pub(super) struct LogWriter<'a> {
 }
 
 impl LogWriter<'_> {
-    /// Writes a key; returns the number of the log entry.
-    pub(super) fn put(&mut self, table: TableName, key: Key, value: Value) -> u64 {
+    /// Writes a row; returns the number of the log entry.
+    pub(super) fn put(&mut self, TableEntry { table, key, value }: TableEntry) -> u64 {
         self.log.write(self.at, table, key, Some(value));
         self.log.last
     }
 
-    pub(super) fn delete(&mut self, table: TableName, key: Key) {
-        self.log.write(self.at, table, key, None);
+    pub(super) fn delete<K: TableKey, V>(&mut self, table: Table<K, V>, key: &K) {
+        self.log.write(self.at, table.name(), table.key(key), None);
     }
 
     /// Returns the number of the newest log entry of a key.
@@ -163,42 +165,23 @@ impl ClusterLog {
     }
 }
 
-pub(super) fn networks_table() -> TableName {
-    TableName::new(NETWORKS_TABLE).expect("a constant within the limits")
-}
-
-pub(super) fn members_table() -> TableName {
-    TableName::new(MEMBERS_TABLE).expect("a constant within the limits")
-}
-
-pub(super) fn blocks_table() -> TableName {
-    TableName::new(BLOCKS_TABLE).expect("a constant within the limits")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{model::NodeId, tables::REMOVED};
 
-    fn table() -> TableName {
-        TableName::new("t").unwrap()
-    }
-
-    fn key(n: usize) -> Key {
-        Key::new(n.to_be_bytes()).unwrap()
-    }
-
-    fn value() -> Value {
-        Value::new(vec![1]).unwrap()
+    fn entry(n: u64) -> TableEntry {
+        REMOVED.entry(&NodeId(n), &())
     }
 
     #[test]
     fn entries_have_consecutive_numbers_and_only_the_newest_of_a_key_is_kept() {
         let mut log = ClusterLog::default();
 
-        log.at(Hlc(1)).put(table(), key(1), value());
-        log.at(Hlc(2)).put(table(), key(2), value());
-        log.at(Hlc(3)).put(table(), key(1), value());
-        log.at(Hlc(4)).delete(table(), key(2));
+        log.at(Hlc(1)).put(entry(1));
+        log.at(Hlc(2)).put(entry(2));
+        log.at(Hlc(3)).put(entry(1));
+        log.at(Hlc(4)).delete(REMOVED, &NodeId(2));
 
         let fresh: Vec<u64> = log
             .take_new()
@@ -218,10 +201,10 @@ mod tests {
     #[test]
     fn rewritten_key_has_no_tombstone() {
         let mut log = ClusterLog::default();
-        log.at(Hlc(1)).put(table(), key(1), value());
-        log.at(Hlc(2)).delete(table(), key(1));
+        log.at(Hlc(1)).put(entry(1));
+        log.at(Hlc(2)).delete(REMOVED, &NodeId(1));
 
-        log.at(Hlc(3)).put(table(), key(1), value());
+        log.at(Hlc(3)).put(entry(1));
 
         assert_eq!(log.log_entries().len(), 1);
     }
@@ -229,9 +212,9 @@ mod tests {
     #[test]
     fn renumbered_log_has_the_same_entries_above_its_floor() {
         let mut log = ClusterLog::default();
-        log.at(Hlc(1)).put(table(), key(1), value());
-        log.at(Hlc(2)).put(table(), key(2), value());
-        log.at(Hlc(3)).delete(table(), key(1));
+        log.at(Hlc(1)).put(entry(1));
+        log.at(Hlc(2)).put(entry(2));
+        log.at(Hlc(3)).delete(REMOVED, &NodeId(1));
 
         log.renumber(100);
 
@@ -241,15 +224,15 @@ mod tests {
             .map(|log_entry| (log_entry.seq, log_entry.written, &log_entry.key))
             .collect();
         assert_eq!((log.floor(), log.last()), (103, 104));
-        assert_eq!(kept, [(104, Hlc(2), &key(2))]);
+        assert_eq!(kept, [(104, Hlc(2), &entry(2).key)]);
     }
 
     #[test]
     fn floor_rises_with_removed_tombstones() {
         let mut log = ClusterLog::default();
-        for n in 0..=TOMBSTONES_MAX {
-            log.at(Hlc(1)).put(table(), key(n), value());
-            log.at(Hlc(1)).delete(table(), key(n));
+        for n in 0..=TOMBSTONES_MAX as u64 {
+            log.at(Hlc(1)).put(entry(n));
+            log.at(Hlc(1)).delete(REMOVED, &NodeId(n));
         }
 
         assert_eq!(log.floor(), 2);

@@ -2,25 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bincode::{Decode, Encode};
-
-use super::{
-    ActionResult, AllocatorError, NodeAdmission, REMOVED_TABLE,
-    log::{LogWriter, members_table},
-};
+use super::{ActionResult, AllocatorError, NodeAdmission, log::LogWriter};
 use crate::{
-    model::{Hlc, Key, Name, NodeId, TableName, Value},
-    wire::codec,
+    model::{MemberRecord, Name, NodeId},
+    tables::{MEMBERS, REMOVED},
 };
-
-/// One member, as the leader admitted it.
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct MemberRecord {
-    /// Its name.
-    pub name: Name,
-    /// When it was admitted.
-    pub admitted: Hlc,
-}
 
 /// The members, and the nodes that were removed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -68,7 +54,7 @@ impl MemberRegistry {
             name: name.clone(),
             admitted: log.at,
         };
-        log.put(members_table(), member_key(node), member_value(&record));
+        log.put(MEMBERS.entry(&node, &record));
         self.members.insert(node, record);
         Ok(ActionResult::Done)
     }
@@ -131,28 +117,12 @@ impl MemberRegistry {
         self.members.remove(&node);
         self.keys.remove(&node);
         self.removed.insert(node);
-        log.delete(members_table(), member_key(node));
+        log.delete(MEMBERS, &node);
         Ok(())
     }
 }
 
 /// Publishes the removal of a member, so that other nodes ignore it.
 pub(super) fn publish_removal(log: &mut LogWriter<'_>, node: NodeId) {
-    log.put(removed_table(), member_key(node), empty_value());
-}
-
-fn removed_table() -> TableName {
-    TableName::new(REMOVED_TABLE).expect("a constant within the limits")
-}
-
-pub(super) fn member_key(node: NodeId) -> Key {
-    Key::new(node.0.to_be_bytes()).expect("eight bytes are within the limits")
-}
-
-fn empty_value() -> Value {
-    Value::new(Vec::new()).expect("an empty value is within the limits")
-}
-
-fn member_value(record: &MemberRecord) -> Value {
-    Value::new(codec::encode(record)).expect("a name is short")
+    log.put(REMOVED.entry(&node, &()));
 }

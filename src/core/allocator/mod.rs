@@ -37,7 +37,6 @@ pub use lease_client::{
     LeaseClient, LeaseReply, LeaseRequest, LeaseStep, ReturnableLease, Transfer,
 };
 pub use log::TOMBSTONES_MAX;
-pub use member::MemberRecord;
 pub use network::SUBNETS_MAX;
 pub use network_spec::{AVOIDED_PREFIXES_MAX, NetworkSpec, RESERVED_ADDRESSES_MAX, SubnetSpec};
 pub use overlay::vxlanid_option;
@@ -63,31 +62,13 @@ use super::{
     wire::{ca_rotation::CommittedAuthorities, keyring::CommittedKeyring},
 };
 
-/// Cluster log table with one [`NetworkRecord`] per network.
-pub const NETWORKS_TABLE: &str = "networks";
-
-/// Cluster log table with one [`BlockRecord`] per address block.
-pub const BLOCKS_TABLE: &str = "blocks";
-
-/// Cluster log table with one [`MemberRecord`] per member, up or down. Key: the node id, 8 bytes big endian.
-pub const MEMBERS_TABLE: &str = "members";
-
-/// Cluster log table with an empty value for each removed member. Other nodes ignore its messages.
-pub const REMOVED_TABLE: &str = "removed";
-
-/// Cluster log table with the version of the keyring for datagrams, 8 bytes big endian, under the key `ring`, and the version
-/// of the CA set under the key `authorities`. Nodes request the keys and certificates themselves from a voter over TLS.
-pub const KEYS_TABLE: &str = "keys";
-
-/// Cluster log table with an entry for each member that must [report its leases](Action::ReportLeases) after a recovery. Value:
-/// the time of the recovery, an [`Hlc`].
-pub const CLAIMS_TABLE: &str = "claims";
-
-/// Cluster log table with the configured [`DefaultPools`] under the key `default`; no entry before the first change.
-pub const POOLS_TABLE: &str = "pools";
-
-/// Cluster log table with an empty value under the key `default`, if new overlay networks are encrypted by default.
-pub const ENCRYPTION_TABLE: &str = "encryption";
+pub use crate::{
+    model::MemberRecord,
+    tables::former_names::{
+        BLOCKS_TABLE, CLAIMS_TABLE, ENCRYPTION_TABLE, KEYS_TABLE, MEMBERS_TABLE, NETWORKS_TABLE,
+        POOLS_TABLE, REMOVED_TABLE,
+    },
+};
 
 /// The replicated state of every voter.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    AVOIDED_PREFIXES_MAX, ActionResult, AllocatorError, ENCRYPTION_TABLE, NetworkSpec, SubnetSpec,
-    log::{LogWriter, networks_table},
+    AVOIDED_PREFIXES_MAX, ActionResult, AllocatorError, NetworkSpec, SubnetSpec,
+    log::LogWriter,
     overlay::{network_allocate, network_free},
     pools::publish_pools,
     vni::VniSet,
@@ -17,7 +17,8 @@ use crate::{
         self, AddressSpace, AddressSpaceName, DefaultPools, PoolError, PrefixSearchError,
         Quarantine, SubnetPool, checked,
     },
-    model::{Hlc, Key, Name, NetworkId, NetworkRecord, Prefix, Subnet, TableName, Value, Vni},
+    model::{Hlc, Name, NetworkId, NetworkRecord, Prefix, Subnet, TableEntry, Value, Vni},
+    tables::{ENCRYPTION, NETWORKS},
     wire::codec,
 };
 
@@ -99,10 +100,10 @@ impl NetworkRegistry {
         };
         let drafted = draft.subnets(&specs, spec).and_then(|subnets| {
             record.subnets = subnets;
-            encode_record(&record)
+            network_entry(&record)
         });
-        let value = match drafted {
-            Ok(value) => value,
+        let entry = match drafted {
+            Ok(entry) => entry,
             Err(refused) => {
                 draft.undo();
                 return Err(refused);
@@ -114,7 +115,7 @@ impl NetworkRegistry {
         }
         self.names.insert(record.name.clone(), record.id);
         self.networks.insert(record.id, record.clone());
-        log.put(networks_table(), network_key(record.id), value);
+        log.put(entry);
         Ok((record, specs))
     }
 
@@ -134,9 +135,9 @@ impl NetworkRegistry {
             options: options.clone(),
             ..existing.clone()
         };
-        let value = encode_record(&record)?;
+        let entry = network_entry(&record)?;
         self.networks.insert(id, record.clone());
-        log.put(networks_table(), network_key(id), value);
+        log.put(entry);
         Ok(ActionResult::Network(record))
     }
 
@@ -178,18 +179,12 @@ impl NetworkRegistry {
 
 /// Publishes the removal of a network.
 pub(super) fn publish_removal(log: &mut LogWriter<'_>, id: NetworkId) {
-    log.delete(networks_table(), network_key(id));
+    log.delete(NETWORKS, &id);
 }
 
 /// Publishes the default. The node that creates a network adds the option, so that the allocation stays the same in all versions.
 pub(super) fn encrypt_by_default(log: &mut LogWriter<'_>) -> ActionResult {
-    let valid = "a constant within the limits";
-    let table = TableName::new(ENCRYPTION_TABLE).expect(valid);
-    log.put(
-        table,
-        Key::new(b"default").expect(valid),
-        Value::new(Vec::new()).expect(valid),
-    );
+    log.put(ENCRYPTION.entry(&(), &()));
     ActionResult::Done
 }
 
@@ -329,16 +324,13 @@ fn gateway(subnet: Prefix, asked: Option<IpAddr>) -> Result<IpAddr, AllocatorErr
     }
 }
 
-fn encode_record(record: &NetworkRecord) -> Result<Value, AllocatorError> {
-    let bytes = codec::encode(record);
-    let len = bytes.len() as u64;
-    Value::new(bytes).map_err(|_too_long| AllocatorError::TooLarge {
-        len,
-        limit: Value::LEN_MAX as u64,
-    })
-}
-
-/// Returns the key of a network in table `networks`.
-pub(super) fn network_key(id: NetworkId) -> Key {
-    Key::new(id.0.to_be_bytes()).expect("four bytes are within the limits")
+fn network_entry(record: &NetworkRecord) -> Result<TableEntry, AllocatorError> {
+    let len = codec::encode(record).len();
+    if len > Value::LEN_MAX {
+        return Err(AllocatorError::TooLarge {
+            len: len as u64,
+            limit: Value::LEN_MAX as u64,
+        });
+    }
+    Ok(NETWORKS.entry(&record.id, record))
 }

@@ -5,19 +5,13 @@ use std::collections::BTreeMap;
 use bincode::{Decode, Encode};
 
 use super::{
-    Action, Allocator, AllocatorError, CLAIMS_TABLE, Proposal, VNI_FIRST,
-    block::{LeaseTable, block_key},
-    log::{LogWriter, blocks_table},
-    member::member_key,
+    Action, Allocator, AllocatorError, Proposal, VNI_FIRST, block::LeaseTable, log::LogWriter,
     reply::StoredReplies,
 };
 use crate::{
     ipam,
-    model::{
-        BlockRecord, Hlc, NetworkId, NetworkRecord, NodeId, Prefix, TableName, UnixMillis, Value,
-        Vni,
-    },
-    wire::codec,
+    model::{BlockRecord, Hlc, NetworkId, NetworkRecord, NodeId, Prefix, UnixMillis, Vni},
+    tables::{BLOCKS, CLAIMS},
 };
 
 /// Number of skipped network ids and VNIs: the lost voters may have allocated some that this state does not contain, and nodes
@@ -89,8 +83,7 @@ impl Allocator {
         self.leases.missing_reports.last_network = last_network;
         for node in self.members.members.keys() {
             self.leases.missing_reports.silent.insert(*node, None);
-            let value = Value::new(codec::encode(&at)).expect("a time is short");
-            log.put(claims_table(), member_key(*node), value);
+            log.put(CLAIMS.entry(node, &at));
         }
     }
 }
@@ -112,7 +105,7 @@ impl LeaseTable {
             if node != NodeId::CLUSTER {
                 let blocks = self.blocks.entry(network).or_default();
                 blocks.remove(prefix, node);
-                log.delete(blocks_table(), block_key(network, prefix));
+                log.delete(BLOCKS, &(network, prefix));
             }
         }
         for network in networks {
@@ -157,7 +150,7 @@ impl LeaseTable {
                 );
             }
         }
-        log.delete(claims_table(), member_key(node));
+        log.delete(CLAIMS, &node);
     }
 
     /// A removed member sends no report. Its addresses are available after the cool-down, when it must have received its
@@ -165,7 +158,7 @@ impl LeaseTable {
     pub(super) fn mark_removed(&mut self, log: &mut LogWriter<'_>, node: NodeId) {
         if let Some(removed) = self.missing_reports.silent.get_mut(&node) {
             *removed = Some(log.at.wall());
-            log.delete(claims_table(), member_key(node));
+            log.delete(CLAIMS, &node);
         }
     }
 
@@ -183,8 +176,4 @@ impl LeaseTable {
             None => Ok(()),
         }
     }
-}
-
-fn claims_table() -> TableName {
-    TableName::new(CLAIMS_TABLE).expect("a constant within the limits")
 }

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bincode::{Decode, Encode};
 
-use super::{ActionResult, Allocator, AllocatorError, log::blocks_table};
+use super::{ActionResult, Allocator, AllocatorError};
 use crate::{
     model::{BlockRecord, NetworkId, NodeId},
+    tables::BLOCKS,
     wire::keyring::KeyId,
 };
 
@@ -83,7 +84,7 @@ impl Allocator {
             StoredReply::Refused(refused) => Err(refused),
             StoredReply::Leased(record, lease) => Ok(ActionResult::Leased(record, lease)),
             StoredReply::Leases(network, node) => {
-                let number = |key| self.log.number(blocks_table(), key);
+                let number = |key| self.log.number(BLOCKS.name(), key);
                 Ok(self.leases.leases(number, network, node))
             }
         }

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use bincode::{Decode, Encode};
 
 use super::{
-    Allocator, AllocatorError, block::Blocks, ca_rotation::CaRotation, keys::ClusterCredentials,
-    log::ClusterLog, member::MemberRecord, recover::MissingReports, reply::StoredReply,
+    Allocator, AllocatorError, MemberRecord, block::Blocks, ca_rotation::CaRotation,
+    keys::ClusterCredentials, log::ClusterLog, recover::MissingReports, reply::StoredReply,
 };
 use crate::{
     ipam::DefaultPools,

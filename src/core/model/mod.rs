@@ -19,13 +19,17 @@ pub use mutation::{Mutated, Mutation};
 pub use name::{DnsName, Key, LimitError, Name, TableName, Value};
 pub use net::{Family, Mac, MacError, Prefix, Vni, Vtep};
 pub use record::{
-    BlockRecord, CAPABILITIES_TABLE, CapabilitiesRecord, DNS_NAMES_TABLE, DnsNamesRecord,
-    EndpointRecord, LABELS_TABLE, LabelsRecord, NAMES_TABLE, NamesRecord, NetworkRecord,
-    NodeRecord, OwnedLogEntry, PeerRecord, Subnet, TableEntry,
+    BlockRecord, CapabilitiesRecord, DnsNamesRecord, EndpointRecord, LabelsRecord, LeaderRecord,
+    MemberRecord, NamesRecord, NetworkRecord, NodeRecord, OwnedLogEntry, PeerRecord, Subnet,
+    TableEntry,
 };
 pub(crate) use revisions::RevisedEvents;
 pub(crate) use stable_hash::{mix, place};
 pub use time::{Hlc, Instant, Now, UnixMillis};
+
+pub use crate::tables::former_names::{
+    CAPABILITIES_TABLE, DNS_NAMES_TABLE, LABELS_TABLE, NAMES_TABLE,
+};
 
 /// Former name of [`OwnedLogEntry`].
 #[deprecated(note = "renamed to `OwnedLogEntry`")]

@@ -1,4 +1,4 @@
-//! Records: the values in Weft's own tables, encoded with `core::wire::codec`.
+//! Records: the values in Weft's own [tables](crate::tables). A released record never changes.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -27,7 +27,7 @@ pub struct Subnet {
     pub vni: Option<Vni>,
 }
 
-/// A network, as the leader allocated it. Cluster scope, table `networks`, key: the network id, 4 bytes big endian.
+/// A network, as the leader allocated it.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkRecord {
     /// The id that the allocator assigned.
@@ -42,7 +42,7 @@ pub struct NetworkRecord {
     pub subnets: Vec<Subnet>,
 }
 
-/// A block of addresses leased to a node. Cluster scope, table `blocks`, key: network id (4 bytes), then the prefix.
+/// A block of addresses leased to a node.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct BlockRecord {
     /// The network that it belongs to.
@@ -53,7 +53,7 @@ pub struct BlockRecord {
     pub node: NodeId,
 }
 
-/// An endpoint that has joined. The network's table `endpoints`, key: the endpoint's id, 16 bytes big endian.
+/// An endpoint that has joined.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct EndpointRecord {
     /// The endpoint.
@@ -70,17 +70,14 @@ pub struct EndpointRecord {
     pub mac: Mac,
 }
 
-/// Additional names of an endpoint. The network's table `names`, key: the endpoint id, 16 bytes big endian.
+/// Additional names of an endpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct NamesRecord {
     /// The names, without the one in the endpoint's record. Several endpoints can have the same name.
     pub names: Vec<Name>,
 }
 
-/// The table of [`NamesRecord`]s.
-pub const NAMES_TABLE: &str = "names";
-
-/// Names of an endpoint that do not fit a [`NamesRecord`]. The network's table `weft.dns-names`, key: the endpoint's id, 16 bytes big endian.
+/// Names of an endpoint that do not fit a [`NamesRecord`].
 ///
 /// Version 0.1.0 cannot decode longer names in `names`, and ignores this table.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
@@ -88,9 +85,6 @@ pub struct DnsNamesRecord {
     /// The names. Several endpoints may have the same name.
     pub names: Vec<DnsName>,
 }
-
-/// The table of [`DnsNamesRecord`]s.
-pub const DNS_NAMES_TABLE: &str = "weft.dns-names";
 
 impl NetworkRecord {
     /// Returns the address families of its subnets. An endpoint has one address of each.
@@ -135,7 +129,7 @@ impl EndpointRecord {
     }
 }
 
-/// The location of an endpoint. The network's table `overlay_peers`, key: the endpoint id, 16 bytes big endian.
+/// The location of an endpoint.
 ///
 /// Additional addresses are encoded last, and only if there are any. So nodes that support only one address can read the record
 /// of an endpoint with one address, and this version can read their records. New fields cannot be encoded after it.
@@ -185,7 +179,7 @@ impl<Context> Decode<Context> for PeerRecord {
     }
 }
 
-/// Information that a node publishes about itself. Cluster scope, table `nodes`, key: the node id, 8 bytes big endian.
+/// Information that a node publishes about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// The configured name, or the host name.
@@ -194,26 +188,37 @@ pub struct NodeRecord {
     pub version: String,
 }
 
-/// The labels of a node. Cluster scope, table `labels`, key: the node id, 8 bytes big endian. A node without labels has no
-/// entry.
+/// One member, as the leader admitted it.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct MemberRecord {
+    /// Its name.
+    pub name: Name,
+    /// When it was admitted.
+    pub admitted: Hlc,
+}
+
+/// The term of a node that leads.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct LeaderRecord {
+    /// Its Raft term.
+    pub term: u64,
+    /// The voters.
+    pub voters: Vec<NodeId>,
+}
+
+/// The labels of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct LabelsRecord {
     /// The labels.
     pub labels: Labels,
 }
 
-/// The table of [`LabelsRecord`]s.
-pub const LABELS_TABLE: &str = "labels";
-
-/// Features of a node that other nodes may not have. Cluster scope, table `capabilities`, key: the node id, 8 bytes big endian.
+/// Features of a node that other nodes may not have.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct CapabilitiesRecord {
     /// The names of the features. Unknown ones are ignored.
     pub capabilities: Vec<Name>,
 }
-
-/// The table of [`CapabilitiesRecord`]s.
-pub const CAPABILITIES_TABLE: &str = "capabilities";
 
 /// A log entry: one numbered change, which writes or deletes a table entry.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

@@ -14,8 +14,7 @@ const CODE: usize = 16;
 /// Key with which other nodes authenticate messages to a node.
 pub type ProbeKey = [u8; 32];
 
-/// The underlay of a node. Cluster scope, table `underlays`, key: the node's id, 8 bytes big endian. Nodes of release 0.1.0, which do
-/// not respond to probes, have no entry.
+/// The underlay of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct UnderlayRecord {
     /// The tunnel endpoint.

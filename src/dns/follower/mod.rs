@@ -18,19 +18,11 @@ use super::{
 };
 use crate::{
     core::{
-        allocator::NETWORKS_TABLE,
-        model::{
-            DNS_NAMES_TABLE, DnsNamesRecord, EndpointId, EndpointRecord, Key, NAMES_TABLE,
-            NamesRecord, NetworkId, NetworkRecord, TableName, Value,
-        },
-        watch::WatchFilter,
-        wire::codec,
+        model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
+        tables::{DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, Row},
     },
-    runtime::{Handle, Sockets, Stopped, WatcherEvent},
+    runtime::{Handle, RowEvent, Sockets, Stopped},
 };
-
-/// The table of the endpoints that have joined a network.
-const ENDPOINTS_TABLE: &str = "endpoints";
 
 /// Runs the DNS server of a node until `stop`, or until the node stops.
 pub async fn run(
@@ -59,23 +51,10 @@ async fn follow(
     names: &watch::Sender<NameTable>,
     routes: watch::Receiver<InstalledRoutes>,
 ) -> Result<(), Stopped> {
-    let of_networks = WatchFilter {
-        network: Some(NetworkId::CLUSTER),
-        table: Some(table(NETWORKS_TABLE)),
-        ..WatchFilter::default()
-    };
-    let of_endpoints = WatchFilter {
-        table: Some(table(ENDPOINTS_TABLE)),
-        ..WatchFilter::default()
-    };
-    let of_aliases = |name| WatchFilter {
-        table: Some(table(name)),
-        ..WatchFilter::default()
-    };
-    let mut networks = handle.watch(of_networks, None);
-    let mut short = handle.watch(of_aliases(NAMES_TABLE), None);
-    let mut long = handle.watch(of_aliases(DNS_NAMES_TABLE), None);
-    let mut endpoints = handle.watch(of_endpoints, None);
+    let mut networks = handle.watch_table(NETWORKS);
+    let mut short = handle.watch_table(NAMES);
+    let mut long = handle.watch_table(DNS_NAMES);
+    let mut endpoints = handle.watch_table(ENDPOINTS);
     let mut pending = PendingEndpoints::new(routes);
     loop {
         tokio::select! {
@@ -92,36 +71,24 @@ async fn follow(
             }
             event = short.next() => {
                 let event = event?;
-                names.send_modify(|names| handle_aliases(names, AliasKind::Short, event));
+                names.send_modify(|names| handle_aliases(names, AliasKind::Short, event, |record| texts(&record.names)));
             }
             event = long.next() => {
                 let event = event?;
-                names.send_modify(|names| handle_aliases(names, AliasKind::Long, event));
+                names.send_modify(|names| handle_aliases(names, AliasKind::Long, event, |record| texts(&record.names)));
             }
         }
     }
 }
 
-fn handle_networks(names: &mut NameTable, event: WatcherEvent) {
+fn handle_networks(names: &mut NameTable, event: RowEvent<NetworkId, NetworkRecord>) {
     match event {
-        WatcherEvent::Snapshot { entries, .. } => {
-            let records = entries.iter();
-            let records = records.filter_map(|entry| network(&entry.key, &entry.value));
-            names.set_networks(records.collect());
+        RowEvent::Snapshot(rows) => {
+            names.set_networks(rows.into_iter().map(|row| row.record).collect());
         }
-        WatcherEvent::Change(revised) => {
-            let change = revised.change;
-            match change.value.and_then(|value| network(&change.key, &value)) {
-                Some(record) => names.put_network(record),
-                None => {
-                    if let Ok(id) = change.key.as_bytes().try_into() {
-                        names.remove_network(NetworkId(u32::from_be_bytes(id)));
-                    }
-                }
-            }
-        }
-        // Entries that are still missing arrive as changes; a snapshot follows after lost changes.
-        WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
+        RowEvent::Put { row, .. } => names.put_network(row.record),
+        RowEvent::Removed { key, .. } => names.remove_network(key),
+        RowEvent::Synced => {}
     }
 }
 
@@ -129,115 +96,60 @@ fn handle_networks(names: &mut NameTable, event: WatcherEvent) {
 fn handle_endpoints(
     names: &mut NameTable,
     pending: &mut PendingEndpoints,
-    event: WatcherEvent,
+    event: RowEvent<EndpointId, EndpointRecord>,
 ) -> bool {
     match event {
-        WatcherEvent::Snapshot { entries, .. } => {
-            let records = entries.iter();
-            let records =
-                records.filter_map(|entry| endpoint(entry.network, &entry.key, &entry.value));
-            names.set_endpoints(records.collect());
+        RowEvent::Snapshot(rows) => {
+            let valid = rows.into_iter().filter(matches_key);
+            names.set_endpoints(valid.map(|row| row.record).collect());
             pending.clear();
             true
         }
-        WatcherEvent::Change(revised) => {
-            let change = revised.change;
-            let value = change.value;
-            match value.and_then(|value| endpoint(change.network, &change.key, &value)) {
-                Some(record) => {
-                    pending.add(record, revised.revision);
-                    false
-                }
-                None => {
-                    if let Some(id) = endpoint_of(&change.key) {
-                        pending.remove(id);
-                        names.remove_endpoint(id);
-                    }
-                    true
-                }
-            }
+        RowEvent::Put { row, revision } if matches_key(&row) => {
+            pending.add(row.record, revision);
+            false
         }
-        // Entries that are still missing arrive as changes; a snapshot follows after lost changes.
-        WatcherEvent::State { .. } | WatcherEvent::Lagged => false,
+        RowEvent::Put {
+            row: Row { key, .. },
+            ..
+        }
+        | RowEvent::Removed { key, .. } => {
+            pending.remove(key);
+            names.remove_endpoint(key);
+            true
+        }
+        RowEvent::Synced => false,
     }
 }
 
-fn handle_aliases(names: &mut NameTable, kind: AliasKind, event: WatcherEvent) {
+fn handle_aliases<V>(
+    names: &mut NameTable,
+    kind: AliasKind,
+    event: RowEvent<EndpointId, V>,
+    read: impl Fn(&V) -> Vec<String>,
+) {
+    let aliases = |row: Row<EndpointId, V>| Aliases {
+        network: row.network,
+        endpoint: row.key,
+        names: read(&row.record),
+    };
     match event {
-        WatcherEvent::Snapshot { entries, .. } => {
-            let all = entries.iter().filter_map(|entry| {
-                Some(Aliases {
-                    network: entry.network,
-                    endpoint: endpoint_of(&entry.key)?,
-                    names: aliases(kind, &entry.value)?,
-                })
-            });
-            names.set_aliases(kind, all.collect());
+        RowEvent::Snapshot(rows) => {
+            names.set_aliases(kind, rows.into_iter().map(aliases).collect());
         }
-        WatcherEvent::Change(revised) => {
-            let change = revised.change;
-            let Some(endpoint) = endpoint_of(&change.key) else {
-                return;
-            };
-            match change.value.and_then(|value| aliases(kind, &value)) {
-                Some(aliases) => names.put_aliases(
-                    kind,
-                    Aliases {
-                        network: change.network,
-                        endpoint,
-                        names: aliases,
-                    },
-                ),
-                None => names.remove_aliases(kind, endpoint),
-            }
-        }
-        // Entries that are still missing arrive as changes; a snapshot follows after lost changes.
-        WatcherEvent::State { .. } | WatcherEvent::Lagged => {}
+        RowEvent::Put { row, .. } => names.put_aliases(kind, aliases(row)),
+        RowEvent::Removed { key, .. } => names.remove_aliases(kind, key),
+        RowEvent::Synced => {}
     }
 }
 
-/// Returns the aliases in a record; `None` if it cannot be read.
-fn aliases(kind: AliasKind, value: &Value) -> Option<Vec<String>> {
-    match kind {
-        AliasKind::Short => {
-            let record: NamesRecord = readable(codec::decode(value.as_bytes()))?;
-            Some(record.names.iter().map(ToString::to_string).collect())
-        }
-        AliasKind::Long => {
-            let record: DnsNamesRecord = readable(codec::decode(value.as_bytes()))?;
-            Some(record.names.iter().map(ToString::to_string).collect())
-        }
-    }
+fn texts(names: &[impl ToString]) -> Vec<String> {
+    names.iter().map(ToString::to_string).collect()
 }
 
-fn endpoint_of(key: &Key) -> Option<EndpointId> {
-    let bytes = key.as_bytes().try_into().ok()?;
-    Some(EndpointId(u128::from_be_bytes(bytes)))
-}
-
-/// Returns the network in an entry; `None` if the record is invalid or does not match its key.
-fn network(key: &Key, value: &Value) -> Option<NetworkRecord> {
-    let record: NetworkRecord = readable(codec::decode(value.as_bytes()))?;
-    (key.as_bytes() == record.id.0.to_be_bytes()).then_some(record)
-}
-
-/// Returns the endpoint in an entry; `None` if the record is invalid or does not match its key and network.
-fn endpoint(network: NetworkId, key: &Key, value: &Value) -> Option<EndpointRecord> {
-    let record: EndpointRecord = readable(codec::decode(value.as_bytes()))?;
-    let is_itself = key.as_bytes() == record.id.0.to_be_bytes() && record.network == network;
-    is_itself.then_some(record)
-}
-
-fn readable<T>(decoded: Result<T, codec::CodecError>) -> Option<T> {
-    decoded
-        .inspect_err(
-            |error| tracing::warn!(%error, "invalid record in the network database, its names are ignored"),
-        )
-        .ok()
-}
-
-fn table(text: &str) -> TableName {
-    TableName::new(text).expect("the constant is a table name")
+/// Returns whether a record describes the endpoint and the network of its entry.
+fn matches_key(row: &Row<EndpointId, EndpointRecord>) -> bool {
+    row.record.id == row.key && row.record.network == row.network
 }
 
 #[cfg(test)]

@@ -13,9 +13,11 @@ use super::*;
 use crate::{
     core::{
         membership::MembershipConfig,
-        model::{Boot, ClusterId, Generation, Name, NodeId, Prefix},
-        netdb::{self, PutMode},
-        node,
+        model::{
+            Boot, ClusterId, Generation, Hlc, Key, Name, NamesRecord, NodeId, OwnedLogEntry,
+            Prefix, Value,
+        },
+        netdb, node,
         wire::{
             keyring::{ClusterKey, KeyId, Keyring},
             signature::Unsigned,
@@ -63,7 +65,7 @@ async fn endpoint_resolves_while_it_exists() {
     };
     while alias().await.as_deref() != Some("10.0.0.2") {}
     node.handle
-        .delete(APP, table(ENDPOINTS_TABLE), key(&WEB.0.to_be_bytes()))
+        .delete(APP, ENDPOINTS.name(), ENDPOINTS.key(&WEB))
         .await
         .unwrap();
     let gone = query_until(&client, |answer| answer.answers.is_empty()).await;
@@ -97,14 +99,7 @@ async fn existing_and_changed_records_are_followed() {
         known.resolve("web.app", &DnsClient::Other).is_none()
     })
     .await;
-    node.handle
-        .delete(
-            NetworkId::CLUSTER,
-            table(NETWORKS_TABLE),
-            key(&APP.0.to_be_bytes()),
-        )
-        .await
-        .unwrap();
+    node.decide(2, NETWORKS.key(&APP), None).await;
     until(&mut known, |known| !known.has_network("app")).await;
 
     node.stop().await;
@@ -113,15 +108,40 @@ async fn existing_and_changed_records_are_followed() {
 
 #[test]
 fn record_that_does_not_match_its_key_is_ignored() {
-    let value = Value::new(codec::encode(&web("10.0.0.2/24"))).unwrap();
-    let garbage = Value::new(vec![0xff; 9]).unwrap();
-    let itself = key(&WEB.0.to_be_bytes());
+    let row = |network, key| Row {
+        network,
+        owner: NodeId(1),
+        key,
+        record: web("10.0.0.2/24"),
+    };
 
-    assert!(endpoint(APP, &itself, &value).is_some());
-    assert!(endpoint(NetworkId(2), &itself, &value).is_none());
-    assert!(endpoint(APP, &key(&[1; 16]), &value).is_none());
-    assert!(endpoint(APP, &itself, &garbage).is_none());
-    assert!(network(&key(&[0, 0, 0, 1]), &garbage).is_none());
+    assert!(matches_key(&row(APP, WEB)));
+    assert!(!matches_key(&row(NetworkId(2), WEB)));
+    assert!(!matches_key(&row(APP, EndpointId(2))));
+}
+
+#[tokio::test]
+async fn invalid_entry_removes_its_row_from_watches_and_lists() {
+    let node = Node::start().await;
+    node.put_network().await;
+    node.put_endpoint("10.0.0.2/24").await;
+    let mut watcher = node.handle.watch_table(ENDPOINTS);
+    let first = watcher.next().await.unwrap();
+
+    let mut entry = ENDPOINTS.entry(&WEB, &web("10.0.0.2/24"));
+    entry.value = Value::new([0xff; 9]).unwrap();
+    node.handle.put_entry(APP, entry).await.unwrap();
+
+    assert!(matches!(first, RowEvent::Snapshot(rows) if rows.len() == 1));
+    assert_eq!(
+        watcher.next().await.unwrap(),
+        RowEvent::Removed {
+            key: WEB,
+            reason: None
+        }
+    );
+    assert_eq!(node.handle.rows(ENDPOINTS.of(APP)).await.unwrap(), []);
+    node.stop().await;
 }
 
 /// The only node of a cluster.
@@ -178,26 +198,32 @@ impl Node {
             options: Default::default(),
             subnets: Vec::new(),
         };
-        let value = Value::new(codec::encode(&record)).unwrap();
-        let entry = (table(NETWORKS_TABLE), key(&APP.0.to_be_bytes()), value);
-        let put = self.handle.put(NetworkId::CLUSTER, entry, PutMode::Upsert);
-        put.await.unwrap();
+        let entry = NETWORKS.entry(&APP, &record);
+        self.decide(1, entry.key, Some(entry.value)).await;
         self.handle.attach(APP).await.unwrap();
     }
 
+    /// Appends a change of the networks to the cluster log.
+    async fn decide(&self, seq: u64, key: Key, value: Option<Value>) {
+        let entry = OwnedLogEntry {
+            seq,
+            written: Hlc(seq),
+            table: NETWORKS.name(),
+            key,
+            value,
+        };
+        self.handle.cluster_log(vec![entry], 0, seq).await.unwrap();
+    }
+
     async fn put_endpoint(&self, address: &str) {
-        let value = Value::new(codec::encode(&web(address))).unwrap();
-        let entry = (table(ENDPOINTS_TABLE), key(&WEB.0.to_be_bytes()), value);
-        let put = self.handle.put(APP, entry, PutMode::Upsert);
-        put.await.unwrap();
+        let entry = ENDPOINTS.entry(&WEB, &web(address));
+        self.handle.put_entry(APP, entry).await.unwrap();
     }
 
     async fn put_alias(&self, name: &str) {
         let names = vec![Name::new(name).unwrap()];
-        let value = Value::new(codec::encode(&NamesRecord { names })).unwrap();
-        let entry = (table(NAMES_TABLE), key(&WEB.0.to_be_bytes()), value);
-        let put = self.handle.put(APP, entry, PutMode::Upsert);
-        put.await.unwrap();
+        let entry = NAMES.entry(&WEB, &NamesRecord { names });
+        self.handle.put_entry(APP, entry).await.unwrap();
     }
 
     async fn stop(self) {
@@ -248,8 +274,4 @@ async fn query(client: &UdpSocket, name: &str) -> Message {
     client.send(&message.to_vec().unwrap()).await.unwrap();
     let len = timeout(SOON, client.recv(&mut buffer)).await.unwrap();
     Message::from_vec(&buffer[..len.unwrap()]).unwrap()
-}
-
-fn key(bytes: &[u8]) -> Key {
-    Key::new(bytes).unwrap()
 }

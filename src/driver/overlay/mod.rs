@@ -2,6 +2,7 @@
 //!
 //! VNIs, subnets and gateways come with the network; the leader's allocator assigns them.
 
+mod cluster_tables;
 mod encryption;
 mod network;
 mod options;
@@ -17,16 +18,18 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, OptionFuture},
+};
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
-pub use self::encryption::Encryption;
 use self::{
     network::OverlayNetwork,
     options::{check_names, settings},
-    records::{TABLE, addresses_of, check_subnets, endpoint_of, handle_event, interest, joined},
+    records::{addresses_of, check_subnets, handle_event, interest, joined},
     tunnels::{TunnelProber, Underlays},
 };
 use super::{
@@ -37,15 +40,17 @@ use super::{
 use crate::{
     core::{
         model::{
-            EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, PeerRecord, Prefix,
-            TableName, Value,
+            EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, Prefix, TableName,
+            Value,
         },
         overlay::{self, DataplaneState, LocalEndpoint, Underlay, is_encrypted, set_encrypted},
-        wire::codec,
+        tables::{OVERLAY_PEERS, TableKey},
     },
     dataplane::{Dataplane, DataplaneError, reconcile, steps},
     former_names::former_names,
 };
+
+pub use self::encryption::Encryption;
 
 /// The driver `overlay`.
 pub struct Overlay {
@@ -318,9 +323,13 @@ impl Overlay {
         let Some(first) = events.first() else {
             return Ok(());
         };
+        if first.network == NetworkId::CLUSTER {
+            self.handle_cluster_events(events).await;
+            return Ok(());
+        }
         let network = self.network(first.network)?;
         let mut state = network.state.lock().await;
-        for event in events.iter().filter(|event| event.table.as_str() == TABLE) {
+        for event in events.iter().filter(|event| OVERLAY_PEERS.is(&event.table)) {
             handle_event(&mut state, event);
         }
         state.apply(ReconcileCause::Event).await
@@ -474,7 +483,14 @@ impl Driver for Overlay {
     }
 
     fn initial_sync_done(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {
-        Box::pin(self.drop_adopted(network))
+        match network {
+            NetworkId::CLUSTER => Box::pin(self.mark_cluster_synced().map(Ok)),
+            _ => Box::pin(self.drop_adopted(network)),
+        }
+    }
+
+    fn cluster_tables(&self) -> Vec<TableInterest> {
+        self.cluster_interests()
     }
 
     fn event_notify<'a>(
@@ -490,10 +506,10 @@ impl Driver for Overlay {
         key: &Key,
         value: &Value,
     ) -> Option<(EndpointId, BTreeMap<String, String>)> {
-        if table.as_str() != TABLE {
+        if !OVERLAY_PEERS.is(table) {
             return None;
         }
-        let peer: PeerRecord = codec::decode(value.as_bytes()).ok()?;
+        let peer = OVERLAY_PEERS.read_record(value).ok()?;
         let addresses = std::iter::once(&peer.address).chain(&peer.others);
         let addresses: Vec<String> = addresses.map(ToString::to_string).collect();
         let meaning = BTreeMap::from([
@@ -501,7 +517,7 @@ impl Driver for Overlay {
             ("Address".to_owned(), addresses.join(", ")),
             ("MAC".to_owned(), peer.mac.to_string()),
         ]);
-        Some((endpoint_of(key)?, meaning))
+        Some((EndpointId::from_bytes(key.as_bytes())?, meaning))
     }
 
     fn dataplane(&self, network: NetworkId) -> BoxFuture<'_, Option<DataplaneView>> {

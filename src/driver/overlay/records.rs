@@ -7,28 +7,18 @@ use crate::{
     DriverError, InterfaceName, Joined, ObjectType, Route, TableEvent, TableInterest,
     contract::check_subnet,
     core::{
-        model::{
-            EndpointId, EndpointRecord, Key, NetworkRecord, NodeId, PeerRecord, Prefix, Subnet,
-            TableEntry, TableName, Value, Vtep,
-        },
+        model::{EndpointRecord, NetworkRecord, NodeId, PeerRecord, Prefix, Subnet, Value, Vtep},
         overlay::{self, check_peer, wireguard_node},
-        wire::codec,
+        tables::OVERLAY_PEERS,
     },
     dataplane::Dataplane,
 };
 
-/// Table with the location of each endpoint. Each node writes its own endpoints.
-pub(super) const TABLE: &str = "overlay_peers";
-
 pub(super) fn interest() -> TableInterest {
     TableInterest {
-        table: table(),
+        table: OVERLAY_PEERS.name(),
         object: ObjectType::Endpoint,
     }
-}
-
-pub(super) fn table() -> TableName {
-    TableName::new(TABLE).expect("letters and an underscore are a table name")
 }
 
 pub(super) fn check_subnets(record: &NetworkRecord) -> Result<(), DriverError> {
@@ -93,11 +83,9 @@ pub(super) fn joined(
         vtep,
         others: others.to_vec(),
     });
-    let entries = entries.iter().map(|peer| TableEntry {
-        table: table(),
-        key: endpoint_key(endpoint.id),
-        value: Value::new(codec::encode(peer)).expect("a peer record is far below the limit"),
-    });
+    let entries = entries
+        .iter()
+        .map(|peer| OVERLAY_PEERS.entry(&endpoint.id, peer));
     let interface = InterfaceName {
         source: dataplane.link_name(endpoint.network, endpoint.id),
         prefix: "eth".to_owned(),
@@ -110,18 +98,9 @@ pub(super) fn joined(
     }
 }
 
-pub(super) fn endpoint_key(endpoint: EndpointId) -> Key {
-    Key::new(endpoint.0.to_be_bytes()).expect("16 bytes are a key")
-}
-
-pub(super) fn endpoint_of(key: &Key) -> Option<EndpointId> {
-    let bytes = key.as_bytes().try_into().ok()?;
-    Some(EndpointId(u128::from_be_bytes(bytes)))
-}
-
 /// Applies a peer record. An invalid record removes the peer and does not affect other records.
 pub(super) fn handle_event(state: &mut OverlayNetworkState, event: &TableEvent) {
-    let Some(endpoint) = endpoint_of(&event.key) else {
+    let Ok(endpoint) = OVERLAY_PEERS.read_key(event.owner, &event.key) else {
         state.refused += 1;
         tracing::warn!(network = %state.name, owner = %event.owner, "peer record without a valid endpoint id, ignored");
         return;
@@ -138,8 +117,9 @@ pub(super) fn handle_event(state: &mut OverlayNetworkState, event: &TableEvent) 
 }
 
 fn read_peer(owner: NodeId, value: &Value) -> Result<PeerRecord, String> {
-    let peer: PeerRecord =
-        codec::decode(value.as_bytes()).map_err(|malformed| malformed.to_string())?;
+    let peer = OVERLAY_PEERS
+        .read_record(value)
+        .map_err(|malformed| malformed.to_string())?;
     check_peer(&peer).map_err(|unusable| unusable.to_string())?;
     if wireguard_node(peer.vtep).is_some_and(|node| node != owner) {
         return Err(format!("{} is the address of another node", peer.vtep.0));

@@ -7,13 +7,13 @@ use std::{
 
 use futures_util::FutureExt;
 
-use super::{
-    records::{endpoint_key, table},
-    *,
-};
+use super::*;
 use crate::{
-    core::model::{Mac, Name, NodeId, Subnet, Vni, Vtep},
-    core::overlay::{Link, LinkId, ProbeKey, ProbeKind, ProbeMessage},
+    core::{
+        model::{Mac, Name, NodeId, PeerRecord, Subnet, Vni, Vtep},
+        overlay::{Link, LinkId, ProbeKey, ProbeKind, ProbeMessage},
+        wire::codec,
+    },
     dataplane::{DataplaneError, Memory, Placement, SandboxAttachment, SandboxId, Step},
 };
 
@@ -29,8 +29,11 @@ async fn join_publishes_the_peer_record_and_creates_links() {
         panic!("one entry: {joined:?}")
     };
     let peer: PeerRecord = codec::decode(entry.value.as_bytes()).unwrap();
-    assert_eq!(entry.table.as_str(), TABLE);
-    assert_eq!(endpoint_of(&entry.key), Some(EndpointId(1)));
+    assert_eq!(entry.table.as_str(), OVERLAY_PEERS.as_str());
+    assert_eq!(
+        EndpointId::from_bytes(entry.key.as_bytes()),
+        Some(EndpointId(1))
+    );
     assert_eq!((peer.vtep, peer.mac), (vtep(1), mac(1)));
     assert_eq!(joined.gateways, ["10.0.0.254".parse::<IpAddr>().unwrap()]);
     assert_eq!(memory.plane(NETWORK).links.len(), 3);
@@ -605,8 +608,8 @@ fn created_at(n: u8, vtep: Vtep) -> TableEvent {
     };
     TableEvent {
         network: NETWORK,
-        table: table(),
-        key: endpoint_key(EndpointId(u128::from(n))),
+        table: OVERLAY_PEERS.name(),
+        key: OVERLAY_PEERS.key(&EndpointId(u128::from(n))),
         previous: None,
         value: Some(Value::new(codec::encode(&peer)).unwrap()),
         owner: NodeId(u64::from(n)),

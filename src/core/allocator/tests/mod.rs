@@ -68,7 +68,7 @@ impl TestAllocator {
     }
 
     fn leases(&self, network: NetworkId, node: NodeId) -> ActionResult {
-        let number = |key| self.allocator.log.number(log::blocks_table(), key);
+        let number = |key| self.allocator.log.number(crate::tables::BLOCKS.name(), key);
         self.allocator.leases.leases(number, network, node)
     }
 

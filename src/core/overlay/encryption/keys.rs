@@ -58,8 +58,7 @@ pub struct WireguardKeys {
     pub rotating: WireguardSecret,
 }
 
-/// The public keys of a node. Cluster scope, table `wireguard`, key: the node's id, 8 bytes big endian. A node that cannot encrypt
-/// has no entry.
+/// The public keys of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct WireguardRecord {
     /// Its address and port on the underlay.

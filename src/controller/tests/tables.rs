@@ -1,0 +1,83 @@
+//! Built-in tables: users and drivers cannot write them, and drivers can follow those of the cluster scope.
+
+use tempfile::tempdir;
+
+use super::cluster::{Spy, TestCluster, key, name};
+use crate::{
+    controller::ControllerError,
+    core::{
+        model::{NetworkId, NodeId, TableEntry, TableName, Value},
+        netdb::PutMode,
+        tables::{LABELS, NETWORKS},
+    },
+};
+
+#[tokio::test]
+async fn drivers_and_users_cannot_write_built_in_tables() {
+    for table in ["endpoints", "weft-7c1e94b2.future"] {
+        let mut cluster = TestCluster::new();
+        let disk = tempdir().unwrap();
+        let a = cluster
+            .start(
+                1,
+                &disk,
+                Spy {
+                    table,
+                    ..Spy::new().0
+                },
+            )
+            .await;
+        cluster.network("app", &[&a]).await;
+        let created = a.controller.endpoints.create("app", name("web"), None);
+        created.await.unwrap();
+        let entry = TableEntry {
+            table: TableName::new(table).unwrap(),
+            key: key("k"),
+            value: Value::new("v").unwrap(),
+        };
+
+        let joined = a.controller.endpoints.join("app", "web").await;
+        let put = a.controller.tables.put("app", entry, PutMode::Upsert).await;
+
+        assert!(matches!(joined, Err(ControllerError::ReservedTable(_))));
+        assert!(matches!(put, Err(ControllerError::ReservedTable(_))));
+    }
+}
+
+#[tokio::test]
+async fn driver_follows_tables_of_the_cluster_scope() {
+    let mut cluster = TestCluster::new();
+    let disks = (tempdir().unwrap(), tempdir().unwrap());
+    let (mut spy, mut receiver) = Spy::new();
+    spy.cluster_tables = vec![LABELS.name(), NETWORKS.name()];
+    let a = cluster.start(1, &disks.0, Spy::new().0).await;
+    let b = cluster.start(2, &disks.1, spy).await;
+    b.connect(&a).await;
+    let label = async |change: &str| {
+        let changed = a
+            .controller
+            .members
+            .change_labels(vec![change.parse().unwrap()]);
+        changed.await.unwrap()
+    };
+
+    let labels = label("zone=a").await;
+    let created = receiver.next().await;
+    label("zone-").await;
+    let removed = receiver.next().await;
+    cluster.network("app", &[&a, &b]).await;
+    let decided = receiver.next().await;
+
+    assert_eq!(
+        (created.network, created.owner),
+        (NetworkId::CLUSTER, NodeId(1))
+    );
+    let record = LABELS.read_record(created.value.as_ref().unwrap());
+    assert_eq!(record.unwrap().labels, labels);
+    assert_eq!((removed.previous, removed.value), (created.value, None));
+    let network = NETWORKS.read_record(&decided.value.unwrap()).unwrap();
+    assert_eq!(
+        (decided.owner, network.name),
+        (NodeId::CLUSTER, name("app"))
+    );
+}

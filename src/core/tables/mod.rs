@@ -1,0 +1,105 @@
+//! Weft's own tables in the network database, each with its name, scope, key and record.
+//!
+//! The three tables that [`netdb`](crate::netdb) needs for its own protocol are declared there.
+//!
+//! # Names
+//!
+//! Users and drivers choose the names of their tables freely, and their entries are stored on disk. So a new built-in table cannot
+//! have an ordinary name: it begins with [`RESERVED_PREFIX`]. [`Table::new`] checks this during compilation. The tables of release
+//! 0.2.0 keep their names.
+//!
+//! # Fields
+//!
+//! The encoding of a record has no field tags, and older nodes reject additional bytes. So **a released record never changes**. A new
+//! field is the record of a new table with the same key, as [`DNS_NAMES`] is for [`NAMES`]. Its entry is written before the main
+//! record, and a missing entry means the default value. Older nodes replicate the new table without reading it.
+
+pub(crate) mod former_names;
+mod key;
+mod table;
+
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    key::{KeyMaterial, TableKey},
+    table::{RESERVED_PREFIX, Row, RowError, Table, TableRecord, TableScope},
+};
+use crate::{
+    ipam::DefaultPools,
+    model::{
+        BlockRecord, CapabilitiesRecord, DnsNamesRecord, EndpointId, EndpointRecord, Hlc,
+        LabelsRecord, LeaderRecord, MemberRecord, NamesRecord, NetworkId, NetworkRecord, NodeId,
+        NodeRecord, PeerRecord, Prefix, TableName,
+    },
+    overlay::{UnderlayRecord, WireguardRecord},
+};
+use TableScope::{ClusterLog, Networks, Nodes};
+
+/// The networks.
+pub const NETWORKS: Table<NetworkId, NetworkRecord> = Table::released("networks", ClusterLog);
+
+/// The address blocks that are leased to nodes.
+pub const BLOCKS: Table<(NetworkId, Prefix), BlockRecord> = Table::released("blocks", ClusterLog);
+
+/// The admitted members, up or down.
+pub const MEMBERS: Table<NodeId, MemberRecord> = Table::released("members", ClusterLog);
+
+/// The removed members. Other nodes ignore their messages.
+pub const REMOVED: Table<NodeId, ()> = Table::released("removed", ClusterLog);
+
+/// The versions of the keyring and of the authorities, big endian. Nodes fetch the keys themselves from a voter over TLS.
+pub const KEYS: Table<KeyMaterial, [u8; 8]> = Table::released("keys", ClusterLog);
+
+/// The members that must report their leases after a recovery, with the time of the recovery.
+pub const CLAIMS: Table<NodeId, Hlc> = Table::released("claims", ClusterLog);
+
+/// The configured default pools. There is no entry before the first change.
+pub const POOLS: Table<(), DefaultPools> = Table::released("pools", ClusterLog);
+
+/// Has an entry if new overlay networks are encrypted by default.
+pub const ENCRYPTION: Table<(), ()> = Table::released("encryption", ClusterLog);
+
+/// Name and version of each node. A node is ready when it has this entry.
+pub const NODES: Table<NodeId, NodeRecord> = Table::released("nodes", Nodes);
+
+/// The labels of the nodes that have any.
+pub const LABELS: Table<NodeId, LabelsRecord> = Table::released("labels", Nodes);
+
+/// The optional features of each node.
+pub const CAPABILITIES: Table<NodeId, CapabilitiesRecord> = Table::released("capabilities", Nodes);
+
+/// The nodes that consider themselves the Raft leader. The entry with the highest term is valid.
+pub const LEADER: Table<NodeId, LeaderRecord> = Table::released("leader", Nodes);
+
+/// The prefixes that each node routes. Automatic subnets avoid them.
+pub const ROUTES: Table<NodeId, Vec<Prefix>> = Table::released("routes", Nodes);
+
+/// The tunnel endpoint of each node. Nodes of release 0.1.0, which do not respond to probes, have no entry.
+pub const UNDERLAYS: Table<NodeId, UnderlayRecord> = Table::released("underlays", Nodes);
+
+/// The public keys of the nodes that can encrypt.
+pub const WIREGUARD: Table<NodeId, WireguardRecord> = Table::released("wireguard", Nodes);
+
+/// The endpoints that have joined.
+pub const ENDPOINTS: Table<EndpointId, EndpointRecord> = Table::released("endpoints", Networks);
+
+/// The additional names of endpoints.
+pub const NAMES: Table<EndpointId, NamesRecord> = Table::released("names", Networks);
+
+/// The names of endpoints that are too long for [`NAMES`].
+pub const DNS_NAMES: Table<EndpointId, DnsNamesRecord> =
+    Table::released("weft.dns-names", Networks);
+
+/// The locations of endpoints. This table belongs to the overlay driver.
+pub const OVERLAY_PEERS: Table<EndpointId, PeerRecord> = Table::released("overlay_peers", Networks);
+
+/// Returns whether a table of a network is Weft's own, so that users cannot write it.
+pub fn is_reserved(table: &TableName) -> bool {
+    ENDPOINTS.is(table) || NAMES.is(table) || DNS_NAMES.is(table) || has_reserved_prefix(table)
+}
+
+/// Returns whether a name begins with [`RESERVED_PREFIX`].
+pub fn has_reserved_prefix(table: &TableName) -> bool {
+    table.as_str().starts_with(RESERVED_PREFIX)
+}

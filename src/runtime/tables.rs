@@ -1,0 +1,159 @@
+//! Reads, writes and watches [typed tables](crate::core::tables). Invalid entries are logged and ignored.
+
+use super::{Handle, PutError, Stopped, Watcher, WatcherEvent};
+use crate::core::{
+    model::{NetworkId, NodeId, TableEntry},
+    netdb::{EntryChange, EntryChangeKind, EntryView, PutMode, RemovalReason, SyncState},
+    tables::{Row, RowError, Table, TableKey, TableRecord},
+    watch::RevisedChange,
+};
+
+/// An event of a [`TableWatcher`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RowEvent<K, V> {
+    /// All rows: the first event, and the next one after changes were lost.
+    Snapshot(Vec<Row<K, V>>),
+    /// A row was created or changed.
+    Put {
+        /// The new row.
+        row: Row<K, V>,
+        /// The revision of the change.
+        revision: u64,
+    },
+    /// A key has no row any more.
+    Removed {
+        /// The key.
+        key: K,
+        /// Why its entry is not visible; `None` if it was replaced by an invalid one.
+        reason: Option<RemovalReason>,
+    },
+    /// The rows of all nodes have been delivered. A table of all networks does not have this event.
+    Synced,
+}
+
+impl<K, V> RowEvent<K, V> {
+    /// Returns the rows in this event, for a reader that ignores removals.
+    pub fn into_rows(self) -> Vec<Row<K, V>> {
+        match self {
+            Self::Snapshot(rows) => rows,
+            Self::Put { row, .. } => vec![row],
+            Self::Removed { .. } | Self::Synced => Vec::new(),
+        }
+    }
+}
+
+/// A subscription to the rows of a table.
+#[derive(Debug)]
+pub struct TableWatcher<K, V> {
+    table: Table<K, V>,
+    watcher: Watcher,
+}
+
+impl Handle {
+    /// Returns the visible rows of a table.
+    pub async fn rows<K: TableKey, V: TableRecord>(
+        &self,
+        table: Table<K, V>,
+    ) -> Result<Vec<Row<K, V>>, Stopped> {
+        let (entries, _) = self.list_filtered(table.filter()).await?;
+        Ok(read_all(table, &entries))
+    }
+
+    /// Returns the record of a key in a table of the cluster scope.
+    pub async fn record<K: TableKey, V: TableRecord>(
+        &self,
+        table: Table<K, V>,
+        key: K,
+    ) -> Result<Option<V>, Stopped> {
+        let entry = self
+            .get(NetworkId::CLUSTER, table.name(), table.key(&key))
+            .await?;
+        Ok(read_all(table, entry.as_slice())
+            .pop()
+            .map(|row| row.record))
+    }
+
+    /// Creates or replaces an entry of this node.
+    pub async fn put_entry(&self, network: NetworkId, entry: TableEntry) -> Result<(), PutError> {
+        let TableEntry { table, key, value } = entry;
+        self.put(network, (table, key, value), PutMode::Upsert)
+            .await
+            .map(drop)
+    }
+
+    /// Subscribes to the rows of a table.
+    pub fn watch_table<K, V>(&self, table: Table<K, V>) -> TableWatcher<K, V> {
+        TableWatcher {
+            table,
+            watcher: self.watch(table.filter(), None),
+        }
+    }
+}
+
+impl<K: TableKey, V: TableRecord> TableWatcher<K, V> {
+    /// Waits for the next event. Cancel-safe.
+    pub async fn next(&mut self) -> Result<RowEvent<K, V>, Stopped> {
+        loop {
+            let event = match self.watcher.next().await? {
+                WatcherEvent::Snapshot { entries, .. } => {
+                    Some(RowEvent::Snapshot(read_all(self.table, &entries)))
+                }
+                WatcherEvent::Change(RevisedChange { revision, change }) => {
+                    self.read_change(&change, revision)
+                }
+                WatcherEvent::State { state, .. } => {
+                    (state == Some(SyncState::Synced)).then_some(RowEvent::Synced)
+                }
+                // A snapshot follows.
+                WatcherEvent::Lagged => None,
+            };
+            if let Some(event) = event {
+                return Ok(event);
+            }
+        }
+    }
+
+    fn read_change(&self, change: &EntryChange, revision: u64) -> Option<RowEvent<K, V>> {
+        let EntryChange { network, owner, .. } = *change;
+        let key = self.table.read_key(owner, &change.key);
+        if let EntryChangeKind::Deleted(reason) = change.kind {
+            return Some(RowEvent::Removed {
+                key: key.ok()?,
+                reason: Some(reason),
+            });
+        }
+        let value = change.value.as_ref()?;
+        match key.and_then(|key| Ok((key, self.table.read_record(value)?))) {
+            Ok((key, record)) => Some(RowEvent::Put {
+                row: Row {
+                    network,
+                    owner,
+                    key,
+                    record,
+                },
+                revision,
+            }),
+            Err(error) => {
+                log_invalid(self.table.as_str(), owner, &error);
+                let key = K::from_bytes(change.key.as_bytes())?;
+                Some(RowEvent::Removed { key, reason: None })
+            }
+        }
+    }
+}
+
+fn read_all<K: TableKey, V: TableRecord>(
+    table: Table<K, V>,
+    entries: &[EntryView],
+) -> Vec<Row<K, V>> {
+    let read = |entry: &EntryView| {
+        let row = table.read(entry);
+        row.inspect_err(|error| log_invalid(table.as_str(), entry.owner, error))
+            .ok()
+    };
+    entries.iter().filter_map(read).collect()
+}
+
+fn log_invalid(table: &str, owner: NodeId, error: &RowError) {
+    tracing::warn!(table, %owner, %error, "invalid entry in the network database, ignored");
+}
