@@ -110,7 +110,7 @@ impl Swim {
                     .add(now + REMOVAL_INTERVAL, MembershipTimer::RemoveDeparted);
             }
             MembershipTimer::ConfirmationTimeout(node) => {
-                self.handle_confirmation_timeout(now, node)
+                self.handle_confirmation_timeout(now, node);
             }
         }
     }
