@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 pub use linux::{
     HostRoute, Kernel, Missing, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface,
-    WireguardKind, host_routes, run_in_namespace,
+    WireguardKind, host_routes, nft, run_in_namespace,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};

@@ -19,7 +19,7 @@ mod name;
 mod namespace;
 mod neighbour;
 mod netlink;
-mod nft;
+pub mod nft;
 mod notifications;
 mod probe;
 mod sandbox;
@@ -472,7 +472,7 @@ impl Dataplane for Kernel {
     }
 
     fn invalidate_cache(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.allowlists.forget())
+        Box::pin(self.allowlists.invalidate_cache())
     }
 
     fn underlay(&self, vtep: Vtep) -> BoxFuture<'_, Result<Option<Underlay>, DataplaneError>> {

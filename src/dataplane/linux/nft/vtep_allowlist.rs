@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     sync::Arc,
     time::Duration,
 };
@@ -15,38 +15,43 @@ use std::{
 use tokio::sync::{Mutex, Notify};
 
 use super::{
-    filter_rules::{self, Direction, list, value},
-    netlink::{
-        self as nftables, Attributes, NftMessageType, TABLE as IN_TABLE, attribute, attributes,
-        text,
-    },
+    Address, Chain, Hook, InterfaceName, Protocol, Rule, Set, Table, TableFamily, Transaction,
+    operand,
 };
 use crate::{
-    DataplaneError,
+    DataplaneError, WIREGUARD_INTERFACE,
     core::{
-        model::{Family, NetworkId, Vni, Vtep},
+        model::{NetworkId, Vni, Vtep},
         overlay::VtepAllowlist,
     },
     linux::netlink::refused,
 };
 
 const TABLE: &str = "weft";
-/// The chains with their hooks: packets to this host, and packets from it after all routing decisions.
-const INPUT: (&str, u32) = ("input", 1);
-const OUTPUT: (&str, u32) = ("output", 4);
+/// The chains run shortly before the default priority of filter chains.
+const PRIORITY: i32 = -10;
+const INPUT: Chain = Chain::filter("input", Hook::Input, PRIORITY);
+const OUTPUT: Chain = Chain::filter("output", Hook::Postrouting, PRIORITY);
+/// Position of the VNI from the start of the UDP header, in bytes (RFC 7348 §5).
+const VNI_OFFSET: u32 = 12;
 /// The end of the set names of an encrypted network.
-const ENCRYPTED: &str = "-encrypted";
-/// Maximum number of set elements in a message, because a message is limited to 64 KiB.
-const NAMED: usize = 1_000;
+const ENCRYPTED_SUFFIX: &str = "-encrypted";
 /// Minimum time between two reads of the table.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 /// The same after a change by another program, to slow down a loop in which two programs revert each other's changes.
 const CONFLICT_DELAY: Duration = Duration::from_millis(500);
 
-type FilterTable = BTreeMap<(NetworkId, Vni), VtepAllowlist>;
+type FilterTable = BTreeMap<TunnelId, VtepAllowlist>;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TunnelId {
+    network: NetworkId,
+    vni: Vni,
+}
 
 /// The filters of all networks of this node.
 pub(crate) struct VtepAllowlists {
+    table: Table,
     /// Whether the kernel supports nftables. If not, the filters are only stored here.
     is_enforced: bool,
     /// The filters in the kernel. `None` if they must be read again.
@@ -62,10 +67,17 @@ impl VtepAllowlists {
             members: BTreeSet::new(),
             is_encrypted: true,
         };
-        let sample = FilterTable::from([((NetworkId(1), Vni::MAX), allowlist)]);
-        let works = nftables::check(&table(&sample)).await;
+        let tunnel = TunnelId {
+            network: NetworkId(1),
+            vni: Vni::MAX,
+        };
+        let table = Table::new(TableFamily::Inet, TABLE);
+        let works = replacement(&table, &[(tunnel, allowlist)].into())
+            .check()
+            .await;
         let works = works.map_err(refused("filter tunnelled packets"));
         let allowlists = Self {
+            table,
             is_enforced: works.is_ok(),
             cached: Mutex::new(works.is_err().then(FilterTable::new)),
         };
@@ -80,7 +92,7 @@ impl VtepAllowlists {
     /// Returns whether an encrypted network has tunnels.
     pub(crate) async fn has_encrypted(&self) -> Result<bool, DataplaneError> {
         let mut cached = self.cached.lock().await;
-        Ok(encrypted(self.known(&mut cached).await?).next().is_some())
+        Ok(encrypted_count(self.cached_or_read(&mut cached).await?) > 0)
     }
 
     /// Returns the filters of a network by VNI.
@@ -89,10 +101,12 @@ impl VtepAllowlists {
         network: NetworkId,
     ) -> Result<BTreeMap<Vni, VtepAllowlist>, DataplaneError> {
         let mut cached = self.cached.lock().await;
-        let cached = self.known(&mut cached).await?;
-        let of_network = cached.iter().filter(|((of, _), _)| *of == network);
+        let cached = self.cached_or_read(&mut cached).await?;
+        let of_network = cached
+            .iter()
+            .filter(|(tunnel, _)| tunnel.network == network);
         Ok(of_network
-            .map(|((_, vni), allowlist)| (*vni, allowlist.clone()))
+            .map(|(tunnel, allowlist)| (tunnel.vni, allowlist.clone()))
             .collect())
     }
 
@@ -103,42 +117,41 @@ impl VtepAllowlists {
         vni: Vni,
         allowlist: Option<VtepAllowlist>,
     ) -> Result<(), DataplaneError> {
+        let tunnel = TunnelId { network, vni };
         if let Some(allowlist) = &allowlist
             && self.is_enforced
-            && self.update((network, vni), allowlist).await
+            && self.update(tunnel, allowlist).await
         {
             return Ok(());
         }
         self.change(|cached| {
             match allowlist {
-                Some(allowlist) => cached.insert((network, vni), allowlist),
-                None => cached.remove(&(network, vni)),
+                Some(allowlist) => cached.insert(tunnel, allowlist),
+                None => cached.remove(&tunnel),
             };
         })
         .await
     }
 
     /// Writes only the difference of one filter. Returns `false` if the table must be replaced.
-    async fn update(&self, place: (NetworkId, Vni), allowlist: &VtepAllowlist) -> bool {
+    async fn update(&self, tunnel: TunnelId, allowlist: &VtepAllowlist) -> bool {
         let mut cached = self.cached.lock().await;
-        let Some(changes) = cached
+        let Some(transaction) = cached
             .as_ref()
-            .and_then(|table| difference(table, place, allowlist))
+            .and_then(|filters| difference(&self.table, filters, tunnel, allowlist))
         else {
             return false;
         };
         // Unknown until the transaction has succeeded.
-        let mut table = cached.take().unwrap_or_default();
-        if !changes.is_empty()
-            && let Err(error) = nftables::change(&changes).await
-        {
+        let mut filters = cached.take().unwrap_or_default();
+        if let Err(error) = transaction.commit().await {
             tracing::debug!(%error, "cannot update the nftables table, replacing it");
             // The replacement also restores the filters of other networks, if another program has deleted them.
-            *cached = Some(table);
+            *cached = Some(filters);
             return false;
         }
-        table.insert(place, allowlist.clone());
-        *cached = Some(table);
+        filters.insert(tunnel, allowlist.clone());
+        *cached = Some(filters);
         true
     }
 
@@ -147,12 +160,12 @@ impl VtepAllowlists {
         &self,
         networks: &BTreeSet<NetworkId>,
     ) -> Result<(), DataplaneError> {
-        self.change(|cached| cached.retain(|(network, _), _| networks.contains(network)))
+        self.change(|cached| cached.retain(|tunnel, _| networks.contains(&tunnel.network)))
             .await
     }
 
     /// Invalidates the cache, because another program may have changed the table.
-    pub(crate) async fn forget(&self) {
+    pub(crate) async fn invalidate_cache(&self) {
         if self.is_enforced {
             *self.cached.lock().await = None;
         }
@@ -161,7 +174,7 @@ impl VtepAllowlists {
     /// Calls `notify` for each network whose filters another program has changed. Runs until it is dropped.
     pub(crate) async fn watch(&self, notify: impl Fn(NetworkId)) {
         let changed = Arc::<Notify>::default();
-        let _listener = match nftables::listen(TABLE, changed.clone()) {
+        let _listener = match self.table.listen(changed.clone()).await {
             Ok(listener) => listener,
             Err(error) => {
                 tracing::warn!(%error, "cannot receive nftables notifications: changes by other programs are only found by periodic checks");
@@ -175,12 +188,12 @@ impl VtepAllowlists {
                 BTreeSet::new()
             });
             differing.iter().copied().for_each(&notify);
-            let rest = if differing.is_empty() {
+            let delay = if differing.is_empty() {
                 DEBOUNCE
             } else {
                 CONFLICT_DELAY
             };
-            tokio::time::sleep(rest).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -188,16 +201,16 @@ impl VtepAllowlists {
     async fn changed_networks(&self) -> Result<BTreeSet<NetworkId>, DataplaneError> {
         let mut cached = self.cached.lock().await;
         let before = cached.take();
-        let now = cached.insert(ask().await?);
+        let now = cached.insert(self.read().await?);
         let before = before.unwrap_or_else(|| now.clone());
-        let places = before.keys().chain(now.keys());
-        let differing = places.filter(|place| before.get(place) != now.get(place));
-        Ok(differing.map(|(network, _)| *network).collect())
+        let tunnels = before.keys().chain(now.keys());
+        let differing = tunnels.filter(|tunnel| before.get(tunnel) != now.get(tunnel));
+        Ok(differing.map(|tunnel| tunnel.network).collect())
     }
 
     async fn change(&self, work: impl FnOnce(&mut FilterTable)) -> Result<(), DataplaneError> {
         let mut cached = self.cached.lock().await;
-        let mut wanted = self.known(&mut cached).await?.clone();
+        let mut wanted = self.cached_or_read(&mut cached).await?.clone();
         work(&mut wanted);
         if cached.as_ref() == Some(&wanted) {
             return Ok(());
@@ -205,8 +218,9 @@ impl VtepAllowlists {
         if self.is_enforced {
             // Unknown until the transaction has succeeded.
             *cached = None;
-            put(&wanted).await?;
-        } else if encrypted(&wanted).next().is_some() {
+            let replaced = replacement(&self.table, &wanted).commit().await;
+            replaced.map_err(refused("write the nftables table of tunnels"))?;
+        } else if encrypted_count(&wanted) > 0 {
             return Err(refused("reject plain text without nftables")(
                 io::ErrorKind::Unsupported.into(),
             ));
@@ -215,231 +229,186 @@ impl VtepAllowlists {
         Ok(())
     }
 
-    async fn known<'a>(
+    async fn cached_or_read<'a>(
         &self,
         cached: &'a mut Option<FilterTable>,
     ) -> Result<&'a FilterTable, DataplaneError> {
         let known = match cached.take() {
             Some(known) => known,
-            None => ask().await?,
+            None => self.read().await?,
         };
         Ok(cached.insert(known))
     }
-}
 
-async fn put(cached: &FilterTable) -> Result<(), DataplaneError> {
-    let put = nftables::change(&table(cached)).await;
-    put.map_err(refused("write the nftables table of tunnels"))
-}
-
-/// Returns the changes that replace the table by one with these filters. The attribute numbers here and below are those
-/// of the kernel's `nf_tables.h`.
-fn table(cached: &FilterTable) -> Vec<(NftMessageType, Attributes)> {
-    let in_table = Attributes::default().text(IN_TABLE, TABLE);
-    // Create the table first, because deleting a missing table is an error.
-    let mut changes = vec![
-        (NftMessageType::NewTable, in_table.clone()),
-        (NftMessageType::DeleteTable, in_table.clone()),
-    ];
-    if cached.is_empty() {
-        return changes;
-    }
-    changes.push((NftMessageType::NewTable, in_table.clone()));
-    changes.push((NftMessageType::NewChain, chain(in_table.clone(), INPUT)));
-    if encrypted(cached).next().is_some() {
-        changes.push((NftMessageType::NewChain, chain(in_table, OUTPUT)));
-    }
-    for (place, allowlist) in cached {
-        changes.extend(new_filter(*place, allowlist));
-    }
-    changes
-}
-
-/// Returns the changes that add or update a filter; `None` if a chain is missing, or if rules would have to be deleted.
-fn difference(
-    table: &FilterTable,
-    place: (NetworkId, Vni),
-    now: &VtepAllowlist,
-) -> Option<Vec<(NftMessageType, Attributes)>> {
-    let Some(before) = table.get(&place) else {
-        let has_chains = table
-            .values()
-            .any(|other| other.is_encrypted || !now.is_encrypted);
-        return has_chains.then(|| new_filter(place, now));
-    };
-    if (before.port, before.is_encrypted) != (now.port, now.is_encrypted) {
-        return None;
-    }
-    let mut changes = Vec::new();
-    for family in Family::BOTH {
-        let set = (&*set_name(place, now, family), family);
-        changes.extend(elements(
-            NftMessageType::NewElements,
-            set,
-            &(&now.members - &before.members),
-        ));
-        changes.extend(elements(
-            NftMessageType::DeleteElements,
-            set,
-            &(&before.members - &now.members),
-        ));
-    }
-    Some(changes)
-}
-
-/// Returns the sets and rules of one tunnel.
-fn new_filter(
-    place: (NetworkId, Vni),
-    allowlist: &VtepAllowlist,
-) -> Vec<(NftMessageType, Attributes)> {
-    let in_table = || Attributes::default().text(IN_TABLE, TABLE);
-    let new_rule = |chain, rule| {
-        (
-            NftMessageType::NewRule,
-            in_table().text(2, chain).nested(4, &rule),
-        )
-    };
-    let tunnel = (place.1, allowlist.port);
-    let mut changes = Vec::new();
-    if allowlist.is_encrypted {
-        for ((chain, _), direction) in [(INPUT, Direction::In), (OUTPUT, Direction::Out)] {
-            changes.push(new_rule(
-                chain,
-                filter_rules::drop_plain_text(tunnel, direction),
-            ));
+    /// Reads the filters from the kernel. An incomplete or modified table is treated as missing, so it is created again.
+    async fn read(&self) -> Result<FilterTable, DataplaneError> {
+        match read_filters(&self.table).await {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::InvalidData
+                ) =>
+            {
+                Ok(FilterTable::new())
+            }
+            read => read.map_err(refused("read the nftables table of tunnels")),
         }
     }
-    for (number, family) in (2 * place.1.get()..).zip(Family::BOTH) {
-        let name = set_name(place, allowlist, family);
-        // The numbers of nft's types `ipv4_addr` and `ipv6_addr`, and their lengths.
-        let (kind, length) = match family {
-            Family::V4 => (7, 4),
-            Family::V6 => (8, 16),
+}
+
+/// Returns the transaction that replaces the table by one with these filters.
+fn replacement<'a>(table: &'a Table, filters: &FilterTable) -> Transaction<'a> {
+    let mut transaction = table.transaction();
+    if filters.is_empty() {
+        transaction.delete_table();
+        return transaction;
+    }
+    transaction.reset_table().add_chain(&INPUT);
+    if encrypted_count(filters) > 0 {
+        transaction.add_chain(&OUTPUT);
+    }
+    for (tunnel, allowlist) in filters {
+        add_filter(&mut transaction, *tunnel, allowlist);
+    }
+    transaction
+}
+
+/// Returns the transaction that adds or updates a filter; `None` if a chain is missing, or if rules would have to be deleted.
+fn difference<'a>(
+    table: &'a Table,
+    filters: &FilterTable,
+    tunnel: TunnelId,
+    wanted: &VtepAllowlist,
+) -> Option<Transaction<'a>> {
+    let mut transaction = table.transaction();
+    let has_chains = || {
+        filters
+            .values()
+            .any(|other| other.is_encrypted || !wanted.is_encrypted)
+    };
+    match filters.get(&tunnel) {
+        None if has_chains() => add_filter(&mut transaction, tunnel, wanted),
+        Some(before)
+            if before.port == wanted.port && before.is_encrypted == wanted.is_encrypted =>
+        {
+            let sets = MemberSets::of(tunnel, wanted);
+            let (added_v4, added_v6) = by_family(wanted.members.difference(&before.members));
+            let (removed_v4, removed_v6) = by_family(before.members.difference(&wanted.members));
+            transaction
+                .add_elements(&sets.v4, added_v4)
+                .add_elements(&sets.v6, added_v6)
+                .delete_elements(&sets.v4, removed_v4)
+                .delete_elements(&sets.v6, removed_v6);
+        }
+        None | Some(_) => return None,
+    }
+    Some(transaction)
+}
+
+/// Adds the sets and rules of one tunnel.
+fn add_filter(transaction: &mut Transaction<'_>, tunnel: TunnelId, allowlist: &VtepAllowlist) {
+    let [_, vni @ ..] = tunnel.vni.get().to_be_bytes();
+    let of_tunnel = Rule::new()
+        .if_equal(operand::protocol(), Protocol::UDP)
+        .if_equal(operand::destination_port(), allowlist.port)
+        .if_equal(operand::transport_header(VNI_OFFSET), vni);
+    if allowlist.is_encrypted {
+        let wireguard = InterfaceName::new(WIREGUARD_INTERFACE);
+        for (chain, interface) in [
+            (INPUT, operand::input_interface()),
+            (OUTPUT, operand::output_interface()),
+        ] {
+            let plain_text = of_tunnel.clone().if_not_equal(interface, wireguard);
+            transaction.add_rule(&chain, plain_text.count().drop());
+        }
+    }
+    let sets = MemberSets::of(tunnel, allowlist);
+    let (v4, v6) = by_family(allowlist.members.iter());
+    drop_other_sources(transaction, of_tunnel.clone(), &sets.v4, v4);
+    drop_other_sources(transaction, of_tunnel, &sets.v6, v6);
+}
+
+fn drop_other_sources<A: Address>(
+    transaction: &mut Transaction<'_>,
+    of_tunnel: Rule,
+    set: &Set<A>,
+    members: Vec<A>,
+) {
+    let from_others = of_tunnel.if_not_in(operand::source(), set);
+    transaction.add_set(set).add_elements(set, members);
+    transaction.add_rule(&INPUT, from_others.count().drop());
+}
+
+/// The sets with the members of a tunnel.
+struct MemberSets {
+    v4: Set<Ipv4Addr>,
+    v6: Set<Ipv6Addr>,
+}
+
+impl MemberSets {
+    fn of(tunnel: TunnelId, allowlist: &VtepAllowlist) -> Self {
+        let TunnelId { network, vni } = tunnel;
+        let prefix = format!("n{network}-vni{vni}-port{}", allowlist.port);
+        let suffix = if allowlist.is_encrypted {
+            ENCRYPTED_SUFFIX
+        } else {
+            ""
         };
-        let set = in_table().text(2, &name).number(3, 0);
-        let set = set.number(4, kind).number(5, length).number(10, number);
-        changes.push((NftMessageType::NewSet, set));
-        changes.extend(elements(
-            NftMessageType::NewElements,
-            (&name, family),
-            &allowlist.members,
-        ));
-        changes.push(new_rule(
-            INPUT.0,
-            filter_rules::drop_other_sources(tunnel, family, &name),
-        ));
-    }
-    changes
-}
-
-/// Returns the changes that add or delete those members that have the family of a set.
-fn elements(
-    kind: NftMessageType,
-    (set, family): (&str, Family),
-    members: &BTreeSet<Vtep>,
-) -> Vec<(NftMessageType, Attributes)> {
-    let addresses = members.iter().map(|vtep| vtep.0);
-    let addresses: Vec<IpAddr> = addresses.filter(|ip| Family::of(*ip) == family).collect();
-    let messages = addresses.chunks(NAMED).map(|addresses| {
-        let in_set = Attributes::default().text(IN_TABLE, TABLE).text(2, set);
-        (kind, in_set.nested(3, &list(addresses.iter().map(element))))
-    });
-    messages.collect()
-}
-
-/// Returns the VNIs and ports of the encrypted tunnels.
-fn encrypted(cached: &FilterTable) -> impl Iterator<Item = (Vni, u16)> {
-    let encrypted = cached
-        .iter()
-        .filter(|(_, allowlist)| allowlist.is_encrypted);
-    encrypted.map(|((_, vni), allowlist)| (*vni, allowlist.port))
-}
-
-fn set_name((network, vni): (NetworkId, Vni), allowlist: &VtepAllowlist, family: Family) -> String {
-    let family = match family {
-        Family::V4 => 4,
-        Family::V6 => 6,
-    };
-    let port = allowlist.port;
-    let end = if allowlist.is_encrypted {
-        ENCRYPTED
-    } else {
-        ""
-    };
-    format!("n{network}-vni{vni}-port{port}-ip{family}{end}")
-}
-
-/// Returns a chain that runs shortly before the default priority of filter chains.
-fn chain(in_table: Attributes, (name, hook): (&str, u32)) -> Attributes {
-    const PRIORITY: i32 = -10;
-    let hook = Attributes::default().number(1, hook);
-    let hook = hook.bytes(2, &PRIORITY.to_be_bytes());
-    in_table.text(3, name).nested(4, &hook).text(7, "filter")
-}
-
-fn element(ip: &IpAddr) -> Attributes {
-    let value = match ip {
-        IpAddr::V4(ip) => value(&ip.octets()),
-        IpAddr::V6(ip) => value(&ip.octets()),
-    };
-    Attributes::default().nested(1, &value)
-}
-
-/// Reads the filters from the kernel. An incomplete or modified table is treated as missing, so it is created again.
-async fn ask() -> Result<FilterTable, DataplaneError> {
-    match read().await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(FilterTable::new()),
-        read => read.map_err(refused("read the nftables table of tunnels")),
+        Self {
+            v4: Set::new(format!("{prefix}-ip4{suffix}")),
+            v6: Set::new(format!("{prefix}-ip6{suffix}")),
+        }
     }
 }
 
-async fn read() -> io::Result<FilterTable> {
-    let in_table = Attributes::default().text(IN_TABLE, TABLE);
-    let is_ours = |one: &Vec<u8>| text(one, IN_TABLE) == Some(TABLE);
-    let sets = nftables::list(NftMessageType::GetSets, &in_table).await?;
-    let (mut cached, mut count) = (FilterTable::new(), 0);
-    for set in sets.iter().filter(|set| is_ours(set)) {
-        count += 1;
-        let Some((name, (place, port))) =
-            text(set, 2).and_then(|name| Some((name, read_name(name)?)))
-        else {
-            continue;
-        };
-        let of_set = in_table.clone().text(2, name);
-        let elements = nftables::list(NftMessageType::GetElements, &of_set).await?;
-        let elements = elements.iter().filter_map(|part| attribute(part, 3));
-        let members = elements
-            .flat_map(attributes)
-            .filter_map(|(_, element)| read_element(element));
-        let allowlist = cached.entry(place).or_insert_with(|| VtepAllowlist {
-            port,
-            members: BTreeSet::new(),
-            is_encrypted: name.ends_with(ENCRYPTED),
-        });
-        allowlist.members.extend(members);
-    }
-    let rules = nftables::list(NftMessageType::GetRules, &in_table).await?;
-    let rules = rules.iter().filter(|rule| is_ours(rule)).count();
-    let is_complete = rules == count + 2 * encrypted(&cached).count() && count == 2 * cached.len();
-    Ok(if is_complete {
-        cached
-    } else {
-        FilterTable::new()
-    })
-}
-
-fn read_name(name: &str) -> Option<((NetworkId, Vni), u16)> {
+/// Returns the filter that the name of a set describes, without members.
+fn parse_set_name(name: &str) -> Option<(TunnelId, VtepAllowlist)> {
     let mut parts = name.split('-');
-    let network = parts.next()?.strip_prefix('n')?.parse().ok()?;
-    let vni = parts.next()?.strip_prefix("vni")?.parse().ok()?;
-    let port = parts.next()?.strip_prefix("port")?.parse().ok()?;
-    Some(((NetworkId(network), Vni::new(vni)?), port))
+    let network = NetworkId(parts.next()?.strip_prefix('n')?.parse().ok()?);
+    let vni = Vni::new(parts.next()?.strip_prefix("vni")?.parse().ok()?)?;
+    let allowlist = VtepAllowlist {
+        port: parts.next()?.strip_prefix("port")?.parse().ok()?,
+        members: BTreeSet::new(),
+        is_encrypted: name.ends_with(ENCRYPTED_SUFFIX),
+    };
+    Some((TunnelId { network, vni }, allowlist))
 }
 
-fn read_element(element: &[u8]) -> Option<Vtep> {
-    let value = attribute(attribute(element, 1)?, 1)?;
-    let v4 = <[u8; 4]>::try_from(value).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(value).map(IpAddr::from))
-        .ok()
-        .map(Vtep)
+async fn read_filters(table: &Table) -> io::Result<FilterTable> {
+    let names = table.set_names().await?;
+    let mut filters: FilterTable = names
+        .iter()
+        .filter_map(|name| parse_set_name(name))
+        .collect();
+    let set_count = 2 * filters.len();
+    let rule_count = set_count + 2 * encrypted_count(&filters);
+    if names.len() != set_count || table.rule_count().await? != rule_count {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    for (tunnel, allowlist) in &mut filters {
+        let sets = MemberSets::of(*tunnel, allowlist);
+        let v4 = table.entries(&sets.v4).await?.into_iter();
+        let v6 = table.entries(&sets.v6).await?.into_iter();
+        allowlist.members.extend(v4.map(|(ip, ())| Vtep(ip.into())));
+        allowlist.members.extend(v6.map(|(ip, ())| Vtep(ip.into())));
+    }
+    Ok(filters)
+}
+
+fn by_family<'a>(members: impl Iterator<Item = &'a Vtep>) -> (Vec<Ipv4Addr>, Vec<Ipv6Addr>) {
+    let (mut v4, mut v6) = (Vec::new(), Vec::new());
+    for member in members {
+        match member.0 {
+            IpAddr::V4(ip) => v4.push(ip),
+            IpAddr::V6(ip) => v6.push(ip),
+        }
+    }
+    (v4, v6)
+}
+
+fn encrypted_count(filters: &FilterTable) -> usize {
+    filters
+        .values()
+        .filter(|allowlist| allowlist.is_encrypted)
+        .count()
 }

@@ -1,6 +1,62 @@
 //! The nftables rules that accept tunnel packets only from members.
 
-use super::{nft::netlink as nftables, *};
+use super::{
+    nft::{Chain, Hook, Rule, Table, TableFamily},
+    *,
+};
+
+/// What `nft list ruleset` printed on a node of release 0.2.0 in a cluster of two, over IPv4 and over IPv6. Each comes with the
+/// other node's address in the plain network 1 and in the encrypted network 2.
+const RELEASED: [(&str, [&str; 2]); 2] = [
+    (
+        include_str!("rules-0.2.0/ipv4.nft"),
+        ["192.0.2.2", "fd77:6566:7477:6700:fd2f:703b:3f11:9212"],
+    ),
+    (
+        include_str!("rules-0.2.0/ipv6.nft"),
+        ["2001:db8::2", "fd77:6566:7477:6700:9bd9:5a70:c1e0:c15c"],
+    ),
+];
+
+#[test]
+#[ignore = "needs root and nft"]
+fn rules_are_those_of_release_0_2_0() {
+    for (ruleset, members) in RELEASED {
+        in_a_namespace(async move |_place| {
+            let (filters, _works) = VtepAllowlists::open().await;
+
+            for (network, vni, allowlist) in released_filters(members) {
+                filters.set(network, vni, Some(allowlist)).await.unwrap();
+            }
+
+            assert_eq!(nft(&["list", "ruleset"]), ruleset);
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root and nft"]
+fn rules_of_release_0_2_0_are_adopted_without_a_change() {
+    for (ruleset, members) in RELEASED {
+        in_a_namespace(async move |_place| {
+            nft(&[ruleset]);
+            // Objects that are created again get new handles.
+            let before = nft(&["--handle", "list", "ruleset"]);
+
+            let (filters, _works) = VtepAllowlists::open().await;
+            filters
+                .keep_only(&[1, 2].map(NetworkId).into())
+                .await
+                .unwrap();
+            for (network, vni, allowlist) in released_filters(members) {
+                assert_eq!(filters.list(network).await.unwrap()[&vni], allowlist);
+                filters.set(network, vni, Some(allowlist)).await.unwrap();
+            }
+
+            assert_eq!(nft(&["--handle", "list", "ruleset"]), before);
+        });
+    }
+}
 
 #[test]
 #[ignore = "needs root and nft"]
@@ -38,7 +94,7 @@ fn source_filters_are_readable_nft_rules_and_restored_after_a_flush() {
 
 #[test]
 #[ignore = "needs root"]
-fn new_filters_and_members_are_written_without_replacing_or_reading_the_table() {
+fn new_filters_and_members_are_written_without_replacing_the_table() {
     in_a_namespace(async |_place| {
         let (filters, works) = VtepAllowlists::open().await;
         works.unwrap();
@@ -59,31 +115,38 @@ fn new_filters_and_members_are_written_without_replacing_or_reading_the_table() 
         };
         set(1, first.clone()).await;
         // A replacement of the table would delete this chain, and the check below would fail.
-        let table = nftables::Attributes::default().text(nftables::TABLE, "weft");
-        nftables::change(&[(
-            nftables::NftMessageType::NewChain,
-            table.clone().text(3, "marker"),
-        )])
-        .await
-        .unwrap();
-        let changed = Arc::<tokio::sync::Notify>::default();
-        let _listener = nftables::listen("weft", changed.clone()).unwrap();
+        let table = Table::new(TableFamily::Inet, "weft");
+        let marker = Chain::filter("marker", Hook::Input, 0);
+        table
+            .transaction()
+            .add_chain(&marker)
+            .commit()
+            .await
+            .unwrap();
 
         set(2, first.clone()).await;
         set(1, second.clone()).await;
 
-        nftables::check(&[(nftables::NftMessageType::NewRule, table.text(2, "marker"))])
+        let mut transaction = table.transaction();
+        transaction
+            .add_rule(&marker, Rule::new())
+            .check()
             .await
             .unwrap();
-        let notified = tokio::time::timeout(Duration::from_millis(200), changed.notified());
-        assert!(notified.await.is_err());
-        filters.forget().await;
+        filters.invalidate_cache().await;
         assert_eq!(filters.list(NetworkId(1)).await.unwrap()[&Vni::MAX], second);
         assert_eq!(filters.list(NetworkId(2)).await.unwrap()[&Vni::MAX], first);
     });
 }
 
-fn nft(arguments: &[&str]) -> String {
-    let ran = std::process::Command::new("nft").args(arguments).output();
-    String::from_utf8(ran.unwrap().stdout).unwrap()
+fn released_filters(members: [&str; 2]) -> [(NetworkId, Vni, VtepAllowlist); 2] {
+    let allowlist = |member: &str, is_encrypted| VtepAllowlist {
+        port: 4789,
+        members: [Vtep(member.parse().unwrap())].into(),
+        is_encrypted,
+    };
+    [
+        (NetworkId(1), vni(4096), allowlist(members[0], false)),
+        (NetworkId(2), vni(4097), allowlist(members[1], true)),
+    ]
 }

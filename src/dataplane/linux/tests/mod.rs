@@ -1,6 +1,7 @@
 //! Tests with the real kernel. Each runs in its own namespace.
 
 mod filters;
+mod nft_rules;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -509,6 +510,18 @@ fn in_a_namespace(test: impl AsyncFnOnce(TempDir) + Send + 'static) {
         runtime.block_on(test(tempfile::tempdir().unwrap()));
     });
     own.join().unwrap();
+}
+
+fn nft(arguments: &[&str]) -> String {
+    run("nft", arguments)
+}
+
+fn run(program: &str, arguments: &[&str]) -> String {
+    let output = std::process::Command::new(program).args(arguments).output();
+    let output = output.unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {arguments:?}: {error}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 async fn open(place: &TempDir) -> Kernel {

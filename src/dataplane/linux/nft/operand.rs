@@ -1,0 +1,133 @@
+//! The values with which a rule works: fields and properties of a packet, constants, and entries of maps.
+
+use std::marker::PhantomData;
+
+use nix::libc;
+
+use super::{
+    Address, InterfaceName, Map, Protocol, Value,
+    expression::{Header, Register, Source},
+    value::padded_length,
+};
+use crate::core::model::{Family, Mac};
+
+/// A value of type `T` that the kernel computes for each packet.
+#[derive(Clone, Debug)]
+pub struct Operand<T> {
+    pub(super) loads: Vec<(Source, Register)>,
+    /// The headers that are read. The rule skips packets without them.
+    pub(super) headers: Vec<Header>,
+    value: PhantomData<T>,
+}
+
+impl<T: Value> Operand<T> {
+    pub(super) fn new(source: Source) -> Self {
+        Self {
+            loads: vec![(source, Register::FIRST)],
+            headers: Vec::new(),
+            value: PhantomData,
+        }
+    }
+
+    /// `self . next`: a concatenation.
+    pub fn and<U: Value>(mut self, next: Operand<U>) -> Operand<(T, U)> {
+        for (source, Register(position)) in next.loads {
+            let register = Register(padded_length::<T>() + position);
+            self.loads.push((source, register));
+        }
+        self.headers.extend(next.headers);
+        self.cast()
+    }
+
+    /// `self map @map`. The rule skips a packet for which the map has no entry.
+    pub fn map<V: Value>(mut self, map: &Map<T, V>) -> Operand<V> {
+        let entry = Source::Map(map.name.clone());
+        self.loads.push((entry, Register::FIRST));
+        self.cast()
+    }
+
+    fn cast<U>(self) -> Operand<U> {
+        Operand {
+            loads: self.loads,
+            headers: self.headers,
+            value: PhantomData,
+        }
+    }
+}
+
+/// A constant of at most 16 bytes. Join longer ones with [`Operand::and`].
+pub fn constant<T: Value>(value: T) -> Operand<T> {
+    Operand::new(Source::Constant(value.encode()))
+}
+
+/// `numgen random mod modulus`
+pub fn random(modulus: u32) -> Operand<u32> {
+    Operand::new(Source::Random(modulus))
+}
+
+/// `iifname`
+pub fn input_interface() -> Operand<InterfaceName> {
+    Operand::new(Source::Meta(libc::NFT_META_IIFNAME))
+}
+
+/// `oifname`
+pub fn output_interface() -> Operand<InterfaceName> {
+    Operand::new(Source::Meta(libc::NFT_META_OIFNAME))
+}
+
+/// `ether saddr`
+pub fn source_mac() -> Operand<Mac> {
+    let mut operand = payload(libc::NFT_PAYLOAD_LL_HEADER, 6);
+    operand.headers.push(Header::Ethernet);
+    operand
+}
+
+/// `ip saddr` or `ip6 saddr`. The rule skips packets of other families.
+pub fn source<A: Address>() -> Operand<A> {
+    address(match A::FAMILY {
+        Family::V4 => 12,
+        Family::V6 => 8,
+    })
+}
+
+/// `ip daddr` or `ip6 daddr`. The rule skips packets of other families.
+pub fn destination<A: Address>() -> Operand<A> {
+    address(match A::FAMILY {
+        Family::V4 => 16,
+        Family::V6 => 24,
+    })
+}
+
+/// `meta l4proto`
+pub fn protocol() -> Operand<Protocol> {
+    Operand::new(Source::Meta(libc::NFT_META_L4PROTO))
+}
+
+/// `th sport`. The rule must also check the [`protocol`].
+pub fn source_port() -> Operand<u16> {
+    transport_header(0)
+}
+
+/// `th dport`. The rule must also check the [`protocol`].
+pub fn destination_port() -> Operand<u16> {
+    transport_header(2)
+}
+
+/// `@th`: the value that begins this many bytes after the start of the transport header.
+pub fn transport_header<T: Value>(offset: u32) -> Operand<T> {
+    payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset)
+}
+
+fn address<A: Address>(offset: u32) -> Operand<A> {
+    let mut operand = payload(libc::NFT_PAYLOAD_NETWORK_HEADER, offset);
+    operand.headers.push(Header::Ip(A::FAMILY));
+    operand
+}
+
+fn payload<T: Value>(header: i32, offset: u32) -> Operand<T> {
+    Operand::new(Source::Payload {
+        header,
+        offset,
+        length: T::LENGTH,
+    })
+}

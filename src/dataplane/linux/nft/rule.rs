@@ -1,0 +1,159 @@
+//! Rules: conditions and actions, each documented with its syntax in `nft`.
+
+use nix::libc;
+
+use super::{
+    Address, Operand, Set, TableFamily, Value,
+    expression::{Expression, Header, Register, Source},
+    netlink::Attributes,
+    operand::constant,
+    value::padded_length,
+};
+use crate::core::model::{Family, Mac};
+
+/// A sequence of conditions and actions. It ends for a packet at the first condition that is false.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Rule {
+    expressions: Vec<Expression>,
+    /// The required headers, each with the index of the first expression that needs it. The check depends on the table.
+    headers: Vec<(Header, usize)>,
+}
+
+impl Rule {
+    /// Returns a rule that matches every packet and has no effect.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// `operand == value`, for values of at most 16 bytes.
+    pub fn if_equal<T: Value>(self, operand: Operand<T>, value: T) -> Self {
+        self.load(operand).then(Expression::Compare {
+            value: value.encode(),
+            is_negated: false,
+        })
+    }
+
+    /// `operand != value`, for values of at most 16 bytes.
+    pub fn if_not_equal<T: Value>(self, operand: Operand<T>, value: T) -> Self {
+        self.load(operand).then(Expression::Compare {
+            value: value.encode(),
+            is_negated: true,
+        })
+    }
+
+    /// `operand @set`
+    pub fn if_in<T: Value>(self, operand: Operand<T>, set: &Set<T>) -> Self {
+        self.load(operand).then(Expression::Lookup {
+            set: set.name.clone(),
+            is_negated: false,
+        })
+    }
+
+    /// `operand != @set`
+    pub fn if_not_in<T: Value>(self, operand: Operand<T>, set: &Set<T>) -> Self {
+        self.load(operand).then(Expression::Lookup {
+            set: set.name.clone(),
+            is_negated: true,
+        })
+    }
+
+    /// `fib daddr type local`
+    pub fn if_destination_is_local(self) -> Self {
+        let local = u32::from(libc::RTN_LOCAL);
+        self.if_equal(Operand::new(Source::DestinationType), local)
+    }
+
+    /// `counter`
+    pub fn count(self) -> Self {
+        self.then(Expression::Counter)
+    }
+
+    /// `accept`
+    pub fn accept(self) -> Self {
+        self.then(Expression::Verdict(libc::NF_ACCEPT))
+    }
+
+    /// `drop`
+    pub fn drop(self) -> Self {
+        self.then(Expression::Verdict(libc::NF_DROP))
+    }
+
+    /// `notrack`
+    pub fn no_track(self) -> Self {
+        self.then(Expression::NoTrack)
+    }
+
+    /// `snat to address`
+    pub fn snat<A: Address>(self, address: Operand<A>) -> Self {
+        self.nat(libc::NFT_NAT_SNAT, A::FAMILY, address, None)
+    }
+
+    /// `dnat to address`
+    pub fn dnat<A: Address>(self, address: Operand<A>) -> Self {
+        self.nat(libc::NFT_NAT_DNAT, A::FAMILY, address, None)
+    }
+
+    /// `dnat to address:port`
+    pub fn dnat_with_port<A: Address>(self, target: Operand<(A, u16)>) -> Self {
+        let port = Register(padded_length::<A>());
+        self.nat(libc::NFT_NAT_DNAT, A::FAMILY, target, Some(port))
+    }
+
+    /// `ether daddr set mac`
+    pub fn set_destination_mac(mut self, mac: Operand<Mac>) -> Self {
+        self.require(Header::Ethernet);
+        self.load(mac).then(Expression::SetDestinationMac)
+    }
+
+    /// `meta pkttype set host`: the host accepts a frame that arrived with another destination MAC address.
+    pub fn set_packet_type_host(self) -> Self {
+        let host = self.load(constant([libc::PACKET_HOST]));
+        host.then(Expression::SetMeta(libc::NFT_META_PKTTYPE))
+    }
+
+    /// `dup to gateway device interface`, in a table of the address's family. The interface is given by its index.
+    pub fn duplicate<A: Address>(self, gateway: Operand<A>, interface: u32) -> Self {
+        let loaded = self.load(gateway.and(constant(interface)));
+        loaded.then(Expression::Duplicate {
+            interface: Register(padded_length::<A>()),
+        })
+    }
+
+    /// Returns the list of expressions for a table of this family; `None` if the rule needs the other address family.
+    pub(super) fn encode(mut self, table: TableFamily) -> Option<Attributes> {
+        for (header, index) in self.headers.into_iter().rev() {
+            let check = header.check(table)?;
+            self.expressions.splice(index..index, check);
+        }
+        Some(Attributes::list(
+            self.expressions.iter().map(Expression::encode),
+        ))
+    }
+
+    fn nat<T>(mut self, kind: i32, family: Family, to: Operand<T>, port: Option<Register>) -> Self {
+        self.require(Header::Ip(family));
+        self.load(to).then(Expression::Nat { kind, family, port })
+    }
+
+    fn load<T>(mut self, operand: Operand<T>) -> Self {
+        for header in operand.headers {
+            self.require(header);
+        }
+        for (source, register) in operand.loads {
+            self.expressions.push(Expression::Load(source, register));
+        }
+        self
+    }
+
+    fn require(&mut self, header: Header) {
+        if self.headers.iter().all(|(known, _)| *known != header) {
+            self.headers.push((header, self.expressions.len()));
+        }
+    }
+
+    fn then(mut self, expression: Expression) -> Self {
+        self.expressions.push(expression);
+        self
+    }
+}

@@ -1,0 +1,209 @@
+//! The connection to one table in one network namespace: requests, lists and change notifications.
+
+use std::{
+    fs::File,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
+
+use nix::{
+    libc,
+    sys::socket::{
+        setsockopt,
+        sockopt::{SndBuf, SndBufForce},
+    },
+};
+use rtnetlink::sys::{
+    AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket, protocols::NETLINK_NETFILTER,
+};
+use tokio::{
+    sync::{Mutex, Notify},
+    task::JoinSet,
+};
+
+use super::{
+    Map, Transaction, Value,
+    netlink::{
+        self, Attributes, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS,
+        NFTA_SET_ELEM_LIST_SET, NFTA_SET_NAME, NFTA_TABLE,
+    },
+};
+use crate::run_in_namespace;
+
+/// Maximum size of a transaction in bytes: enough for the filters of ten thousand networks. A larger one fails.
+const TRANSACTION_MAX: usize = 16 << 20;
+/// Receive buffer for notifications in bytes: enough for the loading of a large firewall. Further ones are lost.
+const NOTIFICATION_BUFFER: usize = 1 << 20;
+
+/// The kind of packets that the chains of a table see.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TableFamily {
+    /// IPv4 packets.
+    Ip,
+    /// IPv6 packets.
+    Ip6,
+    /// IPv4 and IPv6 packets.
+    Inet,
+    /// Frames on bridges.
+    Bridge,
+    /// Frames on one interface.
+    Netdev,
+}
+
+impl TableFamily {
+    pub(super) fn number(self) -> u8 {
+        let number = match self {
+            Self::Ip => libc::NFPROTO_IPV4,
+            Self::Ip6 => libc::NFPROTO_IPV6,
+            Self::Inet => libc::NFPROTO_INET,
+            Self::Bridge => libc::NFPROTO_BRIDGE,
+            Self::Netdev => libc::NFPROTO_NETDEV,
+        };
+        number as u8
+    }
+}
+
+/// The table of one feature. It need not exist in the kernel, and stays there when this value is dropped.
+pub struct Table {
+    pub(super) family: TableFamily,
+    name: &'static str,
+    /// `None` for the namespace of the daemon.
+    namespace: Option<File>,
+    /// The socket of the last request, if that succeeded. After an error or a cancellation it could have unread data. It stays
+    /// open because closing it after a deletion blocks for milliseconds.
+    socket: Mutex<Option<TokioSocket>>,
+    /// The netlink port of that socket, which the kernel copies into the notifications of its changes.
+    port: Arc<AtomicU32>,
+}
+
+impl Table {
+    /// Names a table in the namespace of the daemon.
+    pub fn new(family: TableFamily, name: &'static str) -> Self {
+        Self {
+            family,
+            name,
+            namespace: None,
+            socket: Mutex::default(),
+            port: Arc::default(),
+        }
+    }
+
+    /// Names a table in another network namespace, which exists at least as long as the result.
+    pub fn in_namespace(namespace: File, family: TableFamily, name: &'static str) -> Self {
+        Self {
+            namespace: Some(namespace),
+            ..Self::new(family, name)
+        }
+    }
+
+    /// Begins a list of changes.
+    pub fn transaction(&self) -> Transaction<'_> {
+        Transaction::new(self)
+    }
+
+    /// Returns the names of the sets and maps. Empty if the table does not exist.
+    pub async fn set_names(&self) -> io::Result<Vec<String>> {
+        let sets = self.list(libc::NFT_MSG_GETSET).await?;
+        let names = sets.iter().map(|set| netlink::text(set, NFTA_SET_NAME));
+        Ok(names.flatten().map(str::to_owned).collect())
+    }
+
+    /// Returns the number of rules in all chains. Zero if the table does not exist.
+    pub async fn rule_count(&self) -> io::Result<usize> {
+        Ok(self.list(libc::NFT_MSG_GETRULE).await?.len())
+    }
+
+    /// Returns the entries of a set or map, in no particular order. Fails with `NotFound` if it does not exist, and with
+    /// `InvalidData` if its entries have other types.
+    pub async fn entries<K: Value, V: Value>(&self, map: &Map<K, V>) -> io::Result<Vec<(K, V)>> {
+        let of_map = self.attributes().text(NFTA_SET_ELEM_LIST_SET, &map.name);
+        let parts = self.dump(libc::NFT_MSG_GETSETELEM, &of_map).await?;
+        let lists = parts
+            .iter()
+            .filter_map(|part| netlink::attribute(part, NFTA_SET_ELEM_LIST_ELEMENTS));
+        let entries = lists.flat_map(netlink::attributes).map(|(_, element)| {
+            let key = netlink::value(element, NFTA_SET_ELEM_KEY)?;
+            let data = netlink::value(element, NFTA_SET_ELEM_DATA).unwrap_or_default();
+            Some((K::decode(key)?, V::decode(data)?))
+        });
+        let entries: Option<_> = entries.collect();
+        entries.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Notifies `changed` after each change that was not made through this value, until the returned set is dropped.
+    ///
+    /// Notifications are lost if there are too many, so the caller also needs a periodic check.
+    pub async fn listen(&self, changed: Arc<Notify>) -> io::Result<JoinSet<()>> {
+        let mut socket = self.open_socket().await?;
+        let groups = 1 << (libc::NFNLGRP_NFTABLES - 1);
+        socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+        socket.socket_ref().set_no_enobufs(true)?;
+        socket.socket_ref().set_rx_buf_sz(NOTIFICATION_BUFFER)?;
+        let (family, name, port) = (self.family, self.name, self.port.clone());
+        let mut listener = JoinSet::new();
+        listener.spawn(async move {
+            while let Ok((notification, _kernel)) = socket.recv_from_full().await {
+                let own_port = port.load(Ordering::Relaxed);
+                if netlink::messages(&notification)
+                    .any(|message| message.port != own_port && message.is_about(family, name))
+                {
+                    changed.notify_one();
+                }
+            }
+        });
+        Ok(listener)
+    }
+
+    /// Returns the attribute that names the table.
+    pub(super) fn attributes(&self) -> Attributes {
+        Attributes::default().text(NFTA_TABLE, self.name)
+    }
+
+    pub(super) async fn exchange(&self, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+        let mut idle = self.socket.lock().await;
+        let socket = match idle.take() {
+            Some(socket) => socket,
+            None => self.open_request_socket().await?,
+        };
+        let response = netlink::exchange(&socket, request).await?;
+        *idle = Some(socket);
+        Ok(response)
+    }
+
+    /// Returns the attributes of each object of a kind in this table.
+    async fn list(&self, kind: i32) -> io::Result<Vec<Vec<u8>>> {
+        let mut objects = match self.dump(kind, &self.attributes()).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            objects => objects?,
+        };
+        objects.retain(|object| netlink::text(object, NFTA_TABLE) == Some(self.name));
+        Ok(objects)
+    }
+
+    async fn dump(&self, kind: i32, filter: &Attributes) -> io::Result<Vec<Vec<u8>>> {
+        let request = netlink::request(kind, libc::NLM_F_DUMP, self.family, filter);
+        self.exchange(&request).await
+    }
+
+    async fn open_request_socket(&self) -> io::Result<TokioSocket> {
+        let mut socket = self.open_socket().await?;
+        let port = socket.socket_mut().bind_auto()?.port_number();
+        self.port.store(port, Ordering::Relaxed);
+        if setsockopt(socket.socket_ref(), SndBufForce, &TRANSACTION_MAX).is_err() {
+            // In a user namespace the size is limited by `net.core.wmem_max`.
+            setsockopt(socket.socket_ref(), SndBuf, &TRANSACTION_MAX)?;
+        }
+        Ok(socket)
+    }
+
+    async fn open_socket(&self) -> io::Result<TokioSocket> {
+        let open = || TokioSocket::new(NETLINK_NETFILTER);
+        match &self.namespace {
+            Some(namespace) => run_in_namespace(namespace.try_clone()?, open).await,
+            None => open(),
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! Changes of one table: chains, rules, sets and their elements. The constants have the names of `nf_tables.h`.
+
+use std::io;
+
+use nix::libc;
+
+use super::{
+    Map, Rule, Set, Table, TableFamily, Value,
+    netlink::{
+        self, Attributes, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS,
+        NFTA_SET_ELEM_LIST_SET, NFTA_SET_NAME,
+    },
+};
+
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_HOOK: u16 = 4;
+const NFTA_CHAIN_TYPE: u16 = 7;
+const NFTA_HOOK_HOOKNUM: u16 = 1;
+const NFTA_HOOK_PRIORITY: u16 = 2;
+const NFTA_HOOK_DEV: u16 = 3;
+const NFTA_RULE_CHAIN: u16 = 2;
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
+const NFTA_SET_FLAGS: u16 = 3;
+const NFTA_SET_KEY_TYPE: u16 = 4;
+const NFTA_SET_KEY_LEN: u16 = 5;
+const NFTA_SET_DATA_TYPE: u16 = 6;
+const NFTA_SET_DATA_LEN: u16 = 7;
+const NFTA_SET_ID: u16 = 10;
+const NFTA_SET_USERDATA: u16 = 13;
+/// The hook `ingress` in the families other than `netdev`.
+const NF_INET_INGRESS: i32 = 5;
+
+/// Notes for `nft` in the user data of a set, as type, length and value: its keys or its data have the byte order of the host.
+const KEY_BYTE_ORDER: u8 = 0;
+const DATA_BYTE_ORDER: u8 = 1;
+const HOST_ORDER: u32 = 1;
+
+/// Maximum number of elements in a message; more are split. A list is limited to 64 KiB, and an element to 148 bytes.
+const ELEMENTS_PER_MESSAGE: usize = 400;
+
+/// The point in the path of a packet at which a chain runs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Hook {
+    /// On arrival at the interface with this name. The only hook of the family `netdev`.
+    Ingress(String),
+    /// Before the routing decision.
+    Prerouting,
+    /// Before the delivery to this host.
+    Input,
+    /// For packets that pass this host.
+    Forward,
+    /// For packets from this host.
+    Output,
+    /// After all routing decisions.
+    Postrouting,
+}
+
+/// A chain that is attached to a hook, and accepts the packets that no rule drops.
+#[derive(Clone, Debug)]
+pub struct Chain {
+    name: &'static str,
+    kind: &'static str,
+    hook: Hook,
+    priority: i32,
+}
+
+impl Chain {
+    /// A chain that sees every packet. Chains with a lower priority run first.
+    pub const fn filter(name: &'static str, hook: Hook, priority: i32) -> Self {
+        Self {
+            name,
+            kind: "filter",
+            hook,
+            priority,
+        }
+    }
+
+    /// A chain for address translation, which sees the first packet of each connection.
+    pub const fn nat(name: &'static str, hook: Hook, priority: i32) -> Self {
+        Self {
+            name,
+            kind: "nat",
+            hook,
+            priority,
+        }
+    }
+
+    fn encode_hook(&self, family: TableFamily) -> Attributes {
+        // Bridges have the same numbers as IP.
+        let number = match self.hook {
+            Hook::Ingress(_) if family == TableFamily::Netdev => libc::NF_NETDEV_INGRESS,
+            Hook::Ingress(_) => NF_INET_INGRESS,
+            Hook::Prerouting => libc::NF_INET_PRE_ROUTING,
+            Hook::Input => libc::NF_INET_LOCAL_IN,
+            Hook::Forward => libc::NF_INET_FORWARD,
+            Hook::Output => libc::NF_INET_LOCAL_OUT,
+            Hook::Postrouting => libc::NF_INET_POST_ROUTING,
+        };
+        let hook = Attributes::default()
+            .number(NFTA_HOOK_HOOKNUM, number as u32)
+            .number(NFTA_HOOK_PRIORITY, self.priority.cast_unsigned());
+        if let Hook::Ingress(interface) = &self.hook {
+            return hook.text(NFTA_HOOK_DEV, interface);
+        }
+        hook
+    }
+}
+
+/// Changes of one table, in order. No packet sees a state between two of them.
+#[must_use = "a transaction has no effect until it is committed"]
+pub struct Transaction<'a> {
+    table: &'a Table,
+    changes: Vec<NftChange>,
+    has_rule_of_other_family: bool,
+}
+
+struct NftChange {
+    /// One of `NFT_MSG_*`.
+    kind: i32,
+    flags: i32,
+    attributes: Attributes,
+}
+
+impl<'a> Transaction<'a> {
+    pub(super) fn new(table: &'a Table) -> Self {
+        Self {
+            table,
+            changes: Vec::new(),
+            has_rule_of_other_family: false,
+        }
+    }
+
+    /// Deletes the table with its content, if it exists.
+    pub fn delete_table(&mut self) -> &mut Self {
+        // Deleting a missing table is an error.
+        self.create(libc::NFT_MSG_NEWTABLE, self.table.attributes());
+        self.delete(libc::NFT_MSG_DELTABLE, self.table.attributes())
+    }
+
+    /// Creates the table, or replaces it by an empty one.
+    pub fn reset_table(&mut self) -> &mut Self {
+        self.delete_table();
+        self.create(libc::NFT_MSG_NEWTABLE, self.table.attributes())
+    }
+
+    /// Creates a chain, unless it exists.
+    pub fn add_chain(&mut self, chain: &Chain) -> &mut Self {
+        let attributes = (self.table.attributes())
+            .text(NFTA_CHAIN_NAME, chain.name)
+            .nested(NFTA_CHAIN_HOOK, &chain.encode_hook(self.table.family))
+            .text(NFTA_CHAIN_TYPE, chain.kind);
+        self.create(libc::NFT_MSG_NEWCHAIN, attributes)
+    }
+
+    /// Deletes the rules of a chain. Sets and maps stay.
+    pub fn flush_chain(&mut self, chain: &Chain) -> &mut Self {
+        let attributes = self.table.attributes().text(NFTA_RULE_CHAIN, chain.name);
+        self.delete(libc::NFT_MSG_DELRULE, attributes)
+    }
+
+    /// Appends a rule to a chain. The transaction fails with `InvalidInput` if the table never sees its address family.
+    pub fn add_rule(&mut self, chain: &Chain, rule: Rule) -> &mut Self {
+        let Some(expressions) = rule.encode(self.table.family) else {
+            // The kernel would accept the rule, but `nft list ruleset` can crash on it.
+            self.has_rule_of_other_family = true;
+            return self;
+        };
+        let attributes = (self.table.attributes())
+            .text(NFTA_RULE_CHAIN, chain.name)
+            .nested(NFTA_RULE_EXPRESSIONS, &expressions);
+        self.create(libc::NFT_MSG_NEWRULE, attributes)
+    }
+
+    /// Creates an empty set or map, unless it exists.
+    pub fn add_set<K: Value, V: Value>(&mut self, set: &Map<K, V>) -> &mut Self {
+        let mut attributes = (self.table.attributes())
+            .text(NFTA_SET_NAME, &set.name)
+            // The kernel requires a number, although all references use the name.
+            .number(NFTA_SET_ID, self.changes.len() as u32)
+            .number(NFTA_SET_KEY_TYPE, K::TYPE)
+            .number(NFTA_SET_KEY_LEN, K::LENGTH as u32);
+        if V::LENGTH > 0 {
+            attributes = attributes
+                .number(NFTA_SET_FLAGS, libc::NFT_SET_MAP as u32)
+                .number(NFTA_SET_DATA_TYPE, V::TYPE)
+                .number(NFTA_SET_DATA_LEN, V::LENGTH as u32);
+        }
+        let notes = [
+            byte_order_note::<K>(KEY_BYTE_ORDER),
+            byte_order_note::<V>(DATA_BYTE_ORDER),
+        ];
+        let notes = notes.concat();
+        if !notes.is_empty() {
+            attributes = attributes.bytes(NFTA_SET_USERDATA, &notes);
+        }
+        self.create(libc::NFT_MSG_NEWSET, attributes)
+    }
+
+    /// Adds the elements that a set does not have yet.
+    pub fn add_elements<K: Value>(
+        &mut self,
+        set: &Set<K>,
+        keys: impl IntoIterator<Item = K>,
+    ) -> &mut Self {
+        self.add_entries(set, keys.into_iter().map(|key| (key, ())))
+    }
+
+    /// Adds entries to a map. To change the value of a key, delete the key earlier in the same transaction.
+    pub fn add_entries<K: Value, V: Value>(
+        &mut self,
+        map: &Map<K, V>,
+        entries: impl IntoIterator<Item = (K, V)>,
+    ) -> &mut Self {
+        let elements = entries.into_iter().map(|(key, value)| match V::LENGTH {
+            0 => element(&key),
+            _ => element(&key).value(NFTA_SET_ELEM_DATA, &value.encode()),
+        });
+        for list in self.element_lists(&map.name, elements.collect()) {
+            self.create(libc::NFT_MSG_NEWSETELEM, list);
+        }
+        self
+    }
+
+    /// Deletes keys from a set or map. The transaction fails with `NotFound` if one is missing.
+    pub fn delete_elements<K: Value, V>(
+        &mut self,
+        set: &Map<K, V>,
+        keys: impl IntoIterator<Item = K>,
+    ) -> &mut Self {
+        let elements = keys.into_iter().map(|key| element(&key));
+        for list in self.element_lists(&set.name, elements.collect()) {
+            self.delete(libc::NFT_MSG_DELSETELEM, list);
+        }
+        self
+    }
+
+    /// Applies all changes, or none if the kernel rejects one.
+    pub async fn commit(&self) -> io::Result<()> {
+        let end = netlink::batch_marker(libc::NFNL_MSG_BATCH_END);
+        self.send(&end).await
+    }
+
+    /// Checks whether the changes would succeed, without applying them.
+    pub async fn check(&self) -> io::Result<()> {
+        // The kernel discards a batch without an end.
+        self.send(&[]).await
+    }
+
+    async fn send(&self, end: &[u8]) -> io::Result<()> {
+        if self.has_rule_of_other_family {
+            let message = "a rule has another address family than its table";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        let Some((last, others)) = self.changes.split_last() else {
+            return Ok(());
+        };
+        let encode = |change: &NftChange, flags: i32| {
+            let flags = change.flags | flags;
+            netlink::request(change.kind, flags, self.table.family, &change.attributes)
+        };
+        let mut batch = netlink::batch_marker(libc::NFNL_MSG_BATCH_BEGIN);
+        batch.extend(others.iter().flat_map(|change| encode(change, 0)));
+        // All errors arrive before this acknowledgement.
+        batch.extend(encode(last, libc::NLM_F_ACK));
+        batch.extend(end);
+        self.table.exchange(&batch).await.map(drop)
+    }
+
+    fn element_lists(&self, set: &str, elements: Vec<Attributes>) -> Vec<Attributes> {
+        let lists = elements.chunks(ELEMENTS_PER_MESSAGE).map(|chunk| {
+            let list = Attributes::list(chunk.iter().cloned());
+            let of_set = self.table.attributes().text(NFTA_SET_ELEM_LIST_SET, set);
+            of_set.nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list)
+        });
+        lists.collect()
+    }
+
+    fn create(&mut self, kind: i32, attributes: Attributes) -> &mut Self {
+        self.push(kind, libc::NLM_F_CREATE | libc::NLM_F_APPEND, attributes)
+    }
+
+    fn delete(&mut self, kind: i32, attributes: Attributes) -> &mut Self {
+        self.push(kind, 0, attributes)
+    }
+
+    fn push(&mut self, kind: i32, flags: i32, attributes: Attributes) -> &mut Self {
+        self.changes.push(NftChange {
+            kind,
+            flags,
+            attributes,
+        });
+        self
+    }
+}
+
+fn element(key: &impl Value) -> Attributes {
+    Attributes::default().value(NFTA_SET_ELEM_KEY, &key.encode())
+}
+
+fn byte_order_note<T: Value>(kind: u8) -> Vec<u8> {
+    let order = HOST_ORDER.to_ne_bytes();
+    match T::IS_HOST_ORDER {
+        true => [&[kind, order.len() as u8][..], &order].concat(),
+        false => Vec::new(),
+    }
+}
