@@ -129,10 +129,12 @@ impl Daemon {
         let remembered = known_members::remembered(&store)?;
         let known = (member.identity.node, &*remembered);
         let advertised = address::choose(config, sockets.addr, known).await;
-        let ours = (&member, &advertised);
-        if let Err(refused) = known_members::reject_duplicate_id(&dialer, ours, &remembered).await {
-            drivers::clear_if_removed(config, &refused, listeners.docker).await;
-            return Err(refused);
+
+        if let Err(error) =
+            known_members::reject_duplicate_id(&dialer, &member, &advertised, &remembered).await
+        {
+            drivers::clear_if_removed(config, &error, listeners.docker).await;
+            return Err(error);
         }
         let node = node_config((&member, advertised.address), &tls, &store, config).await?;
         let (handle, _ended) =
@@ -222,8 +224,8 @@ impl Daemon {
         }) = listeners.docker
         {
             let (changes, controller) = (ChangeNotifier::default(), self.controller.clone());
-            let ours = (changes.clone(), StartingContainers::new(&engine));
-            let served = docker::serve(unix_server, controller.clone(), ours, stop.clone());
+            let containers = (changes.clone(), StartingContainers::new(&engine));
+            let served = docker::serve(unix_server, controller.clone(), containers, stop.clone());
             self.serve("the Docker plugin", served);
             let stop = stop.child_token();
             self.engine = Some((engine.clone(), stop.clone()));
@@ -232,10 +234,10 @@ impl Daemon {
             self.serve("the Docker integration", followed);
         }
         if let Some(sockets) = listeners.dns {
-            let ours = sockets.addr;
+            let listen = sockets.addr;
             let upstream = match &config.dns_upstream {
-                Some(servers) => Upstream::fixed(servers.clone(), ours),
-                None => Upstream::of_host(ours),
+                Some(servers) => Upstream::fixed(servers.clone(), listen),
+                None => Upstream::of_host(listen),
             };
             let handle = self.handle.clone();
             let ttl = config.dns_ttl.map_or(dns::TTL, |ttl| ttl.0);

@@ -81,7 +81,8 @@ pub(super) fn removed() -> DaemonError {
 /// Such a daemon is searched at the last address of this data directory, and at the address that other members report.
 pub(super) async fn reject_duplicate_id(
     dialer: &Dialer,
-    (member, advertised): (&LocalMember, &Advertised),
+    member: &LocalMember,
+    advertised: &Advertised,
     remembered: &[MemberUpdate],
 ) -> Result<(), DaemonError> {
     let node = member.identity.node;

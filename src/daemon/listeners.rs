@@ -67,11 +67,11 @@ async fn plugin(docker: &DockerSockets) -> Result<Option<PluginListener>, Daemon
             unix_server,
             engine,
         })),
-        Err(refused) if !docker.is_chosen => {
-            tracing::warn!(%refused, "Docker integration disabled; --docker off suppresses this warning");
+        Err(error) if !docker.is_chosen => {
+            tracing::warn!(%error, "Docker integration disabled; --docker off suppresses this warning");
             Ok(None)
         }
-        Err(refused) => Err(refused.into()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -89,6 +89,6 @@ fn bind_error(refused: BindError, option: &str) -> DaemonError {
             );
             Failure::new(Code::InUse, message).into()
         }
-        BindError::Refused { .. } => refused.into(),
+        BindError::Refused { .. } => error.into(),
     }
 }
