@@ -81,8 +81,8 @@ fn tls_api(api: &TlsApi) -> Result<(TcpServer, TlsApi), DaemonError> {
     Ok((server, api.clone()))
 }
 
-fn bind_error(refused: BindError, option: &str) -> DaemonError {
-    match refused {
+fn bind_error(error: BindError, option: &str) -> DaemonError {
+    match error {
         BindError::InUse { addr, protocol } => {
             let message = format!(
                 "{addr} ({protocol}) is in use: stop the program that uses it, or choose another address with {option}"
