@@ -7,8 +7,11 @@ use std::collections::BTreeMap;
 use futures_util::future::{self, BoxFuture};
 use tokio_util::sync::CancellationToken;
 
-use super::DriverError;
-use crate::core::model::{NetworkId, NetworkRecord};
+use super::{DriverError, contract::reject_change};
+use crate::core::{
+    allocator::{VXLANID_LIST, VXLANID_LIST_DOCKER},
+    model::{NetworkId, NetworkRecord},
+};
 
 /// Resources that the cluster's allocator (`core::allocator`) assigns to a network together with its id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -52,6 +55,17 @@ pub trait NetworkAllocator: Send + Sync {
         _network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<Options, DriverError>> {
         Box::pin(future::ready(Ok(Options::new())))
+    }
+
+    /// Validates new options of an existing network. Unlike the other methods it is called on any node, and allocates no resources.
+    /// By default it rejects other VXLAN ids, and any change if [`Self::allocate`] may have used the options.
+    fn check_update(&self, network: &NetworkRecord, options: &Options) -> Result<(), DriverError> {
+        let is_fixed = |name: &str| {
+            let requests_vnis = [VXLANID_LIST, VXLANID_LIST_DOCKER].contains(&name);
+            self.is_asked() || (requests_vnis && self.needs().vxlan)
+        };
+        let reason = "this option cannot change, because the resources of the network are allocated: create another network";
+        reject_change(network, options, is_fixed, reason)
     }
 
     /// Called for each existing network after a change of the leader or a restart of the allocator.

@@ -315,6 +315,37 @@ pub trait Driver: Send + Sync {
         network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<Vec<TableInterest>, DriverError>>;
 
+    /// Validates new options of an existing network before the leader commits them. Called on one node. By default, no option can
+    /// change. A driver that accepts a change must implement [`Self::update_network`].
+    fn check_update<'a>(
+        &'a self,
+        network: &'a NetworkRecord,
+        options: &'a BTreeMap<String, String>,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        let reason = "this driver cannot change the options of a network: create another network";
+        Box::pin(future::ready(reject_change(
+            network,
+            options,
+            |_| true,
+            reason,
+        )))
+    }
+
+    /// Applies the changed options of a network that the driver has created, also to its endpoints. Called on every node, and
+    /// repeated after an error. Then [`Self::create_network`], [`Self::create_endpoint`] and [`Self::join`] are repeated as after a
+    /// restart, so the driver can return other tables and entries.
+    fn update_network<'a>(
+        &'a self,
+        network: &'a NetworkRecord,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(future::ready(Err(DriverError::Refused {
+            driver: network.driver.to_string(),
+            reason:
+                "it cannot change the options of a network: upgrade it, or create another network"
+                    .to_owned(),
+        })))
+    }
+
     /// Deletes a network with all its endpoints.
     fn delete_network(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>>;
 
@@ -557,6 +588,25 @@ pub trait Driver: Send + Sync {
     #[deprecated(note = "renamed to `session`")]
     fn life(&self) -> CancellationToken {
         CancellationToken::new()
+    }
+}
+
+/// Returns an error if `options` adds, changes or removes an option of the network for which `is_fixed` returns true.
+pub(super) fn reject_change(
+    network: &NetworkRecord,
+    options: &BTreeMap<String, String>,
+    is_fixed: impl Fn(&str) -> bool,
+    reason: &'static str,
+) -> Result<(), DriverError> {
+    let differs = |name: &String| options.get(name) != network.options.get(name);
+    let mut all = options.iter().chain(&network.options);
+    match all.find(|(name, _)| differs(name) && is_fixed(name)) {
+        Some((option, value)) => Err(DriverError::Option {
+            option: option.clone(),
+            value: value.clone(),
+            expected: reason,
+        }),
+        None => Ok(()),
     }
 }
 

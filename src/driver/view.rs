@@ -101,7 +101,7 @@ pub enum ReconcileCause {
     Settled,
     /// Another program has probably changed the kernel state.
     Changed,
-    /// The underlay has changed.
+    /// The underlay or an option of the network has changed.
     Underlay,
     /// Periodic check.
     Clock,

@@ -233,10 +233,20 @@ pub enum Action {
     },
     /// Makes encryption the default for new overlay networks.
     EncryptByDefault,
+    /// Like `ReplaceOptions`, for a network that nodes have set up. Nodes that support the version of this action apply the new
+    /// options; older ones would ignore them.
+    UpdateNetwork {
+        /// The network.
+        id: NetworkId,
+        /// The previous options.
+        was: BTreeMap<String, String>,
+        /// The new options.
+        options: BTreeMap<String, String>,
+    },
 }
 
 /// The newest [version of actions](Action::version).
-pub const ACTIONS_VERSION: u8 = 6;
+pub const ACTIONS_VERSION: u8 = 7;
 
 impl Action {
     /// Returns the version of actions that a voter needs to decode this one. Versions up to 3 are not distinguished.
@@ -276,6 +286,7 @@ impl Action {
             | Self::AdmitNodes(_) => 4,
             Self::LeaseIdleBlock { .. } | Self::SplitLease { .. } => 5,
             Self::EncryptByDefault => 6,
+            Self::UpdateNetwork { .. } => 7,
         }
     }
 

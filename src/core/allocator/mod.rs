@@ -116,7 +116,8 @@ impl Allocator {
                 network::publish_removal(log, *id);
                 Ok(ActionResult::Done)
             }
-            Action::ReplaceOptions { id, was, options } => {
+            Action::ReplaceOptions { id, was, options }
+            | Action::UpdateNetwork { id, was, options } => {
                 self.networks.replace_options(log, *id, was, options)
             }
             Action::RemoveMember { node } => {

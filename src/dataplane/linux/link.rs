@@ -51,6 +51,8 @@ pub(super) struct KernelLink {
     pub(super) bridge: u32,
     /// The index of the other end of a veth pair, in any namespace.
     pub(super) pair: Option<u32>,
+    /// The id that the namespace of this link has for that of the other end.
+    pub(super) pair_namespace: Option<i32>,
     /// The VNI and port of a VXLAN interface.
     pub(super) tunnel: Option<(u32, u16)>,
     /// Whether the bridge forwards no packets from this port to other isolated ports.
@@ -154,6 +156,7 @@ pub(super) fn read(message: LinkMessage) -> KernelLink {
         bridge: 0,
         is_isolated: false,
         pair: None,
+        pair_namespace: None,
         tunnel: None,
     };
     for attribute in message.attributes {
@@ -172,6 +175,8 @@ pub(super) fn read(message: LinkMessage) -> KernelLink {
             found.tunnel = parts.iter().find_map(tunnel);
         } else if let LinkAttribute::Link(index) = attribute {
             found.pair = Some(index);
+        } else if let LinkAttribute::LinkNetNsId(id) = attribute {
+            found.pair_namespace = Some(id);
         }
     }
     found

@@ -236,13 +236,20 @@ impl Kernel {
         Ok(plane)
     }
 
-    async fn apply_now(&self, network: NetworkId, steps: Vec<Step>) -> Result<(), DataplaneError> {
+    async fn apply_now(
+        &self,
+        network: NetworkId,
+        mut steps: Vec<Step>,
+    ) -> Result<(), DataplaneError> {
         let adds = |step: &Step| matches!(step, Step::AddLink(..));
         let space = match self.find(network).await? {
             Some(space) => Some(space),
             None if steps.iter().any(adds) => Some(self.create_namespace(network).await?),
             None => None,
         };
+        if let Some(space) = &space {
+            self.set_outer_mtus(network, space, &mut steps).await?;
+        }
         let mut rest = steps.as_slice();
         while let Some((first, after)) = rest.split_first() {
             let entries = rest.iter().take_while(|step| tunnel_of(step).is_some());
@@ -259,11 +266,10 @@ impl Kernel {
                 }
             }
         }
-        if let Some(space) = &space {
-            self.follow_mtu(network, space, &steps).await?;
-            if let Err(error) = announce_changes(space, &steps).await {
-                tracing::debug!(%network, %error, "new MAC addresses not announced: endpoints may use older ones for up to 42 s");
-            }
+        if let Some(space) = &space
+            && let Err(error) = announce_changes(space, &steps).await
+        {
+            tracing::debug!(%network, %error, "new MAC addresses not announced: endpoints may use older ones for up to 42 s");
         }
         let removes = |step: &Step| matches!(step, Step::RemoveLink(_));
         if let Some(space) = space.filter(|_| steps.iter().any(removes))
@@ -276,23 +282,30 @@ impl Kernel {
     }
 
     /// Changes the MTU of the outer ends of updated veth pairs. New pairs already have the same MTU on both ends.
-    async fn follow_mtu(
+    ///
+    /// If that fails for a pair, its step is changed to keep the MTU of the inner end. So both ends always agree, and each later
+    /// comparison finds the difference again, also after a restart.
+    async fn set_outer_mtus(
         &self,
         network: NetworkId,
         space: &NetworkNamespace,
-        steps: &[Step],
+        steps: &mut [Step],
     ) -> Result<(), DataplaneError> {
-        let mut ends = Vec::new();
+        let (mut pending, mut updates) = (BTreeMap::new(), Vec::new());
         for step in steps {
             if let Step::UpdateLink(id, Link::Endpoint { mac, mtu, .. }) = step
-                && let Some(found) =
+                && let Some(inner) =
                     link::find(&space.netlink, &self.names.of(network, *id)).await?
             {
-                ends.push((*mac, found.index, *mtu));
+                pending.insert((*mac, inner.index), *mtu);
+                updates.push(((*mac, inner.index), mtu, inner.mtu));
             }
         }
-        if !ends.is_empty() {
-            unmanaged::follow_mtu(&self.host, &ends).await;
+        unmanaged::set_outer_mtus(&self.host, &space.namespace, &mut pending).await;
+        for (end, desired, actual) in updates {
+            if pending.contains_key(&end) {
+                *desired = actual;
+            }
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! Two filters (tc-mirred(8)) redirect all frames between both. Unlike with a bridge, the host's IP stack and firewall never see
 //! them, and the guest can use the MAC address of the link. The alias of the device records the connection.
 
-use std::{fmt, fs, io};
+use std::{collections::BTreeMap, fmt, fs, io};
 
 use nix::errno::Errno;
 use rtnetlink::{
@@ -143,6 +143,14 @@ impl Kernel {
             tracing::warn!(%error, "cannot disconnect the TAP devices of former endpoints");
         }
     }
+}
+
+/// Returns the connected TAP devices among these links, by the name of the endpoint's link.
+pub(super) fn by_connected_link(links: &[KernelLink]) -> BTreeMap<String, &KernelLink> {
+    let connected = links
+        .iter()
+        .filter_map(|tap| Some((TapAlias::of(tap)?.link, tap)));
+    connected.collect()
 }
 
 async fn disconnect_stale() -> Result<(), DataplaneError> {

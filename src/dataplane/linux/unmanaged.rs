@@ -1,11 +1,17 @@
 //! Objects that Weft does not manage completely: conflicting VXLAN interfaces of other programs, and the ends of our
 //! veth pairs in sandboxes.
 
-use std::{collections::BTreeMap, fs::File};
+use std::{collections::BTreeMap, fs::File, os::fd::AsRawFd};
 
-use rtnetlink::LinkUnspec;
+use rtnetlink::{
+    LinkUnspec,
+    packet_route::{
+        RouteNetlinkMessage,
+        nsid::{NsidAttribute, NsidMessage},
+    },
+};
 
-use super::{link, namespace, netlink::Netlink};
+use super::{link, namespace, netlink::Netlink, tap};
 use crate::core::model::{Mac, Vni};
 
 /// Describes the device that uses this VNI and port, as far as it can be found.
@@ -31,40 +37,87 @@ pub(super) fn user_of_port(port: u16) -> String {
     format!("a program, or another kind of device, that uses the port (ss -lunp 'sport = :{port}')")
 }
 
-/// The outer end of a veth pair: its MAC address, the index of the inner end, and the desired MTU.
-pub(super) type FarEnd = (Mac, u32, u32);
+/// The desired MTUs of outer ends of veth pairs, by their MAC address and the index of the inner end.
+type OuterMtus = BTreeMap<(Mac, u32), u32>;
 
-/// Sets the MTU of the outer ends of veth pairs, in the host's namespace and in sandboxes. Ends in sandboxes that are
-/// not visible keep their MTU.
-pub(super) async fn follow_mtu(host: &Netlink, ends: &[FarEnd]) {
-    let ends: BTreeMap<(Mac, u32), u32> = ends
-        .iter()
-        .map(|(mac, pair, mtu)| ((*mac, *pair), *mtu))
-        .collect();
+/// Sets the MTU of the outer ends of veth pairs, in the host's namespace and in sandboxes. Those that keep another MTU, for example
+/// because their sandbox is not visible, remain in `pending`. `inner` is the namespace of the inner ends.
+pub(super) async fn set_outer_mtus(host: &Netlink, inner: &File, pending: &mut OuterMtus) {
+    if pending.is_empty() {
+        return;
+    }
     let here = link::list(host).await.unwrap_or_default();
-    set_mtu(host, here, &ends).await;
+    set_mtus_in(host, &here, inner, pending).await;
     for (_, namespace) in namespace::visible() {
-        if let Some((netlink, links)) = links_in(namespace).await {
-            set_mtu(&netlink, links, &ends).await;
+        if !pending.is_empty()
+            && let Some((netlink, links)) = links_in(namespace).await
+        {
+            set_mtus_in(&netlink, &links, inner, pending).await;
         }
     }
 }
 
-async fn set_mtu(
+async fn set_mtus_in(
     netlink: &Netlink,
-    links: Vec<link::KernelLink>,
-    ends: &BTreeMap<(Mac, u32), u32>,
+    links: &[link::KernelLink],
+    inner: &File,
+    pending: &mut OuterMtus,
 ) {
+    let taps = tap::by_connected_link(links);
     for found in links {
-        let end = found.mac.zip(found.pair).and_then(|end| ends.get(&end));
-        let Some(mtu) = end.copied().filter(|mtu| *mtu != found.mtu) else {
+        let end = found.mac.zip(found.pair);
+        let Some((&end, &mtu)) = end.and_then(|end| pending.get_key_value(&end)) else {
             continue;
         };
-        let message = LinkUnspec::new_with_index(found.index).mtu(mtu).build();
-        if let Err(error) = link::set(netlink, message).await {
-            tracing::warn!(link = found.name, mtu, %error, "cannot change the MTU of a link in a sandbox");
+        // A pair of another network or daemon can have the same MAC address and index.
+        if found.pair_namespace != id_of(netlink, inner).await {
+            continue;
+        }
+        if let Some(tap) = taps.get(&found.name).filter(|tap| tap.mtu != mtu) {
+            if !set_mtu(netlink, tap, mtu).await {
+                continue;
+            }
+            tracing::warn!(
+                tap = tap.name,
+                mtu,
+                "the MTU of a TAP device has changed: set it in the virtual machine, too"
+            );
+        }
+        if found.mtu == mtu || set_mtu(netlink, found, mtu).await {
+            pending.remove(&end);
         }
     }
+}
+
+/// Returns the id that the namespace of `netlink` has for another one.
+async fn id_of(netlink: &Netlink, namespace: &File) -> Option<i32> {
+    let mut request = NsidMessage::default();
+    request
+        .attributes
+        .push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
+    let RouteNetlinkMessage::NewNsId(reply) = netlink
+        .get(RouteNetlinkMessage::GetNsId(request))
+        .await
+        .ok()?
+    else {
+        return None;
+    };
+    reply.attributes.into_iter().find_map(|attribute| {
+        let NsidAttribute::Id(id) = attribute else {
+            return None;
+        };
+        Some(id)
+    })
+}
+
+/// Returns whether the link has the MTU now.
+async fn set_mtu(netlink: &Netlink, found: &link::KernelLink, mtu: u32) -> bool {
+    let message = LinkUnspec::new_with_index(found.index).mtu(mtu).build();
+    let changed = link::set(netlink, message).await;
+    if let Err(error) = &changed {
+        tracing::warn!(link = found.name, mtu, %error, "cannot change the MTU of an endpoint's interface");
+    }
+    changed.is_ok()
 }
 
 async fn links_in(namespace: File) -> Option<(Netlink, Vec<link::KernelLink>)> {

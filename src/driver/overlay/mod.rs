@@ -11,6 +11,7 @@ mod repair;
 mod sandboxes;
 mod show;
 mod tunnels;
+mod update;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -205,16 +206,14 @@ impl Overlay {
             .entry(record.id)
             .or_insert_with(create)
             .clone();
-        if network.record != *record {
-            let mut encrypted = network.record.clone();
-            set_encrypted(&mut encrypted.options);
-            if encrypted != *record {
+        let mut options = network.state.lock().await.options.clone();
+        if options != record.options || !network.is_same(record) {
+            // Callers from before `update_network` turn on the encryption with this call.
+            set_encrypted(&mut options);
+            if options != record.options {
                 return Err(DriverError::NetworkExists(record.id));
             }
-            let mut state = network.state.lock().await;
-            state.overlay.set_vtep(underlay.vtep);
-            state.overlay.set_settings(settings);
-            state.apply(ReconcileCause::Underlay).await?;
+            self.apply_options(record).await?;
         }
         Ok(vec![interest()])
     }
@@ -388,6 +387,21 @@ impl Driver for Overlay {
         network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<Vec<TableInterest>, DriverError>> {
         Box::pin(self.add_network(network))
+    }
+
+    fn check_update<'a>(
+        &'a self,
+        network: &'a NetworkRecord,
+        options: &'a BTreeMap<String, String>,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(self.check_new_options(network, options))
+    }
+
+    fn update_network<'a>(
+        &'a self,
+        network: &'a NetworkRecord,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(self.apply_options(network))
     }
 
     fn delete_network(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {

@@ -13,15 +13,15 @@ use tokio::{
 use tracing_mutex::stdsync::RwLock;
 
 use super::{
-    options::has_mtu,
+    options::mtu_option,
     sandboxes::Sandboxes,
     tunnels::{NetworkTunnels, TunnelsOfNetwork, Underlays},
 };
 use crate::{
-    DataplaneView, DriverError, ReconcileCause, Reconciled,
+    DataplaneView, DriverError, Options, ReconcileCause, Reconciled,
     core::{
         model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, Subnet},
-        overlay::{self, DataplaneState, StateChange},
+        overlay::{self, DataplaneState, LinkId, StateChange},
     },
     dataplane::{
         Dataplane, DataplaneError, SandboxAttachment, reconcile_with, sandbox_exists, steps,
@@ -29,6 +29,7 @@ use crate::{
 };
 
 pub(super) struct OverlayNetwork {
+    /// The record without its options, which can change and are in `state`.
     pub(super) record: NetworkRecord,
     /// Held across a reconciliation, so that an older desired state is never applied over a newer one.
     pub(super) state: Mutex<OverlayNetworkState>,
@@ -45,6 +46,7 @@ pub(super) struct OverlayNetworkState {
     id: NetworkId,
     /// The name of the network, for the log.
     pub(super) name: Name,
+    pub(super) options: Options,
     dataplane: Arc<dyn Dataplane>,
     pub(super) overlay: overlay::OverlayState,
     pub(super) endpoints: BTreeMap<EndpointId, EndpointRecord>,
@@ -60,8 +62,10 @@ pub(super) struct OverlayNetworkState {
     last: Option<ReconcileRecord>,
     failure: Failure,
     tunnels: NetworkTunnels,
-    /// The underlays of other nodes, which limit the MTU; `None` if an option of the network sets it.
-    underlays: Option<Arc<Underlays>>,
+    /// The underlays of other nodes, which limit the MTU unless an option sets it.
+    underlays: Arc<Underlays>,
+    /// Endpoints whose MTU the data plane could not change in the last complete comparison.
+    with_old_mtu: Vec<EndpointId>,
     counts: ReconcileCounts,
 }
 
@@ -94,10 +98,10 @@ impl OverlayNetwork {
         let sandbox_lost = Arc::<Notify>::default();
         let failure = Failure::default();
         let tunnels = NetworkTunnels::default();
-        let underlays = (!has_mtu(&record.options)).then_some(underlays);
         let state = OverlayNetworkState {
             id: record.id,
             name: record.name.clone(),
+            options: record.options.clone(),
             dataplane,
             overlay,
             endpoints: BTreeMap::new(),
@@ -110,15 +114,28 @@ impl OverlayNetwork {
             failure: failure.clone(),
             tunnels: tunnels.clone(),
             underlays,
+            with_old_mtu: Vec::new(),
             counts: ReconcileCounts::default(),
         };
         Self {
-            record: record.clone(),
+            record: NetworkRecord {
+                options: Options::new(),
+                ..record.clone()
+            },
             state: Mutex::new(state),
             sandbox_lost,
             failure,
             tunnels,
         }
+    }
+
+    /// Returns whether a record describes this network, apart from its options.
+    pub(super) fn is_same(&self, record: &NetworkRecord) -> bool {
+        self.record
+            == NetworkRecord {
+                options: Options::new(),
+                ..record.clone()
+            }
     }
 
     /// Returns the tunnels of the network, if this node has any.
@@ -186,10 +203,11 @@ impl OverlayNetworkState {
 
     /// Executes only the steps for changed endpoints if the kernel state is known, and otherwise compares the complete state.
     async fn reconcile(&mut self, why: ReconcileCause) -> Result<usize, DataplaneError> {
-        if let Some(underlays) = &self.underlays {
-            let limit = underlays.mtu_limit(self.overlay.vteps());
-            self.overlay.set_mtu_limit(limit);
-        }
+        let limit = match mtu_option(&self.options) {
+            Some(_) => u32::MAX,
+            None => self.underlays.mtu_limit(self.overlay.vteps()),
+        };
+        self.overlay.set_mtu_limit(limit);
         let is_known = matches!(
             why,
             ReconcileCause::Join | ReconcileCause::Leave | ReconcileCause::Event
@@ -222,13 +240,20 @@ impl OverlayNetworkState {
 
     async fn compare_all(&mut self) -> Result<usize, DataplaneError> {
         let (dataplane, id) = (self.dataplane.clone(), self.id);
-        reconcile_with(&*dataplane, id, |actual| {
+        let mut changes_mtu = false;
+        let count = reconcile_with(&*dataplane, id, |actual| {
             self.inspect_actual(actual);
             let desired = self.desired();
             self.share_tunnels(&desired);
+            changes_mtu |= !with_other_mtu(actual, &desired).is_empty();
             desired
         })
-        .await
+        .await?;
+        self.with_old_mtu = match changes_mtu {
+            true => with_other_mtu(&dataplane.list(id).await?, &self.desired()),
+            false => Vec::new(),
+        };
+        Ok(count)
     }
 
     fn share_tunnels(&self, desired: &DataplaneState) {
@@ -304,7 +329,23 @@ impl OverlayNetworkState {
 
     fn problem(&self) -> Option<String> {
         let last = self.last.as_ref()?;
-        last.outcome.as_ref().err().map(ToString::to_string)
+        if let Err(error) = &last.outcome {
+            return Some(error.to_string());
+        }
+        let joined = self
+            .with_old_mtu
+            .iter()
+            .filter(|id| self.overlay.has_joined(**id));
+        let mut endpoints = joined.filter_map(|id| self.endpoints.get(id));
+        let first = &endpoints.next()?.name;
+        let others = match endpoints.count() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        Some(format!(
+            "cannot change the MTU of endpoint {first}{others}: the daemon does not find the interface in any network namespace \
+             that it sees; restart the container"
+        ))
     }
 
     /// Records that an endpoint was moved into a sandbox.
@@ -351,4 +392,15 @@ impl OverlayNetworkState {
             failures: self.counts.failures,
         }
     }
+}
+
+/// Returns the endpoints whose links exist with another MTU than the desired one.
+fn with_other_mtu(actual: &DataplaneState, desired: &DataplaneState) -> Vec<EndpointId> {
+    let differing = desired.links.iter().filter_map(|(id, link)| match id {
+        LinkId::Endpoint(endpoint) => {
+            (actual.links.get(id)?.mtu() != link.mtu()).then_some(*endpoint)
+        }
+        LinkId::Bridge(_) | LinkId::Vxlan(_) => None,
+    });
+    differing.collect()
 }

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::{
     DriverError,
-    contract::is_foreign_option,
-    core::overlay::{ENCRYPTED_OPTION, TunnelSettings, Underlay, wireguard_node},
+    contract::{is_foreign_option, reject_change},
+    core::{
+        model::NetworkRecord,
+        overlay::{ENCRYPTED_OPTION, TunnelSettings, Underlay, is_encrypted, wireguard_node},
+    },
 };
 
 /// Options of an overlay network, each with the error text for a similar, misspelt name.
@@ -15,7 +18,7 @@ const KNOWN: [(&str, &str); 4] = [
     ("vxlanid_list", "unknown option; did you mean vxlanid_list?"),
     ("encrypted", "unknown option; did you mean encrypted?"),
 ];
-/// The options that set the MTU.
+/// The options that set the MTU. The first has priority.
 const MTU: [&str; 2] = ["mtu", "com.docker.network.driver.mtu"];
 /// Minimum similarity (Jaro) between a misspelt name and a known one. `clap` uses the same value for flags.
 const SIMILAR: f64 = 0.7;
@@ -43,6 +46,31 @@ pub(super) fn check_names(options: &BTreeMap<String, String>) -> Result<(), Driv
     })
 }
 
+/// Rejects new options that no network has, and changes that a running network cannot follow.
+pub(super) fn check_changes(
+    network: &NetworkRecord,
+    options: &BTreeMap<String, String>,
+) -> Result<(), DriverError> {
+    let mut changed = options.clone();
+    changed.retain(|name, value| network.options.get(name) != Some(value));
+    check_names(&changed)?;
+    let reason = "this option cannot change, because nodes with different ports would not reach each other: create another network";
+    reject_change(network, options, |name| name == "vxlan_port", reason)?;
+    let is_decrypted = is_encrypted(&network.options) && !is_encrypted(options);
+    let reason = "the encryption cannot be turned off: create another network";
+    reject_change(
+        network,
+        options,
+        |name| is_decrypted && name == ENCRYPTED_OPTION,
+        reason,
+    )?;
+    let is_hidden = changed
+        .get(MTU[1])
+        .is_some_and(|value| Some(value) != mtu_option(options));
+    let reason = "the option mtu has priority: change or remove that one";
+    reject_change(network, options, |name| is_hidden && name == MTU[1], reason)
+}
+
 /// Returns the tunnel settings of a network on this underlay.
 pub(super) fn settings(
     options: &BTreeMap<String, String>,
@@ -56,9 +84,9 @@ pub(super) fn settings(
     Ok(settings)
 }
 
-/// Returns whether an option sets the MTU of the network.
-pub(super) fn has_mtu(options: &BTreeMap<String, String>) -> bool {
-    MTU.iter().any(|name| options.contains_key(*name))
+/// Returns the value of the option that sets the MTU of the network.
+pub(super) fn mtu_option(options: &BTreeMap<String, String>) -> Option<&String> {
+    MTU.iter().find_map(|name| options.get(*name))
 }
 
 /// Parses the options of the overlay driver; ignores others, such as the allocator's `vxlanid_list`.

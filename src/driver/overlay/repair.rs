@@ -85,8 +85,8 @@ impl Overlay {
         for network in self.all_networks() {
             let mut state = network.state.lock().await;
             let underlay = self.underlay_for(state.overlay.is_encrypted());
-            // The options were valid when the network was created.
-            if let Ok(settings) = settings(&network.record.options, underlay) {
+            // The options were validated before they were stored.
+            if let Ok(settings) = settings(&state.options, underlay) {
                 state.overlay.set_settings(settings);
             }
             drop(state);

@@ -397,6 +397,74 @@ async fn networks_follow_a_changed_underlay_mtu() {
     assert_eq!(last.why, ReconcileCause::Underlay);
 }
 
+#[tokio::test]
+async fn update_sets_the_mtu_and_its_removal_restores_that_of_the_underlay() {
+    let (driver, memory) = driver();
+    driver.create_network(&network()).await.unwrap();
+    driver.create_endpoint(&endpoint(1)).await.unwrap();
+    driver.join(&endpoint(1)).await.unwrap();
+
+    for (record, mtu) in [
+        (network_with(&[("mtu", "1400")]), 1400),
+        (network(), 1450),
+        (network_with(&[("mtu", "1400"), ("encrypted", "")]), 1370),
+        (network_with(&[("mtu", "1300"), ("encrypted", "")]), 1300),
+    ] {
+        driver.update_network(&record).await.unwrap();
+        driver.create_network(&record).await.unwrap();
+
+        let links = memory.plane(NETWORK).links;
+        assert_eq!(links.values().map(Link::mtu).collect::<Vec<_>>(), [mtu; 3]);
+    }
+    let decrypted = driver.update_network(&network()).await;
+    assert!(matches!(decrypted, Err(DriverError::NetworkExists(_))));
+}
+
+#[tokio::test]
+async fn update_that_the_network_cannot_follow_is_rejected() {
+    let (driver, _memory) = driver();
+    driver.create_network(&network()).await.unwrap();
+    driver.event_notify(&[created(2)]).await.unwrap();
+    let set_underlay = |mtu| {
+        let (vtep, key) = (vtep(2), ProbeKey::default());
+        driver.set_underlay_of(NodeId(2), Some(overlay::UnderlayRecord { vtep, mtu, key }));
+    };
+    let check = async |before: &[(&str, &str)], after: &[(&str, &str)]| {
+        let (mut before, after) = (network_with(before), network_with(after).options);
+        before.subnets[0].gateway = "fd00::1".parse().unwrap();
+        let checked = driver.check_update(&before, &after).await;
+        let checked = checked.and_then(|()| {
+            crate::NetworkAllocator::check_update(&crate::Agreed::OVERLAY, &before, &after)
+        });
+        checked.map_or_else(|error| error.to_string(), |()| "accepted".to_owned())
+    };
+    let (mtu, encrypted) = (("mtu", "1400"), ("encrypted", "true"));
+    set_underlay(1450);
+
+    for (before, after, answer) in [
+        (&[][..], &[mtu][..], "accepted"),
+        (&[("of-0.1.0", "")], &[("of-0.1.0", ""), mtu], "accepted"),
+        (&[mtu], &[mtu, encrypted], "accepted"),
+        (&[], &[("mtu", "1401")], "host 192.0.2.2 has MTU 1450"),
+        (&[], &[mtu, encrypted], "leaves 1306"),
+        (&[], &[("mtu", "1279")], "from 1280"),
+        (&[], &[("mut", "1400")], "unknown option"),
+        (&[], &[("vxlan_port", "4790")], "cannot change"),
+        (&[("vxlanid_list", "4096")], &[], "cannot change"),
+        (&[encrypted], &[], "cannot be turned off"),
+        (
+            &[mtu],
+            &[mtu, ("com.docker.network.driver.mtu", "1300")],
+            "priority",
+        ),
+    ] {
+        let checked = check(before, after).await;
+        assert!(checked.contains(answer), "{after:?}: {checked}");
+    }
+    set_underlay(1300);
+    assert!(check(&[mtu], &[]).await.contains("IPv6 needs"));
+}
+
 #[test]
 fn peer_record_with_one_address_keeps_the_old_encoding() {
     let one: PeerRecord = codec::decode(created(2).value.unwrap().as_bytes()).unwrap();
@@ -580,6 +648,14 @@ fn network() -> NetworkRecord {
             gateway: "10.0.0.254".parse().unwrap(),
             vni: Vni::new(4096),
         }],
+    }
+}
+
+fn network_with(options: &[(&str, &str)]) -> NetworkRecord {
+    let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+    NetworkRecord {
+        options: options.iter().map(owned).collect(),
+        ..network()
     }
 }
 

@@ -103,6 +103,13 @@ impl Underlays {
         limits.min().unwrap_or(u32::MAX)
     }
 
+    /// Returns the underlays of the nodes with these VTEPs, as far as they are published.
+    pub(super) fn of(&self, vteps: impl Iterator<Item = Vtep>) -> Vec<Underlay> {
+        let table = self.read();
+        let records = vteps.filter_map(|vtep| table.find(vtep));
+        records.map(|(_, record)| underlay_of(record)).collect()
+    }
+
     fn node(&self, vtep: Vtep) -> Option<NodeId> {
         self.read().find(vtep).map(|(node, _)| node)
     }
@@ -133,12 +140,16 @@ impl Underlays {
     }
 }
 
-fn network_mtu(vtep: Vtep, record: &UnderlayRecord) -> u32 {
-    let underlay = Underlay {
+fn underlay_of(record: &UnderlayRecord) -> Underlay {
+    Underlay {
         vtep: record.vtep,
         is_own: false,
         mtu: record.mtu,
-    };
+    }
+}
+
+fn network_mtu(vtep: Vtep, record: &UnderlayRecord) -> u32 {
+    let underlay = underlay_of(record);
     let underlay = wireguard_node(vtep).map_or(underlay, |node| underlay.encrypted(node));
     underlay.settings().mtu
 }

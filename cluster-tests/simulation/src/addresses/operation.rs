@@ -136,6 +136,7 @@ pub(super) fn of(action: &Action) -> Option<(NetworkId, NodeId)> {
         | Action::PromoteKey { .. }
         | Action::RetireKeys
         | Action::EncryptByDefault
+        | Action::UpdateNetwork { .. }
         | Action::ReplaceOptions { .. }
         | Action::AdmitNode { .. }
         | Action::RecordKey { .. }

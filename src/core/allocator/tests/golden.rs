@@ -24,6 +24,7 @@ const COMMANDS: &[(u8, &[u8])] = &[
     (4, include_bytes!("golden/commands.v4-rest.bin")),
     (5, include_bytes!("golden/commands.v5.bin")),
     (6, include_bytes!("golden/commands.v6.bin")),
+    (7, include_bytes!("golden/commands.v7.bin")),
 ];
 
 /// The golden files of snapshots, by the version of the commands that led to them. Each begins with the version of its format.
@@ -32,6 +33,7 @@ const SNAPSHOTS: &[&[u8]] = &[
     include_bytes!("golden/snapshot.v4.bin"),
     include_bytes!("golden/snapshot.v5.bin"),
     include_bytes!("golden/snapshot.v6.bin"),
+    include_bytes!("golden/snapshot.v7.bin"),
 ];
 
 const REPLIES: &[&[u8]] = &[
@@ -200,6 +202,21 @@ fn commands_of_version_6_give_a_snapshot_of_version_3() {
         codec::encode(&commands),
         include_bytes!("golden/commands.v6.bin")
     );
+    assert_eq!(Allocator::restore(bytes).unwrap(), allocator);
+    assert_eq!(allocator.snapshot(), bytes);
+    assert_eq!(codec::decode_prefix::<u16>(bytes).unwrap().0, 3);
+}
+
+#[test]
+fn commands_of_version_7_give_a_snapshot_of_version_3() {
+    let bytes = include_bytes!("golden/snapshot.v7.bin");
+    let (commands, allocator) = seventh_version();
+
+    assert_eq!(
+        codec::encode(&commands),
+        include_bytes!("golden/commands.v7.bin")
+    );
+    assert_eq!(allocator.networks()[&NetworkId(1)].options["mtu"], "1400");
     assert_eq!(Allocator::restore(bytes).unwrap(), allocator);
     assert_eq!(allocator.snapshot(), bytes);
     assert_eq!(codec::decode_prefix::<u16>(bytes).unwrap().0, 3);
@@ -535,6 +552,19 @@ fn fifth_version() -> (Vec<Proposal>, Allocator) {
 fn sixth_version() -> (Vec<Proposal>, Allocator) {
     let earlier = second_version().0.into_iter().map(|command| command.action);
     applied(earlier.chain([Action::EncryptByDefault]))
+}
+
+/// The action that version 7 added, and the resulting state.
+fn seventh_version() -> (Vec<Proposal>, Allocator) {
+    applied([
+        genesis(),
+        Action::AllocateNetwork(specs().1),
+        Action::UpdateNetwork {
+            id: NetworkId(1),
+            was: BTreeMap::new(),
+            options: BTreeMap::from([("mtu".to_owned(), "1400".to_owned())]),
+        },
+    ])
 }
 
 /// The actions of versions 3 and 4 that the other files lack.
