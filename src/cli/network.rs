@@ -15,7 +15,8 @@ use crate::{
         client::Client,
         http::types::{
             Applied, Code, CreateIpam, CreateNetwork, CreateSubnet, Failure, LaggingMember,
-            ListedNetwork, Network, NetworkDetail, Setup, SyncState,
+            ListedNetwork, Network, NetworkDetail, OutdatedNode, Setup, SyncState, UpdateNetwork,
+            UpdatedNetwork,
         },
     },
     core::{
@@ -81,6 +82,22 @@ pub(super) async fn run(
         NetworkCommand::Applied { network, timeout } => {
             return wait_until_applied(client, output, &network, timeout).await;
         }
+        NetworkCommand::Update {
+            network,
+            options,
+            remove_options,
+        } => {
+            let options = options.into_iter().collect();
+            let requested = UpdateNetwork {
+                options,
+                remove_options,
+            };
+            let updated = client.network_update(&network, &requested).await?;
+            if updated.outdated.is_empty() || output.is_json() {
+                output.answer(&updated, show_updated)?;
+            }
+            check_updated(&updated)?;
+        }
         NetworkCommand::Encrypt { network } => {
             let network = client.network_encrypt(&network).await?;
             output.answer(&network, |network| {
@@ -113,6 +130,29 @@ async fn wait_until_applied(
         output.answer(&applied, |_| String::new())?;
     }
     check_replicated(Some(&applied), timeout)
+}
+
+fn show_updated(updated: &UpdatedNetwork) -> String {
+    let down = updated.down.iter();
+    let down: String = down
+        .map(|node| format!("\nnode {node} is down: it applies the change when it returns"))
+        .collect();
+    format!("network {} updated{down}", updated.network.name)
+}
+
+/// Returns an error if a live node has not applied an update.
+fn check_updated(updated: &UpdatedNetwork) -> Result<(), CliError> {
+    if updated.outdated.is_empty() {
+        return Ok(());
+    }
+    let describe = |node: &OutdatedNode| format!("{} ({})", node.name, node.reason);
+    let nodes: Vec<String> = updated.outdated.iter().map(describe).collect();
+    let message = format!(
+        "the change is stored, but not in effect on {}; `weft network update {}` checks again",
+        nodes.join(", "),
+        updated.network.name
+    );
+    Err(Failure::new(Code::NotReady, message).into())
 }
 
 /// Another driver might ignore the option and send plain text.

@@ -62,6 +62,7 @@ pub use members::voters::{
 };
 pub use members::{MemberWatch, MemberWatchEvent, MemberWithHistory, NamedTransition};
 pub use networks::default_pools::PoolInUse;
+pub use networks::update::{OutdatedNode, UpdateNetwork, UpdatedNetwork};
 pub use networks::usage::{BlockUsage, SubnetUsage};
 pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine};
 pub use stream_handlers::{RaftStreams, is_removal_error};

@@ -88,6 +88,9 @@ impl Controller {
             TrustRequest::RotateCa { skips_unreachable } => {
                 codec::encode(&authorities.begin_ca_rotation(skips_unreachable).await)
             }
+            TrustRequest::NetworkOptions(query) => {
+                codec::encode(&self.networks.until_in_effect(&query).await)
+            }
             TrustRequest::TransferAddress(query) => {
                 let reply = self.engine.answer_addresses(from, query).await;
                 codec::encode(&reply.map_err(failed)?)

@@ -277,7 +277,7 @@ impl Proposals {
         if self.context.status().role == Role::Stopped {
             return ProposeAttempt::Stopped;
         }
-        if let Some(older) = self.voter_older_than(command.action.version()) {
+        if let Some(older) = self.too_old_for(&command.action) {
             return ProposeAttempt::Older(older);
         }
         let written = match timeout(left, self.context.raft.client_write(command.clone())).await {
@@ -297,16 +297,23 @@ impl Proposals {
         }
     }
 
-    /// Returns a voter that cannot decode actions of this version, if this node is the leader. Such an action would stop that
-    /// voter from applying the log.
-    fn voter_older_than(&self, version: u8) -> Option<NodeId> {
+    /// Returns a voter that cannot decode the action, if this node is the leader. Such an action would stop that
+    /// voter from applying the log. For an action that concerns all members, also returns one that would ignore it.
+    fn too_old_for(&self, action: &Action) -> Option<NodeId> {
         let status = self.context.status();
         if status.role != Role::Leader {
             return None;
         }
         let versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_older = |voter: &NodeId| versions.get(voter).is_some_and(|reads| *reads < version);
-        status.voters.into_iter().find(is_older)
+        let is_older = |node: &NodeId| {
+            versions
+                .get(node)
+                .is_some_and(|reads| *reads < action.version())
+        };
+        match action.concerns_all_members() {
+            true => versions.keys().copied().find(is_older),
+            false => status.voters.into_iter().find(is_older),
+        }
     }
 
     /// Returns a live node that may know the leader: a different one for each `turn`.

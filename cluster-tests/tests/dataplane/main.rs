@@ -4,6 +4,7 @@ mod changes;
 mod encryption;
 mod families;
 mod plugins;
+mod update;
 mod upgrade;
 mod warnings;
 

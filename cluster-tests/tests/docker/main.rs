@@ -15,6 +15,7 @@ mod restarts;
 mod rollback;
 mod setup;
 mod soak;
+mod update;
 
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use serde_json::{Value, json};
@@ -47,6 +48,7 @@ async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Res
     .await?;
     step(restarted_engine_releases_addresses(&engines)).await?;
     step(encrypted::option_of_docker_encrypts_a_network(&engines)).await?;
+    step(update::running_containers_get_a_new_mtu(&engines)).await?;
     step(aliases::shared_alias_resolves_to_each_container_in_turn(
         &engines,
     ))

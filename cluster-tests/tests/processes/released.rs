@@ -98,6 +98,56 @@ async fn nodes_of_the_previous_release_and_current_nodes_form_one_cluster() -> a
 }
 
 #[tokio::test]
+#[ignore = "needs the program of the previous release"]
+async fn network_update_is_rejected_while_any_node_would_ignore_it() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    cluster.create_network(0, "app").await?;
+    cluster
+        .until_on(&[0], "there are three voters", async |node| {
+            let voters = node.client().status().await?.raft.voters.len();
+            Ok(Observation::when(voters == 3, || {
+                format!("{voters} voters")
+            }))
+        })
+        .await?;
+    let older = cluster.add()?;
+    cluster[older].run_program(Path::new(&Release::PREVIOUS.program()?));
+    cluster.join_at(older, 0).await?;
+    cluster.until_members(4).await?;
+    let endpoint = cluster.create_endpoint(older, "app", "web").await?;
+    cluster.until_peer(&ALL, "app", endpoint.id, true).await?;
+    let update = ["network", "update", "app", "--option", "mtu=1400"];
+    let error = format!("node {} runs an older version", cluster[older].name());
+
+    cluster[1].run(&update).await?.refused(6, &[&error])?;
+    cluster[older].kill().await?;
+    cluster.until_members(3).await?;
+    cluster[1].run(&update).await?.refused(6, &[&error])?;
+
+    ensure!(
+        cluster[0]
+            .client()
+            .network("app")
+            .await?
+            .network
+            .options
+            .is_empty()
+    );
+    cluster[older].run_program(Path::new(WEFT));
+    cluster[older].start()?;
+    cluster[older].until_ready().await?;
+    cluster
+        .until_on(&[1], "the update succeeds", async |node| {
+            let updated = node.run(&update).await?;
+            Ok(Observation::when(updated.code == Some(0), || {
+                updated.stderr
+            }))
+        })
+        .await?;
+    cluster.end().await
+}
+
+#[tokio::test]
 #[ignore = "needs the program of release 0.1.0"]
 async fn before_release_nodes_of_0_1_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
     mixed_cluster_works(Release("0.1.0"), async |node| {

@@ -27,7 +27,8 @@ use self::uri::{
 use super::http::types::{
     Applied, Blob, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
     ErrorBody, Failure, JoinQuery, Leave, Left, LeftEndpoint, ListedNetwork, Network,
-    NetworkDetail, PluginInfo, PutEntry, PutMode, RotateToken, Status, Table, Token, WatchQuery,
+    NetworkDetail, PluginInfo, PutEntry, PutMode, RotateToken, Status, Table, Token, UpdateNetwork,
+    UpdatedNetwork, WatchQuery,
 };
 use super::http::{dataplane::NetworkDataplane, ipam::Pool};
 use crate::plugin::ResponseStream;
@@ -170,6 +171,16 @@ impl Client {
     /// Creates a network through the leader.
     pub async fn network_create(&self, requested: &CreateNetwork) -> Result<Network, ClientError> {
         self.send(Method::POST, "/v1/networks", Some(requested))
+            .await
+    }
+
+    /// Changes options of a network, and waits for the live nodes. The result names those that have not applied the change.
+    pub async fn network_update(
+        &self,
+        network: &str,
+        requested: &UpdateNetwork,
+    ) -> Result<UpdatedNetwork, ClientError> {
+        self.send(Method::PATCH, &network_uri(network, ""), Some(requested))
             .await
     }
 

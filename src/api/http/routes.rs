@@ -25,7 +25,7 @@ use super::{
     types::{
         Applied, Blob, CreateNetwork, Driver, Endpoint, Entry, KeyQuery, Leave, Left,
         ListedNetwork, Network, NetworkDetail, PluginInfo, PutEntry, RotateToken, Status, Table,
-        Token, WaitQuery, WatchEvent, WatchQuery,
+        Token, UpdateNetwork, UpdatedNetwork, WaitQuery, WatchEvent, WatchQuery,
     },
     views::{self, NameIndex},
 };
@@ -92,6 +92,7 @@ pub(super) fn table() -> Routes {
         .get("/networks", networks, "List networks")
         .post("/networks", network_create, "Create network")
         .get("/networks/{network}", network_inspect, "Inspect network")
+        .patch("/networks/{network}", network_update, "Update network")
         .delete("/networks/{network}", network_remove, "Remove network")
         .post(
             "/networks/{network}/encrypt",
@@ -221,6 +222,16 @@ pub(super) fn limit(query: WaitQuery) -> Result<Option<Duration>, Failure> {
         }
         limit => Ok(limit),
     }
+}
+
+async fn network_update(
+    State(api): State<Api>,
+    PathParams(network): PathParams<String>,
+    Body(requested): Body<UpdateNetwork>,
+) -> JsonResult<UpdatedNetwork> {
+    Ok(Json(
+        api.controller.networks.update(&network, requested).await?,
+    ))
 }
 
 async fn network_encrypt(

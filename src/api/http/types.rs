@@ -28,7 +28,8 @@ pub use super::trust::Certificate;
 pub use crate::{
     controller::{
         CreateIpam, CreateNetwork, Disk, DockerEngine, DriverInfo as Driver, DriverKind,
-        EndpointState, Sandbox, Setup, SubnetRequest as CreateSubnet, TableSummary as Table,
+        EndpointState, OutdatedNode, Sandbox, Setup, SubnetRequest as CreateSubnet,
+        TableSummary as Table, UpdateNetwork, UpdatedNetwork,
     },
     core::{model::NetworkRecord as Network, netdb::PutMode},
     driver::{InterfaceName as Interface, Route, Scope},

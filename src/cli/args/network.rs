@@ -103,6 +103,25 @@ Examples:
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = span)]
         timeout: Duration,
     },
+    /// Change options of a network, also while containers run
+    #[command(after_help = "\
+Waits until all live nodes have applied the change; otherwise it exits 6 and names them. A node that is down applies it when it \
+returns. In virtual machines, set the MTU by hand.
+
+Examples:
+  weft network update app --option mtu=1400
+  weft network update app --remove-option mtu     follow the MTU of the hosts again
+  weft network update app                         only check that all nodes have applied the options")]
+    Update {
+        /// Name or id of the network
+        network: String,
+        /// Set an option of the driver (repeatable)
+        #[arg(long = "option", short, value_name = "NAME=VALUE", value_parser = pair)]
+        options: Vec<(String, String)>,
+        /// Remove an option, so that its default applies (repeatable)
+        #[arg(long = "remove-option", value_name = "NAME")]
+        remove_options: Vec<String>,
+    },
     /// Turn on the encryption of a network, also while containers run. This cannot be undone
     #[command(after_help = "\
 All members must be up. Open UDP port 9339 between the hosts first.

@@ -111,6 +111,7 @@ impl NetworkAttachments {
         });
         self.tables.remove_driver_tables(id);
         self.networks.set_engine_problem(id, None);
+        self.networks.set_applied_options(id, None);
         tracing::info!(network = %network.name, "network removed from this node");
     }
 
@@ -122,10 +123,12 @@ impl NetworkAttachments {
             record.borrow().id,
             self.feed_positions.clone(),
         );
+        let mut outdated = None;
         loop {
-            let network = &record.borrow_and_update().clone();
             let mut has_changed = false;
-            let ready = Box::pin(self.set_up_with_retries(network)).await;
+            let (network, ready) =
+                Box::pin(self.set_up_with_retries(&mut record, outdated.take())).await;
+            let network = &network;
             used.acquire(&self.registry, network).await;
             let tables = ready
                 .interests
@@ -164,8 +167,10 @@ impl NetworkAttachments {
                 }
             };
             tokio::join!(serving, completed, sandboxes);
+            self.networks.set_applied_options(network.id, None);
             if has_changed {
-                tracing::info!(network = %network.name, "turning on the encryption of the network");
+                tracing::info!(network = %network.name, "applying changed options of the network");
+                outdated = Some(ready.driver.session());
                 continue;
             }
             let reason = Some("its driver was restarted or has stopped".to_owned());
@@ -175,12 +180,22 @@ impl NetworkAttachments {
         }
     }
 
-    async fn set_up_with_retries(&self, network: &NetworkRecord) -> ReadyDriver {
+    /// Sets up the network with its newest record, and returns that. `outdated` is the session of a driver that has the network with
+    /// earlier options.
+    async fn set_up_with_retries(
+        &self,
+        record: &mut watch::Receiver<NetworkRecord>,
+        outdated: Option<CancellationToken>,
+    ) -> (NetworkRecord, ReadyDriver) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {
-            match self.set_up(network).await {
-                Ok(answer) => return answer,
+            let network = record.borrow_and_update().clone();
+            let is_update = outdated
+                .as_ref()
+                .is_some_and(|session| !session.is_cancelled());
+            match self.set_up(&network, is_update).await {
+                Ok(ready) => return (network, ready),
                 Err(error) => {
                     if log.is_new(&error) {
                         tracing::warn!(network = %network.name, %error, "network setup failed, retrying");
@@ -194,7 +209,11 @@ impl NetworkAttachments {
         }
     }
 
-    async fn set_up(&self, network: &NetworkRecord) -> Result<ReadyDriver, ControllerError> {
+    async fn set_up(
+        &self,
+        network: &NetworkRecord,
+        is_update: bool,
+    ) -> Result<ReadyDriver, ControllerError> {
         self.handle.attach(network.id).await?;
         let driver = self
             .registry
@@ -208,8 +227,11 @@ impl NetworkAttachments {
                 .access(move |store| store.put_network_intent((NetworkIntent::SetUp, id), &name))
                 .await?;
         }
-        let record = encryption::pin(&self.store, network.clone()).await?;
-        let interests = driver.create_network(&for_driver(record)).await?;
+        let record = for_driver(encryption::pin(&self.store, network.clone()).await?);
+        if is_update {
+            driver.update_network(&record).await?;
+        }
+        let interests = driver.create_network(&record).await?;
         let interests = match driver.capability().connectivity_scope {
             Scope::Global => interests,
             Scope::Local => Vec::new(),
@@ -258,6 +280,8 @@ impl NetworkAttachments {
             }
             all = self.restore_endpoints(&*ready.driver, network, &log).await;
         }
+        self.networks
+            .set_applied_options(network.id, Some(&network.options));
     }
 
     /// Restores each stored endpoint in the driver. Returns whether all succeeded; a failure does not affect the others.

@@ -9,7 +9,6 @@ use crate::{
     controller::{NetworkAttachments, networks::allocation},
     core::{
         model::{NetworkId, NetworkRecord},
-        overlay::is_encrypted,
         tables::NETWORKS,
     },
     runtime::{RowEvent, Stopped},
@@ -86,9 +85,8 @@ impl NetworkTasks {
     fn add(&mut self, record: NetworkRecord) {
         match self.known.get(&record.id) {
             Some(known) if known.waits => known.stop.cancel(),
-            // After the setup, the only possible change is the encryption.
             Some(known) => {
-                if is_encrypted(&record.options) && !is_encrypted(&known.record.borrow().options) {
+                if *known.record.borrow() != record {
                     known.record.send_replace(record);
                 }
                 return;

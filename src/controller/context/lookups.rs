@@ -91,6 +91,10 @@ impl Context {
         | ControllerError::Older(owner) = &mut error
             && let Ok(mut names) = self.node_names().await
         {
+            if !names.contains_key(&owner.node) {
+                // The node is down.
+                names = self.admitted_names().await.unwrap_or_default();
+            }
             owner.name = names.remove(&owner.node);
         }
         error

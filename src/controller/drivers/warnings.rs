@@ -111,7 +111,7 @@ impl WarningNames {
                 "{own} ↔ {peer}: {percent} % of the tunnel packets are lost, check the network between the nodes"
             ),
             TunnelFault::PathMtu { path, network } => format!(
-                "{own} → {peer}: tunnel packets of more than {path} bytes do not arrive, raise the MTU of the path or create networks \
+                "{own} → {peer}: tunnel packets of more than {path} bytes do not arrive, raise the MTU of the path or update the networks \
                  with --option mtu={network}"
             ),
         }

@@ -55,7 +55,8 @@ impl Networks {
         Ok(())
     }
 
-    /// Turns on the encryption of an existing network, unless a node would continue to send plain text or lose its connectivity.
+    /// Turns on the encryption of an existing network. It uses an older action than other updates, because release 0.2.0 follows
+    /// this change.
     pub(super) async fn turn_on_encryption(
         &self,
         mut record: NetworkRecord,
@@ -70,6 +71,19 @@ impl Networks {
         if is_encrypted(&record.options) {
             return Ok(record);
         }
+        self.check_can_encrypt(&record).await?;
+        let was = record.options.clone();
+        set_encrypted(&mut record.options);
+        let (id, options) = (record.id, record.options.clone());
+        propose(&self.raft, Action::ReplaceOptions { id, was, options }).await?;
+        Ok(record)
+    }
+
+    /// Returns an error if a node would continue to send plain text, or lose its connectivity.
+    pub(super) async fn check_can_encrypt(
+        &self,
+        record: &NetworkRecord,
+    ) -> Result<(), ControllerError> {
         let versions = self.members.actions_versions().await?;
         let endpoints = self.context.endpoints_of(record.id).await?;
         let keys = self.handle.rows(WIREGUARD).await?;
@@ -88,16 +102,12 @@ impl Networks {
                 Some(_) => continue,
             };
             return Err(ControllerError::CannotEncrypt {
-                network: record.name,
+                network: record.name.clone(),
                 node: name,
                 reason,
             });
         }
-        let was = record.options.clone();
-        set_encrypted(&mut record.options);
-        let (id, options) = (record.id, record.options.clone());
-        propose(&self.raft, Action::ReplaceOptions { id, was, options }).await?;
-        Ok(record)
+        Ok(())
     }
 }
 

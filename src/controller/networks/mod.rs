@@ -4,6 +4,7 @@ pub(super) mod allocation;
 pub(super) mod default_pools;
 pub(super) mod encryption;
 mod routes;
+pub(super) mod update;
 pub(super) mod usage;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -24,9 +25,9 @@ use crate::{
         netdb::SyncState,
         overlay::is_encrypted,
     },
-    driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Registry, Scope},
+    driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope},
     raft::Raft,
-    runtime::Handle,
+    runtime::{Handle, streams::Dialer},
 };
 
 /// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.
@@ -34,12 +35,13 @@ const SETUP_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of endpoints that the error for a network in use names.
 const NAMED_MAX: usize = 8;
 
-/// Creates, lists and removes networks.
+/// Creates, lists, changes and removes networks.
 #[derive(Clone)]
 pub struct Networks {
     context: Context,
     handle: Handle,
     raft: Raft,
+    dialer: Dialer,
     registry: Arc<Registry>,
     store: LocalStore,
     members: Arc<MemberDirectory>,
@@ -49,6 +51,8 @@ pub struct Networks {
     route_overlaps: watch::Sender<Vec<String>>,
     /// Why networks are missing in this host's container engine.
     engine_problems: watch::Sender<BTreeMap<NetworkId, String>>,
+    /// For each network, the options that are in effect on this node.
+    applied_options: watch::Sender<BTreeMap<NetworkId, Options>>,
 }
 
 impl Networks {
@@ -63,6 +67,7 @@ impl Networks {
             context: context.clone(),
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
+            dialer: parts.dialer.clone(),
             registry: parts.registry.clone(),
             store: LocalStore::new(&parts.store),
             members: Arc::new(members.clone()),
@@ -70,6 +75,7 @@ impl Networks {
             allocators: Arc::new(allocators.clone()),
             route_overlaps: watch::Sender::default(),
             engine_problems: watch::Sender::default(),
+            applied_options: watch::Sender::default(),
         }
     }
 

@@ -4,7 +4,10 @@ use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
 
-use crate::{controller::addresses::transfers::AddressQuery, core::model::NodeId};
+use crate::{
+    controller::{addresses::transfers::AddressQuery, networks::update::OptionsQuery},
+    core::model::NodeId,
+};
 
 /// Request of a member to another one.
 #[derive(Encode, Decode)]
@@ -27,6 +30,8 @@ pub(crate) enum TrustRequest {
     },
     /// Requests an address from the leases of the member. The answer is a [`TransferReply`](crate::core::allocator::TransferReply).
     TransferAddress(AddressQuery),
+    /// Asks whether options of a network are in effect on the member. The answer is a `Result<(), String>`.
+    NetworkOptions(OptionsQuery),
 }
 
 /// Answer to [`TrustRequest::Ring`] and [`TrustRequest::Authorities`]. Only voters have this data, and they [sign](CaSigned) it.

@@ -290,6 +290,11 @@ impl Action {
         }
     }
 
+    /// Returns whether all members need the [version](Self::version) of this action, not only the voters.
+    pub fn concerns_all_members(&self) -> bool {
+        matches!(self, Self::UpdateNetwork { .. })
+    }
+
     /// Returns the most similar action of an earlier version, for a cluster with voters that cannot decode this one.
     pub fn earlier(&self) -> Option<Self> {
         let Self::LeaseIdleBlock {

@@ -421,6 +421,17 @@ async fn update_sets_the_mtu_and_its_removal_restores_that_of_the_underlay() {
 }
 
 #[tokio::test]
+async fn driver_without_support_for_updates_rejects_them() {
+    let changed = network_with(&[("mtu", "1400")]);
+
+    let checked = crate::Null.check_update(&network(), &changed.options).await;
+    let applied = crate::Null.update_network(&changed).await;
+
+    assert!(matches!(checked, Err(DriverError::Option { .. })));
+    assert!(matches!(applied, Err(DriverError::Refused { .. })));
+}
+
+#[tokio::test]
 async fn update_that_the_network_cannot_follow_is_rejected() {
     let (driver, _memory) = driver();
     driver.create_network(&network()).await.unwrap();

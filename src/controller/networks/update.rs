@@ -1,0 +1,254 @@
+//! Changes the options of a running network, and asks each live node whether the change is in effect.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bincode::{Decode, Encode};
+use futures_util::{StreamExt, stream};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
+
+use super::Networks;
+use crate::{
+    controller::{
+        ControllerError, Setup,
+        context::propose,
+        ipam::{check_options, for_driver},
+        trust::requests::TrustRequest,
+    },
+    core::{
+        allocator::{Action, AllocatorError},
+        model::{Name, NetworkId, NetworkRecord},
+        overlay::is_encrypted,
+        wire::codec,
+    },
+    driver::{DataplaneHealth, DriverError, Options},
+    runtime::{MemberView, streams::Service},
+};
+
+/// How long this node waits for the committed state of the network.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
+/// Number of attempts while other requests change the same network. Then the update fails.
+const ATTEMPTS: usize = 3;
+/// How long a node waits for its driver before it answers that the options are not in effect.
+const APPLY_WITHIN: Duration = Duration::from_secs(10);
+/// Time limit for the answers of all nodes.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
+/// Maximum number of nodes that are asked at the same time. The others are asked afterwards.
+const CALLS_MAX: usize = 32;
+
+/// `PATCH /v1/networks/{network}`: changes of options. Other options keep their values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateNetwork {
+    /// Options to add or replace.
+    #[serde(default)]
+    pub options: BTreeMap<String, String>,
+    /// Names of options to remove, so that their defaults apply.
+    #[serde(default)]
+    pub remove_options: Vec<String>,
+}
+
+/// The result of an update that the cluster has stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UpdatedNetwork {
+    /// The network with its new options.
+    pub network: NetworkRecord,
+    /// Live nodes on which the options are not in effect. They keep trying.
+    pub outdated: Vec<OutdatedNode>,
+    /// Nodes that are down. They apply the options when they return.
+    pub down: Vec<Name>,
+}
+
+/// A live node on which the options of a network are not in effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OutdatedNode {
+    /// The name of the node.
+    pub name: Name,
+    /// What has failed, and the remedy.
+    pub reason: String,
+}
+
+/// Asks a node whether these options of a network are in effect.
+#[derive(Clone, Encode, Decode)]
+pub(crate) struct OptionsQuery {
+    network: NetworkId,
+    driver: Name,
+    options: Options,
+}
+
+impl UpdateNetwork {
+    /// Returns the options after this change.
+    fn apply(&self, before: &Options) -> Result<Options, DriverError> {
+        check_options(&self.options)?;
+        let mut options = before.clone();
+        for name in &self.remove_options {
+            let value = before.get(name).ok_or_else(|| DriverError::Option {
+                option: name.clone(),
+                value: String::new(),
+                expected: "the network has no such option; `weft network inspect` shows them",
+            })?;
+            check_options(&[(name.clone(), value.clone())].into())?;
+            options.remove(name);
+        }
+        options.extend(self.options.clone());
+        Ok(options)
+    }
+}
+
+impl Networks {
+    /// Changes options of a network through the leader, and waits until the live nodes have applied them.
+    pub async fn update(
+        &self,
+        network: &str,
+        request: UpdateNetwork,
+    ) -> Result<UpdatedNetwork, ControllerError> {
+        let mut attempts = 1;
+        let record = loop {
+            match self.commit_update(network, &request).await {
+                Ok(record) => break record,
+                Err(ControllerError::Refused(AllocatorError::NetworkChanged(_)))
+                    if attempts < ATTEMPTS =>
+                {
+                    attempts += 1
+                }
+                Err(error) => return Err(self.context.with_names(error).await),
+            }
+        };
+        self.ask_nodes(record).await
+    }
+
+    /// Validates and commits a change. If the network has these options already, no command is written.
+    async fn commit_update(
+        &self,
+        network: &str,
+        request: &UpdateNetwork,
+    ) -> Result<NetworkRecord, ControllerError> {
+        if !self.context.confirm(CONFIRM_WITHIN).await?.is_confirmed() {
+            return Err(ControllerError::NoLeader);
+        }
+        let before = self.context.network(network).await?;
+        let after = NetworkRecord {
+            options: request.apply(&before.options)?,
+            ..before.clone()
+        };
+        let action = Action::UpdateNetwork {
+            id: before.id,
+            was: before.options.clone(),
+            options: after.options.clone(),
+        };
+        self.members.check_versions(action.version()).await?;
+        if after != before {
+            self.check_update(&before, &after).await?;
+            propose(&self.raft, action).await?;
+        }
+        Ok(after)
+    }
+
+    async fn check_update(
+        &self,
+        before: &NetworkRecord,
+        after: &NetworkRecord,
+    ) -> Result<(), ControllerError> {
+        // Continue even if the network is not ready: the update may revert one that the driver cannot apply.
+        self.context.until_ready(before.id).await;
+        let (network, options) = (
+            for_driver(before.clone()),
+            for_driver(after.clone()).options,
+        );
+        let driver = self
+            .registry
+            .get(&network.driver, self.context.now())
+            .await?;
+        driver.check_update(&network, &options).await?;
+        let allocator = self
+            .registry
+            .get_allocator(&network.driver, self.context.now());
+        if let Some(allocator) = allocator.await? {
+            allocator.check_update(&network, &options)?;
+        }
+        if is_encrypted(&after.options) && !is_encrypted(&before.options) {
+            self.check_can_encrypt(before).await?;
+        }
+        Ok(())
+    }
+
+    async fn ask_nodes(&self, network: NetworkRecord) -> Result<UpdatedNetwork, ControllerError> {
+        let query = &OptionsQuery {
+            network: network.id,
+            driver: network.driver.clone(),
+            options: network.options.clone(),
+        };
+        let mut names = self.context.admitted_names().await?;
+        let members = self.handle.members().await?.into_iter();
+        let alive = members.filter(|member| member.state.is_alive());
+        let alive: Vec<_> = alive
+            .filter_map(|member| Some((names.remove(&member.node)?, member)))
+            .collect();
+        let deadline = Instant::now() + ANSWERS_WITHIN;
+        let answers = stream::iter(alive).map(|(name, member)| async move {
+            let reason = self.ask_node(&member, query, deadline).await.err()?;
+            Some(OutdatedNode { name, reason })
+        });
+        let answers: Vec<_> = answers.buffer_unordered(CALLS_MAX).collect().await;
+        let mut outdated: Vec<_> = answers.into_iter().flatten().collect();
+        outdated.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(UpdatedNetwork {
+            network,
+            outdated,
+            down: names.into_values().collect(),
+        })
+    }
+
+    async fn ask_node(
+        &self,
+        member: &MemberView,
+        query: &OptionsQuery,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        if member.ours {
+            return self.until_in_effect(query).await;
+        }
+        let request = codec::encode(&TrustRequest::NetworkOptions(query.clone())).into();
+        let left = deadline.saturating_duration_since(Instant::now());
+        let call = self
+            .dialer
+            .call(member.node, member.addr, Service::Keys, request, left);
+        let answer = call.await.map_err(|error| error.to_string())?;
+        codec::decode(&answer).map_err(|error| error.to_string())?
+    }
+
+    /// Waits until the driver of this node has applied the options. Otherwise returns the reason.
+    pub(crate) async fn until_in_effect(&self, query: &OptionsQuery) -> Result<(), String> {
+        let mut applied = self.applied_options.subscribe();
+        let reached =
+            applied.wait_for(|applied| applied.get(&query.network) == Some(&query.options));
+        let is_applied = timeout(APPLY_WITHIN, reached).await.is_ok();
+        let driver = self.registry.driver(&query.driver);
+        if let Some(DataplaneHealth::Active { mut failures, .. }) =
+            driver.and_then(|driver| driver.dataplane_health())
+            && let Some(failure) = failures.remove(&query.network)
+        {
+            return Err(failure);
+        }
+        match self.context.setup(query.network) {
+            _ if is_applied => Ok(()),
+            Setup::Pending {
+                reason: Some(reason),
+            } => Err(reason),
+            Setup::Pending { reason: None } | Setup::Ready | Setup::Removing => Err(format!(
+                "it has not applied these options within {APPLY_WITHIN:?}: see its log; another update may have replaced them"
+            )),
+        }
+    }
+
+    /// Records the options with which the driver has set up a network and all its endpoints. `None` during a setup, and after the removal.
+    pub(crate) fn set_applied_options(&self, network: NetworkId, options: Option<&Options>) {
+        self.applied_options.send_modify(|applied| {
+            match options {
+                Some(options) => applied.insert(network, options.clone()),
+                None => applied.remove(&network),
+            };
+        });
+    }
+}
