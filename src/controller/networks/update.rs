@@ -110,7 +110,7 @@ impl Networks {
                 Err(ControllerError::Refused(AllocatorError::NetworkChanged(_)))
                     if attempts < ATTEMPTS =>
                 {
-                    attempts += 1
+                    attempts += 1;
                 }
                 Err(error) => return Err(self.context.with_names(error).await),
             }

@@ -53,6 +53,7 @@ impl Handler for Attacker {
             | TrustRequest::Certify(_)
             | TrustRequest::Trust(_)
             | TrustRequest::RotateCa { .. }
+            | TrustRequest::NetworkOptions(_)
             | TrustRequest::TransferAddress(_) => panic!("unexpected request"),
         };
         Box::pin(async { Ok(answer.into()) })
