@@ -73,6 +73,8 @@ fn directives(log: &str) -> (String, Option<&str>) {
         directives.extend(target.map(|target| format!("{target}=")));
         directives.push_str(level);
     }
+    // The target of release 0.2.0.
+    let directives = directives.replace("weft::docker", "weft::runtimes::docker");
     (directives, unknown)
 }
 
@@ -88,6 +90,7 @@ mod tests {
             ("err", "error"),
             ("debug, weft::dns = warning", "debug,weft::dns=warn"),
             ("weft=debug", "weft=debug"),
+            ("weft::docker=debug", "weft::runtimes::docker=debug"),
         ] {
             let expected = format!("{DEFAULT},{expected}");
             assert_eq!(directives(log), (expected, None), "{log}");
