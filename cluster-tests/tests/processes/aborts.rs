@@ -163,14 +163,21 @@ async fn daemon_killed_at_any_time_leaves_no_orphan() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 2).await?;
     cluster.create_network(CHECKS, "app").await?;
     let mut rng = StdRng::seed_from_u64(SEED);
+    // The kills are spread over two cycles of operations, however long these take on this machine.
+    const CYCLE: [Step; 4] = [Step::Create, Step::Join, Step::Leave, Step::RemoveJoined];
+    let start = tokio::time::Instant::now();
+    for step in CYCLE {
+        step.take(&cluster[DIES]).await?;
+    }
+    let life_max = 2 * start.elapsed();
     let mut steps = 0;
     for _ in 0..KILLS {
-        let life = Duration::from_micros(rng.random_range(0..200_000));
+        let life = rng.random_range(Duration::ZERO..life_max);
         let node = &cluster[DIES];
         let done = Cell::new(0);
         let work = async {
             loop {
-                for step in [Step::Create, Step::Join, Step::Leave, Step::RemoveJoined] {
+                for step in CYCLE {
                     // The endpoint may still exist from the previous round, so errors are accepted.
                     done.set(done.get() + usize::from(step.take(node).await.is_ok()));
                 }
