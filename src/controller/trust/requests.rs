@@ -34,7 +34,8 @@ pub(crate) enum TrustRequest {
     NetworkOptions(OptionsQuery),
 }
 
-/// Answer to [`TrustRequest::Ring`] and [`TrustRequest::Authorities`]. Only voters have this data, and they [sign](CaSigned) it.
+/// Answer to [`TrustRequest::Ring`] and [`TrustRequest::Authorities`]. Only voters have this data, and they
+/// [sign](crate::runtime::trust::CaSigned) it.
 #[derive(Encode, Decode)]
 pub(crate) enum VoterReply<T> {
     /// The answer of a voter.
