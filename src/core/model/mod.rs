@@ -3,6 +3,7 @@
 //! Input is parsed into these types where it enters the program; their values are always valid.
 
 mod id;
+mod internal;
 mod label;
 mod mutation;
 mod name;
@@ -14,6 +15,7 @@ mod stable_hash;
 mod time;
 
 pub use id::{Boot, ClusterId, EndpointId, Generation, IdError, NetworkId, NodeId};
+pub use internal::{INTERNAL_OPTION, is_internal};
 pub use label::{Label, LabelChange, LabelError, Labels};
 pub use mutation::{Mutated, Mutation};
 pub use name::{DnsName, Key, LimitError, Name, TableName, Value};
