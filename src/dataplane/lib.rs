@@ -19,8 +19,9 @@ use futures_util::future::{self, BoxFuture};
 use serde::{Deserialize, Serialize};
 
 pub use linux::{
-    HostRoute, Kernel, Missing, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface,
-    WireguardKind, host_routes, nft, run_in_namespace,
+    DnsRedirect, DnsServers, HostRoute, Kernel, Missing, MountChanges, OpenSandbox, RedirectRules,
+    VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind, connect_tcp, connect_udp,
+    host_routes, nft, run_in_namespace,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};
@@ -123,7 +124,7 @@ pub struct SandboxAttachment {
 
 /// The inode number of a network namespace, as shown by `/proc/PID/ns/net`. The kernel may reuse it after the namespace
 /// was deleted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SandboxId(pub u64);
 
 /// The way of a tunnel probe to another node.

@@ -9,6 +9,7 @@ mod actual_state;
 mod address;
 mod announce;
 mod changed_networks;
+mod dns_redirect;
 mod entries;
 mod expected;
 mod fdb;
@@ -23,6 +24,7 @@ pub mod nft;
 mod notifications;
 mod probe;
 mod sandbox;
+mod sandbox_path;
 mod sandbox_records;
 mod tap;
 mod tunnel_probes;
@@ -46,9 +48,11 @@ use tokio::{
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
+pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};
 pub use host_routes::{HostRoute, host_routes};
 pub use namespace::inside as run_in_namespace;
 pub use probe::Missing;
+pub use sandbox_path::{MountChanges, OpenSandbox};
 pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 

@@ -21,7 +21,7 @@ use tokio::{runtime::Handle, sync::oneshot};
 use crate::core::model::NetworkId;
 
 /// The namespace of the calling thread.
-const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
+pub(super) const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
 
 /// Where `ip netns` and the Docker engine mount named namespaces.
 const NAMED: [&str; 2] = ["/run/netns", "/run/docker/netns"];

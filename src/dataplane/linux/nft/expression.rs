@@ -40,6 +40,9 @@ const NFTA_PAYLOAD_BASE: u16 = 2;
 const NFTA_PAYLOAD_OFFSET: u16 = 3;
 const NFTA_PAYLOAD_LEN: u16 = 4;
 const NFTA_PAYLOAD_SREG: u16 = 5;
+const NFTA_PAYLOAD_CSUM_TYPE: u16 = 6;
+const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
+const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 const NFTA_VERDICT_CODE: u16 = 1;
 
 /// A position in the registers, in bytes from the first one.
@@ -55,18 +58,21 @@ impl Register {
     }
 }
 
+/// Bytes of a header, which is one of `NFT_PAYLOAD_*`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Field {
+    pub(super) header: i32,
+    pub(super) offset: u32,
+    pub(super) length: usize,
+}
+
 /// The source of a value that is loaded into a register.
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     Constant(Vec<u8>),
     /// One of `NFT_META_*`.
     Meta(i32),
-    /// Bytes of a header, which is one of `NFT_PAYLOAD_*`.
-    Payload {
-        header: i32,
-        offset: u32,
-        length: usize,
-    },
+    Payload(Field),
     /// The route type of the destination address, one of `RTN_*`.
     DestinationType,
     /// A random number below this one.
@@ -93,7 +99,12 @@ pub(super) enum Expression {
     NoTrack,
     /// Writes one of `NFT_META_*`.
     SetMeta(i32),
-    SetDestinationMac,
+    /// Writes bytes of a header, and corrects the checksum at an offset in it.
+    SetPayload {
+        field: Field,
+        from: Register,
+        checksum: Option<u32>,
+    },
     /// `kind` is `NFT_NAT_SNAT` or `NFT_NAT_DNAT`.
     Nat {
         kind: i32,
@@ -182,9 +193,18 @@ impl Expression {
                 let data = data.number(NFTA_META_KEY, *key as u32);
                 ("meta", data.number(NFTA_META_SREG, first))
             }
-            Self::SetDestinationMac => {
-                let data = payload(libc::NFT_PAYLOAD_LL_HEADER, 0, libc::ETH_ALEN as usize);
-                ("payload", data.number(NFTA_PAYLOAD_SREG, first))
+            Self::SetPayload {
+                field,
+                from,
+                checksum,
+            } => {
+                let mut data = field.encode().number(NFTA_PAYLOAD_SREG, from.number());
+                if let Some(offset) = checksum {
+                    data = data
+                        .number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
+                        .number(NFTA_PAYLOAD_CSUM_OFFSET, *offset);
+                }
+                ("payload", data)
             }
             Self::Nat { kind, family, port } => {
                 let data = data
@@ -220,14 +240,10 @@ impl Source {
                 let data = data.number(NFTA_META_DREG, register);
                 ("meta", data.number(NFTA_META_KEY, *key as u32))
             }
-            Self::Payload {
-                header,
-                offset,
-                length,
-            } => {
-                let data = payload(*header, *offset, *length);
-                ("payload", data.number(NFTA_PAYLOAD_DREG, register))
-            }
+            Self::Payload(field) => (
+                "payload",
+                field.encode().number(NFTA_PAYLOAD_DREG, register),
+            ),
             Self::DestinationType => {
                 let data = data
                     .number(NFTA_FIB_DREG, register)
@@ -253,11 +269,13 @@ impl Source {
     }
 }
 
-fn payload(header: i32, offset: u32, length: usize) -> Attributes {
-    Attributes::default()
-        .number(NFTA_PAYLOAD_BASE, header as u32)
-        .number(NFTA_PAYLOAD_OFFSET, offset)
-        .number(NFTA_PAYLOAD_LEN, length as u32)
+impl Field {
+    fn encode(self) -> Attributes {
+        Attributes::default()
+            .number(NFTA_PAYLOAD_BASE, self.header as u32)
+            .number(NFTA_PAYLOAD_OFFSET, self.offset)
+            .number(NFTA_PAYLOAD_LEN, self.length as u32)
+    }
 }
 
 fn family_number(family: Family) -> u8 {

@@ -6,7 +6,7 @@ use nix::libc;
 
 use super::{
     Address, InterfaceName, Map, Protocol, Value,
-    expression::{Header, Register, Source},
+    expression::{Field, Header, Register, Source},
     value::padded_length,
 };
 use crate::core::model::{Family, Mac};
@@ -75,6 +75,11 @@ pub fn output_interface() -> Operand<InterfaceName> {
     Operand::new(Source::Meta(libc::NFT_META_OIFNAME))
 }
 
+/// `meta mark`
+pub fn mark() -> Operand<u32> {
+    Operand::new(Source::Meta(libc::NFT_META_MARK))
+}
+
 /// `ether saddr`
 pub fn source_mac() -> Operand<Mac> {
     let mut operand = payload(libc::NFT_PAYLOAD_LL_HEADER, 6);
@@ -84,18 +89,12 @@ pub fn source_mac() -> Operand<Mac> {
 
 /// `ip saddr` or `ip6 saddr`. The rule skips packets of other families.
 pub fn source<A: Address>() -> Operand<A> {
-    address(match A::FAMILY {
-        Family::V4 => 12,
-        Family::V6 => 8,
-    })
+    network_header(A::FAMILY, source_offset(A::FAMILY))
 }
 
 /// `ip daddr` or `ip6 daddr`. The rule skips packets of other families.
 pub fn destination<A: Address>() -> Operand<A> {
-    address(match A::FAMILY {
-        Family::V4 => 16,
-        Family::V6 => 24,
-    })
+    network_header(A::FAMILY, source_offset(A::FAMILY) + A::LENGTH as u32)
 }
 
 /// `meta l4proto`
@@ -118,16 +117,25 @@ pub fn transport_header<T: Value>(offset: u32) -> Operand<T> {
     payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset)
 }
 
-fn address<A: Address>(offset: u32) -> Operand<A> {
+/// `@nh`: the value that begins this many bytes after the start of the IP header. The rule skips packets of other families.
+pub fn network_header<T: Value>(family: Family, offset: u32) -> Operand<T> {
     let mut operand = payload(libc::NFT_PAYLOAD_NETWORK_HEADER, offset);
-    operand.headers.push(Header::Ip(A::FAMILY));
+    operand.headers.push(Header::Ip(family));
     operand
 }
 
+/// Returns the position of the source address in the IP header. The destination address follows it.
+pub(super) fn source_offset(family: Family) -> u32 {
+    match family {
+        Family::V4 => 12,
+        Family::V6 => 8,
+    }
+}
+
 fn payload<T: Value>(header: i32, offset: u32) -> Operand<T> {
-    Operand::new(Source::Payload {
+    Operand::new(Source::Payload(Field {
         header,
         offset,
         length: T::LENGTH,
-    })
+    }))
 }

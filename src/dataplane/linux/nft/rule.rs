@@ -3,10 +3,10 @@
 use nix::libc;
 
 use super::{
-    Address, Operand, Set, TableFamily, Value,
-    expression::{Expression, Header, Register, Source},
+    Address, Operand, Protocol, Set, TableFamily, Value,
+    expression::{Expression, Field, Header, Register, Source},
     netlink::Attributes,
-    operand::constant,
+    operand::{self, constant},
     value::padded_length,
 };
 use crate::core::model::{Family, Mac};
@@ -103,7 +103,36 @@ impl Rule {
     /// `ether daddr set mac`
     pub fn set_destination_mac(mut self, mac: Operand<Mac>) -> Self {
         self.require(Header::Ethernet);
-        self.load(mac).then(Expression::SetDestinationMac)
+        self.load(mac)
+            .store::<Mac>(libc::NFT_PAYLOAD_LL_HEADER, 0, Register::FIRST, None)
+    }
+
+    /// Exchanges the source and the destination address. No checksum changes, because both are in the same sums.
+    ///
+    /// `nft` lists it as `ip saddr set ip daddr ip daddr set ip saddr`, but both values are read first.
+    pub fn swap_addresses<A: Address>(self) -> Self {
+        let (header, at) = (
+            libc::NFT_PAYLOAD_NETWORK_HEADER,
+            operand::source_offset(A::FAMILY),
+        );
+        // `nft` reads a register with less than 16 bytes correctly only at a multiple of 16.
+        let second = Register(16);
+        let mut source = operand::source::<A>();
+        source.loads[0].1 = second;
+        self.load(operand::destination::<A>())
+            .load(source)
+            .store::<A>(header, at, Register::FIRST, None)
+            .store::<A>(header, at + A::LENGTH as u32, second, None)
+    }
+
+    /// `udp sport set port` or `tcp sport set port`. The rule must also check the protocol.
+    pub fn set_source_port(self, protocol: Protocol, port: u16) -> Self {
+        self.set_port(protocol, 0, port)
+    }
+
+    /// `udp dport set port` or `tcp dport set port`. The rule must also check the protocol.
+    pub fn set_destination_port(self, protocol: Protocol, port: u16) -> Self {
+        self.set_port(protocol, 2, port)
     }
 
     /// `meta pkttype set host`: the host accepts a frame that arrived with another destination MAC address.
@@ -134,6 +163,32 @@ impl Rule {
     fn nat<T>(mut self, kind: i32, family: Family, to: Operand<T>, port: Option<Register>) -> Self {
         self.require(Header::Ip(family));
         self.load(to).then(Expression::Nat { kind, family, port })
+    }
+
+    fn set_port(self, protocol: Protocol, offset: u32, port: u16) -> Self {
+        let header = libc::NFT_PAYLOAD_TRANSPORT_HEADER;
+        let checksum = if protocol == Protocol::TCP { 16 } else { 6 };
+        self.load(constant(port))
+            .store::<u16>(header, offset, Register::FIRST, Some(checksum))
+    }
+
+    fn store<T: Value>(
+        self,
+        header: i32,
+        offset: u32,
+        from: Register,
+        checksum: Option<u32>,
+    ) -> Self {
+        let field = Field {
+            header,
+            offset,
+            length: T::LENGTH,
+        };
+        self.then(Expression::SetPayload {
+            field,
+            from,
+            checksum,
+        })
     }
 
     fn load<T>(mut self, operand: Operand<T>) -> Self {

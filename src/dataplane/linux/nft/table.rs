@@ -157,6 +157,11 @@ impl Table {
         Ok(listener)
     }
 
+    /// Returns only the socket that owns the table after [`Transaction::add_owned_table`].
+    pub(in crate::linux) fn into_owner(self) -> Option<TokioSocket> {
+        self.socket.into_inner()
+    }
+
     /// Returns the attribute that names the table.
     pub(super) fn attributes(&self) -> Attributes {
         Attributes::default().text(NFTA_TABLE, self.name)

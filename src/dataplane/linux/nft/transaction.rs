@@ -27,6 +27,8 @@ const NFTA_SET_DATA_TYPE: u16 = 6;
 const NFTA_SET_DATA_LEN: u16 = 7;
 const NFTA_SET_ID: u16 = 10;
 const NFTA_SET_USERDATA: u16 = 13;
+const NFTA_TABLE_FLAGS: u16 = 2;
+const NFT_TABLE_F_OWNER: u32 = 2;
 /// The hook `ingress` in the families other than `netdev`.
 const NF_INET_INGRESS: i32 = 5;
 
@@ -81,6 +83,16 @@ impl Chain {
             name,
             kind: "nat",
             hook,
+            priority,
+        }
+    }
+
+    /// A chain for packets from this host, which are routed again if a rule changes their addresses.
+    pub const fn route(name: &'static str, priority: i32) -> Self {
+        Self {
+            name,
+            kind: "route",
+            hook: Hook::Output,
             priority,
         }
     }
@@ -141,6 +153,13 @@ impl<'a> Transaction<'a> {
     pub fn reset_table(&mut self) -> &mut Self {
         self.delete_table();
         self.create(libc::NFT_MSG_NEWTABLE, self.table.attributes())
+    }
+
+    /// Creates the table with `flags owner` (Linux 5.12): other programs cannot change it, and the kernel deletes it when this
+    /// process ends or drops the [`Table`]. A failed request deletes it, too.
+    pub fn add_owned_table(&mut self) -> &mut Self {
+        let attributes = (self.table.attributes()).number(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
+        self.create(libc::NFT_MSG_NEWTABLE, attributes)
     }
 
     /// Creates a chain, unless it exists.

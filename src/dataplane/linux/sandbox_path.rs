@@ -1,0 +1,63 @@
+//! Sandboxes that other programs create and delete, found by their path.
+
+use std::{fs::File, io, net::IpAddr, path::Path};
+
+use tokio::io::{Interest, unix::AsyncFd};
+
+use super::{address, namespace, netlink::Netlink};
+use crate::SandboxId;
+
+/// The network namespace of a sandbox. It exists at least as long as this value.
+#[derive(Debug)]
+pub struct OpenSandbox {
+    /// Its identity.
+    pub id: SandboxId,
+    pub(super) file: File,
+}
+
+impl OpenSandbox {
+    /// Opens the namespace at a path. Returns `None` if there is none.
+    pub fn at(path: &Path) -> io::Result<Option<Self>> {
+        let Some(file) = namespace::open(path)? else {
+            return Ok(None);
+        };
+        let id = SandboxId(namespace::number(&file)?);
+        Ok(Some(Self { id, file }))
+    }
+
+    /// Returns whether it is the namespace of this process.
+    pub fn is_host(&self) -> bool {
+        let own = Self::at(Path::new(namespace::THREAD_NAMESPACE));
+        own.is_ok_and(|own| own.is_some_and(|own| own.id == self.id))
+    }
+
+    /// Returns the addresses of its interfaces.
+    pub async fn addresses(self) -> io::Result<Vec<IpAddr>> {
+        let inside = namespace::inside(self.file, Netlink::open).await?;
+        let listed = address::list(&inside).await.map_err(io::Error::other)?;
+        Ok(listed.iter().map(|(_, prefix)| prefix.0.addr()).collect())
+    }
+}
+
+/// Notifications of mounts and unmounts, by which programs give a namespace its path and remove it.
+#[derive(Debug)]
+pub struct MountChanges(AsyncFd<File>);
+
+impl MountChanges {
+    /// Subscribes to the mount namespace of this process.
+    #[expect(
+        deprecated,
+        reason = "its replacement is unsafe; a `File` keeps its descriptor"
+    )]
+    pub fn open() -> io::Result<Self> {
+        let file = File::open("/proc/self/mountinfo")?;
+        AsyncFd::with_interest(file, Interest::READABLE).map(Self)
+    }
+
+    /// Waits for a change since the last call. The first call returns at once.
+    pub async fn next(&self) -> io::Result<()> {
+        // The file is always readable, but the kernel signals that again after each change.
+        self.0.readable().await?.clear_ready();
+        Ok(())
+    }
+}
