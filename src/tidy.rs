@@ -13,8 +13,8 @@ const ORDER: [(&str, &[&str]); 2] = [
     (
         "src",
         &[
-            "controller",
             "dns",
+            "controller",
             "api",
             "runtimes",
             "config",

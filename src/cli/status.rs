@@ -17,7 +17,7 @@ use crate::{
             cluster::{Voter, VoterRole, Voters, WaitCondition},
             types::{
                 Certificate, ClockStatus, DataplaneReadiness, DataplaneStatus, DockerEngine, Left,
-                Member, MemberCounts, RaftSummary, Status, SyncState,
+                Member, MemberCounts, NameMethod, RaftSummary, Status, SyncState,
             },
         },
     },
@@ -169,12 +169,31 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         .chain(&clock)
         .chain(&dataplane)
         .chain(&encryption.map(|text| ("wireguard", text)))
+        .chain(&show_names(status).map(|text| ("names", text)))
         .chain(&full)
         .chain(&docker)
         .chain(&problems)
         .chain(&warnings)
         .map(|(what, text)| format!("{}  {text}\n", Tone::Heading.paint(&format!("{what:<9}"))))
         .collect()
+}
+
+/// Shows how containers resolve the names of other hosts.
+fn show_names(status: &Status) -> Option<String> {
+    let names = status.names.as_ref()?;
+    let reason = names.reason.as_deref().unwrap_or_default();
+    let others = match names.method {
+        NameMethod::Inside => {
+            return Some(format!("answered inside each container ({})", names.inside));
+        }
+        NameMethod::Server => format!("by the DNS server on {}: {reason}", status.dns?),
+        NameMethod::Disabled => format!("not answered: {reason}"),
+        NameMethod::Unavailable => Tone::Bad.paint("not answered"),
+    };
+    Some(match names.inside {
+        0 => others,
+        inside => format!("answered inside {inside} containers; in the others {others}"),
+    })
 }
 
 fn show_networks(status: &Status) -> String {
@@ -228,8 +247,7 @@ pub(super) fn show_docker(docker: &DockerEngine) -> String {
         Some(version) => format!("engine {version}"),
         None => Tone::Warning.paint("not running"),
     };
-    let untested = docker.untested.iter();
-    let untested = untested.map(|what| Tone::Warning.paint(what));
+    let untested = docker.untested.iter().map(|what| format!("note: {what}"));
     let problems = docker.problems.iter();
     let problems = problems.map(|what| Tone::Bad.paint(what));
     let mut all = vec![engine];

@@ -4,6 +4,7 @@
 //! [`Layer`], a TOML file into another.
 
 mod api;
+mod dns;
 mod docker;
 mod membership;
 mod setting;
@@ -17,9 +18,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use ipnet::IpNet;
 use serde::{Deserialize, de::IgnoredAny};
 
 pub use api::TlsApi;
+pub use dns::{AllowedSenders, ContainerDns};
 pub use docker::{DockerMode, DockerSockets};
 pub use membership::MembershipOverrides;
 pub use setting::{
@@ -153,6 +156,12 @@ pub struct Layer {
     /// TTL of DNS answers.
     #[serde(default, deserialize_with = "setting::one")]
     pub dns_ttl: Option<DnsTtl>,
+    /// Senders with public addresses that the DNS server answers.
+    #[serde(default, deserialize_with = "setting::list")]
+    pub dns_allow: Option<Vec<AllowedSenders>>,
+    /// Whether to answer DNS queries inside containers.
+    #[serde(default, deserialize_with = "setting::one")]
+    pub container_dns: Option<ContainerDns>,
     /// Whether to integrate with the Docker engine.
     #[serde(default, deserialize_with = "setting::one")]
     pub docker: Option<DockerMode>,
@@ -255,6 +264,8 @@ impl Layer {
             dns: self.dns.or(lower.dns),
             dns_upstream: self.dns_upstream.or(lower.dns_upstream),
             dns_ttl: self.dns_ttl.or(lower.dns_ttl),
+            dns_allow: self.dns_allow.or(lower.dns_allow),
+            container_dns: self.container_dns.or(lower.container_dns),
             docker: self.docker.or(lower.docker),
             docker_plugin: self.docker_plugin.or(lower.docker_plugin),
             docker_engine: self.docker_engine.or(lower.docker_engine),
@@ -325,6 +336,10 @@ pub struct Config {
     pub dns_upstream: Option<Vec<SocketAddr>>,
     /// TTL of DNS answers; `None` uses the default.
     pub dns_ttl: Option<DnsTtl>,
+    /// Senders with public addresses that the DNS server answers.
+    pub dns_allow: Vec<IpNet>,
+    /// Whether to answer DNS queries inside containers.
+    pub container_dns: ContainerDns,
     /// Sockets of the Docker integration; `None` disables it.
     pub docker: Option<DockerSockets>,
     /// Directory of driver plugins, instead of Docker's.
@@ -379,6 +394,13 @@ impl Config {
             dns: layer.dns.map(|dns| dns.0),
             dns_upstream: upstream.map(|all| all.into_iter().map(|one| one.0).collect()),
             dns_ttl: layer.dns_ttl,
+            dns_allow: layer
+                .dns_allow
+                .iter()
+                .flatten()
+                .map(|allowed| allowed.0)
+                .collect(),
+            container_dns: layer.container_dns.unwrap_or_default(),
             docker,
             plugin_dir: layer.plugin_dir,
             dataplane: layer.dataplane,

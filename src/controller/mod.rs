@@ -40,6 +40,7 @@ use self::{
 };
 use crate::{
     core::model::{ClusterId, Labels, Name, NodeId},
+    dns::SandboxDns,
     driver::Registry,
     raft::Raft,
     runtime::{
@@ -152,6 +153,8 @@ pub struct Controller {
     pub attachments: NetworkAttachments,
     /// Drivers and plugins.
     pub drivers: DriverReports,
+    /// The DNS servers in the sandboxes of endpoints.
+    pub(crate) sandbox_dns: SandboxDns,
     left: CancellationToken,
 }
 
@@ -160,13 +163,22 @@ impl Controller {
     pub fn new(parts: Dependencies) -> Self {
         let (locks, removals) = (Arc::default(), Arc::<PendingRemovals>::default());
         let context = Context::new(&parts, removals.clone());
-        let publisher = EntryPublisher::new(&parts, &locks, &removals);
+        let sandbox_dns = SandboxDns::default();
+        let publisher = EntryPublisher::new(&parts, &locks, &removals, &sandbox_dns);
         let members = MemberDirectory::new(&parts, &context);
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
         let networks = Networks::new(&parts, &context, &members, &ipam, &allocators);
         let addresses = AddressLeases::new(&parts, &context, &locks, &members);
-        let endpoints = Endpoints::new(&parts, &context, &locks, &publisher, &ipam, &addresses);
+        let endpoints = Endpoints::new(
+            &parts,
+            &context,
+            &locks,
+            &publisher,
+            &ipam,
+            &addresses,
+            &sandbox_dns,
+        );
         let tables = NetworkTables::new(&parts, &context, &locks, &removals);
         let reachability = PeerReachability::new(&parts, &context);
         let engine = EngineEndpoints::new(
@@ -200,6 +212,7 @@ impl Controller {
             addresses,
             endpoints,
             tables,
+            sandbox_dns,
             left: CancellationToken::new(),
         }
     }

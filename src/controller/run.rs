@@ -73,6 +73,7 @@ impl Controller {
         {
             tracing::warn!("operations were still running when the node stopped");
         }
+        self.publisher.stop_address_checks();
         tasks.shutdown().await;
         outcome
     }

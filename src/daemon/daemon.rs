@@ -34,7 +34,7 @@ use crate::{
         self,
         types::{Code, Failure},
     },
-    config::{Config, HostDefaults, Profile},
+    config::{Config, ContainerDns, HostDefaults, Profile},
     controller::{Controller, Dependencies, Lifetimes, RaftStreams},
     core::{model::Vtep, netdb, node, wire::renewal::CertificateStatus},
     dataplane::Kernel,
@@ -166,6 +166,16 @@ impl Daemon {
         reject_expired_certificate(&tls, &controller, &raft).await?;
         let checked = controller.attachments.check_sandboxes().await;
         checked.map_err(anyhow::Error::from)?;
+        let clients = dns::DnsClients::default();
+        if overlay.carries() {
+            controller.sandbox_dns.configure(dns::SandboxSettings {
+                is_enabled: config.container_dns == ContainerDns::Auto,
+                ttl: dns_ttl(config),
+                clients: clients.clone(),
+            });
+            let restored = controller.endpoints.restore_sandboxes().await;
+            restored.map_err(anyhow::Error::from)?;
+        }
         let (moves, moved) = oneshot::channel();
         let mut daemon = Self {
             member,
@@ -185,7 +195,7 @@ impl Daemon {
             stop_loop,
         };
         daemon.serve_streams(sockets.tcp, tls.clone());
-        daemon.open(listeners, tls, config);
+        daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
         daemon.search_members(config, dialer);
         daemon.follow_address(config, moves);
@@ -198,7 +208,7 @@ impl Daemon {
         self.serve("the stream server", streams);
     }
 
-    fn open(&mut self, listeners: Listeners, tls: Tls, config: &Config) {
+    fn open(&mut self, listeners: Listeners, tls: Tls, clients: dns::DnsClients, config: &Config) {
         let stop = self.stop_services.clone();
         if let Some(server) = listeners.metrics {
             tracing::info!(url = %format_args!("http://{}/metrics", server.address()), "serving metrics");
@@ -217,7 +227,6 @@ impl Daemon {
         }
         let served = http::serve(listeners.control, routes, stop.clone());
         self.serve("the control API", served);
-        let clients = dns::DnsClients::default();
         if let Some(PluginListener {
             unix_server,
             engine,
@@ -233,23 +242,25 @@ impl Daemon {
             let followed = engine::run(engine, controller, changes, dns, stop);
             self.serve("the Docker integration", followed);
         }
-        if let Some(sockets) = listeners.dns {
-            let listen = sockets.addr;
-            let upstream = match &config.dns_upstream {
-                Some(servers) => Upstream::fixed(servers.clone(), listen),
-                None => Upstream::of_host(listen),
-            };
-            let handle = self.handle.clone();
-            let ttl = config.dns_ttl.map_or(dns::TTL, |ttl| ttl.0);
-            let answered = dns::run(
-                handle,
-                sockets,
-                (clients, upstream, ttl),
-                self.controller.attachments.feed_positions(),
-                stop,
-            );
-            self.serve("the DNS server", answered);
-        }
+        let server = listeners.dns.map(|sockets| dns::HostServer {
+            upstream: match &config.dns_upstream {
+                Some(servers) => Upstream::fixed(servers.clone(), sockets.addr),
+                None => Upstream::of_host(sockets.addr),
+            },
+            sockets,
+            clients,
+            ttl: dns_ttl(config),
+            allowed: config.dns_allow.clone(),
+            has_engine: self.engine.is_some(),
+        });
+        let answered = dns::run_all(
+            self.handle.clone(),
+            server,
+            self.controller.sandbox_dns.clone(),
+            self.controller.attachments.feed_positions(),
+            stop,
+        );
+        self.serve("the DNS server", answered);
     }
 
     fn search_members(&self, config: &Config, dialer: Dialer) {
@@ -442,6 +453,10 @@ impl Daemon {
             engine::withdraw(engine).await;
         }
     }
+}
+
+fn dns_ttl(config: &Config) -> Duration {
+    config.dns_ttl.map_or(dns::TTL, |ttl| ttl.0)
 }
 
 fn lifetimes(config: &Config) -> Lifetimes {

@@ -16,6 +16,7 @@ mod tests;
 
 use std::path::PathBuf;
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
 
 pub use self::error::DaemonError;
@@ -52,6 +53,7 @@ pub(crate) async fn start(
     may_found: bool,
     is_requested: bool,
 ) -> Result<(Daemon, bool), DaemonError> {
+    raise_open_files_limit();
     let directory = config.data_dir.clone();
     let store = disk_space::wait_for(move || Store::open(&directory)).await?;
     #[cfg(any(debug_assertions, feature = "mutations"))]
@@ -67,6 +69,14 @@ pub(crate) async fn start(
     let daemon = Daemon::start(member, store, sockets, listeners, config).await?;
     daemon.until_ready().await?;
     Ok((daemon, is_new))
+}
+
+/// Raises the soft limit to the hard one. Each container needs three descriptors and each network five, and systemd allows 1,024.
+fn raise_open_files_limit() {
+    let files = Resource::RLIMIT_NOFILE;
+    if let Err(error) = getrlimit(files).and_then(|(_, hard)| setrlimit(files, hard, hard)) {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
 }
 
 /// Sets a fault point for tests: `before:2` aborts the daemon before its second write of an endpoint, `after:2` after it.

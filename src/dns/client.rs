@@ -52,6 +52,8 @@ struct ClientTable {
     bridges: Vec<Bridge>,
     /// Whether the subnet of a network with containers is not known yet.
     is_incomplete: bool,
+    /// Whether the engine has stopped since it listed the containers.
+    is_stale: bool,
     /// Addresses that queries wait for.
     requested: BTreeSet<IpAddr>,
 }
@@ -80,13 +82,29 @@ impl DnsClients {
 
     /// Requests a lookup of an address and waits for its result; [`DnsClient::Pending`] if the engine does not answer in time.
     pub async fn look_up(&self, address: IpAddr) -> DnsClient {
+        self.until_known(address, |client| *client != DnsClient::Pending)
+            .await
+    }
+
+    /// As [`Self::look_up`], for an address on a bridge of the engine, which may not have listed its bridges yet.
+    pub(super) async fn look_up_container(&self, address: IpAddr) -> DnsClient {
+        let is_known = |client: &DnsClient| matches!(client, DnsClient::Container(_));
+        let client = self.until_known(address, is_known).await;
+        Some(client).filter(is_known).unwrap_or(DnsClient::Pending)
+    }
+
+    async fn until_known(
+        &self,
+        address: IpAddr,
+        is_known: impl Fn(&DnsClient) -> bool,
+    ) -> DnsClient {
         let address = address.to_canonical();
         self.table.send_if_modified(|table| {
             let has_room = table.requested.len() < REQUESTED_MAX;
             has_room && table.requested.insert(address)
         });
         let mut table = self.table.subscribe();
-        let known = table.wait_for(|table| table.get(address) != DnsClient::Pending);
+        let known = table.wait_for(|table| is_known(&table.get(address)));
         // The channel cannot close: `self` has the sender.
         if let Ok(Ok(table)) = timeout(LOOKUP_MAX, known).await {
             return table.get(address);
@@ -120,6 +138,7 @@ impl DnsClients {
     ) {
         self.table.send_modify(|table| {
             table.bridges = bridges;
+            table.is_stale = false;
             table.is_incomplete = is_incomplete;
             for address in looked_up {
                 table.requested.remove(address);
@@ -137,6 +156,15 @@ impl DnsClients {
             table.bridges.clear();
             table.requested.clear();
             table.is_incomplete = false;
+            table.is_stale = true;
+        });
+    }
+
+    /// Forgets the containers of an engine that has stopped. Called when it starts a container before its API answers: their
+    /// addresses may now belong to others.
+    pub(super) fn forget_if_stale(&self) {
+        self.table.send_if_modified(|table| {
+            table.is_stale && !std::mem::take(&mut table.containers).is_empty()
         });
     }
 }
@@ -205,6 +233,21 @@ mod tests {
         clients.replace(BTreeMap::new(), vec![bridge()], false, &[unused].into());
 
         assert_eq!(clients.get(unused), DnsClient::Container(BTreeSet::new()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn container_of_a_starting_engine_is_neither_the_host_nor_a_former_container() {
+        let clients = DnsClients::default();
+        let address = ip("172.18.0.3");
+        let known = BTreeMap::from([(address, BTreeSet::from([APP]))]);
+        clients.replace(known, vec![bridge()], false, &BTreeSet::new());
+
+        clients.stop_lookups();
+        let live_restored = clients.look_up_container(address).await;
+        clients.forget_if_stale();
+
+        assert_eq!(live_restored, DnsClient::Container([APP].into()));
+        assert_eq!(clients.look_up_container(address).await, DnsClient::Pending);
     }
 
     fn bridge() -> Bridge {

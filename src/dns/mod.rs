@@ -1,17 +1,22 @@
 //! DNS server for endpoints: A and AAAA records of `<endpoint>.<network>` and `<endpoint>`, PTR records of their addresses.
 //!
-//! A container resolves names of its own networks only ([`DnsClients`]). The host resolves `<endpoint>.<network>` of every network.
-//! If several endpoints have the same name, the order of their addresses rotates. There are no SRV records, because an endpoint does
-//! not announce ports.
+//! A container resolves names of its own networks only. The host resolves `<endpoint>.<network>` of every network. If several
+//! endpoints have the same name, the order of their addresses rotates. There are no SRV records, because an endpoint does not
+//! announce ports.
 //!
-//! **Invariant:** only names of existing endpoints are answered here. All other queries are forwarded to the host's resolvers,
-//! with a limit on their number and duration. Exceptions are single-label names and addresses of Weft's subnets, which a public
-//! resolver cannot know. Without a resolver a query is refused, so that the client tries its next server.
+//! Queries arrive inside the network namespace of each container (`sandbox`), or at an optional server on an address of the host
+//! ([`serve`]), which has to find the container by its address ([`DnsClients`]).
+//!
+//! **Invariant:** only names of existing endpoints are answered here. All other queries are forwarded, with a limit on their number
+//! and duration. The server on the host's address makes exceptions for single-label names and addresses of Weft's subnets, which a
+//! public resolver cannot know. Without a resolver it refuses a query, so that the client tries its next server.
 
+mod access;
 mod answer;
 mod client;
 mod follower;
 mod rotation;
+mod sandbox;
 mod server;
 mod table;
 mod upstream;
@@ -21,9 +26,13 @@ use std::collections::BTreeMap;
 pub use answer::{QueryContext, QueryOutcome, TTL, Transport, answer};
 pub use client::{Bridge, DnsClient, DnsClients};
 pub use follower::run;
+pub(crate) use follower::{HostServer, run_all};
 pub use rotation::Rotation;
+pub use sandbox::{NameMethod, NamesStatus};
+pub(crate) use sandbox::{SandboxDns, SandboxSettings, SandboxedPlace};
 pub use server::{DnsService, serve};
 pub use table::NameTable;
+pub(crate) use upstream::second_resolver;
 pub use upstream::{Resolvers, Upstream};
 
 use crate::core::model::NetworkId;

@@ -1,4 +1,4 @@
-//! Serves DNS queries over UDP and TCP.
+//! Serves DNS queries on an address of the host, over UDP and TCP.
 
 use std::{
     io,
@@ -17,24 +17,27 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    DnsClient, DnsClients, NameTable, QueryContext, QueryOutcome, Rotation, Transport, Upstream,
-    answer, answer::failed,
+    DnsClient, DnsClients, NameTable, QueryContext, QueryOutcome, Rotation, SandboxDns, Transport,
+    Upstream,
+    access::{Access, SenderKind},
+    answer,
+    answer::{failed, refused},
 };
 
 /// Maximum length of a query, in bytes. A longer datagram is cut, so it is malformed.
-const QUERY_MAX: usize = 4096;
+pub(super) const QUERY_MAX: usize = 4096;
 
 /// Maximum number of TCP connections. A further connection waits until another one ends, at most for [`IDLE_MAX`].
-const CONNECTIONS_MAX: usize = 64;
+pub(super) const CONNECTIONS_MAX: usize = 64;
 
 /// Maximum number of queries that wait for a resolver or for the engine. Further ones are answered with SERVFAIL.
-const WAITING_MAX: usize = 256;
+pub(super) const WAITING_MAX: usize = 256;
 
 /// Maximum time for the next query on a TCP connection, and for sending its answer.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Pause after a socket error, so that a permanent failure does not use a processor core.
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the server needs to answer queries.
 pub struct DnsService {
@@ -48,54 +51,104 @@ pub struct DnsService {
     pub ttl: Duration,
 }
 
+/// How the server recognises senders that the engine has not listed.
+#[derive(Default)]
+pub(super) struct Senders {
+    pub(super) access: Arc<Access>,
+    pub(super) sandboxes: SandboxDns,
+    /// Whether this node follows a Docker engine.
+    pub(super) has_engine: bool,
+}
+
 struct Server {
     service: DnsService,
+    senders: Senders,
     rotation: Rotation,
     waiting: Semaphore,
 }
 
-/// Answers queries until `shutdown`. Each query uses the names as they are when it is read.
+/// Answers queries until `shutdown`. Each query uses the names as they are when it is read. Senders with a public address are refused.
 pub async fn serve(
     udp: UdpSocket,
     tcp: TcpListener,
     service: DnsService,
     shutdown: CancellationToken,
 ) {
+    let served = serve_senders(udp, tcp, service, Senders::default());
+    shutdown.run_until_cancelled(served).await;
+}
+
+/// Answers queries. It does not end.
+pub(super) async fn serve_senders(
+    udp: UdpSocket,
+    tcp: TcpListener,
+    service: DnsService,
+    senders: Senders,
+) {
     let server = Arc::new(Server {
         service,
+        senders,
         rotation: Rotation::default(),
         waiting: Semaphore::new(WAITING_MAX),
     });
     let udp = Arc::new(udp);
-    let both = async { tokio::join!(serve_udp(&udp, &server), serve_tcp(&tcp, &server)) };
-    shutdown.run_until_cancelled(both).await;
+    tokio::join!(serve_udp(&udp, &server), serve_tcp(&tcp, &server));
 }
 
 impl Server {
     /// Answers a query, as far as that is possible without waiting.
     fn answer(&self, query: &[u8], from: IpAddr, transport: Transport) -> QueryOutcome {
-        self.answer_client(query, self.service.clients.get(from), (from, transport))
+        match self.client(from.to_canonical()) {
+            Some(client) => self.answer_client(query, client, transport),
+            None => refused(query).map_or(QueryOutcome::Ignore, QueryOutcome::Reply),
+        }
     }
 
-    fn answer_client(
-        &self,
-        query: &[u8],
-        client: DnsClient,
-        (from, transport): (IpAddr, Transport),
-    ) -> QueryOutcome {
-        let names = self.service.names.borrow();
+    /// Returns the sender with this address; `None` if it may not use the server.
+    fn client(&self, from: IpAddr) -> Option<DnsClient> {
+        let listed = self.service.clients.get(from);
+        if let DnsClient::Container(_) = listed {
+            return Some(listed);
+        }
         // A sandbox that is no container of the engine, such as a pod, has an address in a network only.
-        let client = match names.network_of(from.to_canonical()) {
-            Some(network) if client == DnsClient::Other => DnsClient::Container([network].into()),
-            Some(_) | None => client,
-        };
+        let network = self.service.names.borrow().network_of(from);
+        if let (Some(network), DnsClient::Other) = (network, &listed) {
+            return Some(DnsClient::Container([network].into()));
+        }
+        match self.senders.access.kind_of(from) {
+            SenderKind::Foreign => None,
+            SenderKind::Machine => Some(listed),
+            SenderKind::EngineContainer | SenderKind::OtherContainer => Some(DnsClient::Pending),
+        }
+    }
+
+    /// Finds the networks of a sender: the engine knows them, or a sandbox of this node has the address.
+    async fn look_up(&self, from: IpAddr) -> DnsClient {
+        let (clients, senders) = (&self.service.clients, &self.senders);
+        let kind = senders.access.kind_of(from);
+        match (kind, clients.get(from)) {
+            (SenderKind::Machine, _) => return clients.look_up(from).await,
+            // The engine runs, and answers faster than all sandboxes.
+            (SenderKind::EngineContainer, DnsClient::Pending) => {
+                return clients.look_up_container(from).await;
+            }
+            _ => {}
+        }
+        let networks = senders.sandboxes.networks_of(from).await;
+        if networks.is_empty() && kind == SenderKind::EngineContainer && senders.has_engine {
+            return clients.look_up_container(from).await;
+        }
+        DnsClient::Container(networks)
+    }
+
+    fn answer_client(&self, query: &[u8], client: DnsClient, transport: Transport) -> QueryOutcome {
         let context = QueryContext {
             transport,
             client,
             rotation: &self.rotation,
             ttl: self.service.ttl,
         };
-        answer(query, &names, &context)
+        answer(query, &self.service.names.borrow(), &context)
     }
 
     /// Completes an answer that needs the engine or a resolver. If one of them fails, the answer is SERVFAIL, and the client tries
@@ -110,8 +163,8 @@ impl Server {
             return failed(query);
         };
         if outcome == QueryOutcome::LookUpClient {
-            let client = self.service.clients.look_up(from).await;
-            outcome = self.answer_client(query, client, (from, transport));
+            let client = self.look_up(from.to_canonical()).await;
+            outcome = self.answer_client(query, client, transport);
         }
         let (to, fallback) = match outcome {
             QueryOutcome::Ignore => return None,
@@ -167,7 +220,7 @@ async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
     }
 }
 
-async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
+pub(super) async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
     if let Err(error) = socket.send_to(answer, to).await {
         tracing::debug!(%error, %to, "cannot send a DNS answer");
     }

@@ -16,7 +16,8 @@ type NameKey = (String, NetworkId);
 #[derive(Clone, Default, Debug)]
 pub struct NameTable {
     networks: BTreeMap<NetworkId, NetworkRecord>,
-    by_network_name: BTreeMap<String, NetworkId>,
+    /// The names of two networks may differ only in case.
+    by_network_name: BTreeMap<String, BTreeSet<NetworkId>>,
     endpoints: BTreeMap<EndpointId, EndpointRecord>,
     /// Further names of endpoints. They may arrive before or after the endpoint.
     aliases: BTreeMap<(EndpointId, AliasKind), Vec<NameKey>>,
@@ -48,8 +49,9 @@ impl NameTable {
     /// Adds or updates a network.
     pub fn put_network(&mut self, record: NetworkRecord) {
         self.remove_network(record.id);
-        self.by_network_name
-            .insert(record.name.as_str().to_ascii_lowercase(), record.id);
+        let name = record.name.as_str().to_ascii_lowercase();
+        let named = self.by_network_name.entry(name).or_default();
+        named.insert(record.id);
         self.networks.insert(record.id, record);
     }
 
@@ -57,9 +59,7 @@ impl NameTable {
     pub fn remove_network(&mut self, id: NetworkId) {
         if let Some(record) = self.networks.remove(&id) {
             let name = record.name.as_str().to_ascii_lowercase();
-            if self.by_network_name.get(&name) == Some(&id) {
-                self.by_network_name.remove(&name);
-            }
+            remove_from(&mut self.by_network_name, &name, id);
         }
     }
 
@@ -152,12 +152,19 @@ impl NameTable {
 
     /// Returns the addresses of the endpoints with this name, which is in lower case; `None` if the client sees no such endpoint.
     ///
-    /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots.
+    /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots. `tasks.<name>` is the same as `<name>`,
+    /// for programs that were written for Docker Swarm.
     pub fn resolve(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
+        self.resolve_exactly(name, client)
+            .or_else(|| self.resolve_exactly(name.strip_prefix("tasks.")?, client))
+    }
+
+    fn resolve_exactly(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
         let mut dots = name.match_indices('.');
         let in_network = dots.find_map(|(dot, _)| {
-            let network = *self.by_network_name.get(&name[dot + 1..])?;
-            self.find(&name[..dot], client, network..=network)
+            let networks = self.by_network_name.get(&name[dot + 1..])?.iter();
+            let found = networks.filter_map(|id| self.find(&name[..dot], client, *id..=*id));
+            found.reduce(|all, more| [all, more].concat())
         });
         // For a machine that is in no network, an alias such as `auth.example.com` must not replace the public name.
         if in_network.is_some() || (*client == DnsClient::Other && name.contains('.')) {
@@ -240,7 +247,7 @@ fn addresses(record: &EndpointRecord) -> impl Iterator<Item = IpAddr> + use<> {
     record.addresses().map(|prefix| prefix.0.addr())
 }
 
-fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<EndpointId>>, key: &K, id: EndpointId) {
+fn remove_from<K: Ord, Id: Ord>(index: &mut BTreeMap<K, BTreeSet<Id>>, key: &K, id: Id) {
     if let Some(ids) = index.get_mut(key) {
         ids.remove(&id);
         if ids.is_empty() {
@@ -379,6 +386,33 @@ mod tests {
         assert!(!table.has_network("app"));
         assert_eq!(table.resolve("web.app", &DnsClient::Other), None);
         assert_eq!(table.resolve("web", &DnsClient::Other), None);
+    }
+
+    #[test]
+    fn networks_that_differ_in_case_keep_their_names() {
+        let mut table = table(&[(1, "app"), (2, "App")]);
+        table.put_endpoint(endpoint(1, 1, "web", "10.0.1.2/24"));
+        table.put_endpoint(endpoint(2, 2, "db", "10.0.2.2/24"));
+
+        assert_eq!(resolved(&table, "web.app"), ["10.0.1.2"]);
+        assert_eq!(resolved(&table, "db.app"), ["10.0.2.2"]);
+        let in_first = DnsClient::Container([ONE].into());
+        assert_eq!(table.resolve("db.app", &in_first), None);
+        table.remove_network(TWO);
+        assert_eq!(resolved(&table, "web.app"), ["10.0.1.2"]);
+    }
+
+    #[test]
+    fn tasks_of_a_name_are_its_endpoints() {
+        let mut table = table(&[(1, "app")]);
+        table.put_endpoint(endpoint(1, 1, "web", "10.0.1.2/24"));
+        table.put_endpoint(endpoint(2, 1, "web", "10.0.1.3/24"));
+
+        for name in ["tasks.web", "tasks.web.app"] {
+            assert_eq!(resolved(&table, name), ["10.0.1.2", "10.0.1.3"]);
+        }
+        let outside = DnsClient::Container([TWO].into());
+        assert_eq!(table.resolve("tasks.web", &outside), None);
     }
 
     fn table(networks: &[(u32, &str)]) -> NameTable {

@@ -98,7 +98,7 @@ impl Upstream {
                 Err(elapsed) => Err(elapsed.into()),
             };
             match answer {
-                Ok(answer) if !RETRYABLE_RCODES.contains(&response_code(&answer)) => {
+                Ok(answer) if !is_failure(&answer) => {
                     return Some(Ok(answer));
                 }
                 answer => {
@@ -118,8 +118,18 @@ impl Upstream {
     }
 }
 
+/// Returns the first resolver of this host that containers can reach, other than Weft's `own` address.
+pub(crate) fn second_resolver(own: IpAddr) -> Option<IpAddr> {
+    // The first file has the real servers if systemd-resolved runs.
+    let files = ["/run/systemd/resolve/resolv.conf", "/etc/resolv.conf"].into_iter();
+    let texts = files.filter_map(|file| std::fs::read_to_string(file).ok());
+    let servers = texts.flat_map(|text| ResolvConf::parse(&text).into_servers());
+    let mut servers = servers.map(|server| server.ip());
+    servers.find(|server| !server.is_loopback() && *server != own)
+}
+
 /// Returns whether an address is on this host or in a private network.
-fn is_local(address: IpAddr) -> bool {
+pub(super) fn is_local(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(v4) => {
             // 100.64.0.0/10 is the range of carriers and of VPNs (RFC 6598).
@@ -128,6 +138,11 @@ fn is_local(address: IpAddr) -> bool {
         }
         IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local(),
     }
+}
+
+/// Returns whether a resolver reports that it cannot answer.
+pub(super) fn is_failure(answer: &[u8]) -> bool {
+    RETRYABLE_RCODES.contains(&response_code(answer))
 }
 
 fn response_code(answer: &[u8]) -> u8 {

@@ -18,11 +18,12 @@ use super::attachments::{AttachmentSpec, Attachments, ContainerInterface, has_co
 use crate::{
     api::{
         client::{Client, ClientError},
-        http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, Network},
+        http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, NameMethod, Network},
         null_as_default,
     },
     core::model::{DnsName, Family, LimitError, Mac, MacError, Name, Prefix, Subnet},
     core::overlay::is_encrypted,
+    dns::second_resolver,
 };
 
 /// Maximum length of the input, in bytes.
@@ -130,6 +131,9 @@ struct PodmanContainer {
     container_id: String,
     #[serde(default, deserialize_with = "null_as_default")]
     container_name: String,
+    /// Since netavark 1.14.
+    #[serde(default)]
+    container_hostname: Option<String>,
     network: PodmanNetwork,
     network_options: NetworkOptions,
 }
@@ -255,7 +259,21 @@ async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, P
     let attachments = attachments(client, &container.network).await?;
     let interface = interface(&container);
     let endpoint = attachments.attach(&interface, netns, &wanted).await?;
-    Ok(status(&container, &endpoint, attachments.resolver))
+    let resolvers = resolvers(&attachments).await?;
+    Ok(status(&container, &endpoint, &resolvers))
+}
+
+/// Returns the name servers for a container, which replace those of the host. It needs none if the daemon answers inside it.
+async fn resolvers(attachments: &Attachments) -> Result<Vec<IpAddr>, ClientError> {
+    let Some(own) = attachments.resolver else {
+        return Ok(Vec::new());
+    };
+    let names = attachments.client.status().await?.names;
+    if names.is_some_and(|names| names.method == NameMethod::Inside) {
+        return Ok(Vec::new());
+    }
+    // The second one resolves external names while the daemon is stopped.
+    Ok([own].into_iter().chain(second_resolver(own)).collect())
 }
 
 async fn teardown(client: Client, input: impl Read) -> Result<Value, PluginError> {
@@ -275,13 +293,9 @@ fn interface(container: &PodmanContainer) -> ContainerInterface {
 
 fn wanted(container: &PodmanContainer) -> Result<AttachmentSpec, PluginError> {
     let options = &container.network_options;
-    let id = &container.container_id;
-    // Podman adds the beginning of the container's id, which other hosts do not need.
-    let aliases = options
-        .aliases
-        .iter()
-        .filter(|alias| !id.starts_with(*alias));
-    let names = std::iter::once(&container.container_name).chain(aliases);
+    // They include the beginning of the container's id, which is its default host name.
+    let names = std::iter::once(&container.container_name).chain(&options.aliases);
+    let names = names.chain(&container.container_hostname);
     let names = names.filter_map(|name| DnsName::new(name).ok());
     let mac = match options.static_mac.as_str() {
         "" => None,
@@ -300,7 +314,7 @@ fn wanted(container: &PodmanContainer) -> Result<AttachmentSpec, PluginError> {
 }
 
 /// Returns the status block of an attached container, which `podman inspect` shows.
-fn status(container: &PodmanContainer, endpoint: &Endpoint, resolver: Option<IpAddr>) -> Value {
+fn status(container: &PodmanContainer, endpoint: &Endpoint, resolvers: &[IpAddr]) -> Value {
     let subnets = container.network.subnets.iter();
     let gateway = |address: &IpNet| {
         let mut subnets = subnets.clone();
@@ -316,7 +330,7 @@ fn status(container: &PodmanContainer, endpoint: &Endpoint, resolver: Option<IpA
     json!({
         "interfaces": { &container.network_options.interface_name: interface },
         "dns_search_domains": [],
-        "dns_server_ips": resolver.as_slice(),
+        "dns_server_ips": resolvers,
     })
 }
 
@@ -375,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn container_has_its_names_without_its_id() {
+    fn container_has_its_names_and_its_default_host_name() {
         let container: PodmanContainer = serde_json::from_value(json!({
             "container_id": "37dd451b87c87ce370641a83", "container_name": "web", "port_mappings": null,
             "network": {"name": "app", "id": "82032bce", "subnets": [{"subnet": "10.0.0.0/24", "gateway": "10.0.0.1", "lease_range": null}]},
@@ -392,10 +406,10 @@ mod tests {
         .unwrap();
 
         let wanted = wanted(&container).unwrap();
-        let status = status(&container, &endpoint, Some("10.1.0.1".parse().unwrap()));
+        let status = status(&container, &endpoint, &["10.1.0.1".parse().unwrap()]);
 
         let names: Vec<String> = wanted.names.iter().map(ToString::to_string).collect();
-        assert_eq!(names, ["web", "www"]);
+        assert_eq!(names, ["web", "www", "37dd451b87c8"]);
         assert_eq!(wanted.mac, Some(Mac([2, 0, 0, 0, 0, 0x55])));
         let subnets = json!([{"ipnet": "10.0.0.9/24", "gateway": "10.0.0.1"}]);
         assert_eq!(status["interfaces"]["eth0"]["subnets"], subnets);

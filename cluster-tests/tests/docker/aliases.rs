@@ -28,9 +28,9 @@ pub(super) async fn shared_alias_resolves_to_each_container_in_turn(
     let addresses = addresses_of(second).await?;
     anyhow::ensure!(addresses.len() == OF.len(), "{addresses:?}");
 
-    // Queried from a host without such containers: an engine answers for its own containers without asking Weft.
+    // On a host with one of them, where the engine would return only that one.
     until("each address is the first answer once", async || {
-        let asked = run_once(second, ASK).await?;
+        let asked = run_once(first, ASK).await?;
         let answers: Vec<Vec<IpAddr>> = asked.split("Server:").skip(1).map(read).collect();
         let is_whole = answers
             .iter()

@@ -27,7 +27,7 @@ const DROP_DNS: &str = "INPUT -i docker_gwbridge -p udp --dport 53 -j DROP";
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
 async fn containers_resolve_names_of_their_own_networks() -> anyhow::Result<()> {
-    let mut engines = Engines::start(WEFT, 2).await?;
+    let mut engines = Engines::start_with_dns_servers(WEFT, 2).await?;
     engines.start_weft().await?;
     let mut tasks = JoinSet::new();
     let resolver = start_resolver(&engines.hosts()[1], &mut tasks)?.to_string();

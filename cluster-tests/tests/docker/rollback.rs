@@ -8,7 +8,7 @@ use super::{WEFT, run_once, run_web, until_driver, until_joined};
 #[ignore = "needs root, Docker and the program of the previous release"]
 async fn previous_release_takes_over_the_containers_of_the_current_version() -> anyhow::Result<()> {
     let previous = Release::PREVIOUS.program()?;
-    let mut engines = Engines::start(&previous, 2).await?;
+    let mut engines = Engines::start_with_dns_servers(&previous, 2).await?;
     engines.start_weft().await?;
     engines.hosts()[0]
         .weft(&["network", "create", "app"])

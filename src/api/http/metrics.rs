@@ -139,6 +139,7 @@ mod tests {
             encryption: None,
             docker: None,
             dns: None,
+            names: None,
             certificate: None,
             clock: None,
             problems: Vec::new(),

@@ -165,6 +165,9 @@ impl Api {
         let members = self.controller.members.list().await?;
         let mut status = views::status(view, &members, &self.tls.stats())?;
         status.dns = self.dns;
+        status.names = self.controller.sandbox_dns.status(self.dns);
+        let problem = status.names.as_ref().and_then(|names| names.problem());
+        status.problems.extend(problem);
         let wait = self.controller.members.voters_wait();
         status.raft.waits =
             wait.map(|wait| cluster::waits(wait, &NameIndex::of(&members, &[]).nodes));

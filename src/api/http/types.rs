@@ -32,6 +32,7 @@ pub use crate::{
         TableSummary as Table, UpdateNetwork, UpdatedNetwork,
     },
     core::{model::NetworkRecord as Network, netdb::PutMode},
+    dns::{NameMethod, NamesStatus},
     driver::{InterfaceName as Interface, Route, Scope},
 };
 
@@ -92,6 +93,9 @@ pub struct Status {
     /// The address of its DNS server, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<SocketAddr>,
+    /// How its containers resolve names; missing without a data plane, and in responses of releases before 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names: Option<NamesStatus>,
     /// Faults of other nodes, and those that this node tolerates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

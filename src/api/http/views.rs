@@ -106,6 +106,7 @@ pub(super) fn status(
         dataplane: view.dataplane,
         docker: view.docker,
         dns: None,
+        names: None,
         warnings: view.faults.warnings,
         counters: counters.collect(),
     })

@@ -35,9 +35,9 @@ pub(super) use wait::WaitArgs;
 use crate::{
     api::http::pools::DefaultPool,
     config::{
-        Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, DockerMode, HttpListen,
-        KeyRotation, Layer, Listen, LogFormat, Profile, Resolver, SecretSetting, Seed, WireVersion,
-        WireguardMode,
+        Advertise, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen, DnsTtl,
+        DockerMode, HttpListen, KeyRotation, Layer, Listen, LogFormat, Profile, Resolver,
+        SecretSetting, Seed, WireVersion, WireguardMode,
     },
     core::{
         membership::TunableOverride,
@@ -346,7 +346,7 @@ pub(super) struct UpArgs {
         value_parser = trimmed::<Advertise>
     )]
     pub(super) advertise: Option<Advertise>,
-    /// Address of the DNS server, UDP and TCP; it resolves ENDPOINT.NETWORK and containers' names [default: off]
+    /// Address of a DNS server for the host, and for containers that the daemon cannot enter; UDP and TCP [default: off]
     #[arg(long, env = "WEFT_DNS", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<DnsListen>)]
     pub(super) dns: Option<DnsListen>,
     /// DNS server for all other names (repeatable) [default: the nameservers of /etc/resolv.conf]
@@ -369,6 +369,20 @@ pub(super) struct UpArgs {
         value_parser = trimmed::<DnsTtl>
     )]
     pub(super) dns_ttl: Option<DnsTtl>,
+    /// Senders that the DNS server answers besides this host, members and private addresses (repeatable)
+    #[arg(
+        long,
+        env = "WEFT_DNS_ALLOW",
+        hide_env_values = true,
+        value_name = "PREFIX",
+        value_delimiter = ',',
+        action = ArgAction::Append,
+        value_parser = trimmed::<AllowedSenders>
+    )]
+    pub(super) dns_allow: Vec<AllowedSenders>,
+    /// Answer DNS queries for the names of other hosts inside each container [default: auto]
+    #[arg(long, env = "WEFT_CONTAINER_DNS", hide_env_values = true, value_name = "MODE", value_parser = container_dns(), ignore_case = true)]
+    pub(super) container_dns: Option<ContainerDns>,
     /// Integrate with the Docker engine of this host: it gets Weft's networks, and its containers become endpoints; auto: if
     /// there is an engine and this is root [default: auto]
     #[arg(long, env = "WEFT_DOCKER", hide_env_values = true, value_parser = docker(), ignore_case = true)]
@@ -489,6 +503,10 @@ fn docker() -> impl TypedValueParser<Value = DockerMode> {
     PossibleValuesParser::new(["auto", "on", "off"]).try_map(|word| word.parse::<DockerMode>())
 }
 
+fn container_dns() -> impl TypedValueParser<Value = ContainerDns> {
+    PossibleValuesParser::new(["auto", "off"]).try_map(|word| word.parse::<ContainerDns>())
+}
+
 fn carrier() -> impl TypedValueParser<Value = DataplaneMode> {
     PossibleValuesParser::new(["kernel", "none"]).try_map(|word| word.parse::<DataplaneMode>())
 }
@@ -534,6 +552,8 @@ impl UpArgs {
             dns: self.dns,
             dns_upstream: Some(self.dns_upstream).filter(|all| !all.is_empty()),
             dns_ttl: self.dns_ttl,
+            dns_allow: Some(self.dns_allow).filter(|all| !all.is_empty()),
+            container_dns: self.container_dns,
             docker: self.docker,
             docker_plugin: self.docker_plugin,
             docker_engine: self.docker_engine,

@@ -61,6 +61,8 @@ pub struct EngineEndpoints {
     endpoints: Arc<Endpoints>,
     /// Addresses that the engine has requested since this daemon started.
     reserved_since_start: Arc<Mutex<BTreeSet<(NetworkId, IpAddr)>>>,
+    /// Addresses that the engine has released while their endpoint exists. They are freed with it.
+    released_early: Arc<Mutex<BTreeMap<EndpointId, IpAddr>>>,
     /// The state of the engine, after the first check.
     state: watch::Sender<Option<EngineView>>,
 }
@@ -87,6 +89,7 @@ impl EngineEndpoints {
             networks: Arc::new(networks.clone()),
             endpoints: Arc::new(endpoints.clone()),
             reserved_since_start: Arc::default(),
+            released_early: Arc::default(),
             state: watch::Sender::default(),
         }
     }
@@ -248,7 +251,14 @@ impl EngineEndpoints {
         reserved.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Releases a reserved address. Has no effect on other addresses. Rejects an address that an endpoint uses.
+    fn released_early(&self) -> MutexGuard<'_, BTreeMap<EndpointId, IpAddr>> {
+        // Every change is one insert or remove.
+        let released = self.released_early.lock();
+        released.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Releases a reserved address. Has no effect on other addresses. Rejects an address that an endpoint uses, except its second
+    /// one: Docker 29 releases the IPv6 address of a container that has disabled IPv6.
     pub async fn free_address(
         &self,
         network: NetworkId,
@@ -364,7 +374,12 @@ impl EngineEndpoints {
         let removed = self.context.run_to_completion(async move {
             this.endpoints
                 .remove_now(&network, &endpoint.to_string())
-                .await
+                .await?;
+            let released = this.released_early().remove(&endpoint);
+            match released {
+                Some(address) => this.free_now(network.id, address).await,
+                None => Ok(()),
+            }
         });
         ignore_missing(removed.await)
     }
@@ -422,8 +437,15 @@ impl EngineEndpoints {
             return Ok(());
         }
         let own = self.store.own_endpoint_at(network, address).await?;
-        if own.is_some() {
-            return Err(ControllerError::AddressInUse { address });
+        if let Some(StoredEndpoint { record, .. }) = own {
+            if record
+                .second
+                .is_none_or(|second| second.0.addr() != address)
+            {
+                return Err(ControllerError::AddressInUse { address });
+            }
+            self.released_early().insert(record.id, address);
+            return Ok(());
         }
         self.reserved_since_start().remove(&(network, address));
         if let Ok(record) = self.context.network_by_id(network).await

@@ -2,6 +2,7 @@
 
 pub(super) mod engine;
 mod inspect;
+mod missing_addresses;
 pub(super) mod names;
 pub(super) mod publish;
 pub(super) mod sandboxes;
@@ -21,6 +22,8 @@ use crate::{
         allocator::LeaseClient,
         model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
     },
+    dataplane::DnsServers,
+    dns::SandboxDns,
     driver::{Driver, DriverError, Joined, Registry, RegistryError, Scope},
     runtime::Handle,
     store::StoredEndpoint,
@@ -37,6 +40,7 @@ pub struct Endpoints {
     publisher: Arc<EntryPublisher>,
     ipam: Arc<IpamDrivers>,
     addresses: Arc<AddressLeases>,
+    sandbox_dns: SandboxDns,
 }
 
 impl Endpoints {
@@ -47,6 +51,7 @@ impl Endpoints {
         publisher: &EntryPublisher,
         ipam: &IpamDrivers,
         addresses: &AddressLeases,
+        sandbox_dns: &SandboxDns,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -57,6 +62,7 @@ impl Endpoints {
             publisher: Arc::new(publisher.clone()),
             ipam: Arc::new(ipam.clone()),
             addresses: Arc::new(addresses.clone()),
+            sandbox_dns: sandbox_dns.clone(),
         }
     }
 
@@ -318,6 +324,9 @@ impl Endpoints {
         endpoint: &str,
         engines: Option<&Path>,
     ) -> Result<EndpointView, ControllerError> {
+        if engines.is_some() {
+            self.until_names_known(network.id).await;
+        }
         let _lock = self.locks.lock(network.id).await;
         let stored = self.own_endpoint(network, endpoint).await?;
         let driver = self.driver(network).await?;
@@ -327,6 +336,8 @@ impl Endpoints {
         let (now, joined) = self.join_on_driver(&*driver, stored).await?;
         if let Some(sandbox) = engines {
             driver.moved_by_engine(&now.record, &joined, sandbox).await;
+            self.serve_sandbox(&now.record, sandbox, DnsServers::Engine)
+                .await;
         }
         tracing::info!(network = %network.name, endpoint = %now.record.name, "endpoint joined");
         Ok(self.context.view(&now, Some(joined)))
@@ -342,6 +353,7 @@ impl Endpoints {
             place: sandbox,
             has_default_route,
         } = request;
+        self.until_names_known(network.id).await;
         let _lock = self.locks.lock(network.id).await;
         let before = self.own_endpoint(network, endpoint).await?;
         let driver = self.driver(network).await?;
@@ -360,6 +372,8 @@ impl Endpoints {
                     self.release_tap(before.record.id).await?;
                     remember_sandbox(&self.store, before.record.id, &sandbox.path).await?;
                 }
+                self.serve_sandbox(&now.record, &sandbox.path, DnsServers::Any)
+                    .await;
                 tracing::info!(network = %network.name, endpoint = %now.record.name, sandbox = %path, %name, "endpoint joined in a sandbox");
                 let mut view = self.context.view(&now, Some(joined));
                 if let Some(sandbox) = &mut view.sandbox {

@@ -1,6 +1,14 @@
 //! Publishes and withdraws endpoints: on disk first, then in the network database.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::PathBuf,
+    sync::{Arc, PoisonError},
+};
+
+use tokio::task::JoinSet;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use crate::{
     controller::{
@@ -10,11 +18,13 @@ use crate::{
             network_locks::NetworkLocks,
             pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
         },
+        endpoints::missing_addresses,
     },
     core::{
-        model::{TableEntry, TableName},
+        model::{EndpointId, EndpointRecord, TableEntry, TableName},
         tables::{DNS_NAMES, ENDPOINTS, NAMES, has_reserved_prefix},
     },
+    dns::SandboxDns,
     runtime::{Backoff, Handle, Stopped},
     store::StoredEndpoint,
 };
@@ -26,6 +36,15 @@ pub struct EntryPublisher {
     store: LocalStore,
     locks: Arc<NetworkLocks>,
     removals: Arc<PendingRemovals>,
+    sandbox_dns: SandboxDns,
+    address_checks: Arc<Mutex<BTreeMap<EndpointId, AddressCheck>>>,
+}
+
+/// The comparison of a joined endpoint's two addresses with those in its sandbox.
+struct AddressCheck {
+    /// The address that is not published.
+    missing: Option<IpAddr>,
+    _task: JoinSet<()>,
 }
 
 impl EntryPublisher {
@@ -33,13 +52,72 @@ impl EntryPublisher {
         parts: &Dependencies,
         locks: &Arc<NetworkLocks>,
         removals: &Arc<PendingRemovals>,
+        sandbox_dns: &SandboxDns,
     ) -> Self {
         Self {
             handle: parts.handle.clone(),
             store: LocalStore::new(&parts.store),
             locks: locks.clone(),
             removals: removals.clone(),
+            sandbox_dns: sandbox_dns.clone(),
+            address_checks: Arc::default(),
         }
+    }
+
+    /// Publishes only those addresses of a joined endpoint that its sandbox has, until the endpoint is withdrawn.
+    pub(super) fn check_addresses(&self, record: &EndpointRecord, sandbox: PathBuf) {
+        if record.second.is_some() {
+            let mut task = JoinSet::new();
+            let missing = self.missing_address(record.id);
+            task.spawn(missing_addresses::follow(
+                self.clone(),
+                record.clone(),
+                sandbox,
+            ));
+            self.address_checks().insert(
+                record.id,
+                AddressCheck {
+                    missing,
+                    _task: task,
+                },
+            );
+        }
+    }
+
+    /// Ends these comparisons, because the node stops.
+    pub(crate) fn stop_address_checks(&self) {
+        self.address_checks().clear();
+    }
+
+    pub(super) fn missing_address(&self, endpoint: EndpointId) -> Option<IpAddr> {
+        self.address_checks().get(&endpoint)?.missing
+    }
+
+    /// Publishes an endpoint without one of its two addresses, or with both again.
+    pub(super) async fn omit_address(
+        &self,
+        record: &EndpointRecord,
+        missing: Option<IpAddr>,
+    ) -> Result<(), ControllerError> {
+        let (network, endpoint) = (record.network, record.id);
+        let _lock = self.locks.lock(network).await;
+        let Some(stored) = self.store.own_endpoint_by_id(network, endpoint).await? else {
+            return Ok(());
+        };
+        if let Some(check) = self.address_checks().get_mut(&endpoint) {
+            check.missing = missing;
+        }
+        self.write(&stored).await?;
+        if let Some(address) = missing {
+            tracing::info!(%network, %endpoint, %address, "address not published: the container does not have it");
+        }
+        Ok(())
+    }
+
+    fn address_checks(&self) -> MutexGuard<'_, BTreeMap<EndpointId, AddressCheck>> {
+        // Each change is a single assignment, insert or remove.
+        let checks = self.address_checks.lock();
+        checks.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Withdraws an endpoint: first on disk, so that a restart does not publish it again, then in the database.
@@ -55,6 +133,8 @@ impl EntryPublisher {
         self.store
             .access(move |store| store.put_endpoint(&written))
             .await?;
+        self.sandbox_dns.leave(stored.record.id);
+        self.address_checks().remove(&stored.record.id);
         self.retract(&stored).await;
         Ok(now)
     }
@@ -118,7 +198,7 @@ impl EntryPublisher {
     /// Writes the entries of a joined endpoint to the database.
     pub(crate) async fn write(&self, endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
         let network = endpoint.record.network;
-        let entries = entries(endpoint);
+        let entries = entries(endpoint, self.missing_address(endpoint.record.id));
         for entry in &entries {
             let place = (network, entry.table.clone(), entry.key.clone());
             self.removals.cancel(&place);
@@ -175,12 +255,16 @@ pub(crate) fn created(mut endpoint: StoredEndpoint) -> StoredEndpoint {
     }
 }
 
-/// Returns the database entries of a joined endpoint: its record and the entries of its driver.
-fn entries(endpoint: &StoredEndpoint) -> Vec<TableEntry> {
+/// Returns the database entries of a joined endpoint: its record without the `missing` address, and the entries of its driver.
+fn entries(endpoint: &StoredEndpoint, missing: Option<IpAddr>) -> Vec<TableEntry> {
     if !endpoint.joined {
         return Vec::new();
     }
-    let record = ENDPOINTS.entry(&endpoint.record.id, &endpoint.record);
+    let mut record = endpoint.record.clone();
+    let all = endpoint.record.addresses();
+    let mut present = all.filter(|prefix| Some(prefix.0.addr()) != missing);
+    (record.address, record.second) = (present.next(), present.next());
+    let record = ENDPOINTS.entry(&record.id, &record);
     // Publish the record with the name last: a node that resolves the name then has the forwarding entry.
     let others = endpoint.entries.iter().cloned();
     others.chain([record]).collect()
@@ -189,7 +273,7 @@ fn entries(endpoint: &StoredEndpoint) -> Vec<TableEntry> {
 /// Returns the keys of an endpoint's entries in the order of their removal: the record with the name first.
 pub(crate) fn entry_keys(endpoint: &StoredEndpoint) -> Vec<Place> {
     let network = endpoint.record.network;
-    let entries = entries(endpoint).into_iter().rev();
+    let entries = entries(endpoint, None).into_iter().rev();
     entries
         .map(|entry| (network, entry.table, entry.key))
         .collect()

@@ -1,18 +1,91 @@
-//! Endpoints whose sandbox disappeared while this daemon was stopped: the host was rebooted, or the container ended.
+//! The sandboxes of endpoints: their paths are stored, and they get a DNS server.
 //!
-//! Such an endpoint stays on disk, with its address, until its engine or CNI runtime removes it. It is not published again: clients
+//! A sandbox may disappear while this daemon is stopped: the host was rebooted, or the container ended.
+//! Its endpoint stays on disk, with its address, until its engine or CNI runtime removes it. It is not published again: clients
 //! of a name that resolves to a stopped container would run into a timeout.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
+
+use tokio::time::timeout;
 
 use crate::{
-    controller::{ControllerError, context::local_store::LocalStore, endpoints::publish::created},
-    core::model::EndpointId,
+    controller::{
+        ControllerError, Endpoints, context::local_store::LocalStore, endpoints::publish::created,
+    },
+    core::{
+        model::{EndpointId, EndpointRecord, NetworkId},
+        netdb::SyncState,
+    },
+    dataplane::DnsServers,
+    dns::SandboxedPlace,
     store::{StoredEndpoint, StoredSandbox},
 };
 
 /// Changes with every boot of the host.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+/// Maximum time that a new container waits for the first synchronisation of its network.
+const SYNCED_WITHIN: Duration = Duration::from_secs(2);
+
+impl Endpoints {
+    /// Waits until this node has received the entries of a network, which the first query of a container needs.
+    pub(super) async fn until_names_known(&self, network: NetworkId) {
+        let mut states = self.handle.synced();
+        let synced = states.wait_for(|states| states.get(&network) != Some(&SyncState::Syncing));
+        // Containers also start on a host that is alone.
+        let _ = timeout(SYNCED_WITHIN, synced).await;
+    }
+
+    /// Answers DNS queries in the sandbox of a joined endpoint, and follows its addresses.
+    pub(super) async fn serve_sandbox(
+        &self,
+        record: &EndpointRecord,
+        path: &Path,
+        servers: DnsServers,
+    ) {
+        self.publisher.check_addresses(record, path.to_owned());
+        self.sandbox_dns.enter(place(record, path, servers)).await;
+    }
+
+    /// The same for the endpoints of an earlier run. It takes no locks, so it must end before the controller receives requests.
+    pub(crate) async fn restore_sandboxes(&self) -> Result<(), ControllerError> {
+        let stored = self.store.access(|store| {
+            Ok((
+                store.endpoints()?,
+                store.sandboxes()?,
+                store.engine_addresses()?,
+            ))
+        });
+        let (endpoints, sandboxes, of_engine) = stored.await?;
+        for StoredEndpoint { record, .. } in endpoints.iter().filter(|endpoint| endpoint.joined) {
+            let path = sandboxes
+                .get(&record.id)
+                .map(|sandbox| Path::new(&sandbox.path));
+            // The sandbox of a virtual machine is not a path.
+            let Some(path) = path.filter(|path| path.is_absolute()) else {
+                continue;
+            };
+            let mut addresses = record.addresses();
+            let servers =
+                match addresses.any(|it| of_engine.contains(&(record.network, it.0.addr()))) {
+                    true => DnsServers::Engine,
+                    false => DnsServers::Any,
+                };
+            self.publisher.check_addresses(record, path.to_owned());
+            self.sandbox_dns.restore(place(record, path, servers));
+        }
+        Ok(())
+    }
+}
+
+fn place(record: &EndpointRecord, path: &Path, servers: DnsServers) -> SandboxedPlace {
+    SandboxedPlace {
+        endpoint: record.id,
+        network: record.network,
+        path: path.to_owned(),
+        servers,
+    }
+}
 
 /// Stores the path of an endpoint's sandbox, before the endpoint is published.
 pub(super) async fn remember_sandbox(

@@ -57,6 +57,7 @@ impl Endpoints {
             return Err(error.into());
         }
         if before.joined {
+            self.sandbox_dns.leave(id);
             self.remember_tap(id, &tap).await?;
         }
         tracing::info!(network = %network.name, endpoint = %now.record.name, %tap, "endpoint joined with a TAP device");

@@ -18,8 +18,9 @@ pub const TTL: Duration = Duration::from_secs(5);
 /// Maximum length of an answer over UDP, in bytes: no path fragments it (DNS flag day 2020).
 const UDP_MAX: u16 = 1232;
 
-/// Maximum number of records in an answer. If there are more, the rotation decides which ones are sent.
-const RECORDS_MAX: usize = 64;
+/// Maximum number of records in an answer, which fit into a message over TCP. If there are more, the rotation decides which ones are
+/// sent.
+const RECORDS_MAX: usize = 2048;
 
 /// How a query arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,6 +83,10 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
                     response.add_answers(records);
                     ResponseCode::NoError
                 }
+                Resolution::NetworkName => {
+                    response.metadata.authoritative = true;
+                    ResponseCode::NoError
+                }
                 Resolution::NoSuchName => {
                     response.metadata.authoritative = true;
                     ResponseCode::NXDomain
@@ -99,11 +104,7 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
         }
         _ => ResponseCode::FormErr,
     };
-    let limit = match context.transport {
-        Transport::Udp => request.max_payload().min(UDP_MAX),
-        Transport::Tcp => u16::MAX,
-    };
-    let Some(bytes) = encode(response, usize::from(limit)) else {
+    let Some(bytes) = encode(response, &request, context.transport) else {
         return QueryOutcome::Ignore;
     };
     match forward_to {
@@ -115,9 +116,63 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
     }
 }
 
+/// Answers a query if it is for the name or the address of an endpoint that the client sees.
+pub(super) fn answer_if_known(
+    query: &[u8],
+    names: &NameTable,
+    context: &QueryContext<'_>,
+) -> Option<Vec<u8>> {
+    let request = standard_query(query)?;
+    let Resolution::Records(records) = resolve(request.queries.first()?, names, context) else {
+        return None;
+    };
+    let mut response = final_response(&request);
+    response.add_answers(records);
+    encode(response, &request, context.transport)
+}
+
+/// Answers "no such name" if the query may be the name of an endpoint with a search domain. For a client that no resolver can answer:
+/// after a server failure, musl does not try the name without the domain.
+pub(super) fn end_of_search(
+    query: &[u8],
+    names: &NameTable,
+    client: &DnsClient,
+) -> Option<Vec<u8>> {
+    let request = standard_query(query)?;
+    let name = lower_case(request.queries.first()?.name())?;
+    let mut dots = name.match_indices('.');
+    dots.find_map(|(dot, _)| names.resolve(&name[..dot], client))?;
+    let mut response = final_response(&request);
+    response.metadata.response_code = ResponseCode::NXDomain;
+    response.to_vec().ok()
+}
+
+/// Decodes an ordinary query with one question.
+fn standard_query(query: &[u8]) -> Option<Message> {
+    Message::from_vec(query).ok().filter(|request| {
+        let metadata = &request.metadata;
+        (metadata.message_type, metadata.op_code) == (MessageType::Query, OpCode::Query)
+            && request.version() == 0
+            && request.queries.len() == 1
+    })
+}
+
+/// Makes a response after which a client tries no other server.
+fn final_response(request: &Message) -> Message {
+    let mut response = empty_response(request);
+    response.queries = request.queries.clone();
+    response.metadata.authoritative = true;
+    response.metadata.recursion_available = true;
+    response
+}
+
 /// Encodes a response with as many records as fit. If some do not, the response is marked as truncated: the client can use the records
 /// or repeat the query over TCP.
-fn encode(mut response: Message, limit: usize) -> Option<Vec<u8>> {
+fn encode(mut response: Message, request: &Message, transport: Transport) -> Option<Vec<u8>> {
+    let limit = usize::from(match transport {
+        Transport::Udp => request.max_payload().min(UDP_MAX),
+        Transport::Tcp => u16::MAX,
+    });
     loop {
         let bytes = response.to_vec().ok()?;
         let count = response.answers.len();
@@ -133,9 +188,19 @@ fn encode(mut response: Message, limit: usize) -> Option<Vec<u8>> {
 
 /// Creates the answer for a query that could not be forwarded, or whose client is unknown: server failure.
 pub(super) fn failed(query: &[u8]) -> Option<Vec<u8>> {
-    let request = Message::from_vec(query).ok()?;
+    with_code(query, ResponseCode::ServFail)
+}
+
+/// Creates the answer for a sender that may not use the server. It is not longer than the query.
+pub(super) fn refused(query: &[u8]) -> Option<Vec<u8>> {
+    with_code(query, ResponseCode::Refused).filter(|answer| answer.len() <= query.len())
+}
+
+fn with_code(query: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+    let request = Message::from_vec(query).ok();
+    let request = request.filter(|request| request.metadata.message_type == MessageType::Query)?;
     let mut response = empty_response(&request);
-    response.metadata.response_code = ResponseCode::ServFail;
+    response.metadata.response_code = code;
     response.queries = request.queries.clone();
     response.to_vec().ok()
 }
@@ -169,6 +234,8 @@ fn malformed(query: &[u8]) -> Option<Vec<u8>> {
 enum Resolution {
     /// The name exists. Without records it has none of the requested type.
     Records(Vec<Record>),
+    /// The name of a network. "Does not exist" would also apply to the names below it (RFC 8020).
+    NetworkName,
     /// The name does not exist, and no resolver can know it.
     NoSuchName,
     Forward(Resolvers),
@@ -207,14 +274,7 @@ fn forward(
     names: &NameTable,
     context: &QueryContext<'_>,
 ) -> Result<Vec<RData>, Resolution> {
-    let labels = question
-        .name()
-        .iter()
-        .map(|label| str::from_utf8(label).ok());
-    let Some(labels) = labels.collect::<Option<Vec<&str>>>() else {
-        return Err(Resolution::Forward(Resolvers::All));
-    };
-    let name = labels.join(".").to_ascii_lowercase();
+    let name = lower_case(question.name()).ok_or(Resolution::Forward(Resolvers::All))?;
     let kind = question.query_type();
     if let Some(addresses) = names.resolve(&name, &context.client) {
         let data = addresses.into_iter().map(record);
@@ -227,12 +287,18 @@ fn forward(
     }
     // A resolver that validates signatures requests other types of top-level domains.
     let is_address = matches!(kind, RecordType::A | RecordType::AAAA);
-    match (&labels[..], is_address) {
-        // "Does not exist" would also apply to the names below it (RFC 8020).
-        ([_], true) if names.has_network(&name) => Ok(Vec::new()),
-        ([_], true) => Err(Resolution::Forward(Resolvers::Local)),
-        _ => Err(Resolution::Forward(Resolvers::All)),
-    }
+    Err(match is_address && question.name().iter().len() == 1 {
+        true if names.has_network(&name) => Resolution::NetworkName,
+        true => Resolution::Forward(Resolvers::Local),
+        false => Resolution::Forward(Resolvers::All),
+    })
+}
+
+/// Returns a name without the final dot; `None` if it is not text.
+fn lower_case(name: &Name) -> Option<String> {
+    let labels = name.iter().map(|label| str::from_utf8(label).ok());
+    let labels: Option<Vec<&str>> = labels.collect();
+    Some(labels?.join(".").to_ascii_lowercase())
 }
 
 fn record(address: IpAddr) -> RData {

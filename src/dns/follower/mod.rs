@@ -6,25 +6,42 @@
 
 mod pending;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::pending::PendingEndpoints;
 use super::{
-    DnsClients, DnsService, InstalledRoutes, NameTable, Upstream, serve,
+    DnsClients, DnsService, InstalledRoutes, NameTable, SandboxDns, Upstream,
+    access::Access,
+    server::{Senders, serve_senders},
     table::{AliasKind, Aliases},
 };
 use crate::{
     core::{
-        model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
+        model::{
+            DnsNamesRecord, EndpointId, EndpointRecord, NamesRecord, NetworkId, NetworkRecord,
+        },
         tables::{DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, Row},
     },
     runtime::{Handle, RowEvent, Sockets, Stopped},
 };
 
-/// Runs the DNS server of a node until `stop`, or until the node stops.
+/// The server on an address of the host.
+pub(crate) struct HostServer {
+    pub(crate) sockets: Sockets,
+    pub(crate) clients: DnsClients,
+    pub(crate) upstream: Upstream,
+    pub(crate) ttl: Duration,
+    /// Senders with public addresses that get answers.
+    pub(crate) allowed: Vec<IpNet>,
+    /// Whether this node follows a Docker engine, which writes `clients`.
+    pub(crate) has_engine: bool,
+}
+
+/// Runs the DNS server on an address of the host until `stop`, or until the node stops.
 pub async fn run(
     handle: Handle,
     sockets: Sockets,
@@ -32,23 +49,73 @@ pub async fn run(
     routes: watch::Receiver<InstalledRoutes>,
     stop: CancellationToken,
 ) {
-    let (names, known) = watch::channel(NameTable::default());
-    let service = DnsService {
-        names: known,
+    let server = HostServer {
+        sockets,
         clients,
         upstream,
         ttl,
+        allowed: Vec::new(),
+        has_engine: false,
+    };
+    run_all(handle, Some(server), SandboxDns::default(), routes, stop).await;
+}
+
+/// Runs the DNS servers of a node until `stop`, or until the node stops.
+pub(crate) async fn run_all(
+    handle: Handle,
+    server: Option<HostServer>,
+    sandboxes: SandboxDns,
+    routes: watch::Receiver<InstalledRoutes>,
+    stop: CancellationToken,
+) {
+    let has_server = server.is_some();
+    let followed = async {
+        if !has_server {
+            sandboxes.until_needed().await;
+        }
+        let (names, is_loaded) = sandboxes.names();
+        follow(&handle, names, is_loaded, routes).await
+    };
+    let served = async {
+        match server {
+            Some(server) => serve_host(server, &handle, &sandboxes).await,
+            None => std::future::pending().await,
+        }
     };
     tokio::select! {
-        () = serve(sockets.udp, sockets.tcp, service, stop) => {}
-        Err(Stopped) = follow(&handle, &names, routes) => {}
+        () = stop.cancelled() => {}
+        () = served => {}
+        () = sandboxes.follow_mounts() => {}
+        Err(Stopped) = followed => {}
+    }
+    sandboxes.clear();
+}
+
+async fn serve_host(server: HostServer, handle: &Handle, sandboxes: &SandboxDns) {
+    let access = Arc::new(Access::new(server.allowed));
+    let service = DnsService {
+        names: sandboxes.names().0.subscribe(),
+        clients: server.clients,
+        upstream: server.upstream,
+        ttl: server.ttl,
+    };
+    let senders = Senders {
+        access: access.clone(),
+        sandboxes: sandboxes.clone(),
+        has_engine: server.has_engine,
+    };
+    let Sockets { udp, tcp, .. } = server.sockets;
+    tokio::select! {
+        () = serve_senders(udp, tcp, service, senders) => {}
+        Err(Stopped) = access.follow_members(handle) => {}
     }
 }
 
-/// Follows the tables until the node stops.
+/// Follows the tables until the node stops. Sets `is_loaded` after their snapshots.
 async fn follow(
     handle: &Handle,
     names: &watch::Sender<NameTable>,
+    is_loaded: &watch::Sender<bool>,
     routes: watch::Receiver<InstalledRoutes>,
 ) -> Result<(), Stopped> {
     let mut networks = handle.watch_table(NETWORKS);
@@ -56,6 +123,13 @@ async fn follow(
     let mut long = handle.watch_table(DNS_NAMES);
     let mut endpoints = handle.watch_table(ENDPOINTS);
     let mut pending = PendingEndpoints::new(routes);
+    let mut table = NameTable::default();
+    handle_networks(&mut table, networks.next().await?);
+    handle_short_names(&mut table, short.next().await?);
+    handle_long_names(&mut table, long.next().await?);
+    handle_endpoints(&mut table, &mut pending, endpoints.next().await?);
+    names.send_replace(table);
+    is_loaded.send_replace(true);
     loop {
         tokio::select! {
             event = networks.next() => {
@@ -71,11 +145,11 @@ async fn follow(
             }
             event = short.next() => {
                 let event = event?;
-                names.send_modify(|names| handle_aliases(names, AliasKind::Short, event, |record| texts(&record.names)));
+                names.send_modify(|names| handle_short_names(names, event));
             }
             event = long.next() => {
                 let event = event?;
-                names.send_modify(|names| handle_aliases(names, AliasKind::Long, event, |record| texts(&record.names)));
+                names.send_modify(|names| handle_long_names(names, event));
             }
         }
     }
@@ -120,6 +194,16 @@ fn handle_endpoints(
         }
         RowEvent::Synced => false,
     }
+}
+
+fn handle_short_names(names: &mut NameTable, event: RowEvent<EndpointId, NamesRecord>) {
+    handle_aliases(names, AliasKind::Short, event, |record| {
+        texts(&record.names)
+    });
+}
+
+fn handle_long_names(names: &mut NameTable, event: RowEvent<EndpointId, DnsNamesRecord>) {
+    handle_aliases(names, AliasKind::Long, event, |record| texts(&record.names));
 }
 
 fn handle_aliases<V>(

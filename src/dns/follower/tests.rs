@@ -14,8 +14,7 @@ use crate::{
     core::{
         membership::MembershipConfig,
         model::{
-            Boot, ClusterId, Generation, Hlc, Key, Name, NamesRecord, NodeId, OwnedLogEntry,
-            Prefix, Value,
+            Boot, ClusterId, Generation, Hlc, Key, Name, NodeId, OwnedLogEntry, Prefix, Value,
         },
         netdb, node,
         wire::{
@@ -86,7 +85,9 @@ async fn existing_and_changed_records_are_followed() {
     let (names, mut known) = watch::channel(NameTable::default());
     let mut running = JoinSet::new();
     let handle = node.handle.clone();
-    running.spawn(async move { follow(&handle, &names, no_routes()).await });
+    running.spawn(
+        async move { follow(&handle, &names, &watch::Sender::default(), no_routes()).await },
+    );
 
     let is_at = |known: &NameTable, address: &str| {
         known.resolve("web.app", &DnsClient::Other) == Some(vec![address.parse().unwrap()])

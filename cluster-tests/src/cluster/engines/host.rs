@@ -12,6 +12,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use serde_json::json;
 use tokio::net::UdpSocket;
 use weft::{api::client::Client, core::model::NetworkId, plugin};
 
@@ -30,6 +31,7 @@ impl EngineHost {
         program: &str,
         number: u8,
         engines: &Engines,
+        has_dns_server: bool,
     ) -> anyhow::Result<Self> {
         let name = format!("h{number}");
         let directory = engines.place.path().join(&name);
@@ -39,6 +41,7 @@ impl EngineHost {
             name,
             number,
             upstream: format!("{address}:53"),
+            has_dns_server,
             address,
             mounts: keep_mounts(&namespace, &directory, program.as_ref())?,
             namespace,
@@ -52,14 +55,16 @@ impl EngineHost {
         Ok(host)
     }
 
-    /// Writes the engine's configuration. Containers without `--dns` use the daemon's DNS server, which listens on the
-    /// host's address.
+    /// Writes the engine's configuration.
     fn configure_engine(&self, live_restore: bool) -> anyhow::Result<()> {
-        let text = format!(
-            "{{\"dns\": [\"{}\"], \"live-restore\": {live_restore}}}",
-            self.address
-        );
-        Ok(fs::write(self.directory.join("daemon.json"), text)?)
+        let mut settings = json!({ "live-restore": live_restore });
+        if self.has_dns_server {
+            settings["dns"] = json!([self.address]);
+        }
+        Ok(fs::write(
+            self.directory.join("daemon.json"),
+            settings.to_string(),
+        )?)
     }
 
     /// Configures whether the running engine leaves its containers running when it stops.
@@ -196,11 +201,12 @@ impl EngineHost {
         command.args(["up", "--dataplane", "kernel", "--name", &self.name]);
         command.arg("--listen");
         command.arg(format!("{}:9338", self.address));
-        let dns = format!("{}:53", self.address);
-        command.args(["--dns", &dns]);
-        // The hosts cannot reach any other DNS server. With its own address as upstream, the daemon detects that there is
-        // none and responds immediately. With the machine's resolvers, each query would wait for a timeout.
-        command.args(["--dns-upstream", &self.upstream]);
+        if self.has_dns_server {
+            command.args(["--dns", &format!("{}:53", self.address)]);
+            // With its own address as upstream, the daemon detects that there is none and responds immediately. With the
+            // machine's resolvers, each query would wait for a timeout.
+            command.args(["--dns-upstream", &self.upstream]);
+        }
         for (option, path) in [
             ("--data-dir", "weft"),
             ("--socket", "weft.sock"),

@@ -75,6 +75,8 @@ pub struct EngineHost {
     address: String,
     /// The DNS server to which the daemon forwards queries, or its own address if there is none.
     upstream: String,
+    /// Whether the daemon has the setting `dns`, and the engine uses that server.
+    has_dns_server: bool,
     namespace: Namespace,
     program: PathBuf,
     directory: PathBuf,
@@ -86,8 +88,17 @@ pub struct EngineHost {
 }
 
 impl Engines {
-    /// Starts the given number of hosts, each with an engine and the test image, without Weft daemons.
+    /// Starts the given number of hosts, each with an engine and the test image, without Weft daemons. Neither has a DNS setting.
     pub async fn start(program: &str, count: u8) -> anyhow::Result<Self> {
+        Self::start_hosts(program, count, false).await
+    }
+
+    /// As [`Self::start`], with the settings of `weft docker setup`: each engine uses a DNS server on its host's address.
+    pub async fn start_with_dns_servers(program: &str, count: u8) -> anyhow::Result<Self> {
+        Self::start_hosts(program, count, true).await
+    }
+
+    async fn start_hosts(program: &str, count: u8, has_dns_server: bool) -> anyhow::Result<Self> {
         check().context("cannot start a Docker engine")?;
         // The path of a unix socket is limited to 107 bytes, so the names are short.
         let place = tempfile::Builder::new().prefix("wd").tempdir()?;
@@ -102,7 +113,7 @@ impl Engines {
         };
         let image = image(engines.place.path()).await?;
         for number in 1..=count {
-            let host = EngineHost::create(program, number, &engines).await?;
+            let host = EngineHost::create(program, number, &engines, has_dns_server).await?;
             engines.hosts.push(host);
         }
         for host in &mut engines.hosts {

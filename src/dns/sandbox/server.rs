@@ -1,0 +1,314 @@
+//! The server in one sandbox. It answers for the endpoints of the sandbox's networks, and passes every other message unchanged to
+//! the server that the client has addressed.
+
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
+
+use futures_util::StreamExt;
+use tokio::{
+    io::{AsyncWriteExt, Interest},
+    net::{TcpStream, UdpSocket, tcp::OwnedWriteHalf},
+    sync::{OnceCell, watch},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
+use tracing_mutex::stdsync::Mutex;
+
+use super::{SandboxedPlace, lock};
+use crate::{
+    core::model::EndpointId,
+    dataplane::{DnsRedirect, DnsServers, OpenSandbox, SandboxId, connect_tcp, connect_udp},
+    dns::{
+        DnsClient, NameTable, QueryContext, Rotation, Transport,
+        answer::{answer_if_known, end_of_search, failed},
+        server::{CONNECTIONS_MAX, ERROR_PAUSE, QUERY_MAX, WAITING_MAX, send},
+        upstream::is_failure,
+    },
+};
+
+const DNS_PORT: u16 = 53;
+/// Maximum time for the answer of a server, and for the next message on a connection. The engine asks three resolvers, 4 s each.
+const ANSWER_MAX: Duration = Duration::from_secs(15);
+/// Maximum length of an answer in a datagram.
+const DATAGRAM_MAX: usize = 4096;
+
+/// The server of a namespace. It runs from its first endpoint until it is dropped.
+pub(super) struct SandboxServer {
+    names: Arc<SandboxNames>,
+    task: OnceCell<JoinSet<()>>,
+}
+
+/// What the queries of a sandbox need.
+pub(super) struct SandboxNames {
+    id: SandboxId,
+    table: watch::Receiver<NameTable>,
+    rotation: Arc<Rotation>,
+    ttl: Duration,
+    endpoints: Mutex<BTreeMap<EndpointId, Arc<SandboxedPlace>>>,
+}
+
+/// While it exists, the sandbox resolves the names of an endpoint's network.
+pub(super) struct Membership(Arc<SandboxNames>, Arc<SandboxedPlace>);
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        let Self(names, place) = self;
+        let mut endpoints = lock(&names.endpoints);
+        // The endpoint may have joined again before its previous task ended.
+        if (endpoints.get(&place.endpoint)).is_some_and(|known| Arc::ptr_eq(known, place)) {
+            endpoints.remove(&place.endpoint);
+        }
+    }
+}
+
+impl SandboxServer {
+    pub(super) fn new(names: SandboxNames) -> Self {
+        Self {
+            names: Arc::new(names),
+            task: OnceCell::new(),
+        }
+    }
+
+    /// Adds an endpoint, and starts the server unless it runs.
+    pub(super) async fn add(
+        &self,
+        place: &Arc<SandboxedPlace>,
+        sandbox: OpenSandbox,
+    ) -> io::Result<Membership> {
+        lock(&self.names.endpoints).insert(place.endpoint, place.clone());
+        let membership = Membership(self.names.clone(), place.clone());
+        let start = async || -> io::Result<_> {
+            let redirect = DnsRedirect::open(sandbox, place.servers).await?;
+            let mut task = JoinSet::new();
+            task.spawn(serve(redirect, self.names.clone(), place.servers));
+            Ok(task)
+        };
+        self.task.get_or_try_init(start).await?;
+        Ok(membership)
+    }
+}
+
+impl SandboxNames {
+    pub(super) fn new(
+        id: SandboxId,
+        table: watch::Receiver<NameTable>,
+        rotation: Arc<Rotation>,
+        ttl: Duration,
+    ) -> Self {
+        Self {
+            id,
+            table,
+            rotation,
+            ttl,
+            endpoints: Mutex::default(),
+        }
+    }
+
+    fn client(&self) -> DnsClient {
+        let endpoints = lock(&self.endpoints);
+        DnsClient::Container(endpoints.values().map(|place| place.network).collect())
+    }
+
+    fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let context = QueryContext {
+            transport,
+            client: self.client(),
+            rotation: &self.rotation,
+            ttl: self.ttl,
+        };
+        answer_if_known(query, &self.table.borrow(), &context)
+    }
+
+    fn end_of_search(&self, query: &[u8]) -> Option<Vec<u8>> {
+        let client = self.client();
+        end_of_search(query, &self.table.borrow(), &client)
+    }
+
+    /// Returns the answer of a server. The engine fails only after it has tried all resolvers.
+    fn after_answer(&self, query: &[u8], answer: Vec<u8>, servers: DnsServers) -> Vec<u8> {
+        let is_final = servers == DnsServers::Engine && is_failure(&answer);
+        let replaced = is_final.then(|| self.end_of_search(query));
+        replaced.flatten().unwrap_or(answer)
+    }
+
+    /// Returns the answer if the server cannot be asked.
+    fn after_error(&self, query: &[u8], error: &io::Error) -> Option<Vec<u8>> {
+        tracing::debug!(%error, "cannot pass on a DNS query of a container");
+        let is_final = error.kind() == io::ErrorKind::NetworkUnreachable;
+        let replaced = is_final.then(|| self.end_of_search(query));
+        replaced.flatten().or_else(|| failed(query))
+    }
+
+    /// Opens the namespace, for which the server keeps no descriptor.
+    fn open(&self) -> io::Result<OpenSandbox> {
+        let places: Vec<_> = lock(&self.endpoints).values().cloned().collect();
+        let mut opened = places
+            .iter()
+            .filter_map(|place| OpenSandbox::at(&place.path).ok()?);
+        let found = opened.find(|sandbox| sandbox.id == self.id);
+        found.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+}
+
+async fn serve(redirect: DnsRedirect, names: Arc<SandboxNames>, servers: DnsServers) {
+    let DnsRedirect {
+        udp,
+        tcp,
+        rules: _rules,
+    } = redirect;
+    let udp = Arc::new(udp);
+    let (mut forwarded, mut connections) = (JoinSet::new(), JoinSet::new());
+    loop {
+        let outcome = tokio::select! {
+            received = receive(&udp) => match received {
+                Ok((query, from)) => {
+                    match names.answer(&query, Transport::Udp) {
+                        Some(answer) => send(&udp, &answer, from).await,
+                        None if forwarded.len() < WAITING_MAX => {
+                            forwarded.spawn(forward(udp.clone(), query, from, names.clone(), servers));
+                        }
+                        None => {
+                            if let Some(answer) = failed(&query) {
+                                send(&udp, &answer, from).await;
+                            }
+                        }
+                    }
+                    Ok(())
+                }
+                Err(error) => Err(error),
+            },
+            accepted = tcp.accept(), if connections.len() < CONNECTIONS_MAX => {
+                accepted.map(|(stream, from)| {
+                    connections.spawn(relay(stream, server_of(from), names.clone(), servers));
+                })
+            }
+            Some(_ended) = forwarded.join_next() => Ok(()),
+            Some(_ended) = connections.join_next() => Ok(()),
+        };
+        if let Err(error) = outcome {
+            tracing::warn!(%error, "cannot receive the DNS queries of a container");
+            sleep(ERROR_PAUSE).await;
+        }
+    }
+}
+
+/// Receives a datagram. An idle server has no buffer.
+async fn receive(socket: &UdpSocket) -> io::Result<(Vec<u8>, SocketAddr)> {
+    loop {
+        socket.ready(Interest::READABLE).await?;
+        let mut query = Vec::with_capacity(QUERY_MAX);
+        match socket.try_recv_buf_from(&mut query) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            received => return received.map(|(_, from)| (query, from)),
+        }
+    }
+}
+
+/// Returns the server that a redirected query was meant for.
+fn server_of(sender: SocketAddr) -> SocketAddr {
+    SocketAddr::new(sender.ip().to_canonical(), DNS_PORT)
+}
+
+/// Passes a datagram on, and its answer back. If there is none, the client repeats its query.
+async fn forward(
+    socket: Arc<UdpSocket>,
+    query: Vec<u8>,
+    from: SocketAddr,
+    names: Arc<SandboxNames>,
+    servers: DnsServers,
+) {
+    let exchange = async {
+        let upstream = connect_udp(names.open()?, server_of(from)).await?;
+        upstream.send(&query).await?;
+        let mut answer = vec![0; DATAGRAM_MAX];
+        loop {
+            let length = upstream.recv(&mut answer).await?;
+            if answer[..length].get(..2) == query.get(..2) {
+                answer.truncate(length);
+                return Ok(answer);
+            }
+        }
+    };
+    let answer = match timeout(ANSWER_MAX, exchange).await {
+        Ok(Ok(answer)) => Some(names.after_answer(&query, answer, servers)),
+        Ok(Err(error)) => names.after_error(&query, &error),
+        Err(_elapsed) => None,
+    };
+    if let Some(answer) = answer {
+        send(&socket, &answer, from).await;
+    }
+}
+
+/// Serves a connection. The first query for another name opens one to the server, which may send any number of messages.
+async fn relay(
+    client: TcpStream,
+    server: SocketAddr,
+    names: Arc<SandboxNames>,
+    servers: DnsServers,
+) -> io::Result<()> {
+    let (mut queries, mut client) = split(client);
+    let mut last_query = loop {
+        let Some(query) = timeout(ANSWER_MAX, queries.next()).await?.transpose()? else {
+            return Ok(());
+        };
+        match names.answer(&query, Transport::Tcp) {
+            Some(answer) => write(&mut client, &answer).await?,
+            None => break query,
+        }
+    };
+    let connected = async { timeout(ANSWER_MAX, connect_tcp(names.open()?, server)).await? };
+    let (mut answers, mut upstream) = match connected.await {
+        Ok(upstream) => split(upstream),
+        Err(error) => {
+            let answer = names.after_error(&last_query, &error).ok_or(error)?;
+            return write(&mut client, &answer).await;
+        }
+    };
+    write(&mut upstream, &last_query).await?;
+    let mut has_queries = true;
+    loop {
+        tokio::select! {
+            query = queries.next(), if has_queries => match query.transpose()? {
+                Some(query) => match names.answer(&query, Transport::Tcp) {
+                    Some(answer) => write(&mut client, &answer).await?,
+                    None => {
+                        write(&mut upstream, &query).await?;
+                        last_query = query;
+                    }
+                },
+                None => {
+                    has_queries = false;
+                    upstream.shutdown().await?;
+                }
+            },
+            answer = answers.next() => {
+                let Some(answer) = answer.transpose()? else {
+                    return Ok(());
+                };
+                let answer = match answer.get(..2) == last_query.get(..2) {
+                    true => names.after_answer(&last_query, answer.into(), servers),
+                    false => answer.into(),
+                };
+                write(&mut client, &answer).await?;
+            }
+            () = sleep(ANSWER_MAX) => return Ok(()),
+        }
+    }
+}
+
+/// The messages that arrive on a connection.
+type Messages = FramedRead<tokio::net::tcp::OwnedReadHalf, LengthDelimitedCodec>;
+
+fn split(stream: TcpStream) -> (Messages, OwnedWriteHalf) {
+    // Without it, the second of two answers would only be later.
+    let _ = stream.set_nodelay(true);
+    let (read, write) = stream.into_split();
+    let mut codec = LengthDelimitedCodec::builder();
+    (codec.length_field_type::<u16>().new_read(read), write)
+}
+
+async fn write(stream: &mut OwnedWriteHalf, message: &[u8]) -> io::Result<()> {
+    let prefix = u16::try_from(message.len()).map_err(io::Error::other)?;
+    let framed = [&prefix.to_be_bytes()[..], message].concat();
+    timeout(ANSWER_MAX, stream.write_all(&framed)).await?
+}
