@@ -14,7 +14,7 @@ use super::namespace::Namespace;
 const ENGINE_ROOT: &str = "WEFT_ENGINE_ROOT";
 
 /// Creates a mount namespace with a separate plugin directory and without the machine's containerd, so that the engine
-/// starts its own.
+/// starts its own. The host's `/etc/resolv.conf` is the file of this name in its directory.
 pub(super) fn keep_mounts(
     namespace: &Namespace,
     directory: &Path,
@@ -27,6 +27,7 @@ pub(super) fn keep_mounts(
          mount --bind {at}/rundocker /run/docker &&
          mount --bind {at}/plugins /run/docker/plugins &&
          mount --bind {at}/containerd /run/containerd &&
+         (test -e {at}/resolv.conf || cp /etc/resolv.conf {at}) && mount --bind {at}/resolv.conf /etc/resolv.conf &&
          echo done && exec sleep infinity"
     );
     let mut command = namespace.enter();

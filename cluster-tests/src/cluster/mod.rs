@@ -31,7 +31,7 @@ pub use capture::Capture;
 pub use checked_watch::CheckedWatch;
 pub use command::{CommandOutput, interrupted, run};
 pub use compose::{Compose, Docker, Service, TableWatch};
-pub use engines::{EngineHost, Engines};
+pub use engines::{EngineHost, Engines, PublicDns};
 
 pub use fake_clock::FakeClock;
 pub use image::IMAGE;

@@ -6,7 +6,9 @@
 //!
 //! The hosts have the root file system of the machine and its engine, or that in the directory `WEFT_ENGINE_ROOT`.
 
+mod commands;
 mod host;
+mod public_dns;
 
 use std::{
     fs,
@@ -22,6 +24,7 @@ use tempfile::TempDir;
 use tokio::net::UdpSocket;
 use weft::api::client::Client;
 
+pub use self::public_dns::PublicDns;
 use super::{
     host_mounts::keep_mounts,
     host_processes::stop,

@@ -1,0 +1,118 @@
+//! DNS servers that stand for the public ones. Each name with a dot has the same address, except below `.test`.
+
+use std::{
+    fs::{self, File},
+    net::Ipv4Addr,
+};
+
+use anyhow::Context;
+use hickory_proto::{
+    op::{Message, ResponseCode},
+    rr::{RData, Record, RecordType, rdata::A},
+};
+use nix::sched::{CloneFlags, setns};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream, UdpSocket},
+    task::JoinSet,
+};
+
+use super::{Engines, GATEWAY};
+
+const PORT: u16 = 53;
+const TTL: u32 = 60;
+
+/// The running servers. They stop on drop.
+#[derive(Debug)]
+pub struct PublicDns {
+    _servers: JoinSet<()>,
+}
+
+impl PublicDns {
+    /// The name server of the hosts.
+    pub const SERVER: Ipv4Addr = GATEWAY;
+    /// The address that it returns for every public name.
+    pub const ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
+    /// A server that only containers with `--dns` use.
+    pub const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 253);
+    /// The address that this one returns.
+    pub const OTHER_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
+
+    /// Starts both servers for UDP and TCP, and writes the first one into `/etc/resolv.conf` of each host.
+    pub async fn start(engines: &Engines) -> anyhow::Result<Self> {
+        let mut servers = JoinSet::new();
+        for (server, address) in [
+            (Self::SERVER, Self::ANSWER),
+            (Self::OTHER_SERVER, Self::OTHER_ANSWER),
+        ] {
+            let add = format!("address replace {server}/24 dev shared");
+            engines.underlay.ip(&add).await?;
+            let (udp, tcp) = sockets(&engines.underlay.name, server)?;
+            servers.spawn(serve_udp(udp, address));
+            servers.spawn(serve_tcp(tcp, address));
+        }
+        for host in engines.hosts() {
+            let text = format!("nameserver {}\n", Self::SERVER);
+            fs::write(host.directory().join("resolv.conf"), text)?;
+        }
+        Ok(Self { _servers: servers })
+    }
+}
+
+/// Opens the sockets of a server in a network namespace. The thread that enters it ends immediately.
+fn sockets(namespace: &str, server: Ipv4Addr) -> anyhow::Result<(UdpSocket, TcpListener)> {
+    let namespace = File::open(format!("/run/netns/{namespace}"))?;
+    let opened = std::thread::spawn(move || {
+        setns(namespace, CloneFlags::CLONE_NEWNET)?;
+        let udp = std::net::UdpSocket::bind((server, PORT))?;
+        anyhow::Ok((udp, std::net::TcpListener::bind((server, PORT))?))
+    });
+    let (udp, tcp) = opened.join().ok().context("a thread panicked")??;
+    udp.set_nonblocking(true)?;
+    tcp.set_nonblocking(true)?;
+    Ok((UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?))
+}
+
+async fn serve_udp(socket: UdpSocket, address: Ipv4Addr) {
+    let mut buffer = [0; 1500];
+    while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
+        if let Ok(response) = answer(&buffer[..len], address) {
+            // A client that has ended needs no answer.
+            let _ = socket.send_to(&response, from).await;
+        }
+    }
+}
+
+async fn serve_tcp(listener: TcpListener, address: Ipv4Addr) {
+    let mut connections = JoinSet::new();
+    while let Ok((stream, _)) = listener.accept().await {
+        connections.spawn(serve_connection(stream, address));
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+/// Answers queries until the client closes the connection.
+async fn serve_connection(mut stream: TcpStream, address: Ipv4Addr) -> anyhow::Result<()> {
+    loop {
+        let mut query = vec![0; stream.read_u16().await?.into()];
+        stream.read_exact(&mut query).await?;
+        let response = answer(&query, address)?;
+        let len = u16::try_from(response.len())?.to_be_bytes();
+        stream.write_all(&[&len[..], &response].concat()).await?;
+    }
+}
+
+fn answer(query: &[u8], address: Ipv4Addr) -> anyhow::Result<Vec<u8>> {
+    let query = Message::from_vec(query)?;
+    let question = query.queries.first().context("no question")?;
+    let name = question.name();
+    let mut response = Message::response(query.metadata.id, query.metadata.op_code);
+    response.metadata.recursion_available = true;
+    response.add_query(question.clone());
+    if name.num_labels() < 2 || name.to_ascii().ends_with(".test.") {
+        response.metadata.response_code = ResponseCode::NXDomain;
+    } else if question.query_type() == RecordType::A {
+        response.add_answer(Record::from_rdata(name.clone(), TTL, RData::A(A(address))));
+    }
+    Ok(response.to_vec()?)
+}
