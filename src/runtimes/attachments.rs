@@ -11,7 +11,7 @@ use crate::api::{
     client::{Client, ClientError},
     http::types::{Code, CreateEndpoint, Endpoint, EndpointState, JoinQuery, Status},
 };
-use crate::core::model::{DnsName, EndpointId, Mac, Name, NodeId};
+use crate::core::model::{DnsName, EndpointId, Mac, Name, NodeId, is_internal};
 
 /// The attachments of one of the runtime's networks on this node.
 pub(super) struct Attachments {
@@ -60,6 +60,15 @@ impl Attachments {
             group: hash(&[&node.to_string(), scope]),
             resolver: resolver(&status),
         })
+    }
+
+    /// Returns whether the network is internal, so that its containers must not get an uplink.
+    pub(super) async fn is_internal(&self) -> Result<bool, ClientError> {
+        let listed = self.client.networks().await?;
+        let own = listed.iter().find(|network| {
+            network.name.as_str() == self.network || network.id.to_string() == self.network
+        });
+        Ok(own.is_some_and(|network| is_internal(&network.options)))
     }
 
     /// Returns the id of an attachment's endpoint.

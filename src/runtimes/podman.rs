@@ -21,7 +21,9 @@ use crate::{
         http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, NameMethod, Network},
         null_as_default,
     },
-    core::model::{DnsName, Family, LimitError, Mac, MacError, Name, Prefix, Subnet},
+    core::model::{
+        DnsName, Family, INTERNAL_OPTION, LimitError, Mac, MacError, Name, Prefix, Subnet,
+    },
     core::overlay::is_encrypted,
     dns::second_resolver,
 };
@@ -209,6 +211,9 @@ fn network_request(name: Name, described: &PodmanNetwork) -> CreateNetwork {
     });
     let mut options = described.options.clone();
     options.remove(NETWORK_OPTION);
+    if described.others.get("internal") == Some(&Value::Bool(true)) {
+        options.insert(INTERNAL_OPTION.to_owned(), "true".to_owned());
+    }
     CreateNetwork {
         subnets: subnets.collect(),
         options,

@@ -33,9 +33,11 @@ cp "$(command -v busybox)" "$at/web/bin/busybox"
 # shellcheck disable=SC2016
 ctr --address "$at/containerd.sock" run --rm --cni --rootfs "$at/web" web /bin/busybox sh -ec '
     for address; do busybox ping -c 1 -W 5 "$address" >/dev/null && echo "reached $address"; done
+    busybox nslookup -type=a there. 192.0.2.53 | busybox sed -n "/^Name/,\$s/^Address: /there is /p"
     busybox ip -o -4 address' ping "$@"
 
 # The calls of `nerdctl run --hostname shop --ip 10.0.0.80 --publish 8080:80`. It always detaches without a namespace.
+address='IP=10.0.0.80;'
 call() {
     python3 -c '
 import json, sys
@@ -44,7 +46,7 @@ ports = [{"HostPort": 8080, "ContainerPort": 80, "Protocol": "tcp", "HostIP": "0
 plugin = network.pop("plugins")[0]
 print(json.dumps(network | plugin | {"runtimeConfig": {"portMappings": ports}}))' </etc/cni/net.d/10-weft-app.conflist |
         CNI_COMMAND=$1 CNI_NETNS=$2 CNI_CONTAINERID=default-$(printf %064d 1) CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin \
-            CNI_ARGS='IgnoreUnknown=1;IP=10.0.0.80;NERDCTL_CNI_DHCP_HOSTNAME=shop' /opt/cni/bin/weft >/dev/null
+            CNI_ARGS="IgnoreUnknown=1;${address}NERDCTL_CNI_DHCP_HOSTNAME=shop" /opt/cni/bin/weft >/dev/null
 }
 echo "page of shop" >"$at/web/index.html"
 unshare --net busybox httpd -f -h "$at/web" &
@@ -55,6 +57,15 @@ call DEL ""
 call ADD /proc/$server/ns/net
 "$weft" endpoint ls app | grep '^shop .* 10.0.0.80/' | sed 's/^/listed /'
 busybox wget -Y off -q -O - http://172.30.0.1:8080/
+call DEL ""
+
+# An internal network has no uplink.
+"$weft" network create quiet --internal >/dev/null
+sed -i 's/"app"/"quiet"/' /etc/cni/net.d/10-weft-app.conflist
+until "$weft" network inspect quiet >/dev/null; do sleep 0.05; done
+address=
+call ADD /proc/$server/ns/net
+echo "internal: $(nsenter --target $server --net ip -o link | grep -c uplink || true) uplinks"
 call DEL ""
 
 # The addresses of the uplinks are free again.

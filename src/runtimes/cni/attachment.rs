@@ -64,6 +64,10 @@ impl NetworkClient {
             .configuration
             .wanted(&to.interface.container, &to.args)?;
         let attachments = self.attachments().await?;
+        let mut uplink = self.uplink(to);
+        if uplink.is_some() && attachments.is_internal().await? {
+            uplink = None;
+        }
         let joined = attachments.attach(&to.interface, &to.netns, &wanted);
         let endpoint = joined.await?;
         let place = SandboxInterface {
@@ -71,7 +75,7 @@ impl NetworkClient {
             interface: &to.interface.name,
         };
         let mut result = result(&self.configuration, &place, &endpoint);
-        if let Some(uplink) = self.uplink(to) {
+        if let Some(uplink) = uplink {
             match uplink.add().await {
                 Ok(added) => {
                     append(&mut result, &added);
