@@ -3,6 +3,7 @@
 mod changes;
 mod encryption;
 mod families;
+mod names;
 mod plugins;
 mod update;
 mod upgrade;

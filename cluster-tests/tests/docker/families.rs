@@ -1,7 +1,7 @@
 //! A network with several IPv4 subnets and an IPv6 subnet. A container gets one address per family, and containers in different
 //! subnets resolve and reach each other.
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 
 use super::{run_in, until_driver};
 
@@ -36,10 +36,26 @@ pub(super) async fn containers_in_different_subnets_reach_each_other(
     ] {
         anyhow::ensure!(asked.contains(seen), "{seen} is missing: {asked}");
     }
-    let remove = ["rm", "--force", "six", "ten"];
+    container_without_ipv6_has_no_such_address(first, second).await?;
+    let remove = ["rm", "--force", "six", "ten", "old"];
     first.docker(&remove).await?.done()?;
     second.weft(&["network", "rm", "both"]).await?.done()?;
     Ok(())
+}
+
+async fn container_without_ipv6_has_no_such_address(
+    first: &EngineHost,
+    second: &EngineHost,
+) -> anyhow::Result<()> {
+    let disabled = "net.ipv6.conf.all.disable_ipv6=1";
+    run(first, "old", &["--ip", "10.9.0.67", "--sysctl", disabled]).await?;
+
+    until("the name has only the IPv4 address", async || {
+        let asked = run_in(second, "both", "nslookup old || true").await?;
+        let is_so = asked.contains("10.9.0.67") && !asked.contains("fd09:");
+        Ok(Observation::when(is_so, || asked))
+    })
+    .await
 }
 
 async fn run(host: &EngineHost, name: &str, chosen: &[&str]) -> anyhow::Result<()> {

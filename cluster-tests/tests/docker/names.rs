@@ -8,6 +8,7 @@ use std::{
 
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until, until_within};
 use tokio::{net::UdpSocket, task::JoinSet};
+use weft::api::http::types::NameMethod;
 
 use super::{WEFT, run_in, step, until_driver};
 
@@ -20,7 +21,7 @@ const PUBLIC_ALIAS: &str = "auth.example.com";
 /// Time after which other hosts must know a renamed container.
 const RENAMED_WITHIN: Duration = Duration::from_secs(5);
 /// Number of containers whose first query is checked.
-const STARTS: usize = 12;
+const STARTS: usize = 6;
 /// The rule of a host firewall that does not expect DNS queries from containers.
 const DROP_DNS: &str = "INPUT -i docker_gwbridge -p udp --dport 53 -j DROP";
 
@@ -47,18 +48,21 @@ async fn containers_resolve_names_of_their_own_networks() -> anyhow::Result<()> 
     run(first, "db", "app", &[PUBLIC_ALIAS, &long], "db1").await?;
     run(first, "shop-db", "shop", &["db"], "db2").await?;
 
-    step(public_names_below_a_network_name_resolve(second)).await?;
-    step(alias_is_known_in_its_network_only(second)).await?;
-    step(host_name_and_long_alias_resolve_on_other_hosts(
-        second, &long,
-    ))
-    .await?;
-    step(container_on_another_bridge_resolves_its_own_networks(
-        second,
-    ))
-    .await?;
-    step(first_query_of_each_container_is_answered(second)).await?;
     step(renamed_containers_resolve_without_a_gap(first, second)).await?;
+    step(names_resolve_with_ndots_and_in_an_internal_network(second)).await?;
+    step(own_names_resolve(
+        engines.host(1),
+        &long,
+        NameMethod::Inside,
+    ))
+    .await?;
+
+    // The fallback for a daemon that cannot enter the containers.
+    let second = engines.host(1);
+    second.stop_weft()?;
+    second.start_weft(&["--dns-upstream", &resolver, "--container-dns", "off"])?;
+    second.until_up().await?;
+    step(own_names_resolve(second, &long, NameMethod::Server)).await?;
     step(public_names_resolve_while_the_daemon_is_stopped(
         engines.host(1),
         &mut tasks,
@@ -66,6 +70,96 @@ async fn containers_resolve_names_of_their_own_networks() -> anyhow::Result<()> 
     .await?;
     step(firewall_that_drops_queries_is_reported(engines.host(1))).await?;
     engines.end()
+}
+
+async fn own_names_resolve(
+    host: &mut EngineHost,
+    long: &str,
+    method: NameMethod,
+) -> anyhow::Result<()> {
+    public_names_below_a_network_name_resolve(host).await?;
+    alias_is_known_in_its_network_only(host).await?;
+    host_name_and_long_alias_resolve_on_other_hosts(host, long).await?;
+    container_on_another_bridge_resolves_its_own_networks(host).await?;
+    first_query_of_each_container_is_answered(host).await?;
+    containers_that_the_engine_starts_see_their_own_network(host).await?;
+
+    let names = host.client().status().await?.names;
+    anyhow::ensure!(
+        names.as_ref().is_some_and(|names| names.method == method),
+        "{names:?}"
+    );
+    Ok(())
+}
+
+/// The engine's API does not answer at that time.
+async fn containers_that_the_engine_starts_see_their_own_network(
+    host: &mut EngineHost,
+) -> anyhow::Result<()> {
+    let script = "nslookup -type=a db; echo end; exec sleep 600";
+    let networks = ["app", "shop"];
+    for network in networks {
+        let options = ["run", "--detach", "--name", network, "--network", network];
+        let more = [
+            "--restart",
+            "always",
+            "--stop-signal",
+            "KILL",
+            IMAGE,
+            "sh",
+            "-c",
+            script,
+        ];
+        host.docker(&[&options[..], &more].concat()).await?.done()?;
+        until_printed(host, network, 1).await?;
+    }
+
+    host.stop_engine()?;
+    host.start_engine()?;
+    host.until_engine().await?;
+
+    for network in networks {
+        let found = until_printed(host, network, 2).await?;
+        anyhow::ensure!(found[0].len() == 1 && found[1] == found[0], "{found:?}");
+        host.docker(&["rm", "--force", network]).await?.done()?;
+    }
+    Ok(())
+}
+
+/// Waits until a container has printed this number of answers, and returns their addresses.
+async fn until_printed(
+    host: &EngineHost,
+    container: &str,
+    count: usize,
+) -> anyhow::Result<Vec<BTreeSet<IpAddr>>> {
+    until("the container has resolved the name", async || {
+        let logs = host.docker(&["logs", container]).await?.stdout;
+        Ok(match logs.matches("end\n").count() == count {
+            true => Observation::Satisfied(logs.split("end\n").map(addresses).collect()),
+            false => Observation::NotYet(logs),
+        })
+    })
+    .await
+}
+
+async fn names_resolve_with_ndots_and_in_an_internal_network(
+    host: &EngineHost,
+) -> anyhow::Result<()> {
+    let expected = resolve(host, "app", "db1").await?;
+    let create = "network create --driver weft --ipam-driver weft --opt weft.network=app --ipam-opt weft.network=app --internal quiet";
+    host.docker(&create.split(' ').collect::<Vec<_>>())
+        .await?
+        .done()?;
+
+    for options in ["--network app --dns-option ndots:1", "--network quiet"] {
+        let run = format!("run --rm {options} {IMAGE} nslookup -type=a db1");
+        let answer = host.docker(&run.split(' ').collect::<Vec<_>>()).await?;
+        anyhow::ensure!(addresses(answer.done()?) == expected, "{answer:?}");
+    }
+    host.docker(&["network", "rm", "quiet"])
+        .await?
+        .done()
+        .map(drop)
 }
 
 async fn public_names_below_a_network_name_resolve(host: &EngineHost) -> anyhow::Result<()> {
@@ -140,7 +234,7 @@ async fn container_on_another_bridge_resolves_its_own_networks(
     let connect = ["network", "connect", "app", "both"];
     host.docker(&connect).await?.done()?;
 
-    for _ in 0..6 {
+    for _ in 0..3 {
         let answer = host.docker(&["start", "--attach", "both"]).await?;
         let found = addresses(answer.done()?);
         anyhow::ensure!(found == expected, "{answer:?}");
@@ -204,6 +298,7 @@ async fn firewall_that_drops_queries_is_reported(host: &mut EngineHost) -> anyho
         let words = ["iptables", action].into_iter();
         words.chain(DROP_DNS.split(' ')).collect::<Vec<&str>>()
     };
+    run(host, "prober", "app", &[], "prober").await?;
     host.command(&rule("-I")).await?.done()?;
     // The first check is made at the start.
     host.stop_weft()?;

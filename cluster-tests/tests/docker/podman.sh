@@ -13,5 +13,5 @@ events_logger = "file"
 runtime = "runc"
 CONFIG
 podman network create --driver weft app >/dev/null
-podman run --rm --network podman --network app --rootfs "$at/web" /bin/busybox wget -q -O - http://web.app/
+podman run --rm --network podman --network app --rootfs "$at/web" /bin/busybox wget -q -O - http://web/
 podman network rm app >/dev/null

@@ -32,7 +32,7 @@ umount --lazy /run/old
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root PODMAN_IGNORE_CGROUPSV1_WARNING=1
 export WEFT_SOCKET=/run/weft.sock WEFT_DATA_DIR=/run/weft WEFT_DOCKER=off
 
-weft up --name podman --listen "$address:9338" --dns "$address:53" --dns-upstream "$address:53" --join "$seed" --token "$token" >"$at/weft.log" 2>&1 &
+weft up --name podman --listen "$address:9338" --join "$seed" --token "$token" >"$at/weft.log" 2>&1 &
 daemon=$!
 trap 'podman rm --all --force --time 0 >/dev/null; kill $daemon; wait $daemon || true' EXIT
 until weft status --check >/dev/null 2>&1; do
@@ -45,14 +45,21 @@ podman run --detach --name web --network app:ip=10.0.0.99,mac=02:00:00:00:00:99 
     --rootfs "$at/web" /bin/busybox sleep 600 >/dev/null
 weft --json endpoint ls
 podman inspect --format 'inspect {{(index .NetworkSettings.Networks "app").IPAddress}}' web
-# A second network provides the default route, and access to the DNS server of the host.
+podman network create stack >/dev/null
+podman run --detach --name local --network stack --rootfs "$at/web" /bin/busybox sleep 600 >/dev/null
+host=$(podman exec web /bin/busybox hostname)
+# A second network provides the default route, and a name server that knows its own containers only.
 # shellcheck disable=SC2016
-podman run --rm --cap-add NET_RAW --network podman --network app --rootfs "$at/web" /bin/busybox sh -c '
-    busybox ip route
-    busybox cat /etc/resolv.conf
-    for name in web www there; do busybox nslookup "$name.app" | busybox sed -n "s/^Address.*: \(10[0-9.]*\).*/$name is \1/p"; done
+podman run --rm --cap-add NET_RAW --network stack --network app --env "HOST=$host" --rootfs "$at/web" /bin/busybox sh -c '
+    resolve() { busybox nslookup -type=a "$2." | busybox sed -n "/^Name/,\$s/^Address: /$1 is /p"; }
+    for name in web www there local; do resolve $name $name; done
+    resolve host "$HOST"
+    echo "$(busybox grep -c nameserver /etc/resolv.conf) name server"
     for address; do busybox ping -c 1 -W 5 "$address" >/dev/null && echo "reached $address"; done
     true' ping 10.0.0.99 "$@"
+# Without a default route.
+podman run --rm --cap-add NET_RAW --network app --rootfs "$at/web" /bin/busybox ping -c 1 -W 5 there
+podman rm --force --time 0 local >/dev/null
 podman rm --force --time 0 web >/dev/null
 podman network rm app >/dev/null
 weft endpoint ls
