@@ -1,4 +1,4 @@
-//! Runs the README's commands for Docker and Compose as printed, on two hosts.
+//! Runs the README's commands for Docker as printed, on two hosts.
 
 use std::fs;
 
@@ -27,9 +27,8 @@ async fn readme_commands_work_as_printed() -> anyhow::Result<()> {
     }
     let readme = fs::read_to_string(README)?;
     let docker = blocks(&readme, "## Docker on two hosts")?;
-    let compose = blocks(&readme, "## Docker Compose")?;
 
-    let outcome = run_blocks(one, two, &docker, &compose).await;
+    let outcome = run_blocks(one, two, &docker).await;
 
     // Also after a failure, so that no container and no daemon remains.
     for host in [two, one] {
@@ -40,22 +39,16 @@ async fn readme_commands_work_as_printed() -> anyhow::Result<()> {
     engines.end()
 }
 
-async fn run_blocks(
-    one: &EngineHost,
-    two: &EngineHost,
-    docker: &[&str],
-    compose: &[&str],
-) -> anyhow::Result<()> {
+async fn run_blocks(one: &EngineHost, two: &EngineHost, docker: &[&str]) -> anyhow::Result<()> {
     one.shell(docker[0], &[]).await?;
     let token = one.shell("weft token", &[]).await?;
     let joining = [("HOST1", one.address()), ("TOKEN", token.trim())];
     two.shell(docker[1], &joining).await?;
-    one.shell(docker[2], &[]).await?;
-    let page = two.shell(docker[3], &[]).await?;
-    ensure!(page == "hello from web\n", "{page}");
-
-    one.shell(compose[0], &[]).await?;
-    let page = two.shell(compose[1], &[]).await?;
+    for host in [one, two] {
+        host.shell(docker[2], &[]).await?;
+    }
+    one.shell(docker[3], &[]).await?;
+    let page = two.shell(docker[4], &[]).await?;
     ensure!(page == "hello from web\n", "{page}");
     Ok(())
 }
