@@ -13,7 +13,7 @@ use nix::{
 use tokio::time::Instant;
 
 use crate::{
-    Args,
+    Args, batch,
     net::{self, LOCAL, SWARM, WEFT},
     probe::Probe,
     report::{Distribution, Goal, Line, Report, Statistic},
@@ -28,6 +28,8 @@ const SILENT_MAX: f64 = 90.0;
 const BEHIND_LOCAL: f64 = 20.0;
 /// Maximum difference of the response time on a host with many other containers, or with encryption, in milliseconds.
 const BEHIND_EMPTY: f64 = 5.0;
+/// Limit of Weft's processor time for a container beside many others, relative to that beside one.
+const PROCESSOR_RATIO_MAX: f64 = 1.5;
 /// The bridge network to which Docker connects all containers of a Weft network.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The name of the encrypted network.
@@ -91,36 +93,34 @@ pub(crate) async fn measure_among_others(
     // The first container of a host also creates the interfaces of the network.
     net::until_run(&hosts[0], WEFT, "first").await?;
     let alone = StartCosts::measure(hosts, args.rounds).await?;
-    let others: Vec<String> = (0..args.others).map(|at| format!("other{at}")).collect();
-    for other in &others {
-        net::until_run(&hosts[0], WEFT, other).await?;
-    }
+    let others = batch::start_idle(&hosts[0], WEFT, args.others).await?;
     let among_others = StartCosts::measure(hosts, args.rounds).await?;
     let condition = format!("{} other containers", args.others);
     compare(&among_others.weft, &alone.weft, &condition, report);
-    let mut add = |what: &str, measured: &[Duration], reference: &[Duration]| {
+    let mut add = |what: &str, measured: &[Duration], reference: &[Duration], goal| {
         report.add(Line {
             what: format!("{what}, {condition}"),
             unit: "ms",
             weft: Distribution::of_times(measured),
             swarm: None,
             beside: Distribution::of_times(reference),
-            goal: None,
+            goal,
         });
     };
     add(
         "`docker run` returns in a bridge network while Weft is paused",
         &among_others.bridge,
         &alone.bridge,
+        None,
     );
+    let usual = Distribution::of_times(&alone.processor).map_or(0.0, |alone| alone.median);
     add(
         "processor time of Weft for `docker run` and `docker rm -f`",
         &among_others.processor,
         &alone.processor,
+        Goal::at_most(Statistic::Median, usual * PROCESSOR_RATIO_MAX),
     );
-    for other in &others {
-        net::remove(&hosts[0], other).await?;
-    }
+    batch::remove(&hosts[0], others).await?;
     net::remove(&hosts[0], "first").await?;
     net::remove(&hosts[1], &watcher(WEFT)).await?;
     Ok(())

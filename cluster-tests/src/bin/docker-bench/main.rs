@@ -11,7 +11,12 @@
 #![expect(clippy::print_stdout, reason = "it is a command line tool")]
 
 mod appear;
+mod batch;
+mod creation;
 mod entries;
+mod external;
+mod first_query;
+mod footprint;
 mod gone;
 mod joins;
 mod manual_vxlan;
@@ -28,7 +33,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use cluster_tests::cluster::Engines;
+use cluster_tests::cluster::{Engines, PublicDns};
 use tokio::process::Command;
 
 use self::report::{Report, Row};
@@ -39,7 +44,7 @@ struct Args {
     /// Measurements to run, in this order [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     rows: Vec<Row>,
-    /// Number of containers that are created and removed for each system
+    /// Number of containers that are created and removed for each system, or of networks in the row `creation`
     #[arg(long, default_value_t = 10)]
     rounds: usize,
     /// Number of times that a host is disconnected and connected again
@@ -48,7 +53,7 @@ struct Args {
     /// Number of endpoints that are created and joined through the plugin socket alone
     #[arg(long, default_value_t = 200)]
     joins: usize,
-    /// Number of other containers on the host of a new container
+    /// Number of containers that run on one host, in the rows `others` and `footprint`
     #[arg(long, default_value_t = 500)]
     others: usize,
     /// Number of endpoints during the memory measurement
@@ -57,6 +62,15 @@ struct Args {
     /// Number of short traffic measurements for each system
     #[arg(long, default_value_t = 30)]
     flows: usize,
+    /// Number of new containers that send a first query, for each system
+    #[arg(long, default_value_t = 1000)]
+    starts: usize,
+    /// Number of queries for an external name, for each system
+    #[arg(long, default_value_t = 10_000)]
+    queries: usize,
+    /// Number of hosts that create a network at the same time
+    #[arg(long, default_value_t = 10)]
+    creators: u8,
     /// Print JSON: one object for each line of the table
     #[arg(long)]
     json: bool,
@@ -109,21 +123,19 @@ async fn main() -> anyhow::Result<()> {
     }
     for row in alone {
         report.begin(row);
-        entries::measure(&mut report).await?;
+        match row == Row::Creation {
+            true => creation::measure(&program(&args).await?, &args, &mut report).await?,
+            false => entries::measure(&mut report).await?,
+        }
     }
     report.end(args.check)
 }
 
 async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> anyhow::Result<()> {
-    let program = match &args.program {
-        Some(program) => program
-            .canonicalize()
-            .context("cannot find the program to measure")?,
-        None => build().await?,
-    };
-    let mut engines = Engines::start(&program.to_string_lossy(), 3).await?;
+    let mut engines = Engines::start(&program(args).await?, 3).await?;
+    let _dns = PublicDns::start(&engines).await?;
     engines.start_weft().await?;
-    net::create(engines.hosts()).await?;
+    net::create(&engines).await?;
     for row in rows {
         report.begin(*row);
         match row {
@@ -136,7 +148,10 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::Traffic => traffic::measure(engines.hosts(), args.flows, report).await?,
             Row::Joins => joins::measure(engines.hosts(), args, report).await?,
             Row::Memory => memory::measure(&engines.hosts()[0], args.endpoints, report).await?,
-            Row::Entries => {}
+            Row::First => first_query::measure(engines.hosts(), args.starts, report).await?,
+            Row::External => external::measure(&engines.hosts()[1], args.queries, report).await?,
+            Row::Footprint => footprint::measure(&engines.hosts()[1], args.others, report).await?,
+            Row::Creation | Row::Entries => {}
         }
     }
     engines.end()
@@ -160,6 +175,17 @@ impl Part {
         }
         Ok(true)
     }
+}
+
+/// Returns the path of the program to measure.
+async fn program(args: &Args) -> anyhow::Result<String> {
+    let program = match &args.program {
+        Some(program) => program
+            .canonicalize()
+            .context("cannot find the program to measure")?,
+        None => build().await?,
+    };
+    Ok(program.to_string_lossy().into_owned())
 }
 
 /// Builds the static release binary, as users install it.

@@ -79,11 +79,16 @@ pub(crate) async fn measure(
 
 fn measure_memory(pid: Option<u32>, field: &str) -> anyhow::Result<Option<Distribution>> {
     let pid = pid.context("the process does not run")?;
+    Ok(Distribution::single(kilobytes(pid, field)? / 1_000.0))
+}
+
+/// Returns a field of `/proc/PID/status`, in units of 1,000 bytes.
+pub(crate) fn kilobytes(pid: u32, field: &str) -> anyhow::Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kilobytes = line.and_then(|line| line.split_whitespace().nth(1));
     let kilobytes: f64 = kilobytes
         .context("no such line in /proc/PID/status")?
         .parse()?;
-    Ok(Distribution::of(vec![kilobytes * 1.024 / 1_000.0]))
+    Ok(kilobytes * 1.024)
 }

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::Stdio};
 
 use anyhow::Context;
-use cluster_tests::cluster::{EngineHost, IMAGE, Observation, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use tokio::process::Command;
 
 /// Weft's network.
@@ -14,37 +14,46 @@ pub(crate) const SWARM: &str = "swarmed";
 pub(crate) const LOCAL: &str = "local";
 
 /// Creates all of them.
-pub(crate) async fn create(hosts: &[EngineHost]) -> anyhow::Result<()> {
-    let [first, others @ ..] = hosts else {
-        anyhow::bail!("no hosts")
+pub(crate) async fn create(engines: &Engines) -> anyhow::Result<()> {
+    let [first, second, ..] = engines.hosts() else {
+        anyhow::bail!("too few hosts")
     };
     // Swarm assigns the first VNIs on the default port to its own networks, so Weft's network uses another port.
     let create = ["network", "create", WEFT, "--option", "vxlan_port=4790"];
     let create = [&create[..], &["--subnet", "10.230.0.0/16"]].concat();
     first.weft(&create).await?.done()?;
-    let init = ["swarm", "init", "--advertise-addr", first.address()];
-    first.docker(&init).await?.done()?;
-    let token = first.docker(&["swarm", "join-token", "--quiet", "worker"]);
-    let token = token.await?.done()?.trim().to_owned();
-    for host in others {
-        let seed = format!("{}:2377", first.address());
-        let join = ["swarm", "join", "--token", &token, &seed];
-        host.docker(&join).await?.done()?;
+    // Engine 20.10 can hang if it creates a network while it enters a swarm.
+    for host in engines.hosts() {
+        until("the engine has the network", async || {
+            host.docker(&["network", "inspect", WEFT]).await?.done()?;
+            Ok(Observation::Satisfied(()))
+        })
+        .await?;
     }
+    engines.start_swarm().await?;
     let create = ["network", "create", "--driver", "overlay", "--attachable"];
     let overlay = [&create[..], &[SWARM]].concat();
     first.docker(&overlay).await?.done()?;
-    hosts[1]
-        .docker(&["network", "create", LOCAL])
-        .await?
-        .done()?;
+    second.docker(&["network", "create", LOCAL]).await?.done()?;
     Ok(())
 }
 
 /// Starts an idle container. Retries while the network is not yet known on this host.
 pub(crate) async fn until_run(host: &EngineHost, network: &str, name: &str) -> anyhow::Result<()> {
+    until_run_with(host, network, name, &[]).await
+}
+
+/// The same with more options of `docker run`.
+pub(crate) async fn until_run_with(
+    host: &EngineHost,
+    network: &str,
+    name: &str,
+    options: &[&str],
+) -> anyhow::Result<()> {
+    let words = run(network, name);
+    let words = [&words[..1], options, &words[1..]].concat();
     until("the container runs", async || {
-        let ran = host.docker(&run(network, name)).await?;
+        let ran = host.docker(&words).await?;
         if ran.done().is_err() {
             remove(host, name).await?;
         }

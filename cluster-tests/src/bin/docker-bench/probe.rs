@@ -18,7 +18,7 @@ use tokio::{
 use crate::net;
 
 /// Docker's DNS resolver in every container.
-const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
+pub(crate) const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 /// Pause between two attempts.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Time limit of one attempt.

@@ -24,12 +24,20 @@ pub(crate) enum Row {
     Joins,
     /// Memory use of the daemon
     Memory,
+    /// The first DNS query of new containers, and what they leave behind
+    First,
+    /// DNS queries for an external name
+    External,
+    /// Descriptors and memory for each container
+    Footprint,
+    /// Many hosts create a network with the same name at the same time
+    Creation,
     /// Adding entries to the kernel
     Entries,
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -37,11 +45,16 @@ impl Row {
         Self::Traffic,
         Self::Joins,
         Self::Memory,
+        Self::First,
+        Self::External,
+        Self::Footprint,
+        Self::Creation,
         Self::Entries,
     ];
 
+    /// Returns whether the measurement uses the three engines with Weft and Swarm.
     pub(crate) fn needs_engines(self) -> bool {
-        self != Self::Entries
+        ![Self::Creation, Self::Entries].contains(&self)
     }
 }
 
@@ -69,6 +82,11 @@ impl Distribution {
         })
     }
 
+    /// A value that is measured once.
+    pub(crate) fn single(value: f64) -> Option<Self> {
+        Self::of(vec![value])
+    }
+
     /// Summarises times, in milliseconds.
     pub(crate) fn of_times(times: &[Duration]) -> Option<Self> {
         Self::of(
@@ -83,6 +101,7 @@ impl Distribution {
 impl fmt::Display for Distribution {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = match self.median.abs() {
+            tiny if tiny > 0.0 && tiny < 1.0 => 3,
             small if small < 10.0 => 2,
             middle if middle < 1_000.0 => 1,
             _ => 0,
@@ -93,7 +112,10 @@ impl fmt::Display for Distribution {
             most,
             ..
         } = self;
-        write!(f, "{median:.digits$} [{least:.digits$}–{most:.digits$}]")
+        match self.count {
+            1 => write!(f, "{median:.digits$}"),
+            _ => write!(f, "{median:.digits$} [{least:.digits$}–{most:.digits$}]"),
+        }
     }
 }
 
