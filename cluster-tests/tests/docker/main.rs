@@ -1,9 +1,11 @@
 //! Containers on different hosts reach each other by name: Docker engines that are connected only by Weft.
 
 mod aliases;
+mod clients;
 mod encrypted;
 mod families;
 mod gone;
+mod images;
 mod killed;
 mod leaving;
 mod lost;
