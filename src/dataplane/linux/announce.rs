@@ -2,7 +2,8 @@
 //! advertisements (RFC 4861 §7.2.6).
 //!
 //! An endpoint usually gets the MAC address that is derived from its IP address, so caches stay valid. A MAC address that a user chose,
-//! or that release 0.1.0 drew, is different, and the other endpoints may have cached the one before for up to 42 s.
+//! or that release 0.1.0 drew, is different, and the other endpoints may have cached the one before for up to 42 s. The second
+//! address of a dual-stack endpoint has the MAC address of the first one, so it is always announced.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,8 +50,8 @@ impl UnusualMacs {
         }
     }
 
-    /// Returns which addresses have to be announced after these steps: those that have, or had before, an unusual MAC address. On a
-    /// bridge that is new, no endpoint has cached anything.
+    /// Returns which addresses have to be announced after these steps: those that have, or had before, an unusual MAC address, and
+    /// those with the MAC address of another one. On a bridge that is new, no endpoint has cached anything.
     pub(super) fn announced(&mut self, steps: &[Step]) -> Vec<(IpAddr, Mac)> {
         let mut changed = Vec::new();
         for step in steps {
@@ -64,7 +65,7 @@ impl UnusualMacs {
         changed.retain(|(address, mac)| {
             let before = match unusual.contains(&(*address, *mac)) {
                 true => self.0.insert(*address, *mac),
-                false => return self.0.remove(address).is_some(),
+                false => return self.0.remove(address).is_some() || Mac::from_ip(*address) != *mac,
             };
             before != Some(*mac)
         });
@@ -223,6 +224,19 @@ mod tests {
         );
         assert_eq!(macs.announced(&[usual]), []);
         assert_eq!(macs.announced(&[&[bridge][..], &steps].concat()), []);
+    }
+
+    #[test]
+    fn ipv6_address_with_the_mac_address_of_an_ipv4_address_is_announced() {
+        let vni = Vni::new(4096).unwrap();
+        let [v4, v6]: [IpAddr; 2] = ["10.0.0.5", "fd00::77"].map(|text| text.parse().unwrap());
+        let steps = [v4, v6].map(|address| Step::SetNeighbour {
+            vni,
+            address,
+            mac: MAC,
+        });
+
+        assert_eq!(UnusualMacs::default().announced(&steps), [(v6, MAC)]);
     }
 
     #[test]
