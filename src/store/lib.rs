@@ -7,6 +7,7 @@
 use weft_core as core;
 
 mod container_engine;
+mod containers;
 mod endpoints;
 mod error;
 mod fault_point;
@@ -40,6 +41,7 @@ use crate::core::{
 };
 
 pub use container_engine::{FormerAddress, StoredSandbox};
+pub use containers::StoredContainer;
 pub use endpoints::EndpointIndex;
 pub use error::StorageFault;
 pub use error::StoreError;
@@ -287,5 +289,6 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(ENDPOINTS)?;
     transaction.open_table(ENTRIES)?;
     intent::create_tables(transaction)?;
+    containers::create_table(transaction)?;
     container_engine::create_tables(transaction)
 }
