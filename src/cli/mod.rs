@@ -19,6 +19,7 @@ mod members;
 mod network;
 mod output;
 mod plugin;
+mod prune;
 mod sim;
 mod status;
 mod table;

@@ -9,6 +9,7 @@ use super::{
     endpoint::show_endpoints,
     error::CliError,
     output::{Listing, Output, Tone},
+    prune::prune,
 };
 use crate::{
     api::{
@@ -20,7 +21,7 @@ use crate::{
         },
     },
     core::{
-        model::{Prefix, Subnet, Vni},
+        model::{INTERNAL_OPTION, Prefix, Subnet, Vni},
         overlay::set_encrypted,
     },
 };
@@ -40,6 +41,7 @@ pub(super) async fn run(
             reserved,
             ipv6,
             encrypted,
+            internal,
             options: driver_options,
             ipam_driver,
             ipam_options,
@@ -56,6 +58,11 @@ pub(super) async fn run(
             };
             if encrypted {
                 request_encryption(&mut requested)?;
+            }
+            if internal {
+                requested
+                    .options
+                    .insert(INTERNAL_OPTION.to_owned(), "true".to_owned());
             }
             let network = client.network_create(&requested).await?;
             output.answer(&network, show_network)?;
@@ -104,6 +111,7 @@ pub(super) async fn run(
                 format!("network {} is encrypted", network.name)
             })?;
         }
+        NetworkCommand::Prune { dry_run } => return prune(client, output, dry_run).await,
         NetworkCommand::Rm { network } => {
             client.network_remove(&network).await?;
             output.answer(&serde_json::json!({ "removed": network }), |_| {

@@ -21,6 +21,7 @@ Examples:
   weft network create app --subnet 10.7.0.0/16 --ip-range 10.7.8.0/21 --aux-address router=10.7.8.1
   weft network create app --ipv6
   weft network create app --encrypted
+  weft network create app --internal
   weft network create lab --driver null
   weft network create app --driver wire -o color=blue
   weft network create app --ipam-driver pools --ipam-opt site=7")]
@@ -48,6 +49,9 @@ Examples:
         /// Encrypt the traffic between hosts with WireGuard [default: as set by `weft init`]
         #[arg(long)]
         encrypted: bool,
+        /// Give containers no route to other networks
+        #[arg(long)]
+        internal: bool,
         /// Option for the driver (repeatable)
         #[arg(long = "option", short, value_name = "NAME=VALUE", value_parser = pair)]
         options: Vec<(String, String)>,
@@ -136,6 +140,19 @@ Examples:
     Rm {
         /// Name or id of the network
         network: String,
+    },
+    /// Remove all networks that have no endpoints on any node
+    #[command(after_help = "\
+A stopped container has no endpoint, so its network is removed, too. All members must be up, because the endpoints of the others \
+are not visible.
+
+Examples:
+  weft network prune --dry-run
+  weft network prune")]
+    Prune {
+        /// Only show the networks
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
