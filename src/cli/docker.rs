@@ -17,12 +17,13 @@ use serde::{
 use serde_json::{Value, json};
 
 use super::{args::DockerCommand, error::CliError, output::Output};
-use crate::config::{DnsListen, Layer, read_text};
+use crate::{
+    config::{DnsListen, Layer, docker_settings, read_text},
+    dns::second_resolver,
+};
 
 /// The daemon's configuration in the packages and in the documentation.
 const CONFIG: &str = "/etc/weft.toml";
-/// Lists of this host's resolvers. The first one has the real servers if systemd-resolved runs.
-const RESOLVERS: [&str; 2] = ["/run/systemd/resolve/resolv.conf", "/etc/resolv.conf"];
 /// The setting with the DNS servers of containers.
 const DNS: &str = "dns";
 
@@ -44,11 +45,12 @@ pub(super) fn run(output: Output, command: DockerCommand) -> Result<(), CliError
         revert,
         yes,
     } = command;
+    let file = file.unwrap_or_else(docker_settings);
     let changed = if revert {
         restore(&file, yes)?
     } else {
         let first = server(dns, config.as_deref())?;
-        let second = second.or_else(|| resolver(first));
+        let second = second.or_else(|| second_resolver(first));
         add(&file, first, second, yes)?
     };
     output.answer(&changed, show)?;
@@ -67,6 +69,9 @@ fn show(changed: &DnsChange) -> String {
         return format!("{file} needs no change");
     }
     let next = match changed.written {
+        true if changed.file.starts_with("/var/snap") => {
+            "written; to apply it: snap restart docker (restarts the containers unless live-restore is set)"
+        }
         true => {
             "written; to apply it: systemctl restart docker (restarts the containers unless live-restore is set)"
         }
@@ -92,27 +97,14 @@ fn server(chosen: Option<DnsListen>, config: Option<&Path>) -> Result<IpAddr, Cl
         Some(DnsListen(dns)) if dns.ip().is_unspecified() || dns.ip().is_loopback() => usage(
             "containers need an address of this host that they can reach, for example --dns 172.17.0.1",
         ),
+        Some(DnsListen(dns)) if dns.is_ipv6() => usage(
+            "containers ask through docker_gwbridge, which has no IPv6: use an IPv4 address of this host, for example --dns 172.17.0.1",
+        ),
         Some(DnsListen(dns)) if dns.port() != 53 => {
             usage("the Docker engine only asks DNS servers at port 53")
         }
         Some(DnsListen(dns)) => Ok(dns.ip()),
     }
-}
-
-/// Returns the first resolver of this host that containers can reach.
-fn resolver(but: IpAddr) -> Option<IpAddr> {
-    let texts = RESOLVERS
-        .iter()
-        .filter_map(|file| fs::read_to_string(file).ok());
-    let servers = texts.flat_map(|text| {
-        let servers = text
-            .lines()
-            .filter_map(|line| line.strip_prefix("nameserver"));
-        let servers = servers.filter_map(|server| server.trim().parse::<IpAddr>().ok());
-        servers.collect::<Vec<_>>()
-    });
-    let mut reachable = servers.filter(|server| !server.is_loopback() && *server != but);
-    reachable.next()
 }
 
 /// Puts Weft's DNS server before the others.
@@ -362,7 +354,7 @@ mod tests {
         let server = |text: &str| server(text.parse().ok(), None);
 
         assert_eq!(server("10.1.0.1").unwrap(), IpAddr::from([10, 1, 0, 1]));
-        for text in [":53", "127.0.0.1", "10.1.0.1:54"] {
+        for text in [":53", "127.0.0.1", "10.1.0.1:54", "fd00::1"] {
             assert!(server(text).is_err(), "{text}");
         }
     }

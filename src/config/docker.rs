@@ -1,6 +1,6 @@
 //! Settings of the Docker integration.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{HostDefaults, Layer};
 
@@ -8,11 +8,14 @@ use super::{HostDefaults, Layer};
 const PLUGIN: &str = "/run/docker/plugins/weft.sock";
 /// Default socket of the engine.
 const ENGINE: &str = "/var/run/docker.sock";
+/// Configuration of the engine, and of the engine in the snap.
+const SETTINGS: &str = "/etc/docker/daemon.json";
+const SNAP_SETTINGS: &str = "/var/snap/docker/current/config/daemon.json";
 
 /// Whether to integrate with the Docker engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DockerMode {
-    /// If an engine is installed and the daemon runs as root.
+    /// If the daemon runs as root. The engine may be installed later.
     #[default]
     Auto,
     /// Always.
@@ -45,7 +48,7 @@ impl DockerSockets {
         let is_served = match layer.docker.unwrap_or_default() {
             DockerMode::Off => false,
             DockerMode::On => true,
-            DockerMode::Auto => is_placed || (host.is_root && host.has_docker),
+            DockerMode::Auto => is_placed || host.is_root,
         };
         is_served.then(|| Self {
             plugin: layer.docker_plugin.clone().unwrap_or_else(|| PLUGIN.into()),
@@ -55,11 +58,33 @@ impl DockerSockets {
     }
 }
 
-/// Returns whether a Docker engine is installed. It may start after this daemon.
+/// Returns whether a Docker engine is installed in a usual place. It may start after this daemon.
 pub(super) fn is_installed() -> bool {
-    let programs = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/bin"];
-    let mut programs = programs.iter().map(|place| format!("{place}/dockerd"));
-    PathBuf::from(ENGINE).exists() || programs.any(|program| PathBuf::from(program).exists())
+    Path::new(ENGINE).exists() || has_program() || Path::new(SNAP_SETTINGS).exists()
+}
+
+fn has_program() -> bool {
+    let places = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/bin"];
+    places
+        .iter()
+        .any(|place| Path::new(place).join("dockerd").exists())
+}
+
+/// Returns whether an engine is expected at this socket, so that `weft status` shows it before it has answered.
+pub(crate) fn is_docker_expected(socket: &Path) -> bool {
+    socket != Path::new(ENGINE) || is_installed()
+}
+
+/// Returns the configuration file of the installed engine.
+pub(crate) fn docker_settings() -> PathBuf {
+    settings_of(Path::new(SNAP_SETTINGS).exists(), has_program()).into()
+}
+
+fn settings_of(has_snap: bool, has_program: bool) -> &'static str {
+    match has_snap && !has_program {
+        true => SNAP_SETTINGS,
+        false => SETTINGS,
+    }
 }
 
 #[cfg(test)]
@@ -67,7 +92,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integration_is_active_if_an_engine_is_installed_or_it_is_requested() {
+    fn snap_has_its_own_settings_unless_another_engine_is_installed() {
+        assert_eq!(settings_of(true, false), SNAP_SETTINGS);
+        assert_eq!(settings_of(true, true), SETTINGS);
+        assert_eq!(settings_of(false, false), SETTINGS);
+    }
+
+    #[test]
+    fn integration_is_active_for_root_or_if_it_is_requested() {
         let with = |docker, plugin: Option<&str>| Layer {
             docker,
             docker_plugin: plugin.map(PathBuf::from),
@@ -75,7 +107,7 @@ mod tests {
         };
         let here = HostDefaults {
             is_root: true,
-            has_docker: true,
+            has_docker: false,
             ..HostDefaults::default()
         };
         let elsewhere = HostDefaults::default();

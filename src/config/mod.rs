@@ -24,6 +24,7 @@ use serde::{Deserialize, de::IgnoredAny};
 pub use api::TlsApi;
 pub use dns::{AllowedSenders, ContainerDns};
 pub use docker::{DockerMode, DockerSockets};
+pub(crate) use docker::{docker_settings, is_docker_expected};
 pub use membership::MembershipOverrides;
 pub use setting::{
     Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, HttpListen, KeyRotation, Listen,

@@ -34,7 +34,7 @@ pub struct Disk {
 pub struct DockerEngine {
     /// Its version; `null` while it does not respond.
     pub version: Option<String>,
-    /// Warning that Weft is not tested with this version.
+    /// Note that Weft is not tested with this version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub untested: Option<String>,
     /// Problems that need an operator: networks that are missing in the engine with the reason, a conflict with Docker Swarm.
@@ -222,6 +222,9 @@ fn docker_status(engine: EngineView, problems: BTreeMap<Name, String>) -> Docker
     DockerEngine {
         version: engine.version,
         untested: engine.untested,
-        problems: of_engine.chain(of_networks).collect(),
+        problems: of_engine
+            .chain(engine.problems)
+            .chain(of_networks)
+            .collect(),
     }
 }

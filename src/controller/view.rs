@@ -288,12 +288,14 @@ pub struct StatusView {
 pub struct EngineView {
     /// Its version; `None` if the engine is not running.
     pub version: Option<String>,
-    /// A warning if Weft was not tested with this version.
+    /// A note if Weft was not tested with this version.
     pub untested: Option<String>,
     /// A conflict of its swarm with Weft's networks.
     pub swarm_conflict: Option<String>,
     /// A warning with a solution if the DNS queries of containers are dropped.
     pub dns_blocked: Option<String>,
+    /// Networks and containers of the engine that cannot be used, each with the remedy.
+    pub problems: Vec<String>,
 }
 
 /// A member, with the data that it publishes.

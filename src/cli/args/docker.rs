@@ -29,9 +29,9 @@ Examples:
         /// Configuration of the Weft daemon [default: /etc/weft.toml]
         #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// Configuration of the Docker engine
-        #[arg(long, value_name = "FILE", default_value = "/etc/docker/daemon.json")]
-        file: PathBuf,
+        /// Configuration of the Docker engine [default: /etc/docker/daemon.json, or that of the snap]
+        #[arg(long, value_name = "FILE")]
+        file: Option<PathBuf>,
         /// Restore the DNS servers from before the first change
         #[arg(long)]
         revert: bool,

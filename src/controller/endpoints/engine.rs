@@ -5,6 +5,7 @@
 //! address block and a requested address need the leader.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::PathBuf,
@@ -34,7 +35,7 @@ use crate::{
         },
     },
     raft::Raft,
-    store::StoredEndpoint,
+    store::{StoredContainer, StoredEndpoint},
 };
 
 /// How long after its start a node expects other nodes to boot: until then an engine's request waits for a leader.
@@ -46,6 +47,15 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 
 /// How long the stop of a container may wait until other nodes know of it, so that they send no packets to a removed address.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+
+/// A container of the engine that had an address, and does not use it now.
+pub(crate) struct StoppedContainer {
+    /// The engine's id.
+    pub(crate) id: String,
+    pub(crate) address: IpAddr,
+    /// Whether it has a restart policy.
+    pub(crate) restarts: bool,
+}
 
 /// The networks, addresses and endpoints of the container engine on this host.
 #[derive(Clone)]
@@ -123,6 +133,22 @@ impl EngineEndpoints {
     /// Records the state of the engine.
     pub fn set_state(&self, engine: EngineView) {
         self.state.send_replace(Some(engine));
+    }
+
+    /// Records that this host has no Docker engine.
+    pub(crate) fn clear_state(&self) {
+        self.state.send_replace(None);
+    }
+
+    /// Returns whether the engine answers, as far as this node knows.
+    pub(crate) fn is_running(&self) -> bool {
+        let state = self.state.borrow();
+        state.as_ref().is_some_and(|state| state.version.is_some())
+    }
+
+    /// Returns whether this node has started recently, and has no leader yet.
+    pub(crate) fn is_booting_alone(&self) -> bool {
+        self.raft.leader().is_none() && self.context.now().since_start() < BOOT_MAX
     }
 
     pub(crate) fn state(&self) -> Option<EngineView> {
@@ -210,14 +236,101 @@ impl EngineEndpoints {
         network: NetworkId,
         family: Family,
     ) -> Result<Vec<(Name, IpAddr)>, ControllerError> {
-        let mut last: Vec<(Name, IpAddr)> = Vec::new();
+        let (mut last, mut seen) = (Vec::new(), BTreeSet::new());
         let former = self.addresses.former_addresses(network, family).await?;
         for former in former.into_iter().rev() {
-            if last.iter().all(|(name, _)| *name != former.endpoint) {
+            if seen.insert(former.endpoint.clone()) {
                 last.push((former.endpoint, former.address));
             }
         }
         Ok(last)
+    }
+
+    /// Stores the addresses of a container's endpoints for its next start. Those in other networks remain.
+    pub(crate) async fn remember_container(
+        &self,
+        id: &str,
+        restarts: bool,
+        endpoints: Vec<EndpointId>,
+    ) -> Result<(), ControllerError> {
+        let id = id.to_owned();
+        self.store
+            .access(move |store| {
+                let mut addresses = store.container(&id)?.unwrap_or_default().addresses;
+                for endpoint in endpoints {
+                    if let Some(record) =
+                        store.query_endpoints(|own| Some(own.get(endpoint)?.record.clone()))?
+                    {
+                        addresses.retain(|(network, _)| *network != record.network);
+                        addresses.extend(
+                            record
+                                .addresses()
+                                .map(|address| (record.network, address.0.addr())),
+                        );
+                    }
+                }
+                addresses.sort();
+                store.set_container(
+                    &id,
+                    Some(&StoredContainer {
+                        restarts,
+                        addresses,
+                    }),
+                )
+            })
+            .await
+    }
+
+    /// Forgets the addresses of a removed container.
+    pub(crate) async fn forget_container(&self, id: &str) -> Result<(), ControllerError> {
+        let id = id.to_owned();
+        self.store
+            .access(move |store| store.set_container(&id, None))
+            .await
+    }
+
+    /// Returns the ids of the containers whose addresses are stored.
+    pub(crate) async fn remembered_containers(&self) -> Result<BTreeSet<String>, ControllerError> {
+        let containers = self.store.access(|store| store.containers()).await?;
+        Ok(containers.into_keys().collect())
+    }
+
+    /// Returns the containers whose last address in a network is not in use on this node, the one that stopped last first.
+    pub(crate) async fn stopped_containers(
+        &self,
+        network: NetworkId,
+        family: Family,
+    ) -> Result<Vec<StoppedContainer>, ControllerError> {
+        let stopped = self.store.access(move |store| {
+            let containers = store.containers()?;
+            store.query_endpoints(|own| {
+                let stopped = containers.iter().filter_map(|(id, container)| {
+                    let mut addresses = container.addresses.iter();
+                    let (_, address) = addresses
+                        .find(|(of, address)| *of == network && Family::of(*address) == family)?;
+                    own.at(network, *address)
+                        .is_none()
+                        .then(|| StoppedContainer {
+                            id: id.clone(),
+                            address: *address,
+                            restarts: container.restarts,
+                        })
+                });
+                stopped.collect::<Vec<_>>()
+            })
+        });
+        let mut stopped = stopped.await?;
+        if !stopped.is_empty() {
+            let former = self.addresses.former_addresses(network, family).await?;
+            let removed: BTreeMap<_, _> =
+                former.iter().map(|of| (of.address, of.removed)).collect();
+            // Other addresses may no longer be leased to this node, and the container would wait for a leader.
+            if self.raft.leader().is_none() {
+                stopped.retain(|container| removed.contains_key(&container.address));
+            }
+            stopped.sort_by_key(|container| Reverse(removed.get(&container.address).copied()));
+        }
+        Ok(stopped)
     }
 
     /// Frees an address that an engine held before this daemon started, if its container has ended since.
@@ -558,8 +671,7 @@ impl EngineEndpoints {
                 Ok(record) => self.context.ready(record).await,
                 Err(error) => Err(error),
             };
-            let is_alone =
-                self.raft.leader().is_none() && self.context.now().since_start() < BOOT_MAX;
+            let is_alone = self.is_booting_alone();
             match found {
                 Err(
                     ControllerError::NoSuchNetwork(_) | ControllerError::NetworkNotReady { .. },

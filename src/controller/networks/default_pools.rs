@@ -7,8 +7,8 @@ use crate::{
     controller::{ControllerError, Networks, context::propose},
     core::{
         allocator::{Action, site_of},
-        ipam::{AddressSpaceName, DefaultPools, SubnetPool},
-        model::Prefix,
+        ipam::{AddressSpace, AddressSpaceName, DefaultPools, SubnetPool},
+        model::{Family, Prefix},
         tables::POOLS,
     },
 };
@@ -55,6 +55,29 @@ impl Networks {
             }));
         }
         Ok(views)
+    }
+
+    /// Returns the first subnet of the global pools that overlaps no network, no route of a node, and none of `avoided`. It is not
+    /// reserved.
+    pub(crate) async fn free_subnet(
+        &self,
+        family: Family,
+        avoided: &[Prefix],
+    ) -> Result<Option<Prefix>, ControllerError> {
+        let configured = self.handle.record(POOLS, ()).await?.unwrap_or_default();
+        let site = site_of(self.context.cluster());
+        let (pools, _) = configured.of(AddressSpaceName::Global, family == Family::V6, site);
+        let networks = self.context.network_list().await?;
+        let subnets = networks.iter().flat_map(|network| &network.subnets);
+        let subnets = subnets.map(|subnet| subnet.prefix);
+        let mut taken = AddressSpace::default();
+        for prefix in subnets
+            .chain(self.routed().await?)
+            .chain(avoided.iter().copied())
+        {
+            taken.cover(prefix);
+        }
+        Ok(AddressSpace::default().take_from(&pools, None, &taken).ok())
     }
 
     /// Replaces the default pools of the cluster. An address space and family without an entry in `pools` uses the built-in pools

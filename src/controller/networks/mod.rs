@@ -9,7 +9,7 @@ pub(super) mod usage;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
@@ -21,7 +21,7 @@ use crate::{
     core::{
         allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
         ipam::check_range,
-        model::{Name, NetworkId, NetworkRecord, Prefix},
+        model::{Name, NetworkId, NetworkRecord, Prefix, is_internal},
         netdb::SyncState,
         overlay::is_encrypted,
     },
@@ -32,6 +32,8 @@ use crate::{
 
 /// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.
 const SETUP_WAIT: Duration = Duration::from_secs(2);
+/// The version of actions of the first release with internal networks. Older nodes would give their containers a default route.
+const INTERNAL_SINCE: u8 = 7;
 /// Maximum number of endpoints that the error for a network in use names.
 const NAMED_MAX: usize = 8;
 
@@ -49,6 +51,8 @@ pub struct Networks {
     allocators: Arc<NetworkAllocators>,
     /// Subnets of networks that overlap a route of this host.
     route_overlaps: watch::Sender<Vec<String>>,
+    /// Notified when the routes of this host may have changed.
+    routes_changed: Arc<Notify>,
     /// Why networks are missing in this host's container engine.
     engine_problems: watch::Sender<BTreeMap<NetworkId, String>>,
     /// For each network, the options that are in effect on this node.
@@ -74,9 +78,30 @@ impl Networks {
             ipam: Arc::new(ipam.clone()),
             allocators: Arc::new(allocators.clone()),
             route_overlaps: watch::Sender::default(),
+            routes_changed: Arc::default(),
             engine_problems: watch::Sender::default(),
             applied_options: watch::Sender::default(),
         }
+    }
+
+    /// Checks the parts of a request that need no leader.
+    pub(crate) async fn check(&self, request: &CreateNetwork) -> Result<(), ControllerError> {
+        // The prefix 0.0.0.0/20 requests any subnet of that size.
+        let named = request.subnets.iter().filter_map(|subnet| subnet.prefix);
+        let mut named = named.filter(|prefix| !prefix.0.addr().is_unspecified());
+        named.try_for_each(check_range)?;
+        let driver = self
+            .registry
+            .get(&request.driver, self.context.now())
+            .await?;
+        check_options(&request.options)?;
+        driver.check_options(&request.options)?;
+        if is_internal(&request.options)
+            && let Err(older) = self.members.check_versions(INTERNAL_SINCE).await
+        {
+            return Err(self.context.with_names(older).await);
+        }
+        Ok(())
     }
 
     /// Creates a network through the leader, and waits briefly until this node can use it.
@@ -84,14 +109,9 @@ impl Networks {
         &self,
         mut request: CreateNetwork,
     ) -> Result<NetworkRecord, ControllerError> {
-        // The prefix 0.0.0.0/20 requests any subnet of that size.
-        let named = request.subnets.iter().filter_map(|subnet| subnet.prefix);
-        let mut named = named.filter(|prefix| !prefix.0.addr().is_unspecified());
-        named.try_for_each(check_range)?;
+        self.check(&request).await?;
         let registry = &self.registry;
         let driver = registry.get(&request.driver, self.context.now()).await?;
-        check_options(&request.options)?;
-        driver.check_options(&request.options)?;
         self.apply_default_encryption(&mut request).await?;
         let allocator = registry
             .get_allocator(&request.driver, self.context.now())

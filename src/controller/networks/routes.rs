@@ -45,7 +45,10 @@ impl Networks {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut announced = None;
         loop {
-            ticks.tick().await;
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = self.routes_changed.notified() => {}
+            }
             let routes = specific_routes().await;
             if let Ok(networks) = self.context.network_list().await {
                 let found = overlaps(&routes, &networks);
@@ -64,6 +67,11 @@ impl Networks {
                 }
             }
         }
+    }
+
+    /// Publishes the routes at once, for example because the container engine has created a bridge.
+    pub(crate) fn notify_routes_changed(&self) {
+        self.routes_changed.notify_one();
     }
 
     /// Returns the known routes of all nodes, without prefixes that are part of another one.

@@ -18,7 +18,7 @@ use crate::{
     },
     core::{
         allocator::{Action, AllocatorError},
-        model::{Name, NetworkId, NetworkRecord},
+        model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
         overlay::is_encrypted,
         wire::codec,
     },
@@ -92,6 +92,13 @@ impl UpdateNetwork {
             options.remove(name);
         }
         options.extend(self.options.clone());
+        if is_internal(&options) != is_internal(before) {
+            return Err(DriverError::Option {
+                option: INTERNAL_OPTION.to_owned(),
+                value: is_internal(&options).to_string(),
+                expected: "this option cannot change, because running containers keep their routes: create another network",
+            });
+        }
         Ok(options)
     }
 }

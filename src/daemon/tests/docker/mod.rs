@@ -130,11 +130,20 @@ async fn unsupported_requests_are_rejected_with_both_error_fields() {
     let option = json!({"weft.network": "app"});
     let pool = served.pool().await;
     let cases = [
-        ("IpamDriver.RequestPool", json!({}), "-o weft.network=NAME"),
         (
             "IpamDriver.RequestPool",
-            json!({"Options": {"weft.network": "nope"}}),
-            "there is no network nope",
+            json!({"Pool": "10.0.0.0/16"}),
+            "overlaps 10.0.0.0/24 of network app",
+        ),
+        (
+            "IpamDriver.RequestPool",
+            json!({"Options": {"weft.network": "no name"}}),
+            "invalid name",
+        ),
+        (
+            "NetworkDriver.CreateNetwork",
+            json!({"NetworkID": NETWORK, "IPv6Data": [{"AddressSpace": "weft-local", "Pool": "fd00::/64"}]}),
+            "without IPv4",
         ),
         (
             "IpamDriver.RequestPool",

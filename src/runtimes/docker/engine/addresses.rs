@@ -20,8 +20,9 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{
     ReconcileError,
-    listing::{EngineEvent, EngineNetwork},
+    listing::{EngineEvent, EngineNetwork, GATEWAY_BRIDGE},
     names::UNCONNECTED_PREFIX,
+    process::EngineProcess,
 };
 use crate::{
     controller::Controller,
@@ -30,9 +31,6 @@ use crate::{
     plugin::{CallError, Client},
 };
 
-/// Bridge to which the engine connects containers that have no other network with a gateway. It is inspected by name, because the
-/// engine sends no event for it.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// Maximum number of networks that are inspected at the same time.
 const INSPECTED_MAX: usize = 16;
 /// Pause after the engine failed to show a network.
@@ -51,7 +49,7 @@ pub(super) struct ContainerAddresses {
 struct AddressState {
     /// Whether the networks of the engine were listed.
     is_listed: bool,
-    /// By the engine's id, except for [`GATEWAY_BRIDGE`].
+    /// By the engine's id, except for [`GATEWAY_BRIDGE`]: the engine sends no event with its id.
     networks: BTreeMap<String, InspectedNetwork>,
     /// Networks to inspect.
     outdated: BTreeSet<String>,
@@ -243,9 +241,17 @@ impl ContainerAddresses {
     }
 
     /// Keeps the addresses up to date. It does not end by itself.
-    pub(super) async fn follow(&self, client: &Client, controller: &Controller, driver: &str) {
+    pub(super) async fn follow(
+        &self,
+        client: &Client,
+        process: &EngineProcess,
+        controller: &Controller,
+        driver: &str,
+    ) {
         loop {
-            let Err(error) = self.inspect_outdated(client, controller, driver).await;
+            let Err(error) = self
+                .inspect_outdated(client, process, controller, driver)
+                .await;
             tracing::debug!(%error, "cannot read the addresses of containers yet");
             sleep(RETRY_AFTER).await;
         }
@@ -254,9 +260,11 @@ impl ContainerAddresses {
     async fn inspect_outdated(
         &self,
         client: &Client,
+        process: &EngineProcess,
         controller: &Controller,
         driver: &str,
     ) -> Result<Infallible, ReconcileError> {
+        process.until_accepting().await;
         let listed: Vec<EngineNetwork> = client.get("/networks").await?;
         {
             let mut state = self.lock();
@@ -279,6 +287,7 @@ impl ContainerAddresses {
                 }
                 continue;
             }
+            process.until_accepting().await;
             let known = &controller.engine.networks().await?;
             let inspected = stream::iter(ids).map(|id| async move {
                 let path = format!("/networks/{id}");

@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::addresses::ContainerAddresses;
+use super::{addresses::ContainerAddresses, process::EngineProcess};
 use crate::{api::null_as_default, dataplane::run_in_namespace, plugin::Client};
 
 /// Time between probes while the answers arrive.
@@ -27,6 +27,11 @@ const INTERVAL_SHORT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// Number of queries that must remain without an answer, because a datagram may be lost.
 const QUERIES: u8 = 3;
+/// Errors of a container without a route or a source address for the server.
+const NO_ROUTE: [io::ErrorKind; 2] = [
+    io::ErrorKind::NetworkUnreachable,
+    io::ErrorKind::AddrNotAvailable,
+];
 /// A message without a question. A DNS server reports a format error, and does not forward it.
 const QUERY: [u8; 12] = [0x77, 0x66, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
@@ -35,7 +40,9 @@ pub(super) struct DnsProbe {
     /// Where the DNS server listens; `None` if containers cannot use it.
     server: Option<SocketAddr>,
     next: Instant,
-    running: JoinSet<Option<bool>>,
+    running: JoinSet<Option<io::Result<()>>>,
+    /// Whether the container of the last probe had no route to the server.
+    has_no_route: bool,
 }
 
 /// The network namespace of a container, from the response to its inspection.
@@ -67,17 +74,24 @@ impl DnsProbe {
             server: server.filter(|server| !server.ip().is_loopback()),
             next: Instant::now(),
             running: JoinSet::new(),
+            has_no_route: false,
         }
     }
 
     /// Runs the next probe when it is due. Returns whether the server answered; forever waits without a server.
-    pub(super) async fn next(&mut self, client: &Client, addresses: &ContainerAddresses) -> bool {
+    pub(super) async fn next(
+        &mut self,
+        client: &Client,
+        process: &EngineProcess,
+        addresses: &ContainerAddresses,
+    ) -> bool {
         let Some(server) = self.server else {
             return std::future::pending().await;
         };
         loop {
             if self.running.is_empty() {
                 sleep_until(self.next).await;
+                process.until_accepting().await;
                 let container = addresses.connected_container();
                 let client = client.within(INTERVAL_SHORT);
                 self.running.spawn(async move {
@@ -86,7 +100,11 @@ impl DnsProbe {
                 });
             }
             let result = self.running.join_next().await;
-            let answered = result.and_then(Result::ok).flatten();
+            let answered = result.and_then(Result::ok).flatten().map(|answer| {
+                let error = answer.err().map(|error| error.kind());
+                self.has_no_route = error.is_some_and(|kind| NO_ROUTE.contains(&kind));
+                error.is_none()
+            });
             let interval = match answered {
                 Some(true) => INTERVAL,
                 Some(false) | None => INTERVAL_SHORT,
@@ -101,6 +119,11 @@ impl DnsProbe {
     /// Describes the problem for the operator.
     pub(super) fn problem(&self) -> Option<String> {
         let server = self.server?;
+        if self.has_no_route {
+            return Some(format!(
+                "containers have no route to the DNS server on {server}: set `dns` to an IPv4 address of this host, because docker_gwbridge has no IPv6"
+            ));
+        }
         let port = server.port();
         Some(format!(
             "containers get no answer from the DNS server on {server}: a firewall of this host drops their queries; allow UDP and TCP port {port} from Docker's bridges, for example with: iptables -I INPUT -i docker_gwbridge -p udp --dport {port} -j ACCEPT"
@@ -118,11 +141,11 @@ fn reachable(server: SocketAddr, gateway: IpAddr) -> SocketAddr {
 
 /// Sends queries from a container and returns whether an answer arrived; `None` if the container cannot be entered, for example because
 /// this daemon runs in a container itself.
-async fn probe(client: &Client, container: &str, server: SocketAddr) -> Option<bool> {
+async fn probe(client: &Client, container: &str, server: SocketAddr) -> Option<io::Result<()>> {
     let path = format!("/containers/{container}/json");
     let document: ContainerDocument = client.get(&path).await.ok()?;
     let namespace = open(&document).ok()?;
-    let answered = run_in_namespace(namespace, move || Ok(is_answered(server)));
+    let answered = run_in_namespace(namespace, move || Ok(query_repeatedly(server)));
     answered.await.ok()
 }
 
@@ -133,8 +156,10 @@ fn open(document: &ContainerDocument) -> io::Result<File> {
     })
 }
 
-fn is_answered(server: SocketAddr) -> bool {
-    (0..QUERIES).any(|_| query(server).is_ok())
+fn query_repeatedly(server: SocketAddr) -> io::Result<()> {
+    (1..QUERIES).fold(query(server), |answer, _| {
+        answer.or_else(|_lost| query(server))
+    })
 }
 
 fn query(server: SocketAddr) -> io::Result<()> {
@@ -164,6 +189,19 @@ mod tests {
                 .problem()
                 .unwrap()
                 .contains("10.1.0.1:53")
+        );
+    }
+
+    #[test]
+    fn missing_route_is_not_blamed_on_a_firewall() {
+        let mut probe = DnsProbe::new(Some("[fd00::1]:53".parse().unwrap()));
+        probe.has_no_route = true;
+
+        let problem = probe.problem().unwrap();
+
+        assert!(
+            problem.contains("no route") && !problem.contains("firewall"),
+            "{problem}"
         );
     }
 

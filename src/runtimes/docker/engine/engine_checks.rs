@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::listing::EngineNetwork;
+use super::{bridge_pools::BridgePool, listing::EngineNetwork};
 use crate::{
     api::null_as_default,
     core::{
@@ -40,14 +40,35 @@ impl ApiVersion {
 pub(super) struct EngineVersion {
     pub(super) version: String,
     api_version: String,
+    #[serde(deserialize_with = "null_as_default")]
+    components: Vec<EngineComponent>,
+}
+
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct EngineComponent {
+    name: String,
 }
 
 impl EngineVersion {
-    /// Returns a warning if Weft is not tested with this version.
+    /// Returns whether this is Podman, which offers Docker's API but not its plugins.
+    pub(super) fn is_podman(&self) -> bool {
+        self.components
+            .iter()
+            .any(|component| component.name == "Podman Engine")
+    }
+
+    /// Returns whether it is newer than the tested ones. Newer engines keep the plugin protocol, so they usually work.
+    pub(super) fn is_newer(&self) -> bool {
+        ApiVersion::parse(&self.api_version).is_some_and(|api| api > TESTED.1)
+    }
+
+    /// Returns a note if Weft is not tested with this version.
     pub(super) fn untested(&self) -> Option<String> {
         let Self {
             version,
             api_version,
+            ..
         } = self;
         let is = match ApiVersion::parse(api_version) {
             Some(api) if api < TESTED.0 => "older than",
@@ -61,12 +82,15 @@ impl EngineVersion {
     }
 }
 
-/// The engine's information about its swarm.
+/// The engine's information about its swarm and its address pools.
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct EngineInfo {
     #[serde(deserialize_with = "null_as_default")]
     swarm: Swarm,
+    /// Empty unless they are configured.
+    #[serde(deserialize_with = "null_as_default")]
+    pub(super) default_address_pools: Vec<BridgePool>,
 }
 
 #[derive(Deserialize, Clone, Debug, Default)]
@@ -177,6 +201,7 @@ mod tests {
         let version = |text: &str| EngineVersion {
             version: "28.2.2".to_owned(),
             api_version: text.to_owned(),
+            components: Vec::new(),
         };
 
         for tested in ["1.41", "1.45", "1.51"] {
@@ -204,6 +229,7 @@ mod tests {
                 local_node_state: state.to_owned(),
                 ..Swarm::default()
             },
+            ..EngineInfo::default()
         };
         let ingress = [listed("ingress", "4096")];
 

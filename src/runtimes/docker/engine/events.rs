@@ -46,13 +46,6 @@ impl ContainerEndpoints {
         self.lock().remove(container).unwrap_or_default()
     }
 
-    /// Returns the networks in which a container has had endpoints.
-    pub(super) fn networks(&self, container: &str) -> BTreeSet<NetworkId> {
-        let all = self.lock();
-        let places = all.get(container).into_iter().flatten();
-        places.map(|(network, _)| *network).collect()
-    }
-
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<Place>>> {
         // Each change is a single insert or remove, so a panic cannot leave it incomplete.
         self.of.lock().unwrap_or_else(PoisonError::into_inner)
@@ -73,12 +66,12 @@ pub(super) async fn read_events(
     mut events: Lines,
     controller: Controller,
     places: ContainerEndpoints,
-    addresses: ContainerAddresses,
+    addresses: Option<ContainerAddresses>,
     messages: mpsc::Sender<EventMessage>,
 ) {
     while let Ok(Some(line)) = events.next().await {
         let event = serde_json::from_slice::<EngineEvent>(&line);
-        if let Ok(event) = &event {
+        if let (Ok(event), Some(addresses)) = (&event, &addresses) {
             addresses.handle_event(event);
         }
         let message = match event {

@@ -7,23 +7,27 @@ use std::{
 
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{
-    ChangeNotifier, ReconcileError,
+    ReconcileError,
     addresses::ContainerAddresses,
+    bridge_pools::{BridgePool, next_bridges},
     dns_probe::DnsProbe,
     engine_checks::{EngineInfo, EngineVersion},
     events::{ContainerEndpoints, EventMessage, Place, WAITING_MAX, read_events},
     listing::{EngineEvent, EngineNetwork},
     names::{ContainerCache, OldNames},
+    new_endpoints::NewEndpoints,
+    process::EngineProcess,
     unused_addresses::UnusedAddresses,
 };
 use crate::{
     controller::{Controller, EndpointNames, EngineView, ListedNetwork},
     core::model::{NetworkId, NetworkRecord},
     plugin::Client,
+    runtimes::docker::creations::Creations,
 };
 
 /// Events of containers and networks.
@@ -33,19 +37,31 @@ const EVENTS: &str =
 const FULL_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until an incomplete reconciliation is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time between the removal of a network and the creation of a new copy. Compose replaces a network within this time.
+const RESTORE_DELAY: Duration = Duration::from_millis(50);
 
 /// Follows one engine.
 pub(super) struct EngineFollower {
     pub(super) client: Client,
     pub(super) driver: String,
     pub(super) controller: Controller,
-    pub(super) changes: ChangeNotifier,
+    pub(super) process: EngineProcess,
+    pub(super) new_endpoints: NewEndpoints,
+    pub(super) creations: Creations,
     pub(super) addresses: ContainerAddresses,
+    /// Whether the DNS server listens on an address of the host. Only then it needs `addresses`.
+    pub(super) has_dns_listener: bool,
+    /// The names of the engine's networks, by id.
+    pub(super) network_names: BTreeMap<String, String>,
+    /// The pools from which the engine takes the subnets of its bridges.
+    pub(super) bridge_pools: Vec<BridgePool>,
+    /// Networks of the engine to which all stopped containers of their name refer.
+    pub(super) reconnected: BTreeSet<String>,
     pub(super) dns_probe: DnsProbe,
     pub(super) containers: ContainerCache,
     pub(super) old_names: OldNames,
     pub(super) places: ContainerEndpoints,
-    /// The names that were published for each endpoint. Only changes are published; every 30 s, all names.
+    /// The names that were published for each endpoint. Only changes are published.
     pub(super) named: BTreeMap<Place, EndpointNames>,
     pub(super) unused: UnusedAddresses,
     /// Networks of Weft that existed since this node started. If one of them is missing, it was removed.
@@ -65,28 +81,45 @@ pub(super) enum ReconcileScope {
     All,
     /// The endpoints of these networks of the engine.
     Networks(BTreeSet<String>),
-    /// The endpoints of the networks of this container.
+    /// The endpoints of this container.
     Container(String),
 }
 
 impl EngineFollower {
     /// Follows the engine until it stops; an error if it is not running.
     pub(super) async fn follow(&mut self) -> Result<(), ReconcileError> {
+        self.report_version().await?;
         // Before the first list, so that no change is missed.
         let events = self.client.lines(EVENTS).await?;
         tracing::info!(engine = %self.client.address(), "following the Docker engine");
+        let host: EngineInfo = self.client.get("/info").await?;
+        self.bridge_pools = BridgePool::or_built_in(host.default_address_pools);
+        self.creations
+            .set_next_bridges(next_bridges(&self.bridge_pools));
         self.containers.clear();
         self.places = ContainerEndpoints::default();
         self.named.clear();
-        self.report_version().await?;
+        self.reconnected.clear();
+        self.forget_removed_containers().await;
         let (sender, messages) = mpsc::channel(WAITING_MAX);
         self.addresses.clear();
-        let (controller, addresses) = (self.controller.clone(), self.addresses.clone());
+        let addresses = self.has_dns_listener.then(|| self.addresses.clone());
+        let (controller, process) = (self.controller.clone(), self.process.clone());
         let (client, driver) = (self.client.clone(), self.driver.clone());
+        let follow_addresses = async {
+            match &addresses {
+                Some(addresses) => {
+                    addresses
+                        .follow(&client, &process, &controller, &driver)
+                        .await;
+                }
+                None => std::future::pending().await,
+            }
+        };
         let endpoints = self.places.clone();
         tokio::select! {
             () = read_events(events, controller.clone(), endpoints, addresses.clone(), sender) => {}
-            () = addresses.follow(&client, &controller, &driver) => {}
+            () = follow_addresses => {}
             () = self.reconcile_on_change(messages) => {}
         }
         Ok(())
@@ -103,30 +136,23 @@ impl EngineFollower {
             let client = self.client.clone();
             extent = tokio::select! {
                 message = messages.recv() => match message {
-                    Some(EventMessage::Event(event)) => self.handle_event(event),
+                    Some(EventMessage::Event(event)) => self.handle_event(event).await,
                     Some(EventMessage::Unknown) => ReconcileScope::All,
                     None => return,
                 },
                 // The channel cannot close: this struct has the controller.
                 _ = setups.changed() => ReconcileScope::All,
-                mut changed = self.changes.changed() => {
-                    // The engine lists all containers of a network, so it is asked only for endpoints without a name.
-                    changed.retain(|_, only| only.is_none_or(|only| !self.named.contains_key(&only)));
-                    ReconcileScope::Networks(changed.into_keys().collect())
-                }
-                changed = self.containers.inspected(&client) => match changed {
+                networks = self.new_endpoints.overdue() => ReconcileScope::Networks(networks),
+                inspected = self.containers.inspected(&client) => match inspected {
                     Some(container) => ReconcileScope::Container(container),
                     None => ReconcileScope::Networks(BTreeSet::new()),
                 },
                 container = self.old_names.expired() => ReconcileScope::Container(container),
-                answered = self.dns_probe.next(&client, &self.addresses) => {
+                answered = self.dns_probe.next(&client, &self.process, &self.addresses) => {
                     self.report_dns(answered);
                     ReconcileScope::Networks(BTreeSet::new())
                 }
-                () = sleep_until(next) => {
-                    self.named.clear();
-                    ReconcileScope::All
-                }
+                () = sleep_until(next) => ReconcileScope::All,
             };
         }
     }
@@ -136,6 +162,9 @@ impl EngineFollower {
         let now = Instant::now();
         if extent == ReconcileScope::Networks(BTreeSet::new()) {
             return now + FULL_INTERVAL;
+        }
+        if !self.process.is_accepting() {
+            return now + RETRY_DELAY;
         }
         match self.reconcile(extent).await {
             // Sooner if addresses may be unused, or while the engine joins a swarm.
@@ -167,17 +196,22 @@ impl EngineFollower {
     /// Reads the engine's version, and logs once if Weft is not tested with it.
     async fn report_version(&mut self) -> Result<(), ReconcileError> {
         let version: EngineVersion = self.client.get("/version").await?;
+        if version.is_podman() {
+            return Err(ReconcileError::Podman);
+        }
         let untested = version.untested();
         if let Some(untested) = &untested
             && self.view.untested.as_ref() != Some(untested)
         {
-            tracing::warn!("{untested}");
+            match version.is_newer() {
+                true => tracing::info!("{untested}"),
+                false => tracing::warn!("{untested}"),
+            }
         }
         self.view = EngineView {
             version: Some(version.version),
             untested,
-            swarm_conflict: self.view.swarm_conflict.take(),
-            dns_blocked: self.view.dns_blocked.take(),
+            ..std::mem::take(&mut self.view)
         };
         self.controller.engine.set_state(self.view.clone());
         Ok(())
@@ -204,10 +238,9 @@ impl EngineFollower {
     pub(super) fn report_stopped(&mut self) {
         self.addresses.clear();
         self.swarm_checked = None;
-        self.controller.engine.set_state(EngineView {
-            version: None,
-            ..self.view.clone()
-        });
+        if self.view.version.take().is_some() {
+            self.controller.engine.set_state(self.view.clone());
+        }
     }
 
     /// Checks for a conflict with the engine's swarm when its networks or Weft's have changed, and every 30 s. Logs it once.
@@ -244,32 +277,40 @@ impl EngineFollower {
     }
 
     /// Returns what to reconcile after an event.
-    fn handle_event(&mut self, event: EngineEvent) -> ReconcileScope {
+    async fn handle_event(&mut self, event: EngineEvent) -> ReconcileScope {
         let nothing = ReconcileScope::Networks(BTreeSet::new());
-        let one = |id: String| ReconcileScope::Networks(BTreeSet::from([id]));
         match (event.kind.as_str(), event.action.as_str()) {
             // At `create`, because the engine does not answer while the container starts.
-            ("container", "create" | "start") => {
+            ("container", "create" | "start" | "update") => {
+                self.containers.record_name(&event);
                 self.containers.inspect(&self.client, &event.actor.id);
                 nothing
             }
             ("container", "rename") => {
+                self.containers.record_name(&event);
                 self.old_names.handle_rename(&event);
                 ReconcileScope::Container(event.actor.id)
             }
             ("container", "destroy") => {
-                self.containers.remove(&event.actor.id);
-                self.old_names.remove(&event.actor.id);
-                self.places.take(&event.actor.id);
+                let id = &event.actor.id;
+                self.containers.remove(id);
+                self.old_names.remove(id);
+                self.places.take(id);
+                if let Err(error) = self.controller.engine.forget_container(id).await {
+                    tracing::debug!(%error, "cannot forget the addresses of a removed container");
+                }
                 nothing
             }
-            ("network", "connect") => {
-                if let Some(container) = event.actor.attributes.get("container") {
-                    self.containers.inspect(&self.client, container);
+            ("network", "connect") => self.handle_connect(event),
+            ("network", "create" | "destroy") => {
+                self.controller.networks.notify_routes_changed();
+                if event.action == "destroy"
+                    && event.actor.attributes.get("type") == Some(&self.driver)
+                {
+                    sleep(RESTORE_DELAY).await;
                 }
-                one(event.actor.id)
+                ReconcileScope::All
             }
-            ("network", "create" | "destroy") => ReconcileScope::All,
             _ => nothing,
         }
     }

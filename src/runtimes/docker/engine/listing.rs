@@ -1,17 +1,21 @@
 //! Types of the engine's API. Unknown fields are ignored, and `null` is the default value.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{api::null_as_default, core::model::Prefix, dns::Bridge};
+use crate::{
+    api::null_as_default,
+    core::model::Prefix,
+    dns::Bridge,
+    runtimes::docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
+};
 
-/// The option of a network of the engine with the name of its network of Weft.
-pub(super) const NETWORK_OPTION: &str = "weft.network";
+/// Bridge to which the engine connects containers that have no other network with a gateway.
+pub(super) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// Number of digits of a container's id that the engine resolves. They are also its default host name.
+const SHORT_ID: usize = 12;
 
 /// A network. Its containers are listed only if one network is requested.
 #[derive(Deserialize, Clone, Debug, Default)]
@@ -26,7 +30,9 @@ pub(super) struct EngineNetwork {
     #[serde(default)]
     pub(super) internal: bool,
     #[serde(default, deserialize_with = "null_as_default")]
-    pub(super) options: BTreeMap<String, String>,
+    pub(super) options: TextOptions,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub(super) labels: TextOptions,
     #[serde(rename = "IPAM", default)]
     pub(super) ipam: EngineIpam,
     /// By the container's id. While the container is connected: by `ep-` and the id of the endpoint.
@@ -37,7 +43,24 @@ pub(super) struct EngineNetwork {
 impl EngineNetwork {
     /// Returns whether it belongs to a Weft network. `driver` is the name of Weft's plugin.
     pub(super) fn is_of(&self, driver: &str) -> bool {
-        self.driver == driver && self.options.contains_key(NETWORK_OPTION)
+        self.driver == driver && !self.options.contains_key(RESERVED_OPTION)
+    }
+
+    /// Returns the name of its Weft network, if an option has it.
+    pub(super) fn named_network(&self) -> Option<&str> {
+        let named = self.options.get(NETWORK_OPTION);
+        named
+            .or(self.ipam.options.get(NETWORK_OPTION))
+            .map(String::as_str)
+    }
+
+    /// Returns its subnets.
+    pub(super) fn subnets(&self) -> Vec<Prefix> {
+        self.ipam
+            .config
+            .iter()
+            .filter_map(IpamConfig::prefix)
+            .collect()
     }
 
     /// Returns the subnets of a bridge. No container has the host's address in them.
@@ -47,8 +70,7 @@ impl EngineNetwork {
         configured.filter_map(|config| {
             let subnet: IpNet = config.subnet.parse().ok()?;
             // The engine does not list the gateway of its default bridge: it is the first address.
-            let gateway = without_prefix_length(&config.gateway).parse().ok();
-            let gateway = gateway.or_else(|| subnet.hosts().next())?;
+            let gateway = config.gateway().or_else(|| subnet.hosts().next())?;
             Some(Bridge { subnet, gateway })
         })
     }
@@ -62,17 +84,24 @@ impl EngineNetwork {
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct EngineIpam {
+    #[serde(default)]
+    pub(super) driver: String,
     #[serde(default, deserialize_with = "null_as_default")]
-    config: Vec<IpamConfig>,
+    pub(super) options: TextOptions,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub(super) config: Vec<IpamConfig>,
 }
 
+/// A subnet of a network.
 #[derive(Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-struct IpamConfig {
+pub(super) struct IpamConfig {
     #[serde(default)]
     subnet: String,
     #[serde(default)]
     gateway: String,
+    #[serde(rename = "IPRange", default)]
+    range: String,
     #[serde(
         rename = "AuxiliaryAddresses",
         default,
@@ -81,11 +110,24 @@ struct IpamConfig {
     auxiliary: BTreeMap<String, String>,
 }
 
-impl EngineIpam {
+impl IpamConfig {
+    pub(super) fn prefix(&self) -> Option<Prefix> {
+        self.subnet.parse().ok().map(Prefix)
+    }
+
+    /// Returns the gateway. Older engines list it only if the user has chosen it, or no subnet.
+    pub(super) fn gateway(&self) -> Option<IpAddr> {
+        without_prefix_length(&self.gateway).parse().ok()
+    }
+
+    pub(super) fn range(&self) -> Option<Prefix> {
+        self.range.parse().ok().map(Prefix)
+    }
+
     /// Returns the addresses that were reserved when the network was created.
-    pub(super) fn auxiliary(&self) -> impl Iterator<Item = &str> {
-        let all = self.config.iter().flat_map(|part| part.auxiliary.values());
-        all.map(String::as_str)
+    pub(super) fn auxiliary(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.auxiliary.values();
+        all.filter_map(|address| without_prefix_length(address).parse().ok())
     }
 }
 
@@ -104,6 +146,15 @@ pub(super) struct ListedEndpoint {
 }
 
 impl ListedEndpoint {
+    /// Creates an endpoint without addresses.
+    pub(super) fn new(name: String, id: String) -> Self {
+        Self {
+            name,
+            id,
+            ..Self::default()
+        }
+    }
+
     /// Returns its addresses.
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let given = [&self.address, &self.second].into_iter();
@@ -112,8 +163,13 @@ impl ListedEndpoint {
 }
 
 /// Returns an address without its prefix length.
-pub(super) fn without_prefix_length(address: &str) -> &str {
+fn without_prefix_length(address: &str) -> &str {
     address.split('/').next().unwrap_or(address)
+}
+
+/// Returns the beginning of a container's id, which is one of its names.
+pub(super) fn short_id(id: &str) -> Option<&str> {
+    id.get(..SHORT_ID)
 }
 
 /// A container.
@@ -127,6 +183,22 @@ pub(super) struct EngineContainer {
     config: ContainerConfig,
     #[serde(default, deserialize_with = "null_as_default")]
     network_settings: ContainerNetworks,
+    #[serde(default, deserialize_with = "null_as_default")]
+    host_config: ContainerHostConfig,
+}
+
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerHostConfig {
+    auto_remove: bool,
+    #[serde(deserialize_with = "null_as_default")]
+    restart_policy: RestartPolicy,
+}
+
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct RestartPolicy {
+    name: String,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -150,6 +222,9 @@ struct ContainerNetworks {
 struct NetworkAttachment {
     #[serde(rename = "NetworkID", default)]
     network: String,
+    /// Empty unless the container runs.
+    #[serde(rename = "EndpointID", default)]
+    endpoint: String,
     #[serde(default, deserialize_with = "null_as_default")]
     aliases: Vec<String>,
     /// All names, including that of the container, in Docker 25 and later.
@@ -174,29 +249,21 @@ impl EngineContainer {
         all.map(String::as_str).filter(|name| !name.is_empty())
     }
 
-    /// Returns its aliases by network, without the beginning of its `id`, which the engine adds at the start.
-    pub(super) fn all_aliases(&self, id: &str) -> BTreeMap<&str, BTreeSet<String>> {
-        let networks = self
-            .network_settings
-            .networks
-            .iter()
-            .map(|(given, attachment)| {
-                // An abbreviated id matches its network only after the start.
-                let id_or_name = if attachment.network.starts_with(given) {
-                    &attachment.network
-                } else {
-                    given
-                };
-                let network = EngineNetwork {
-                    id: id_or_name.clone(),
-                    ..EngineNetwork::default()
-                };
-                let aliases = self
-                    .aliases(&network)
-                    .filter(|alias| !id.starts_with(alias));
-                (id_or_name.as_str(), aliases.map(str::to_owned).collect())
-            });
-        networks.collect()
+    /// Returns the ids of its networks and of its endpoints there. Empty unless it runs.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = (&str, &str)> {
+        let attachments = self.network_settings.networks.values();
+        let connected = attachments.filter(|attachment| !attachment.endpoint.is_empty());
+        connected.map(|attachment| (attachment.network.as_str(), attachment.endpoint.as_str()))
+    }
+
+    /// Returns whether the engine removes it when it ends.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.host_config.auto_remove
+    }
+
+    /// Returns whether it has a restart policy.
+    pub(super) fn restarts(&self) -> bool {
+        !["", "no"].contains(&self.host_config.restart_policy.name.as_str())
     }
 }
 
@@ -210,6 +277,9 @@ pub(super) struct EngineEvent {
     pub(super) action: String,
     #[serde(default)]
     pub(super) actor: Actor,
+    /// Nanoseconds since 1970.
+    #[serde(rename = "timeNano", default)]
+    pub(super) time: u64,
 }
 
 #[derive(Deserialize, Debug, Default)]
@@ -228,11 +298,12 @@ pub(super) struct EngineNetworkRequest<'a> {
     pub(super) check_duplicate: bool,
     #[serde(rename = "EnableIPv6")]
     pub(super) enable_ipv6: bool,
+    pub(super) internal: bool,
     pub(super) driver: &'a str,
     #[serde(rename = "IPAM")]
     pub(super) ipam: EngineIpamRequest<'a>,
-    pub(super) options: BTreeMap<&'static str, &'a str>,
-    pub(super) labels: BTreeMap<&'static str, String>,
+    pub(super) options: TextOptions,
+    pub(super) labels: TextOptions,
 }
 
 #[derive(Serialize, Debug)]
@@ -241,7 +312,7 @@ pub(super) struct EngineIpamRequest<'a> {
     pub(super) driver: &'a str,
     /// The engine accepts `--ip` only if the subnet was given.
     pub(super) config: Vec<CreatePool>,
-    pub(super) options: BTreeMap<&'static str, &'a str>,
+    pub(super) options: TextOptions,
 }
 
 #[derive(Serialize, Debug)]
@@ -253,6 +324,8 @@ pub(super) struct CreatePool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use serde_json::{from_value, json};
 
     use super::*;
@@ -282,24 +355,6 @@ mod tests {
         let has = |names: &BTreeSet<String>| ["db", "db1"].iter().all(|name| names.contains(*name));
         assert!(has(&names(old)));
         assert!(has(&names(new)));
-    }
-
-    #[test]
-    fn start_changes_the_aliases_only_for_an_abbreviated_network_id() {
-        let container = |network: &str, id: &str, aliases: &[&str]| {
-            let networks = json!({network: {"NetworkID": id, "Aliases": aliases}});
-            from_value::<EngineContainer>(json!({"NetworkSettings": {"Networks": networks}}))
-                .unwrap()
-        };
-        let changes = |network, alias| {
-            let created = container(network, "", &["db"]);
-            let started = container(network, "f00d", &[alias, "0a1b"]);
-            created.all_aliases("0a1b2c") != started.all_aliases("0a1b2c")
-        };
-
-        assert!(!changes("app", "db"));
-        assert!(changes("app", "cache"));
-        assert!(changes("f0", "db"));
     }
 
     #[test]

@@ -1,28 +1,36 @@
 //! Synchronises the Docker engine of this host with Weft: creates and removes its networks, and publishes the names of its containers.
 //!
 //! ```text
-//! networks of Weft ────┐                            ┌─► POST, DELETE /networks
+//!                                                   ┌─► new networks of Weft (controller)
+//! networks of Weft ────┐                            ├─► POST, DELETE /networks
 //! events of the engine ├─► one loop ─► reconcile ───┼─► names of endpoints (controller)
 //! calls of the plugin ─┘                            └─► release of unused addresses
 //! ```
 //!
-//! The loop compares the engine's lists with the desired state after most events, after each start of the engine, and every 30 s. The end
-//! of a container is handled at once, by the reader of the events. The engine creates endpoints through the plugin socket
-//! ([`docker::plugin`](crate::runtimes::docker::plugin)), which does not wait for this loop.
+//! The loop compares the engine's lists with the desired state after each change of a network, after each start of the engine, and every
+//! 30 s. The start of a container needs no list. Its end is handled at once, by the reader of the events. The engine creates endpoints
+//! through the plugin socket ([`docker::plugin`](crate::runtimes::docker::plugin)), which waits for this loop only in a new network.
 //!
-//! **Invariants:** a network of the engine is changed only if its driver is Weft's and its options name a network of Weft. It is removed
+//! **Invariants:** a network of the engine is changed only if its driver is Weft's. Once it belongs to a network of Weft, it is removed
 //! only if that network was removed, not if its record is missing in the database. An address is released only if the engine's lists do
 //! not contain it for some seconds.
 
 mod addresses;
+mod adoption;
+mod bridge_pools;
+mod copies;
 mod dns_probe;
 mod engine_checks;
 mod events;
 mod follow;
 mod listing;
 mod names;
+mod naming;
+mod new_endpoints;
+mod process;
 mod reconcile;
 mod starting;
+mod stopped_containers;
 mod unused_addresses;
 mod withdraw;
 
@@ -30,25 +38,25 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
-    sync::Arc,
     time::Duration,
 };
 
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::starting::ASKED_MAX;
+pub(super) use self::starting::StartingContainer;
 use self::{
-    addresses::ContainerAddresses, dns_probe::DnsProbe, events::Place, follow::EngineFollower,
-    names::ContainerCache,
+    addresses::ContainerAddresses, dns_probe::DnsProbe, follow::EngineFollower,
+    names::ContainerCache, new_endpoints::NewEndpoints, process::EngineProcess,
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
+use super::creations::Creations;
 use crate::{
+    config::is_docker_expected,
     controller::{Controller, ControllerError, EngineView},
     core::model::{EndpointId, IdError, NetworkId},
     dns::DnsClients,
     plugin::{CallError, Client, PluginAddress},
-    runtime::Backoff,
+    runtime::{Backoff, clock::wall},
 };
 
 /// Maximum time for an answer of the engine, which may call the plugin before it answers.
@@ -71,33 +79,29 @@ pub(crate) enum ReconcileError {
     /// A call of the engine's API failed.
     #[error(transparent)]
     Call(#[from] CallError),
+    /// The socket belongs to Podman.
+    #[error("the socket belongs to Podman")]
+    Podman,
     /// The controller failed.
     #[error(transparent)]
     Controller(#[from] ControllerError),
 }
 
-/// Notifies the loop of endpoints that the engine has created or joined.
+/// Notifies the loop of networks and endpoints that the engine creates.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeNotifier {
-    /// The changed endpoint by the engine's id of its network; `None` for several endpoints.
-    networks: Arc<watch::Sender<BTreeMap<String, Option<Place>>>>,
+    endpoints: NewEndpoints,
+    creations: Creations,
 }
 
 impl ChangeNotifier {
-    /// Marks an endpoint as changed. `network` is the engine's id.
+    /// Notes an endpoint that was created or joined. `network` is the engine's id.
     pub fn notify(&self, network: String, endpoint: (NetworkId, EndpointId)) {
-        self.networks.send_modify(|changed| {
-            let only = changed.entry(network).or_insert(Some(endpoint));
-            only.take_if(|other| *other != endpoint);
-        });
+        self.endpoints.insert(network, endpoint.1, wall());
     }
 
-    /// Waits for changes and takes them.
-    async fn changed(&self) -> BTreeMap<String, Option<Place>> {
-        let mut networks = self.networks.subscribe();
-        // The channel cannot close: `self` has the sender.
-        let _ = networks.wait_for(|changed| !changed.is_empty()).await;
-        self.networks.send_replace(BTreeMap::new())
+    pub(super) fn creations(&self) -> &Creations {
+        &self.creations
     }
 }
 
@@ -118,11 +122,17 @@ pub async fn run(
 ) {
     let socket = config.socket.display().to_string();
     let mut follower = EngineFollower {
-        client: Client::new(PluginAddress::Unix(config.socket), CALL_MAX),
+        client: Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX),
+        process: EngineProcess::new(&config.socket),
         driver: config.driver,
         controller,
-        changes,
+        new_endpoints: changes.endpoints,
+        creations: changes.creations,
         addresses: ContainerAddresses::new(clients),
+        has_dns_listener: dns.is_some(),
+        network_names: BTreeMap::new(),
+        bridge_pools: Vec::new(),
+        reconnected: BTreeSet::new(),
         dns_probe: DnsProbe::new(dns),
         containers: ContainerCache::default(),
         old_names: Default::default(),
@@ -134,12 +144,15 @@ pub async fn run(
         view: EngineView::default(),
         swarm_checked: None,
     };
-    // The integration is active, although the version of the engine is not known yet.
-    follower.controller.engine.set_state(EngineView::default());
+    if is_docker_expected(&config.socket) {
+        // The version of the engine is not known yet.
+        follower.controller.engine.set_state(EngineView::default());
+    }
     let followed = async {
         let mut backoff = Backoff::new(RETRY);
         let mut is_logged = false;
         loop {
+            follower.process.until_accepting().await;
             let followed = follower.follow().await;
             follower.report_stopped();
             match followed {
@@ -147,6 +160,14 @@ pub async fn run(
                     tracing::info!(socket, "Docker engine stopped, waiting for its start");
                     backoff.reset();
                     is_logged = true;
+                }
+                Err(ReconcileError::Podman) => {
+                    tracing::info!(
+                        socket,
+                        "the socket belongs to Podman, not to Docker: ignored"
+                    );
+                    follower.controller.engine.clear_state();
+                    follower.process.until_other_socket().await;
                 }
                 Err(error) if !is_logged => {
                     tracing::info!(socket, %error, "Docker engine not running, waiting for its start");

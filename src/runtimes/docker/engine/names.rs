@@ -3,7 +3,10 @@
 //! The engine shows a container that is starting only when it has started. Therefore an endpoint is published with its first name, and
 //! its aliases follow.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tokio::{
     task::JoinSet,
@@ -12,9 +15,13 @@ use tokio::{
 
 use super::{
     endpoint_id,
-    listing::{EngineContainer, EngineEvent, EngineNetwork, ListedEndpoint},
+    listing::{EngineContainer, EngineEvent, EngineNetwork, ListedEndpoint, short_id},
 };
-use crate::{controller::EndpointNames, core::model::DnsName, plugin::Client};
+use crate::{
+    controller::EndpointNames,
+    core::model::{DnsName, EndpointId},
+    plugin::Client,
+};
 
 /// Maximum number of containers that are inspected at the same time.
 const INSPECTED_MAX: usize = 32;
@@ -37,6 +44,10 @@ pub(super) struct ContainerCache {
     known: BTreeMap<String, Option<EngineContainer>>,
     inspections: JoinSet<(String, Option<EngineContainer>)>,
     waiting: Vec<String>,
+    /// The current names, from events and lists. An inspection may be older than a rename.
+    names: BTreeMap<String, String>,
+    /// The last endpoint of each container in each network of the engine.
+    endpoints: BTreeMap<String, BTreeMap<String, EndpointId>>,
 }
 
 /// The names of renamed containers from before the rename, and until when they are kept.
@@ -73,6 +84,11 @@ impl OldNames {
         self.by_container.remove(id);
     }
 
+    /// Returns whether a container has an old name.
+    pub(super) fn contains(&self, id: &str) -> bool {
+        self.by_container.contains_key(id)
+    }
+
     /// Returns the old name of a container, unless another container of the network has it now.
     fn get(&self, network: &EngineNetwork, id: &str) -> Option<&str> {
         let (old, _) = self.by_container.get(id)?;
@@ -105,7 +121,7 @@ impl ContainerCache {
         }
     }
 
-    /// Waits for the next result; forever if no inspection is in progress. Returns the container if its aliases have changed.
+    /// Waits for the next result; forever if no inspection is in progress. Returns the container, unless it is gone.
     pub(super) async fn inspected(&mut self, client: &Client) -> Option<String> {
         let Some(result) = self.inspections.join_next().await else {
             return std::future::pending().await;
@@ -114,16 +130,67 @@ impl ContainerCache {
         if let Some(next) = self.waiting.pop() {
             self.inspect(client, &next);
         }
-        let before = self.known.get(&id).and_then(Option::as_ref);
-        let [before, now] = [before, container.as_ref()].map(|known| Some(known?.all_aliases(&id)));
-        let has_changed = before != now;
+        if container.is_none() && !self.endpoints.contains_key(&id) {
+            return None;
+        }
         self.known.insert(id.clone(), container);
-        has_changed.then_some(id)
+        Some(id)
+    }
+
+    /// Returns the result of a container's last inspection.
+    pub(super) fn get(&self, id: &str) -> Option<&EngineContainer> {
+        self.known.get(id)?.as_ref()
+    }
+
+    /// Notes the name in an event of a container.
+    pub(super) fn record_name(&mut self, event: &EngineEvent) {
+        if let Some(name) = event.actor.attributes.get("name") {
+            self.names.insert(event.actor.id.clone(), name.clone());
+        }
+    }
+
+    /// Notes the endpoint of a container in a network of the engine. Returns whether it is new.
+    pub(super) fn record_endpoint(
+        &mut self,
+        id: &str,
+        network: &str,
+        endpoint: EndpointId,
+    ) -> bool {
+        let endpoints = self.endpoints.entry(id.to_owned()).or_default();
+        endpoints.insert(network.to_owned(), endpoint) != Some(endpoint)
+    }
+
+    /// Notes the name and the endpoint of a container in the list of a network. Returns whether the endpoint is new.
+    pub(super) fn record_listed(
+        &mut self,
+        id: &str,
+        network: &str,
+        listed: &ListedEndpoint,
+    ) -> bool {
+        match endpoint_id(&listed.id) {
+            Ok(endpoint) if !id.starts_with(UNCONNECTED_PREFIX) => {
+                self.names.insert(id.to_owned(), listed.name.clone());
+                self.record_endpoint(id, network, endpoint)
+            }
+            Ok(_) | Err(_) => false,
+        }
+    }
+
+    /// Returns the name of a container.
+    pub(super) fn name(&self, id: &str) -> Option<&String> {
+        self.names.get(id)
+    }
+
+    /// Returns the last endpoint of a container in each network of the engine.
+    pub(super) fn endpoints(&self, id: &str) -> BTreeMap<String, EndpointId> {
+        self.endpoints.get(id).cloned().unwrap_or_default()
     }
 
     /// Removes a container that no longer exists.
     pub(super) fn remove(&mut self, id: &str) {
         self.known.remove(id);
+        self.names.remove(id);
+        self.endpoints.remove(id);
     }
 
     /// Removes all containers: the engine may have changed.
@@ -138,15 +205,14 @@ impl ContainerCache {
         network: &EngineNetwork,
         (id, endpoint): (&str, &ListedEndpoint),
     ) -> Option<EndpointNames> {
-        let known = self.known.get(id).and_then(Option::as_ref);
+        let known = self.get(id);
         let aliases = known.into_iter();
-        // The engine adds the beginning of the container's id, which other hosts do not need.
-        let aliases = aliases
-            .flat_map(|container| container.aliases(network))
-            .filter(|alias| !id.starts_with(alias));
+        let aliases = aliases.flat_map(|container| container.aliases(network));
+        let short_id = short_id(id).filter(|_| !id.starts_with(UNCONNECTED_PREFIX));
         let old = old_names.get(network, id);
         let names = std::iter::once(endpoint.name.as_str())
             .chain(old)
+            .chain(short_id)
             .chain(aliases);
         let names = names.filter_map(|name| match DnsName::new(name) {
             Ok(name) => Some(name),
@@ -155,6 +221,9 @@ impl ContainerCache {
                 None
             }
         });
+        // The engine lists some names only after the start. Without duplicates, that is no change.
+        let mut seen = BTreeSet::new();
+        let names = names.filter(|name| seen.insert(name.clone()));
         Some(EndpointNames {
             endpoint: endpoint_id(&endpoint.id).ok()?,
             names: names.take(NAMES_MAX).collect(),
@@ -202,6 +271,36 @@ mod tests {
         );
 
         assert_eq!(names, [long]);
+    }
+
+    #[test]
+    fn default_host_name_and_aliases_that_begin_the_id_are_names() {
+        let id = "db1234567890abcdef";
+        let endpoint = json!({"Name": "web", "EndpointID": "0".repeat(32)});
+        let network: EngineNetwork =
+            from_value(json!({"Id": "n1", "Containers": {id: endpoint}})).unwrap();
+        let container = json!({
+            "Config": {"Hostname": "db1234567890"},
+            "NetworkSettings": {"Networks": {"app": {"NetworkID": "n1", "Aliases": ["db"]}}},
+        });
+        let mut cache = ContainerCache::default();
+        cache
+            .known
+            .insert(id.to_owned(), from_value(container).unwrap());
+
+        let names = cache.names(
+            &OldNames::default(),
+            &network,
+            (id, &network.containers[id]),
+        );
+
+        let names: Vec<String> = names
+            .unwrap()
+            .names
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        assert_eq!(names, ["web", "db1234567890", "db"]);
     }
 
     /// Returns the names of the first of two containers.

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use serde_json::Value;
+use serde::de::IgnoredAny;
 use tokio::time::{sleep, timeout};
 
 use super::EngineConfig;
 use crate::{
     core::model::Name,
-    plugin::{Client, PluginAddress},
+    plugin::{CallError, Client, PluginAddress},
 };
 
 /// How much longer than `GET /version` a request for a container may take that is not locked.
@@ -21,7 +21,18 @@ const ANSWER_MAX: Duration = Duration::from_millis(500);
 /// Maximum time for the start of a container.
 const START_MAX: Duration = Duration::from_secs(120);
 /// Number of containers that are checked at once. Further ones are ignored.
-pub(crate) const ASKED_MAX: usize = 8;
+const ASKED_MAX: usize = 72;
+
+/// The result of a search for the container that is being started.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum StartingContainer {
+    /// One of the given containers.
+    Found(Name),
+    /// None of them.
+    Other,
+    /// The engine does not answer.
+    Unknown,
+}
 
 /// A client for this check.
 #[derive(Clone, Debug)]
@@ -41,9 +52,17 @@ impl StartingContainers {
 
     /// Returns the last of these containers that the engine is starting. Returns `None` if the engine does not answer.
     pub async fn last_of(&self, containers: &[Name]) -> Option<Name> {
+        match self.find(containers).await {
+            StartingContainer::Found(name) => Some(name),
+            StartingContainer::Other | StartingContainer::Unknown => None,
+        }
+    }
+
+    /// Finds the last of these containers that the engine is starting.
+    pub(crate) async fn find(&self, containers: &[Name]) -> StartingContainer {
         let mut waiting: Vec<Name> = containers.iter().take(ASKED_MAX).cloned().collect();
         if waiting.is_empty() {
-            return None;
+            return StartingContainer::Other;
         }
         let asked = waiting.clone().into_iter().map(|name| {
             let client = self.client.within(START_MAX);
@@ -53,14 +72,14 @@ impl StartingContainers {
             )]
             tokio::spawn(async move {
                 let path = format!("/containers/{name}/json");
-                // An error is an answer too: the container is not locked.
-                let _answer = client.get::<Value>(&path).await;
-                name
+                // An error of the engine is an answer too: the container is not locked.
+                let answer = client.get::<IgnoredAny>(&path).await;
+                matches!(answer, Ok(_) | Err(CallError::Failed { .. })).then_some(name)
             })
         });
         let mut asked: FuturesUnordered<_> = asked.collect();
         let grace = async {
-            let version = self.client.get::<Value>("/version");
+            let version = self.client.get::<IgnoredAny>("/version");
             let answered = timeout(ANSWER_MAX, version).await;
             sleep(GRACE).await;
             matches!(answered, Ok(Ok(_)))
@@ -69,13 +88,17 @@ impl StartingContainers {
         loop {
             tokio::select! {
                 biased;
-                Some(Ok(answered)) = asked.next() => waiting.retain(|name| *name != answered),
+                Some(Ok(answered)) = asked.next() => match answered {
+                    Some(answered) => waiting.retain(|name| *name != answered),
+                    None => return StartingContainer::Unknown,
+                },
                 is_answering = &mut grace => {
-                    return waiting.last().filter(|_| is_answering).cloned();
+                    let found = waiting.pop().filter(|_| is_answering);
+                    return found.map_or(StartingContainer::Unknown, StartingContainer::Found);
                 }
             }
             if waiting.is_empty() {
-                return None;
+                return StartingContainer::Other;
             }
         }
     }

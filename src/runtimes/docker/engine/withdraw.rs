@@ -8,7 +8,8 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::{
-    CALL_MAX, EngineConfig, ReconcileError, listing::EngineNetwork, names::UNCONNECTED_PREFIX,
+    CALL_MAX, EngineConfig, ReconcileError, engine_checks::EngineVersion, listing::EngineNetwork,
+    names::UNCONNECTED_PREFIX, process::EngineProcess,
 };
 use crate::plugin::{Client, PluginAddress};
 
@@ -25,6 +26,9 @@ struct Disconnect<'a> {
 
 /// Disconnects all containers from Weft's networks and removes these networks from the engine. The plugin socket must be served.
 pub async fn withdraw(config: &EngineConfig) {
+    if !EngineProcess::new(&config.socket).is_accepting() {
+        return;
+    }
     let client = Client::new(PluginAddress::Unix(config.socket.clone()), CALL_MAX);
     match timeout(WITHDRAW_MAX, withdraw_with(&client, &config.driver)).await {
         Ok(Ok(())) => {}
@@ -42,8 +46,11 @@ pub async fn withdraw(config: &EngineConfig) {
 }
 
 async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileError> {
+    if client.get::<EngineVersion>("/version").await?.is_podman() {
+        return Ok(());
+    }
     let listed: Vec<EngineNetwork> = client.get("/networks").await?;
-    let ours = listed.iter().filter(|network| network.is_of(driver));
+    let ours = listed.iter().filter(|network| network.driver == driver);
     for network in ours {
         let path = format!("/networks/{}", network.id);
         let detail: EngineNetwork = client.get(&path).await?;

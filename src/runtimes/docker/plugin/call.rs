@@ -13,13 +13,11 @@ use crate::{
     api::http::types::Failure,
     controller::ControllerError,
     core::model::{IdError, LimitError, MacError, Name, Prefix},
+    runtimes::docker::definition::{NETWORK_OPTION, usage},
 };
 
 /// The media type of the engine's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
-
-/// Option of a Docker network with the name of its Weft network.
-pub(super) const NETWORK_OPTION: &str = "weft.network";
 
 /// Error of a call. No state was changed, unless the text states it.
 #[derive(Debug, thiserror::Error)]
@@ -59,13 +57,31 @@ pub(super) enum PluginCallError {
         /// Cause.
         source: LimitError,
     },
-    /// The name of the Weft network is missing.
+    /// The pool was requested without the name of an existing network.
     #[error(
-        "the name of the Weft network is missing: add -o {NETWORK_OPTION}=NAME --ipam-opt {NETWORK_OPTION}=NAME (`weft network ls` lists the names)"
+        "the IPAM driver needs the name of the network, too: add --ipam-opt {NETWORK_OPTION}={0}"
     )]
-    NoNetworkOption,
+    NoIpamOption(Name),
+    /// The network cannot be created, or not be used. The text has the remedy.
+    #[error("{0}")]
+    Rejected(String),
+    /// The subnet belongs to another network.
+    #[error(
+        "subnet {asked} overlaps {has} of network {network}: choose another subnet, or none; to use that network under a second name, add --ipam-opt {NETWORK_OPTION}={network}"
+    )]
+    SubnetInUse {
+        /// Requested subnet.
+        asked: Prefix,
+        /// The other network.
+        network: Name,
+        /// Its subnet.
+        has: Prefix,
+    },
+    /// The network would have no IPv4 addresses.
+    #[error("Weft does not support Docker networks without IPv4: leave --ipv4=false out")]
+    Ipv6Only,
     /// Only Weft may assign the addresses: another IPAM driver would assign the same address on two hosts.
-    #[error("the network needs Weft's IPAM driver: add --ipam-driver weft")]
+    #[error("the network needs Weft's IPAM driver, too: {}", usage("weft"))]
     OtherIpam,
     /// The engine has a network with driver `weft` that this node has not stored.
     #[error("this node does not know network {0} of Docker: remove it and create it again")]
@@ -79,7 +95,9 @@ pub(super) enum PluginCallError {
     )]
     RejectedPool(Prefix),
     /// The network has no IPv4 subnet.
-    #[error("network {0} has no IPv4 subnet, which Docker requires: create the network with one")]
+    #[error(
+        "network {0} has no IPv4 subnet, and Weft does not support Docker networks without IPv4: create the network with one"
+    )]
     NoIpv4(Name),
     /// The network has no IPv6 subnet.
     #[error(
@@ -142,7 +160,10 @@ impl PluginCallError {
             | Self::Mac { .. }
             | Self::Id { .. }
             | Self::Name { .. }
-            | Self::NoNetworkOption
+            | Self::NoIpamOption(_)
+            | Self::Rejected(_)
+            | Self::SubnetInUse { .. }
+            | Self::Ipv6Only
             | Self::OtherIpam
             | Self::UnknownNetwork(_)
             | Self::BadPool(_)

@@ -9,12 +9,17 @@ use serde::{Deserialize, Serialize};
 use super::{
     HandlerState,
     call::{Empty, PluginCallError, PluginResponse, address, read},
-    pool::{ADDRESS_SPACE, PoolId, network_and_gateway, network_by_options, subnet_of},
+    last_address::reserve_last_address,
+    new_network,
+    pool::{
+        ADDRESS_SPACE, PoolId, network_and_gateway, network_by_options, network_by_subnet,
+        subnet_of,
+    },
 };
 use crate::{
     api::null_as_default,
-    core::model::{Family, Name, NetworkId, Prefix},
-    runtimes::docker::engine::ASKED_MAX,
+    core::model::{Family, NetworkRecord, Prefix},
+    runtimes::docker::definition::NETWORK_OPTION,
 };
 
 /// Option with the purpose of an address, and its value for a gateway.
@@ -132,33 +137,62 @@ async fn request_pool(
     body: Bytes,
 ) -> Result<PluginResponse<PoolResponse>, PluginCallError> {
     let request: RequestPool = read(&body)?;
-    let network = network_by_options(&state.controller, &request.options).await?;
     let family = if request.v6 { Family::V6 } else { Family::V4 };
-    let prefix = subnet_of(&network, family, &request.pool)?.prefix;
-    let range = request.sub_pool;
+    let mut named = network_by_options(&state.controller, &request.options).await?;
+    if named.is_none() && new_network::confirm_unless_copy(&state, &request.pool).await? {
+        // The leader may have sent the network meanwhile.
+        named = network_by_options(&state.controller, &request.options).await?;
+    }
+    let pool = match named {
+        Some(network) => pool_of(&state, &network, family, &request)?,
+        None => {
+            let name = request.options.get(NETWORK_OPTION);
+            let prefix = new_network::offer_subnet(&state, name, family, &request.pool).await?;
+            PoolId {
+                network: None,
+                prefix,
+            }
+        }
+    };
+    Ok(PluginResponse(PoolResponse {
+        pool_id: pool.to_string(),
+        pool: pool.prefix,
+        data: BTreeMap::new(),
+    }))
+}
+
+/// Returns the requested pool of an existing network.
+fn pool_of(
+    state: &HandlerState,
+    network: &NetworkRecord,
+    family: Family,
+    request: &RequestPool,
+) -> Result<PoolId, PluginCallError> {
+    let prefix = subnet_of(network, family, &request.pool)?.prefix;
+    let range = &request.sub_pool;
     if !range.is_empty() && range.parse::<IpNet>().ok() != Some(prefix.0) {
-        return Err(PluginCallError::IpRange(range));
+        return Err(PluginCallError::IpRange(range.clone()));
     }
     let pool = PoolId {
-        network: network.id,
+        network: Some(network.id),
         prefix,
     };
     if request.pool.is_empty() {
         state.unused_pools.handle_request(pool)?;
     }
-    Ok(PluginResponse(PoolResponse {
-        pool_id: pool.to_string(),
-        pool: prefix,
-        data: BTreeMap::new(),
-    }))
+    state.creations.offer_named(prefix, network.id);
+    Ok(pool)
 }
 
-/// Always succeeds: Weft stores no state for a pool, and the engine deletes the pool after any response.
+/// Always succeeds: the engine deletes the pool after any response.
 async fn release_pool(State(state): State<HandlerState>, body: Bytes) -> PluginResponse<Empty> {
     if let Ok(request) = read::<ReleasePool>(&body)
-        && let Ok(pool) = request.pool_id.parse()
+        && let Ok(pool) = request.pool_id.parse::<PoolId>()
     {
         state.unused_pools.handle_use(pool);
+        if pool.network.is_none() {
+            state.creations.end_offer(pool.prefix);
+        }
     }
     PluginResponse(Empty {})
 }
@@ -174,80 +208,45 @@ async fn request_address(
     } = read_address_request(&body)?;
     state.unused_pools.handle_use(pool);
     let answer = |address| {
-        PluginResponse(AddressResponse {
-            address,
+        let length = pool.prefix.0.prefix_len();
+        // Fails for an address of another family than the pool.
+        let address = IpNet::new(address, length)
+            .map_err(|_too_long| PluginCallError::BadPool(pool.to_string()))?;
+        Ok(PluginResponse(AddressResponse {
+            address: Prefix(address),
             data: BTreeMap::new(),
-        })
+        }))
     };
-    let (network, gateway) = network_and_gateway(&state.controller, pool).await?;
-    if !is_gateway {
-        let family = Family::of(gateway);
-        if wanted.is_none()
-            && let Some(reserved) = reserve_last_address(&state, pool.network, family).await?
-        {
-            return Ok(answer(reserved));
-        }
-        let wanted = (family, wanted);
-        let reserved = state
-            .controller
-            .engine
-            .reserve_address(pool.network, wanted)
-            .await?;
-        return Ok(answer(reserved));
+    let is_auxiliary = wanted.is_some() && state.creations.is_creating(pool.prefix);
+    if pool.network.is_none() && (is_gateway || is_auxiliary) {
+        return answer(new_network::own_address(&state, pool.prefix, wanted).await?);
     }
-    match wanted {
-        Some(asked) if asked != gateway => Err(PluginCallError::OtherGateway {
-            network: network.name,
-            has: gateway,
-            asked,
-        }),
-        Some(_) | None => {
-            let length = pool.prefix.0.prefix_len();
-            let whole = IpNet::new(gateway, length).map_err(|_too_long| {
-                // The id of the pool is invalid.
-                PluginCallError::BadPool(pool.to_string())
-            })?;
-            Ok(answer(Prefix(whole)))
-        }
+    let (network, gateway) = network_and_gateway(&state, pool).await?;
+    if is_gateway {
+        return match wanted {
+            Some(asked) if asked != gateway => Err(PluginCallError::OtherGateway {
+                network: network.name,
+                has: gateway,
+                asked,
+            }),
+            Some(_) | None => answer(gateway),
+        };
     }
-}
-
-/// Reserves the last address of a container that is started again. Returns `None` for a new container, or if the address is in use.
-///
-/// Proxies resolve the names of their backends once. If several containers restart at the same time, the first request most likely belongs
-/// to the container that stopped first.
-async fn reserve_last_address(
-    state: &HandlerState,
-    network: NetworkId,
-    family: Family,
-) -> Result<Option<Prefix>, PluginCallError> {
-    let last = state
-        .controller
-        .engine
-        .last_addresses(network, family)
-        .await?;
-    let names: Vec<Name> = last
-        .iter()
-        .take(ASKED_MAX)
-        .map(|(name, _)| name.clone())
-        .collect();
-    let Some(started) = state.starting.last_of(&names).await else {
-        return Ok(None);
+    let family = Family::of(gateway);
+    let last = match wanted {
+        None => reserve_last_address(&state, network.id, family).await?,
+        Some(_) => None,
     };
-    let Some((_, address)) = last.into_iter().find(|(name, _)| *name == started) else {
-        return Ok(None);
+    let engine = &state.controller.engine;
+    // It may belong to another subnet of the network than the pool.
+    let address = match last {
+        Some(reserved) => reserved,
+        None => engine.reserve_address(network.id, (family, wanted)).await?,
     };
-    let reserved = state
-        .controller
-        .engine
-        .reserve_last_address(network, address);
-    match reserved.await {
-        Ok(reserved) => Ok(Some(reserved)),
-        Err(error) => {
-            tracing::debug!(%address, %error, "container gets another address than before");
-            Ok(None)
-        }
-    }
+    Ok(PluginResponse(AddressResponse {
+        address,
+        data: BTreeMap::new(),
+    }))
 }
 
 /// Decoded request for an address.
@@ -274,11 +273,17 @@ async fn release_address(
     body: Bytes,
 ) -> Result<PluginResponse<Empty>, PluginCallError> {
     let (pool, address) = read_released(&body)?;
-    if let Some(address) = address {
+    let network = match pool.network {
+        Some(id) => Some(id),
+        None => network_by_subnet(&state.controller, pool.prefix)
+            .await?
+            .map(|network| network.id),
+    };
+    if let (Some(network), Some(address)) = (network, address) {
         state
             .controller
             .engine
-            .free_address(pool.network, address)
+            .free_address(network, address)
             .await?;
     }
     Ok(PluginResponse(Empty {}))

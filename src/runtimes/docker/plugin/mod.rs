@@ -1,9 +1,9 @@
 //! Server of the Docker plugin protocols: Weft is a network driver and an IPAM driver of the engine.
 //!
-//! Each Docker network belongs to a Weft network; the option `weft.network` contains its name. [`engine`](crate::runtimes::docker::engine)
-//! creates and removes it automatically; users can also do this. This node answers a call from its own state. It asks the leader
-//! only for a new address block and for an address outside its blocks. Methods that the protocols do not define get status 404,
-//! which the engine distinguishes from an error.
+//! Each Docker network belongs to a Weft network: the one that the option `weft.network` names, or else the one of the same name.
+//! [`engine`](crate::runtimes::docker::engine) creates whichever of the two is missing. This node answers a call from its own state. It
+//! asks the leader only for a new network, a new address block and an address outside its blocks. Methods that the protocols do not
+//! define get status 404, which the engine distinguishes from an error.
 //!
 //! **Invariants:** each error response has the fields `Err` and `Error`: the engine reads the first from a network driver, the second
 //! from an IPAM driver, and treats a response without it as a success. A response never repeats the address or MAC of the request,
@@ -12,7 +12,9 @@
 mod call;
 mod former_member;
 mod ipam;
+mod last_address;
 mod network;
+mod new_network;
 mod pool;
 
 use axum::{Router, body::Bytes, routing::post};
@@ -24,7 +26,10 @@ use self::{call::PluginResponse, pool::UnusedPools};
 use crate::{
     api::http::{self, UnixServer},
     controller::Controller,
-    runtimes::docker::engine::{ChangeNotifier, StartingContainers},
+    runtimes::docker::{
+        creations::Creations,
+        engine::{ChangeNotifier, StartingContainers},
+    },
 };
 
 /// Shared state of the handlers.
@@ -32,6 +37,7 @@ use crate::{
 struct HandlerState {
     controller: Controller,
     changes: ChangeNotifier,
+    creations: Creations,
     starting: StartingContainers,
     unused_pools: UnusedPools,
 }
@@ -61,6 +67,7 @@ pub fn router(
         .merge(ipam::router())
         .with_state(HandlerState {
             controller,
+            creations: changes.creations().clone(),
             changes,
             starting,
             unused_pools: UnusedPools::default(),

@@ -9,18 +9,23 @@ use serde_json::Value;
 use super::{
     HandlerState,
     call::{Empty, PluginCallError, PluginResponse, address, read},
+    new_network,
     pool::{ADDRESS_SPACE, network_by_options, subnet_of},
 };
-use crate::core::overlay::is_encrypted;
 use crate::{
     api::null_as_default,
     controller::{EngineEndpoint, Sandbox},
     core::model::{EndpointId, Family, Name, NetworkId, Prefix},
-    runtimes::docker::engine,
+    runtimes::docker::{
+        definition::{RESERVED_OPTION, check_options, describe_difference, needs_encryption},
+        engine,
+    },
 };
 
 /// Option of the engine that contains the options of the user.
 const GENERIC: &str = "com.docker.network.generic";
+/// Option of the engine for an internal network.
+const INTERNAL: &str = "com.docker.network.internal";
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -219,24 +224,51 @@ async fn create_network(
     body: Bytes,
 ) -> Result<PluginResponse<Empty>, PluginCallError> {
     let request: CreateNetwork = read(&body)?;
-    let mut pools = request.ipv4.iter().chain(&request.ipv6);
-    if request.ipv4.is_empty() || pools.any(|pool| pool.address_space != ADDRESS_SPACE) {
+    let options = user_options(&request.options);
+    if options.contains_key(RESERVED_OPTION) {
+        return Ok(PluginResponse(Empty {}));
+    }
+    let pools = || request.ipv4.iter().chain(&request.ipv6);
+    if pools().any(|pool| pool.address_space != ADDRESS_SPACE) {
         return Err(PluginCallError::OtherIpam);
     }
-    let options = user_options(&request.options);
-    let network = network_by_options(&state.controller, &options).await?;
+    let first = request.ipv4.first().ok_or(PluginCallError::Ipv6Only)?;
+    let first = new_network::parse_subnet(&first.pool)?;
+    let is_internal = request.options.get(INTERNAL) == Some(&Value::Bool(true));
+    let network = match network_by_options(&state.controller, &options).await? {
+        Some(network) => network,
+        None => match state.creations.named(first) {
+            Some(id) => state.controller.context.network_by_id(id).await?,
+            None => {
+                new_network::check(&state, first, &options, is_internal).await?;
+                for pool in pools() {
+                    state
+                        .creations
+                        .mark_created(new_network::parse_subnet(&pool.pool)?);
+                }
+                return Ok(PluginResponse(Empty {}));
+            }
+        },
+    };
+    if state.creations.is_creating(first)
+        && subnet_of(&network, Family::V4, &first.to_string()).is_err()
+    {
+        return Err(PluginCallError::NoIpamOption(network.name));
+    }
     for (family, pools) in [(Family::V4, &request.ipv4), (Family::V6, &request.ipv6)] {
         for pool in pools {
             // The engine may have requested the pool with the name of another network.
-            subnet_of(&network, family, &pool.pool)?;
+            state
+                .creations
+                .end_offer(subnet_of(&network, family, &pool.pool)?.prefix);
         }
     }
-    if is_encrypted(&options) {
-        state
-            .controller
-            .networks
-            .encrypt(network.name.as_str())
-            .await?;
+    check_options(&network, &options, is_internal).map_err(|difference| {
+        PluginCallError::Rejected(describe_difference(&network, &difference))
+    })?;
+    if needs_encryption(&network, &options) {
+        let networks = &state.controller.networks;
+        networks.encrypt(network.name.as_str()).await?;
     }
     state
         .controller
@@ -255,7 +287,8 @@ async fn check_gateways(
     body: Bytes,
 ) -> Result<PluginResponse<GwAllocChecked>, PluginCallError> {
     let request: GwAllocCheck = read(&body)?;
-    let Ok(network) = network_by_options(&state.controller, &user_options(&request.options)).await
+    let Ok(Some(network)) =
+        network_by_options(&state.controller, &user_options(&request.options)).await
     else {
         return Ok(PluginResponse(GwAllocChecked::default()));
     };
@@ -281,6 +314,9 @@ async fn delete_network(
     body: Bytes,
 ) -> Result<PluginResponse<Empty>, PluginCallError> {
     let request: NetworkIdRequest = read(&body)?;
+    if let Some(network) = network(&state, &request.network_id).await? {
+        state.creations.set_missing(network, true);
+    }
     state
         .controller
         .engine
@@ -294,7 +330,7 @@ async fn create_endpoint(
     body: Bytes,
 ) -> Result<PluginResponse<CreateEndpointResponse>, PluginCallError> {
     let (docker_network, request) = read_create_endpoint(&body)?;
-    let network = known_network(&state, &docker_network).await?;
+    let network = new_network::until_adopted(&state, &docker_network).await?;
     let has_mac = request.mac.is_some();
     let created = state.controller.engine.create(network, request).await?;
     state

@@ -12,10 +12,11 @@ use std::{
 use ipnet::IpNet;
 use tracing_mutex::stdsync::Mutex;
 
-use super::call::{NETWORK_OPTION, PluginCallError};
+use super::{HandlerState, call::PluginCallError, new_network};
 use crate::{
     controller::{Controller, ControllerError},
     core::model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
+    runtimes::docker::definition::NETWORK_OPTION,
 };
 
 /// Address space of all pools: the local one, which an engine outside a swarm uses.
@@ -24,16 +25,23 @@ pub(super) const ADDRESS_SPACE: &str = "weft-local";
 /// Maximum number of consecutive requests for a pool of which the engine uses none.
 const UNUSED_MAX: u32 = 8;
 
-/// The id of a pool, written as `weft/3/10.0.0.0/24`.
+/// Replaces the network in the id of a pool if it was not known when the pool was requested.
+const ANY_NETWORK: &str = "any";
+
+/// The id of a pool, written as `weft/3/10.0.0.0/24` or `weft/any/10.0.0.0/24`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct PoolId {
-    pub(super) network: NetworkId,
+    /// `None`: the overlay network that has this subnet.
+    pub(super) network: Option<NetworkId>,
     pub(super) prefix: Prefix,
 }
 
 impl fmt::Display for PoolId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "weft/{}/{}", self.network, self.prefix)
+        match self.network {
+            Some(network) => write!(f, "weft/{network}/{}", self.prefix),
+            None => write!(f, "weft/{ANY_NETWORK}/{}", self.prefix),
+        }
     }
 }
 
@@ -44,7 +52,10 @@ impl FromStr for PoolId {
         let parts = || {
             let (network, prefix) = text.strip_prefix("weft/")?.split_once('/')?;
             Some(Self {
-                network: NetworkId(network.parse().ok()?),
+                network: match network {
+                    ANY_NETWORK => None,
+                    id => Some(NetworkId(id.parse().ok()?)),
+                },
                 prefix: Prefix(prefix.parse().ok()?),
             })
         };
@@ -110,28 +121,43 @@ pub(super) fn subnet_of<'a>(
     })
 }
 
-/// Returns the Weft network that the options of a Docker network name.
+/// Returns the Weft network that the options of a Docker network name; `None` without a name, or if this node has no such network.
 pub(super) async fn network_by_options(
     controller: &Controller,
     options: &BTreeMap<String, String>,
-) -> Result<NetworkRecord, PluginCallError> {
-    let name = options
-        .get(NETWORK_OPTION)
-        .ok_or(PluginCallError::NoNetworkOption)?;
-    Ok(controller.context.network(name).await?)
+) -> Result<Option<NetworkRecord>, PluginCallError> {
+    let Some(name) = options.get(NETWORK_OPTION) else {
+        return Ok(None);
+    };
+    match controller.context.network(name).await {
+        Err(ControllerError::NoSuchNetwork(_)) => Ok(None),
+        found => Ok(Some(found?)),
+    }
+}
+
+/// Returns the overlay network with this subnet. The subnets of overlay networks do not overlap.
+pub(super) async fn network_by_subnet(
+    controller: &Controller,
+    prefix: Prefix,
+) -> Result<Option<NetworkRecord>, PluginCallError> {
+    let has = |subnet: &Subnet| subnet.prefix == prefix && subnet.vni.is_some();
+    let mut networks = controller.context.network_list().await?.into_iter();
+    Ok(networks.find(|network| network.subnets.iter().any(has)))
 }
 
 /// Returns the network of a pool, and the gateway of its subnet.
 pub(super) async fn network_and_gateway(
-    controller: &Controller,
+    state: &HandlerState,
     pool: PoolId,
 ) -> Result<(NetworkRecord, IpAddr), PluginCallError> {
-    let network = match controller.context.network_by_id(pool.network).await {
-        // After the start of the daemon, the network may not be synced yet.
-        Err(ControllerError::NoSuchNetwork(_)) => {
-            controller.engine.ready_by_id(pool.network).await?
-        }
-        found => found?,
+    let controller = &state.controller;
+    let network = match pool.network {
+        None => new_network::until_subnet_exists(state, pool.prefix).await?,
+        Some(id) => match controller.context.network_by_id(id).await {
+            // After the start of the daemon, the network may not be synced yet.
+            Err(ControllerError::NoSuchNetwork(_)) => controller.engine.ready_by_id(id).await?,
+            found => found?,
+        },
     };
     let mut subnets = network.subnets.iter();
     let subnet = subnets.find(|subnet| subnet.prefix == pool.prefix);
@@ -202,12 +228,17 @@ mod tests {
     #[test]
     fn pool_id_is_parsed_and_written() {
         let pool = PoolId {
-            network: NetworkId(3),
+            network: Some(NetworkId(3)),
             prefix: Prefix("10.0.0.0/24".parse().unwrap()),
         };
 
         assert_eq!(pool.to_string(), "weft/3/10.0.0.0/24");
         assert_eq!(pool.to_string().parse::<PoolId>().unwrap(), pool);
+        let any = PoolId {
+            network: None,
+            ..pool
+        };
+        assert_eq!("weft/any/10.0.0.0/24".parse::<PoolId>().unwrap(), any);
         for foreign in [
             "",
             "weft/3",

@@ -1,0 +1,199 @@
+//! Networks that the engine is creating, until they belong to a network of the cluster.
+//!
+//! The plugin calls do not contain the name of a network, and the engine lists it only after the last call. So the plugin offers a
+//! subnet, and the loop that follows the engine creates the cluster's network afterwards. Containers wait for this.
+//!
+//! An offer reserves no subnet in the cluster. All hosts choose the same one, so hosts that create the same network agree. This state
+//! is only in memory: after a restart, the engine's list shows which networks are new.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
+
+use crate::core::model::{NetworkId, Prefix};
+
+/// How long an offer or a rejection is kept for a network that the engine does not list.
+const KEPT: Duration = Duration::from_secs(60);
+/// Time after which a creation no longer counts as in progress. It usually takes milliseconds.
+const CREATION_MAX: Duration = Duration::from_secs(3);
+
+/// The creations in progress. All clones share them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Creations {
+    state: Arc<Mutex<CreationState>>,
+}
+
+/// Its size is proportional to the number of networks in the engine and the cluster.
+#[derive(Debug, Default)]
+struct CreationState {
+    offers: BTreeMap<Prefix, PoolOffer>,
+    /// Pools that were requested with the name of an existing network. The call that creates the network lacks this name.
+    named: BTreeMap<Prefix, NetworkId>,
+    /// Networks of the cluster that need no new copy in this engine.
+    settled: BTreeSet<NetworkId>,
+    /// By the engine's id.
+    rejections: BTreeMap<String, CreationRejection>,
+    /// Prefixes from which the engine will take the subnets of its next bridges.
+    next_bridges: Vec<Prefix>,
+}
+
+#[derive(Debug)]
+struct PoolOffer {
+    /// Whether Weft has chosen the subnet, so that another one would do as well.
+    is_automatic: bool,
+    /// Whether the engine has completed its calls.
+    is_created: bool,
+    since: Instant,
+}
+
+/// Why containers cannot use a network of the engine.
+#[derive(Debug)]
+struct CreationRejection {
+    subnets: Vec<Prefix>,
+    reason: String,
+    since: Instant,
+}
+
+impl Creations {
+    /// Notes a subnet that was offered for a network whose name is not known, or not in the cluster.
+    pub(super) fn offer(&self, subnet: Prefix, is_automatic: bool) {
+        let mut state = self.lock();
+        let offer = PoolOffer {
+            is_automatic,
+            is_created: false,
+            since: Instant::now(),
+        };
+        state.offers.insert(subnet, offer);
+        state.named.remove(&subnet);
+        for rejection in state.rejections.values_mut() {
+            rejection.subnets.retain(|other| *other != subnet);
+        }
+    }
+
+    /// Notes a subnet that was requested with the name of its network.
+    pub(super) fn offer_named(&self, subnet: Prefix, network: NetworkId) {
+        self.lock().named.insert(subnet, network);
+    }
+
+    /// Returns the network with whose name a subnet was requested.
+    pub(super) fn named(&self, subnet: Prefix) -> Option<NetworkId> {
+        self.lock().named.get(&subnet).copied()
+    }
+
+    /// Notes that the engine has completed its calls for a subnet.
+    pub(super) fn mark_created(&self, subnet: Prefix) {
+        if let Some(offer) = self.lock().offers.get_mut(&subnet) {
+            offer.is_created = true;
+        }
+    }
+
+    /// Forgets an offer that the engine has released, or whose network belongs to the cluster now.
+    pub(super) fn end_offer(&self, subnet: Prefix) {
+        self.lock().offers.remove(&subnet);
+    }
+
+    /// Returns the offered subnets.
+    pub(super) fn offered(&self) -> Vec<Prefix> {
+        self.lock().offers.keys().copied().collect()
+    }
+
+    /// Returns whether the engine has received a subnet, and has not completed its calls.
+    pub(super) fn is_creating(&self, subnet: Prefix) -> bool {
+        let state = self.lock();
+        let offer = state.offers.get(&subnet);
+        offer.is_some_and(|offer| !offer.is_created)
+    }
+
+    /// Returns whether Weft has chosen a subnet. `false` after a restart of the daemon.
+    pub(super) fn is_automatic(&self, subnet: Prefix) -> bool {
+        let state = self.lock();
+        let offer = state.offers.get(&subnet);
+        offer.is_some_and(|offer| offer.is_automatic)
+    }
+
+    /// Returns whether a user is creating a network.
+    pub(super) fn is_busy(&self) -> bool {
+        let state = self.lock();
+        let mut offers = state.offers.values();
+        offers.any(|offer| offer.since.elapsed() < CREATION_MAX)
+    }
+
+    /// Returns whether the engine lacks the copy of a network, and could have one.
+    pub(super) fn is_missing(&self, network: NetworkId) -> bool {
+        !self.lock().settled.contains(&network)
+    }
+
+    /// Replaces the networks that need no new copy.
+    pub(super) fn set_settled(&self, networks: BTreeSet<NetworkId>) {
+        self.lock().settled = networks;
+    }
+
+    /// Notes that a copy was created or removed.
+    pub(super) fn set_missing(&self, network: NetworkId, is_missing: bool) {
+        let mut state = self.lock();
+        match is_missing {
+            true => state.settled.remove(&network),
+            false => state.settled.insert(network),
+        };
+    }
+
+    /// Notes why containers cannot use a network of the engine.
+    pub(super) fn reject(&self, id: &str, subnets: Vec<Prefix>, reason: String) {
+        let rejection = CreationRejection {
+            subnets,
+            reason,
+            since: Instant::now(),
+        };
+        self.lock().rejections.insert(id.to_owned(), rejection);
+    }
+
+    /// Forgets the rejection and the offers of a network that belongs to the cluster now.
+    pub(super) fn accept(&self, id: &str, subnets: &[Prefix]) {
+        let mut state = self.lock();
+        state.rejections.remove(id);
+        state.offers.retain(|subnet, _| !subnets.contains(subnet));
+    }
+
+    /// Returns why containers cannot use a network of the engine.
+    pub(super) fn rejection_of(&self, id: &str) -> Option<String> {
+        Some(self.lock().rejections.get(id)?.reason.clone())
+    }
+
+    /// Returns why containers cannot use a subnet.
+    pub(super) fn rejection_of_subnet(&self, subnet: Prefix) -> Option<String> {
+        let state = self.lock();
+        let mut rejections = state.rejections.values();
+        let found = rejections.find(|rejection| rejection.subnets.contains(&subnet));
+        Some(found?.reason.clone())
+    }
+
+    /// Forgets old rejections and old offers, except for the subnets of networks that still wait in the engine.
+    pub(super) fn expire(&self, waiting: &BTreeSet<Prefix>) {
+        let mut state = self.lock();
+        let is_new = |since: Instant| since.elapsed() < KEPT;
+        let CreationState {
+            offers, rejections, ..
+        } = &mut *state;
+        offers.retain(|subnet, offer| is_new(offer.since) || waiting.contains(subnet));
+        rejections.retain(|_, rejection| is_new(rejection.since));
+    }
+
+    /// Returns the prefixes from which the engine will take the subnets of its next bridges.
+    pub(super) fn next_bridges(&self) -> Vec<Prefix> {
+        self.lock().next_bridges.clone()
+    }
+
+    pub(super) fn set_next_bridges(&self, prefixes: Vec<Prefix>) {
+        self.lock().next_bridges = prefixes;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CreationState> {
+        // No code that holds the lock panics halfway through a change.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,325 @@
+//! Adopts the networks that users create in the engine: finds or creates the cluster's network for each one.
+//!
+//! **Invariant:** containers can use a network of the engine only after its adoption, which requires that the cluster's network has
+//! its subnets. So no container gets an address of a subnet that has lost against the network of another host.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::{
+    ReconcileError,
+    follow::EngineFollower,
+    listing::{EngineNetwork, IpamConfig},
+    reconcile::NetworkLists,
+};
+use crate::{
+    controller::{ControllerError, CreateNetwork, SubnetRequest},
+    core::{
+        allocator::AllocatorError,
+        model::{Family, Name, NetworkRecord, Prefix, is_internal},
+    },
+    runtimes::docker::definition::{
+        DEFINITION_OPTION, NETWORK_OPTION, NetworkDefinition, check_options, describe_difference,
+        given_options, needs_encryption, network_options, usage,
+    },
+};
+
+/// How long this node waits for the networks that the leader has committed.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
+
+/// Why a network of the engine was not adopted.
+#[derive(Debug, thiserror::Error)]
+enum AdoptionError {
+    /// The user must change something.
+    #[error("{0}")]
+    Rejected(String),
+    /// A later attempt may succeed.
+    #[error(transparent)]
+    Failed(#[from] ReconcileError),
+}
+
+impl From<ControllerError> for AdoptionError {
+    fn from(error: ControllerError) -> Self {
+        match matches!(
+            error,
+            ControllerError::Refused(_)
+                | ControllerError::Driver(_)
+                | ControllerError::Older(_)
+                | ControllerError::CannotEncrypt { .. }
+        ) {
+            true => Self::Rejected(error.to_string()),
+            false => Self::Failed(error.into()),
+        }
+    }
+}
+
+impl EngineFollower {
+    /// Adopts the new networks, and adds a problem for each that is rejected. Returns `None` if there are none, otherwise whether no
+    /// attempt must be repeated.
+    pub(super) async fn adopt_new(
+        &mut self,
+        lists: &NetworkLists,
+        problems: &mut Vec<String>,
+    ) -> Option<bool> {
+        let is_new = |network: &&EngineNetwork| {
+            let has_our_pool =
+                network.ipam.driver == self.driver && network.named_network().is_none();
+            (network.is_of(&self.driver) || has_our_pool) && !lists.ours.contains_key(&network.id)
+        };
+        let new: Vec<&EngineNetwork> = lists.listed.iter().filter(is_new).collect();
+        self.creations
+            .expire(&new.iter().flat_map(|network| network.subnets()).collect());
+        let mut is_complete = true;
+        for network in &new {
+            if let Err(error) = self.adopt(network, lists).await {
+                is_complete &= matches!(error, AdoptionError::Rejected(_));
+                let problem = format!(
+                    "containers cannot use the Docker network {}: {error}",
+                    network.name
+                );
+                self.creations
+                    .reject(&network.id, network.subnets(), problem.clone());
+                problems.push(problem);
+            }
+        }
+        (!new.is_empty()).then_some(is_complete)
+    }
+
+    async fn adopt(
+        &mut self,
+        network: &EngineNetwork,
+        lists: &NetworkLists,
+    ) -> Result<(), AdoptionError> {
+        if network.driver != self.driver {
+            return Err(AdoptionError::Rejected(format!(
+                "it has Weft's IPAM driver, but the driver {}: remove it, and {}",
+                network.driver,
+                usage(&self.driver)
+            )));
+        }
+        let name = network.named_network().unwrap_or(&network.name);
+        let name = Name::new(name).map_err(|error| {
+            AdoptionError::Rejected(format!(
+                "its name is not valid in Weft ({error}): remove it, and choose another name"
+            ))
+        })?;
+        // Weft has created it, for a network that it no longer knows or has not received yet.
+        let is_old_copy = network.labels.contains_key(NETWORK_OPTION);
+        let record = match self.find(&name).await? {
+            Some(record) => record,
+            None if is_old_copy => return Ok(()),
+            None => self.create_in_cluster(network, name).await?,
+        };
+        let rejected =
+            |difference: String| AdoptionError::Rejected(describe_difference(&record, &difference));
+        if !is_old_copy {
+            check_settings(network, &record).map_err(rejected)?;
+        }
+        if needs_encryption(&record, &network.options) {
+            self.controller
+                .networks
+                .encrypt(record.name.as_str())
+                .await?;
+        }
+        let others = other_subnets(network, &record);
+        if let Some(chosen) = others
+            .iter()
+            .find(|other| !is_old_copy && !self.creations.is_automatic(**other))
+        {
+            return Err(rejected(format!(
+                "it does not have the subnet {chosen} with this gateway"
+            )));
+        }
+        if !others.is_empty() {
+            return self.replace(network, &record).await;
+        }
+        // Engine 20.10 accepts a name twice if Weft creates its copy at the same time.
+        let mut twins = lists
+            .listed
+            .iter()
+            .filter(|other| other.name == network.name);
+        if let Some(copy) = twins.find(|other| lists.ours.get(&other.id) == Some(&record.id))
+            && self
+                .client
+                .delete(&format!("/networks/{}", copy.id))
+                .await
+                .is_err()
+        {
+            return self.replace(network, &record).await;
+        }
+        // The first container makes the engine create a bridge.
+        self.reserve_subnets_of(&record, &lists.listed).await;
+        self.controller
+            .engine
+            .put_network(&network.id, record.id)
+            .await?;
+        self.creations.accept(&network.id, &network.subnets());
+        self.addresses.refresh(&network.id);
+        tracing::info!(network = %record.name, engine = network.name, "network of the Docker engine is shared with all hosts");
+        Ok(())
+    }
+
+    async fn find(&self, name: &Name) -> Result<Option<NetworkRecord>, ControllerError> {
+        let networks = self.controller.context.network_list().await?;
+        Ok(networks.into_iter().find(|network| network.name == *name))
+    }
+
+    /// Creates the cluster's network. Returns the one of another host if that was faster.
+    async fn create_in_cluster(
+        &self,
+        network: &EngineNetwork,
+        name: Name,
+    ) -> Result<NetworkRecord, ControllerError> {
+        let context = &self.controller.context;
+        // Without a leader this fails at once, whereas a proposal would delay the names of containers.
+        if !context.confirm(CONFIRM_WITHIN).await?.is_confirmed() {
+            return Err(ControllerError::NoLeader);
+        }
+        let mut request = request_for(network, name.clone());
+        let mut created = self.controller.networks.create(request.clone()).await;
+        if let Err(ControllerError::Refused(AllocatorError::Overlap { requested, .. })) = created
+            && self.creations.is_automatic(requested)
+        {
+            // Another host has created another network with this subnet. The leader chooses a free one.
+            let is_automatic = |subnet: &SubnetRequest| {
+                subnet
+                    .prefix
+                    .is_some_and(|prefix| self.creations.is_automatic(prefix))
+            };
+            request.subnets.retain(|subnet| !is_automatic(subnet));
+            if !request.subnets.iter().any(|subnet| {
+                subnet
+                    .prefix
+                    .is_some_and(|prefix| prefix.0.addr().is_ipv4())
+            }) {
+                request.subnets.insert(0, SubnetRequest::default());
+            }
+            created = self.controller.networks.create(request).await;
+        }
+        if let Err(ControllerError::NetworkExists(_)) = created {
+            context.confirm(CONFIRM_WITHIN).await?;
+            return context.network(name.as_str()).await;
+        }
+        created
+    }
+
+    /// Removes a network of the engine that no container has used. The copy of the cluster's network takes its place.
+    async fn replace(
+        &self,
+        network: &EngineNetwork,
+        record: &NetworkRecord,
+    ) -> Result<(), AdoptionError> {
+        let reason = format!(
+            "network {} was created at the same time as another one in the cluster, and now has its final subnet: repeat the command",
+            record.name
+        );
+        self.creations
+            .reject(&network.id, network.subnets(), reason);
+        let path = format!("/networks/{}", network.id);
+        self.client
+            .delete(&path)
+            .await
+            .map_err(ReconcileError::from)?;
+        if network.name != record.name.as_str() {
+            // Only the copy with the network's own name returns by itself.
+            self.create_copy(
+                record,
+                &network.name,
+                definition_of(network),
+                network.internal,
+            )
+            .await?;
+        }
+        tracing::info!(network = %record.name, "network of the Docker engine replaced: the cluster's has another subnet");
+        Ok(())
+    }
+}
+
+/// Returns the request for the cluster's network.
+fn request_for(network: &EngineNetwork, name: Name) -> CreateNetwork {
+    let mut options = network_options(&network.options, network.internal);
+    // Under another name, the labels of Compose would make it remove the copies.
+    if network.name == name.as_str() {
+        let definition = serde_json::to_string(&definition_of(network));
+        options.insert(
+            DEFINITION_OPTION.to_owned(),
+            definition.expect("maps of texts can be written as JSON"),
+        );
+    }
+    let subnets = network.ipam.config.iter().map(|config| SubnetRequest {
+        prefix: config.prefix(),
+        gateway: config.gateway(),
+        range: config.range(),
+        reserved: config.auxiliary().collect(),
+    });
+    CreateNetwork {
+        options,
+        subnets: subnets.collect(),
+        ipv6: network
+            .subnets()
+            .iter()
+            .any(|subnet| subnet.0.addr().is_ipv6()),
+        ..CreateNetwork::overlay(name)
+    }
+}
+
+fn definition_of(network: &EngineNetwork) -> NetworkDefinition {
+    let configs = || network.ipam.config.iter();
+    let ranges = configs()
+        .filter_map(IpamConfig::range)
+        .map(|range| range.to_string());
+    let auxiliary = configs()
+        .flat_map(IpamConfig::auxiliary)
+        .map(|address| address.to_string());
+    NetworkDefinition {
+        labels: network.labels.clone(),
+        options: given_options(&network.options),
+        ipam_options: network.ipam.options.clone(),
+        ranges: ranges.chain(auxiliary).collect(),
+    }
+}
+
+/// Checks everything but the subnets. Returns the difference otherwise.
+fn check_settings(network: &EngineNetwork, record: &NetworkRecord) -> Result<(), String> {
+    check_options(record, &network.options, network.internal)?;
+    let families: BTreeSet<Family> = record.families().collect();
+    if network
+        .subnets()
+        .iter()
+        .any(|subnet| !families.contains(&Family::of(subnet.0.addr())))
+    {
+        return Err("it lacks an address family".to_owned());
+    }
+    // A network with an explicit name is an additional one, which may differ in these.
+    if network.named_network().is_some() {
+        return Ok(());
+    }
+    if network.internal && !is_internal(&record.options) {
+        return Err("it is not internal".to_owned());
+    }
+    let defined = NetworkDefinition::of(record).unwrap_or_default().ranges;
+    match definition_of(network).ranges.difference(&defined).next() {
+        Some(range) => Err(format!(
+            "it does not have the range or auxiliary address {range}"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns the subnets of a network of the engine that the cluster's network lacks, or has with another gateway.
+fn other_subnets(network: &EngineNetwork, record: &NetworkRecord) -> Vec<Prefix> {
+    let is_other = |config: &&IpamConfig| {
+        !record.subnets.iter().any(|subnet| {
+            Some(subnet.prefix) == config.prefix()
+                && config
+                    .gateway()
+                    .is_none_or(|gateway| gateway == subnet.gateway)
+        })
+    };
+    network
+        .ipam
+        .config
+        .iter()
+        .filter(is_other)
+        .filter_map(IpamConfig::prefix)
+        .collect()
+}

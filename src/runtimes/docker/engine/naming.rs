@@ -1,0 +1,203 @@
+//! Gives endpoints the names of their containers: those of one container after its events, or all in the list of a network.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    ReconcileError, endpoint_id,
+    follow::{EngineFollower, ReconcileScope},
+    listing::{EngineEvent, EngineNetwork, ListedEndpoint},
+    names::UNCONNECTED_PREFIX,
+    new_endpoints::ConnectedEndpoint,
+};
+use crate::{
+    controller::EndpointNames,
+    core::model::{EndpointId, NetworkId, UnixMillis},
+};
+
+impl EngineFollower {
+    /// Returns what to reconcile after a container was connected to a network.
+    pub(super) fn handle_connect(&mut self, event: EngineEvent) -> ReconcileScope {
+        let (network, attributes) = (event.actor.id, event.actor.attributes);
+        let is_ours = attributes
+            .get("type")
+            .is_none_or(|driver| *driver == self.driver);
+        let Some(container) = attributes.get("container").filter(|_| is_ours) else {
+            return ReconcileScope::Networks(BTreeSet::new());
+        };
+        self.containers.inspect(&self.client, container);
+        let at = UnixMillis(event.time / 1_000_000);
+        match self.new_endpoints.handle_connect(&network, container, at) {
+            ConnectedEndpoint::Found(endpoint) => {
+                self.containers
+                    .record_endpoint(container, &network, endpoint);
+                ReconcileScope::Container(container.clone())
+            }
+            ConnectedEndpoint::Listed => ReconcileScope::Container(container.clone()),
+            ConnectedEndpoint::Unknown => ReconcileScope::Networks([network].into()),
+        }
+    }
+
+    /// Names the endpoints of one container; returns whether no change failed.
+    pub(super) async fn name_container(&mut self, container: &str) -> Result<bool, ReconcileError> {
+        let endpoints = self.containers.endpoints(container);
+        if endpoints.is_empty() {
+            return Ok(true);
+        }
+        let known = self.controller.engine.networks().await?;
+        let mut unclear = BTreeSet::new();
+        let mut all = true;
+        for (id, endpoint) in endpoints {
+            let Some(network) = known.get(&id) else {
+                continue;
+            };
+            match self.list_of_one(container, &id, endpoint) {
+                Some(listed) => all &= self.name_endpoints(&listed, *network).await,
+                None => drop(unclear.insert(id)),
+            }
+        }
+        self.remember_addresses(container).await;
+        Ok(all & self.name_networks(&unclear).await?)
+    }
+
+    /// Returns a network with only this container, as the engine would list it. `None` if the engine must be asked.
+    fn list_of_one(
+        &self,
+        container: &str,
+        network: &str,
+        endpoint: EndpointId,
+    ) -> Option<EngineNetwork> {
+        // Another container may have the old name now.
+        if self.old_names.contains(container) {
+            return None;
+        }
+        let mut inspected = self
+            .containers
+            .get(container)
+            .into_iter()
+            .flat_map(|known| known.endpoints());
+        let inspected = inspected
+            .find(|(of, _)| *of == network)
+            .and_then(|(_, id)| endpoint_id(id).ok());
+        // The event was attributed to the wrong endpoint. An inspection from before a restart has one that no longer waits.
+        if inspected.is_some_and(|inspected| {
+            inspected != endpoint && self.new_endpoints.is_waiting(inspected)
+        }) {
+            return None;
+        }
+        let listed = ListedEndpoint::new(
+            self.containers.name(container)?.clone(),
+            endpoint.to_string(),
+        );
+        Some(EngineNetwork {
+            id: network.to_owned(),
+            name: self.network_names.get(network)?.clone(),
+            containers: [(container.to_owned(), listed)].into(),
+            ..EngineNetwork::default()
+        })
+    }
+
+    /// Lists networks of the engine and names their endpoints; returns whether no change failed.
+    pub(super) async fn name_networks(
+        &mut self,
+        ids: &BTreeSet<String>,
+    ) -> Result<bool, ReconcileError> {
+        let mut all = true;
+        if ids.is_empty() {
+            return Ok(all);
+        }
+        for (id, network) in self.controller.engine.networks().await? {
+            if ids.contains(&id) {
+                let listed = self.inspect(&id).await?;
+                all &= self.name_listed(&listed, network).await;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Names the endpoints in the list of a network; returns whether no change failed.
+    pub(super) async fn name_listed(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
+        let mut containers = BTreeMap::new();
+        let mut new = Vec::new();
+        for (container, endpoint) in &listed.containers {
+            let is_connected = !container.starts_with(UNCONNECTED_PREFIX);
+            if let Ok(id) = endpoint_id(&endpoint.id) {
+                containers.insert(id, is_connected.then_some(container.as_str()));
+            }
+            self.containers.inspect_if_new(&self.client, container);
+            if self
+                .containers
+                .record_listed(container, &listed.id, endpoint)
+            {
+                new.push(container);
+            }
+        }
+        self.new_endpoints.handle_list(&listed.id, &containers);
+        let all = self.name_endpoints(listed, network).await;
+        for container in new {
+            self.remember_addresses(container).await;
+        }
+        all
+    }
+
+    async fn name_endpoints(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
+        let mut changed = Vec::new();
+        for (container, endpoint) in &listed.containers {
+            let endpoint = (container.as_str(), endpoint);
+            let Some(names) = self.containers.names(&self.old_names, listed, endpoint) else {
+                continue;
+            };
+            let place = (network, names.endpoint);
+            self.places.record(container, place);
+            let before = self.named.get(&place);
+            if !names.names.is_empty() && before != Some(&names) {
+                // A new container name first: then no name is without an endpoint when two containers exchange theirs.
+                let before = before.and_then(|before| before.names.first());
+                changed.push((before == names.names.first(), names));
+            }
+        }
+        if changed.is_empty() {
+            return true;
+        }
+        changed.sort_by_key(|(is_same, _)| *is_same);
+        let changed: Vec<EndpointNames> = changed.into_iter().map(|(_, names)| names).collect();
+        match self
+            .controller
+            .endpoints
+            .rename(network, changed.clone())
+            .await
+        {
+            Ok(named) => {
+                // The others do not exist yet, or their name is in use. The next pass repeats them.
+                let named = changed
+                    .into_iter()
+                    .filter(|names| named.contains(&names.endpoint));
+                self.named
+                    .extend(named.map(|names| ((network, names.endpoint), names)));
+                true
+            }
+            Err(error) => {
+                tracing::warn!(%error, %network, "cannot publish the names of containers, retrying");
+                false
+            }
+        }
+    }
+
+    /// Stores the addresses of a container for its next start.
+    async fn remember_addresses(&self, container: &str) {
+        let Some(known) = self
+            .containers
+            .get(container)
+            .filter(|known| !known.is_temporary())
+        else {
+            return;
+        };
+        let endpoints = self.containers.endpoints(container).into_values().collect();
+        let stored =
+            self.controller
+                .engine
+                .remember_container(container, known.restarts(), endpoints);
+        if let Err(error) = stored.await {
+            tracing::debug!(%error, "cannot store the addresses of a container: its next start may get others");
+        }
+    }
+}

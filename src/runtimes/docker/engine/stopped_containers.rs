@@ -1,0 +1,128 @@
+//! Stopped containers. They refer to a network by the engine's id, which changes when the copy is created again, for example after
+//! `docker network prune`. They would not start, so they are connected to the new copy with the same settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::{Map, Value, json};
+
+use super::{
+    ReconcileError, follow::EngineFollower, listing::EngineNetwork, reconcile::NetworkLists,
+};
+use crate::api::null_as_default;
+
+/// The settings of an endpoint that a user chooses. The others are left from its last start.
+const CHOSEN: [&str; 5] = ["IPAMConfig", "Links", "Aliases", "DriverOpts", "GwPriority"];
+
+/// A container in a list, or the result of its inspection.
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerSummary {
+    id: String,
+    /// Only in a list. Each begins with a slash.
+    #[serde(deserialize_with = "null_as_default")]
+    names: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
+    network_settings: SummaryNetworks,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct SummaryNetworks {
+    #[serde(deserialize_with = "null_as_default")]
+    networks: BTreeMap<String, Map<String, Value>>,
+}
+
+impl ContainerSummary {
+    /// Returns its settings for a network, if they have an id that the engine no longer lists.
+    fn stale_settings(&self, network: &str, lists: &NetworkLists) -> Option<&Map<String, Value>> {
+        let settings = self.network_settings.networks.get(network)?;
+        let id = settings.get("NetworkID")?.as_str()?;
+        let is_listed = lists.listed.iter().any(|listed| listed.id == id);
+        (!id.is_empty() && !is_listed).then_some(settings)
+    }
+}
+
+impl EngineFollower {
+    /// Connects the stopped containers of an earlier network of this name, once. Adds a problem for each container that fails.
+    pub(super) async fn reconnect_stopped(
+        &mut self,
+        network: &EngineNetwork,
+        lists: &NetworkLists,
+        problems: &mut Vec<String>,
+    ) {
+        if self.reconnected.contains(&network.id) {
+            return;
+        }
+        let name = &network.name;
+        let filters = json!({"network": [name], "status": ["created", "exited"]}).to_string();
+        let filters: String = filters.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let path = format!("/containers/json?all=1&filters={filters}");
+        let stopped: Vec<ContainerSummary> = match self.client.get(&path).await {
+            Ok(stopped) => stopped,
+            Err(error) => return self.warn(&network.id, &error.to_string()),
+        };
+        let before = problems.len();
+        for container in stopped
+            .iter()
+            .filter(|container| container.stale_settings(name, lists).is_some())
+        {
+            let shown = container
+                .names
+                .first()
+                .unwrap_or(&container.id)
+                .trim_start_matches('/');
+            match self.reconnect(&container.id, network, lists).await {
+                Ok(()) => tracing::info!(network = name, container = shown, "stopped container connected to the new copy of its network"),
+                Err(error) => problems.push(format!(
+                    "the stopped container {shown} cannot start, because its network {name} was created again ({error}): run `docker network disconnect --force {name} {shown} && docker network connect {name} {shown}`"
+                )),
+            }
+        }
+        if problems.len() == before {
+            self.reconnected.insert(network.id.clone());
+        }
+    }
+
+    async fn reconnect(
+        &self,
+        id: &str,
+        network: &EngineNetwork,
+        lists: &NetworkLists,
+    ) -> Result<(), ReconcileError> {
+        // The list lacks the aliases.
+        let container: ContainerSummary =
+            self.client.get(&format!("/containers/{id}/json")).await?;
+        let Some(settings) = container.stale_settings(&network.name, lists) else {
+            return Ok(());
+        };
+        let mut settings = settings.clone();
+        settings.retain(|name, _| CHOSEN.contains(&name.as_str()));
+        // This replaces the settings of the same name in one step.
+        let request = json!({"Container": id, "EndpointConfig": settings});
+        let path = format!("/networks/{}/connect", network.name);
+        self.client.post::<IgnoredAny>(&path, &request).await?;
+        Ok(())
+    }
+
+    /// Forgets the addresses of containers that were removed while this node did not follow the engine.
+    pub(super) async fn forget_removed_containers(&self) {
+        let forgotten = async {
+            let engine = &self.controller.engine;
+            let stored = engine.remembered_containers().await?;
+            if !stored.is_empty() {
+                let listed: Vec<ContainerSummary> =
+                    self.client.get("/containers/json?all=1").await?;
+                let listed: BTreeSet<String> =
+                    listed.into_iter().map(|container| container.id).collect();
+                for id in stored.difference(&listed) {
+                    engine.forget_container(id).await?;
+                }
+            }
+            Ok::<(), ReconcileError>(())
+        };
+        if let Err(error) = forgotten.await {
+            tracing::debug!(%error, "cannot forget the addresses of removed containers");
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Gives a container that starts again the address that it had. Proxies and cluster software resolve a name only once.
+//!
+//! A request for an address does not name the container, so [`StartingContainers`] searches it among the stopped ones.
+//!
+//! [`StartingContainers`]: crate::runtimes::docker::engine::StartingContainers
+
+use std::net::IpAddr;
+
+use super::{HandlerState, call::PluginCallError};
+use crate::{
+    core::model::{Family, Name, NetworkId, Prefix},
+    runtimes::docker::engine::StartingContainer,
+};
+
+/// Number of stopped containers that are checked, those that stopped last. The others get any address.
+const STOPPED_MAX: usize = 64;
+/// Number of names of removed endpoints that are checked, for a new container that replaces one of the same name.
+const NAMES_MAX: usize = 8;
+/// Number of digits with which a container's id is a valid [`Name`] and still unique.
+const ID_DIGITS: usize = 32;
+
+/// Reserves the last address of the container that is being started. Returns `None` for a new container, or if the address is in use.
+///
+/// If several containers restart at the same time, the first request most likely belongs to the container that stopped first.
+pub(super) async fn reserve_last_address(
+    state: &HandlerState,
+    network: NetworkId,
+    family: Family,
+) -> Result<Option<Prefix>, PluginCallError> {
+    let engine = &state.controller.engine;
+    let stopped = engine.stopped_containers(network, family).await?;
+    let by_name = engine.last_addresses(network, family).await?;
+    let by_id = stopped.iter().take(STOPPED_MAX).filter_map(|container| {
+        let id = container.id.get(..ID_DIGITS)?;
+        Some((Name::new(id).ok()?, container.address))
+    });
+    let candidates: Vec<(Name, IpAddr)> =
+        by_name.into_iter().take(NAMES_MAX).chain(by_id).collect();
+    let names: Vec<Name> = candidates.iter().map(|(name, _)| name.clone()).collect();
+    let addresses: Vec<IpAddr> = match state.starting.find(&names).await {
+        StartingContainer::Found(found) => {
+            let own = candidates.into_iter().filter(|(name, _)| *name == found);
+            own.map(|(_, address)| address).collect()
+        }
+        // The engine starts the containers with a restart policy before its API answers.
+        StartingContainer::Unknown if !engine.is_running() => {
+            let restarting = stopped.iter().filter(|container| container.restarts);
+            restarting.map(|container| container.address).collect()
+        }
+        StartingContainer::Unknown | StartingContainer::Other => Vec::new(),
+    };
+    for address in addresses {
+        match engine.reserve_last_address(network, address).await {
+            Ok(reserved) => return Ok(Some(reserved)),
+            Err(error) => {
+                tracing::debug!(%address, %error, "former address of a container is not available");
+            }
+        }
+    }
+    Ok(None)
+}
