@@ -244,6 +244,18 @@ impl Node {
         self.up_as(&self.name)
     }
 
+    /// As [`Self::up`], as the last arguments of another program, which must execute them.
+    pub fn up_under(&self, program: &str, arguments: &[&str]) -> Command {
+        let up = self.up();
+        let mut command = self.clean(Command::new(program));
+        command.envs(self.settings.iter().map(|(name, value)| (name, value)));
+        command
+            .args(arguments)
+            .arg(up.get_program())
+            .args(up.get_args());
+        command
+    }
+
     /// Returns the command that starts the node with another name.
     pub fn up_as(&self, name: &str) -> Command {
         let mut command = self.clean(self.on_host(&self.program));

@@ -19,6 +19,7 @@ mod lifecycle;
 mod linear;
 mod members;
 mod name_lookup;
+mod open_files;
 mod plugins;
 mod recover;
 mod refusals;
