@@ -302,7 +302,7 @@ fn move_behind_nat(host: &Namespace, public: &str) -> anyhow::Result<Namespace> 
 }
 
 /// Starts nodes on hosts with an IPv6 default route, which unprotected VXLAN packets would follow.
-async fn start(underlay: Underlay, count: usize) -> anyhow::Result<Cluster> {
+pub(super) async fn start(underlay: Underlay, count: usize) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::empty_on(WEFT, underlay)?;
     for at in 0..count {
         let router = "ip neighbour add fe80::1 lladdr 02:00:00:00:00:01 dev u0
@@ -321,7 +321,7 @@ async fn start(underlay: Underlay, count: usize) -> anyhow::Result<Cluster> {
 }
 
 /// Creates the network `app` with an endpoint on each of the first two nodes.
-async fn connect(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<(Member, Member)> {
+pub(super) async fn connect(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<(Member, Member)> {
     cluster[1]
         .run(&[&["network", "create", "app"], flags].concat())
         .await?
@@ -346,7 +346,7 @@ async fn until_synced(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
 }
 
 /// Waits long enough for the repetition of a handshake.
-async fn until_connected(one: &Member, other: &Member) -> anyhow::Result<()> {
+pub(super) async fn until_connected(one: &Member, other: &Member) -> anyhow::Result<()> {
     until("the endpoints are connected", async || {
         Ok(Observation::when(one.reaches(other).await?, String::new))
     })
@@ -400,7 +400,7 @@ async fn encryption(cluster: &Cluster, at: usize) -> anyhow::Result<EncryptionSt
         .context("no encryption in the status")
 }
 
-async fn tcp_connection(from: &Member, to: &Member) -> anyhow::Result<[TcpStream; 2]> {
+pub(super) async fn tcp_connection(from: &Member, to: &Member) -> anyhow::Result<[TcpStream; 2]> {
     let open = async |member: &Member| {
         run_in_namespace(File::open(member.sandbox.path())?, TcpSocket::new_v4).await
     };
@@ -413,7 +413,7 @@ async fn tcp_connection(from: &Member, to: &Member) -> anyhow::Result<[TcpStream
     ])
 }
 
-async fn transfer([client, server]: &mut [TcpStream; 2]) -> anyhow::Result<()> {
+pub(super) async fn transfer([client, server]: &mut [TcpStream; 2]) -> anyhow::Result<()> {
     let sent: Vec<u8> = (0..251).cycle().take(1 << 20).collect();
     let mut received = vec![0; sent.len()];
     let both =
@@ -423,6 +423,6 @@ async fn transfer([client, server]: &mut [TcpStream; 2]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn shell(namespace: &Namespace, script: &str) -> anyhow::Result<()> {
+pub(super) fn shell(namespace: &Namespace, script: &str) -> anyhow::Result<()> {
     inside(&namespace.path(), &["sh", "-ec", script]).map(drop)
 }

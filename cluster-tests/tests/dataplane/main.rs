@@ -1,6 +1,7 @@
 //! Traffic between endpoints: daemons on separate hosts (network namespaces), endpoints in sandboxes, real packets.
 
 mod changes;
+mod conntrack;
 mod encryption;
 mod families;
 mod names;

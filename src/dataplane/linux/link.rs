@@ -5,7 +5,7 @@
 //! are created from the host's namespace: their UDP sockets stay there, on the underlay, while the interfaces are in
 //! the isolated namespace of the network.
 
-use std::{collections::BTreeSet, fs::File, io, os::fd::AsRawFd};
+use std::{collections::BTreeSet, fs::File, io, ops::Range, os::fd::AsRawFd};
 
 use rtnetlink::{
     LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan,
@@ -37,6 +37,11 @@ use crate::{
         overlay::{Link, LinkId},
     },
 };
+
+/// The UDP source ports of VXLAN packets. The kernel selects one by the hash of the inner flow, which spreads the flows over paths
+/// and receive queues. Each port in use is a conntrack entry on both hosts, so this range limits the entries per peer. With `notrack`
+/// instead, the packets would skip the host's NAT rules, and would not match firewall rules for `ct state new`.
+const SOURCE_PORTS: Range<u16> = 49_152..49_216;
 
 /// A link as reported by the kernel.
 #[derive(Debug, Clone)]
@@ -372,6 +377,7 @@ impl LinkFactory<'_> {
         let message = LinkVxlan::new(&name::tunnel(vni), vni.get())
             .append_info_data(source)
             .port(port)
+            .port_range(SOURCE_PORTS.start, SOURCE_PORTS.end)
             .learning(false)
             .proxy(true)
             .mtu(mtu)
