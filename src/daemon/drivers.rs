@@ -64,7 +64,10 @@ pub(super) async fn overlay(
         .wireguard(config.wireguard.0, config.wireguard_port)
         .await
     {
-        Ok(interface) => Ok(Encryption::new(node, underlay, interface, keys).await),
+        Ok(interface) => {
+            let interface = interface.with_advertised(address);
+            Ok(Encryption::new(node, underlay, interface, keys).await)
+        }
         Err(reason) => Err(reason.to_string()),
     };
     let kernel: Arc<dyn Dataplane> = Arc::new(kernel);

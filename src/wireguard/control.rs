@@ -7,6 +7,7 @@ use std::{
     convert::Infallible,
     fs::{self, Permissions},
     io::{self, BufReader, Read, Write},
+    net::IpAddr,
     os::unix::{
         fs::PermissionsExt,
         net::{UnixListener, UnixStream},
@@ -38,6 +39,8 @@ pub struct StartConfig {
     pub socket: PathBuf,
     /// The UDP port.
     pub port: u16,
+    /// The address under which peers know this host. It need not be an address of the host.
+    pub advertised: Option<IpAddr>,
     /// The private key.
     pub key: WireguardSecret,
 }

@@ -5,6 +5,7 @@
 
 pub mod control;
 mod forward;
+mod offloads;
 mod peers;
 mod udp;
 
@@ -20,6 +21,7 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 
 use self::{
     control::{Listener, StartConfig},
+    offloads::Offloads,
     peers::PeerTable,
     udp::BatchSocket,
 };
@@ -38,6 +40,7 @@ struct Device {
     socket: BatchSocket,
     peers: PeerTable,
     control: Listener,
+    offloads: Offloads,
 }
 
 /// Runs the process: reads [`StartConfig`] from standard input, and writes one line to standard output. The line is empty if the interface
@@ -76,11 +79,13 @@ impl Device {
         // Signals of the daemon's terminal must not end this process.
         nix::unistd::setsid()?;
         nix::sys::prctl::set_name(c"weft-wireguard")?;
+        let offloads = Offloads::of_this_kernel();
         Ok(Self {
-            socket: BatchSocket::bind(start.port)?,
+            socket: BatchSocket::bind(start.port, offloads.segments_on_send)?,
             tun: create_tun(&start.interface)?,
             control: Listener::bind(start.socket)?,
-            peers: PeerTable::new(&start.key),
+            peers: PeerTable::new(&start.key, start.advertised),
+            offloads,
         })
     }
 

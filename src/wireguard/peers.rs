@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv6Addr},
     sync::{Arc, PoisonError, Weak},
 };
 
@@ -18,7 +18,10 @@ use gotatun::{
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::overlay::{PeerChange, PeerConfig, PeerStatus, WireguardPublicKey, WireguardSecret};
 
-use crate::{control::DeviceStatus, udp::Datagram};
+use crate::{
+    control::DeviceStatus,
+    udp::{Datagram, UdpPath},
+};
 
 /// Handshakes per second from one address. Above this rate, the sender must prove its address with a cookie.
 const HANDSHAKES_MAX: u64 = 100;
@@ -36,6 +39,7 @@ const DESTINATION: usize = 24;
 pub(crate) struct PeerTable {
     private: StaticSecret,
     public: PublicKey,
+    advertised: Option<IpAddr>,
     limiter: Arc<RateLimiter>,
     session_ids: IndexTable,
     index: Mutex<PeerIndex>,
@@ -52,15 +56,44 @@ struct PeerIndex {
 struct PeerSessions {
     config: PeerConfig,
     protocol: Tunn,
+    /// The destination of the peer's last authentic datagram, or else the advertised address. Firewalls and NAT on the path may
+    /// drop datagrams from other addresses of this host.
+    local: Option<IpAddr>,
+}
+
+impl PeerSessions {
+    fn path(&self) -> Option<UdpPath> {
+        Some(UdpPath {
+            local: self.local,
+            remote: self.config.endpoint?,
+        })
+    }
+
+    /// Starts a handshake if the last one is older than `Rekey-After-Time`. `gotatun` does that only for sessions with data, so a
+    /// session with only keep-alive packets would expire.
+    fn renew(&mut self) -> Option<WgKind> {
+        let age = self.protocol.time_since_last_handshake()?;
+        if age < *self.protocol.timer_params().rekey_after_time.end() {
+            return None;
+        }
+        self.initiate()
+    }
+
+    /// Starts a handshake, unless one is in progress.
+    fn initiate(&mut self) -> Option<WgKind> {
+        let initiation = self.protocol.format_handshake_initiation(false);
+        initiation.map(Into::into)
+    }
 }
 
 impl PeerTable {
-    pub(crate) fn new(key: &WireguardSecret) -> Self {
+    pub(crate) fn new(key: &WireguardSecret, advertised: Option<IpAddr>) -> Self {
         let private = StaticSecret::from(key.0);
         let public = PublicKey::from(&private);
         Self {
             private,
             public,
+            advertised,
             limiter: Arc::new(RateLimiter::new(&public, HANDSHAKES_MAX)),
             session_ids: IndexTable::from_os_rng(),
             index: Mutex::default(),
@@ -87,8 +120,11 @@ impl PeerTable {
                 self.session_ids.clone(),
                 self.limiter.clone(),
             );
-            let config = config.clone();
-            Arc::new(Mutex::new(PeerSessions { config, protocol }))
+            Arc::new(Mutex::new(PeerSessions {
+                config: config.clone(),
+                protocol,
+                local: self.advertised,
+            }))
         });
         let peer = peer.clone();
         index
@@ -98,6 +134,9 @@ impl PeerTable {
         let mut peer = lock(&peer);
         peer.protocol.set_preshared_key(Some(config.preshared.0));
         config.endpoint = config.endpoint.or(peer.config.endpoint);
+        if config.endpoint != peer.config.endpoint {
+            peer.local = self.advertised;
+        }
         peer.config = config;
     }
 
@@ -128,25 +167,25 @@ impl PeerTable {
         let message = peer
             .protocol
             .handle_outgoing_packet(packet, Some(&mut mtu))?;
-        let endpoint = peer.config.endpoint?;
+        let path = peer.path()?;
         drop(peer);
-        Some((endpoint, self.encode(&shared, message)))
+        Some((path, self.encode(&shared, message)))
     }
 
     /// Handles a datagram. Returns its IPv6 packet, if the datagram is authentic and the packet has the address of the peer.
     pub(crate) fn decrypt(
         &self,
-        from: SocketAddr,
+        path: UdpPath,
         datagram: &[u8],
         responses: &mut Vec<Datagram>,
     ) -> Option<Packet> {
         let message = match self
             .limiter
-            .verify_packet(from, Packet::copy_from(datagram))
+            .verify_packet(path.remote, Packet::copy_from(datagram))
         {
             Ok(message) => message,
             Err(TunnResult::WriteToNetwork(cookie)) => {
-                responses.push((from, cookie.into()));
+                responses.push((path, cookie.into()));
                 return None;
             }
             Err(_invalid) => return None,
@@ -164,7 +203,8 @@ impl PeerTable {
                 None
             }
         };
-        peer.config.endpoint = Some(from);
+        peer.config.endpoint = Some(path.remote);
+        peer.local = path.local;
         if may_send {
             let mut mtu = MtuWatcher::new(NO_MTU);
             messages.extend(peer.protocol.get_queued_packets(&mut mtu));
@@ -172,7 +212,7 @@ impl PeerTable {
         let source = peer.config.address;
         drop(peer);
         for message in messages {
-            responses.push((from, self.encode(&shared, message)));
+            responses.push((path, self.encode(&shared, message)));
         }
         let mut packet = packet.filter(|packet| address(packet, SOURCE) == Some(source))?;
         let payload = u16::from_be_bytes(*packet.get(PAYLOAD_LENGTH..)?.first_chunk()?);
@@ -185,15 +225,17 @@ impl PeerTable {
         self.limiter.try_reset_count();
         for shared in self.all() {
             let mut peer = lock(&shared);
-            // The protocol gives up after 90 s, but a node behind NAT is only reachable if it continues.
-            let due = peer.protocol.update_timers().unwrap_or_else(|_expired| {
-                peer.protocol
-                    .format_handshake_initiation(false)
-                    .map(Into::into)
-            });
-            let endpoint = peer.config.endpoint;
+            let due = match peer.protocol.update_timers() {
+                Ok(due) => due.or_else(|| peer.renew()),
+                // The protocol gives up after 90 s, but a node behind NAT is only reachable if it continues.
+                Err(_expired) => {
+                    peer.local = self.advertised;
+                    peer.initiate()
+                }
+            };
+            let path = peer.path();
             drop(peer);
-            datagrams.extend(endpoint.zip(due.map(|message| self.encode(&shared, message))));
+            datagrams.extend(path.zip(due.map(|message| self.encode(&shared, message))));
         }
         let mut index = lock(&self.index);
         index.by_address.retain(|_, peer| peer.strong_count() > 0);
@@ -249,6 +291,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use std::{net::SocketAddr, time::Duration};
+
+    use gotatun::noise::TimerParams;
+
     use super::*;
 
     #[test]
@@ -289,28 +335,89 @@ mod tests {
         transfer(&nodes, &packet(1));
         let (_, datagram) = nodes[0].encrypt(&packet(1)).unwrap();
         nodes[1]
-            .decrypt(endpoint(1), &datagram, &mut responses)
+            .decrypt(path(2, 1), &datagram, &mut responses)
             .unwrap();
 
         for length in 0..=datagram.len() {
             assert!(
                 nodes[1]
-                    .decrypt(endpoint(9), &datagram[..length], &mut responses)
+                    .decrypt(path(9, 9), &datagram[..length], &mut responses)
                     .is_none()
             );
         }
 
         assert!(responses.is_empty());
         assert_eq!(nodes[1].status(0).peers[0].config, config(1, 7));
+        assert_eq!(nodes[1].encrypt(&reply()).unwrap().0, path(2, 1));
+    }
+
+    #[test]
+    fn source_is_the_advertised_address_until_the_peer_uses_another() {
+        let nodes = pair();
+        transfer(&nodes, &packet(1));
+        let (first, datagram) = nodes[0].encrypt(&packet(1)).unwrap();
+
+        nodes[1].decrypt(path(22, 1), &datagram, &mut Vec::new());
+
+        assert_eq!(first, path(1, 2));
+        assert_eq!(nodes[1].encrypt(&reply()).unwrap().0, path(22, 1));
+    }
+
+    #[test]
+    fn idle_session_is_renewed_by_either_node_or_both() {
+        for renewing in [&[0][..], &[1], &[0, 1]] {
+            let (nodes, mut due) = (pair(), Vec::new());
+            nodes[0].handle_timeout(&mut due);
+            deliver(&nodes, std::mem::take(&mut due));
+            nodes.iter().for_each(|node| node.handle_timeout(&mut due));
+            assert!(due.is_empty());
+
+            for at in renewing {
+                set_rekey_after(&nodes[*at], Duration::ZERO);
+                // The second call must not repeat the initiation.
+                nodes[*at].handle_timeout(&mut due);
+                nodes[*at].handle_timeout(&mut due);
+            }
+
+            let types: Vec<u8> = due.iter().map(|(_, datagram)| datagram[0]).collect();
+            assert_eq!(types, vec![INITIATION; renewing.len()]);
+            deliver(&nodes, due);
+            assert_eq!(transfer(&nodes, &packet(1)), [packet(1)]);
+            assert_eq!(
+                deliver(&nodes, Vec::from_iter(nodes[1].encrypt(&reply()))),
+                [reply()]
+            );
+        }
+    }
+
+    /// The message type of a handshake initiation.
+    const INITIATION: u8 = 1;
+
+    fn set_rekey_after(node: &PeerTable, age: Duration) {
+        lock(&node.all()[0])
+            .protocol
+            .dangerously_set_timer_params(TimerParams {
+                rekey_after_time: age..=age,
+                ..TimerParams::default()
+            });
     }
 
     /// Sends a packet from node 1 to node 2, and returns the decrypted packets.
     fn transfer(nodes: &[PeerTable; 2], packet: &[u8]) -> Vec<Vec<u8>> {
-        let (mut pending, mut arrived) = (Vec::from_iter(nodes[0].encrypt(packet)), Vec::new());
+        deliver(nodes, Vec::from_iter(nodes[0].encrypt(packet)))
+    }
+
+    /// Delivers datagrams and their responses, and returns the decrypted packets.
+    fn deliver(nodes: &[PeerTable; 2], mut pending: Vec<Datagram>) -> Vec<Vec<u8>> {
+        let mut arrived = Vec::new();
         while !pending.is_empty() {
             let (to, datagram) = pending.remove(0);
-            let (node, from) = if to == endpoint(2) { (1, 1) } else { (0, 2) };
-            let packet = nodes[node].decrypt(endpoint(from), &datagram, &mut pending);
+            let (node, from) = if to.remote == endpoint(2) {
+                (1, path(2, 1))
+            } else {
+                (0, path(1, 2))
+            };
+            let packet = nodes[node].decrypt(from, &datagram, &mut pending);
             arrived.extend(packet.map(|packet| packet.to_vec()));
         }
         arrived
@@ -318,7 +425,7 @@ mod tests {
 
     fn pair() -> [PeerTable; 2] {
         [1, 2].map(|node| {
-            let table = PeerTable::new(&WireguardSecret([node; 32]));
+            let table = PeerTable::new(&WireguardSecret([node; 32]), Some(endpoint(node).ip()));
             table.set(config(3 - node, 7));
             table
         })
@@ -335,6 +442,20 @@ mod tests {
 
     fn endpoint(node: u8) -> SocketAddr {
         ([192, 0, 2, node], 9339).into()
+    }
+
+    fn path(local: u8, remote: u8) -> UdpPath {
+        UdpPath {
+            local: Some(endpoint(local).ip()),
+            remote: endpoint(remote),
+        }
+    }
+
+    /// Returns a packet from node 2 to node 1.
+    fn reply() -> Vec<u8> {
+        let mut packet = packet(2);
+        packet[DESTINATION..HEADER].fill(1);
+        packet
     }
 
     fn packet(source: u8) -> Vec<u8> {

@@ -8,9 +8,13 @@ use std::{
 };
 
 use gotatun::packet::Packet;
-use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn6, recvmsg, sendmsg, setsockopt,
-    sockopt,
+use nix::{
+    errno::Errno,
+    libc,
+    sys::socket::{
+        ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn6, recvmsg, sendmsg, setsockopt,
+        sockopt,
+    },
 };
 use socket2::{Domain, Socket, Type};
 
@@ -20,26 +24,42 @@ const BUFFER: usize = 8 << 20;
 const SEGMENTS_MAX: usize = 64;
 const BYTES_MAX: usize = 65_000;
 
-/// A datagram and its destination.
-pub(crate) type Datagram = (SocketAddr, Packet);
+/// The addresses between which datagrams are exchanged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct UdpPath {
+    /// The address of this host. If it is `None` or not usable, the route selects one.
+    pub(crate) local: Option<IpAddr>,
+    pub(crate) remote: SocketAddr,
+}
+
+/// A datagram to send.
+pub(crate) type Datagram = (UdpPath, Packet);
 
 /// A socket for IPv4 and IPv6.
-pub(crate) struct BatchSocket(UdpSocket);
+pub(crate) struct BatchSocket {
+    socket: UdpSocket,
+    has_gso: bool,
+}
 
 impl BatchSocket {
-    pub(crate) fn bind(port: u16) -> io::Result<Self> {
+    pub(crate) fn bind(port: u16, has_gso: bool) -> io::Result<Self> {
         let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
         socket.set_only_v6(false)?;
         socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
+        // Also reports the destination of IPv4 datagrams.
+        setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
         // These options only affect the speed. Old kernels and user namespaces lack them.
         let _ = setsockopt(&socket, sockopt::UdpGroSegment, &true);
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER);
         let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER);
-        Ok(Self(socket.into()))
+        Ok(Self {
+            socket: socket.into(),
+            has_gso,
+        })
     }
 
     pub(crate) fn port(&self) -> io::Result<u16> {
-        Ok(self.0.local_addr()?.port())
+        Ok(self.socket.local_addr()?.port())
     }
 
     /// Sends the datagrams and empties the list. Errors count as packet loss. Never blocks, so that an unreachable peer does not
@@ -47,7 +67,8 @@ impl BatchSocket {
     pub(crate) fn send(&self, datagrams: &mut Vec<Datagram>) {
         let mut rest = &datagrams[..];
         while !rest.is_empty() {
-            let (batch, others) = rest.split_at(batch_length(rest));
+            let length = if self.has_gso { batch_length(rest) } else { 1 };
+            let (batch, others) = rest.split_at(length);
             // GSO fails if the datagrams need fragmentation, and with some network cards.
             if self.send_batch(batch).is_err() && batch.len() > 1 {
                 for single in batch.chunks(1) {
@@ -60,45 +81,68 @@ impl BatchSocket {
     }
 
     fn send_batch(&self, batch: &[Datagram]) -> nix::Result<usize> {
-        let (to, first) = &batch[0];
-        let ip = match to.ip() {
-            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-            IpAddr::V6(ip) => ip,
-        };
-        let to = SockaddrIn6::from(SocketAddrV6::new(ip, to.port(), 0, 0));
+        let local = batch[0].0.local;
+        match self.send_from(local, batch) {
+            // The host does not have this address: it was removed, or belongs to a NAT router.
+            Err(Errno::EINVAL | Errno::ENETUNREACH) if local.is_some() => {
+                self.send_from(None, batch)
+            }
+            sent => sent,
+        }
+    }
+
+    fn send_from(&self, local: Option<IpAddr>, batch: &[Datagram]) -> nix::Result<usize> {
+        let (UdpPath { remote, .. }, first) = &batch[0];
+        let to = SockaddrIn6::from(SocketAddrV6::new(to_ipv6(remote.ip()), remote.port(), 0, 0));
         let parts: Vec<_> = batch.iter().map(|(_, bytes)| IoSlice::new(bytes)).collect();
         let length = u16::try_from(first.len()).unwrap_or(u16::MAX);
         let segments = (batch.len() > 1).then_some(ControlMessage::UdpGsoSegments(&length));
-        let flags = MsgFlags::MSG_DONTWAIT;
-        sendmsg(
-            self.0.as_raw_fd(),
-            &parts,
-            segments.as_slice(),
-            flags,
-            Some(&to),
-        )
+        let source = local.map(|local| libc::in6_pktinfo {
+            ipi6_addr: libc::in6_addr {
+                s6_addr: to_ipv6(local).octets(),
+            },
+            ipi6_ifindex: 0,
+        });
+        let source = source.as_ref().map(ControlMessage::Ipv6PacketInfo);
+        let control: Vec<_> = segments.into_iter().chain(source).collect();
+        let (socket, flags) = (self.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+        sendmsg(socket, &parts, &control, flags, Some(&to))
     }
 
-    /// Waits for datagrams of one sender.
+    /// Waits for datagrams of one path.
     pub(crate) fn receive<'a>(
         &self,
         buffer: &'a mut [u8],
-    ) -> io::Result<(SocketAddr, Chunks<'a, u8>)> {
-        let mut control = nix::cmsg_space!(i32);
+    ) -> io::Result<(UdpPath, Chunks<'a, u8>)> {
+        let mut control = nix::cmsg_space!(i32, libc::in6_pktinfo);
         let mut parts = [IoSliceMut::new(buffer)];
-        let (socket, flags) = (self.0.as_raw_fd(), MsgFlags::empty());
+        let (socket, flags) = (self.socket.as_raw_fd(), MsgFlags::empty());
         let message = recvmsg::<SockaddrIn6>(socket, &mut parts, Some(&mut control), flags)?;
         let from = message.address.ok_or(io::ErrorKind::InvalidData)?;
-        let (length, mut segment) = (message.bytes, message.bytes);
-        if let Some(ControlMessageOwned::UdpGroSegments(size)) = message.cmsgs()?.next() {
-            segment = size.try_into().unwrap_or(length);
+        let (length, mut segment, mut local) = (message.bytes, message.bytes, None);
+        for control in message.cmsgs()? {
+            if let ControlMessageOwned::UdpGroSegments(size) = control {
+                segment = size.try_into().unwrap_or(length);
+            } else if let ControlMessageOwned::Ipv6PacketInfo(info) = control {
+                local = Some(Ipv6Addr::from(info.ipi6_addr.s6_addr).to_canonical());
+            }
         }
-        let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        Ok((from, buffer[..length].chunks(segment.max(1))))
+        let remote = SocketAddr::new(from.ip().to_canonical(), from.port());
+        Ok((
+            UdpPath { local, remote },
+            buffer[..length].chunks(segment.max(1)),
+        ))
     }
 }
 
-/// Returns how many of the first datagrams can be sent together: they have the same destination and length, except that the last one
+fn to_ipv6(ip: IpAddr) -> Ipv6Addr {
+    match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    }
+}
+
+/// Returns how many of the first datagrams can be sent together: they have the same path and length, except that the last one
 /// may be shorter.
 fn batch_length(datagrams: &[Datagram]) -> usize {
     let (to, length) = (datagrams[0].0, datagrams[0].1.len());
@@ -116,10 +160,14 @@ mod tests {
 
     #[test]
     fn datagrams_keep_their_lengths_and_their_order() {
-        let [sender, receiver] = [0, 0].map(|port| BatchSocket::bind(port).unwrap());
+        let [sender, receiver] = [0, 0].map(|port| BatchSocket::bind(port, true).unwrap());
         let timeout = Some(crate::control::TIMEOUT);
-        receiver.0.set_read_timeout(timeout).unwrap();
-        let to = SocketAddr::from(([127, 0, 0, 1], receiver.port().unwrap()));
+        receiver.socket.set_read_timeout(timeout).unwrap();
+        let remote = SocketAddr::from(([127, 0, 0, 1], receiver.port().unwrap()));
+        let to = UdpPath {
+            local: None,
+            remote,
+        };
         let lengths = [&[1_400; 50][..], &[90, 90, 32, 500, 500], &[64; 70]].concat();
         let sent: Vec<Vec<u8>> = (0..)
             .zip(lengths)

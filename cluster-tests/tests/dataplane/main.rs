@@ -8,6 +8,7 @@ mod names;
 mod plugins;
 mod update;
 mod upgrade;
+mod userspace_wireguard;
 mod warnings;
 
 use std::{

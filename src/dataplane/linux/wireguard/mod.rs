@@ -10,6 +10,7 @@ mod userspace;
 use std::{
     fs::{self, OpenOptions},
     io::{self, Write},
+    net::IpAddr,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -51,6 +52,7 @@ pub enum WireguardKind {
 pub struct WireguardInterface {
     kind: WireguardKind,
     port: u16,
+    advertised: Option<IpAddr>,
     namespaces: PathBuf,
     host: Netlink,
     allowlists: Arc<VtepAllowlists>,
@@ -79,11 +81,19 @@ impl WireguardInterface {
         Ok(Self {
             kind: select(requested).await?,
             port,
+            advertised: None,
             namespaces: std::path::absolute(namespaces)?,
             host: Netlink::open()?,
             allowlists,
             listener: None,
         })
+    }
+
+    /// Sets the address under which peers know this host. The userspace implementation starts its handshakes from there.
+    #[must_use]
+    pub fn with_advertised(mut self, address: IpAddr) -> Self {
+        self.advertised = Some(address);
+        self
     }
 
     /// Returns the implementation.
@@ -184,6 +194,7 @@ impl WireguardInterface {
                     interface: WIREGUARD_INTERFACE.to_owned(),
                     socket: self.socket(),
                     port: self.port,
+                    advertised: self.advertised,
                     key: keys.interface.clone(),
                 };
                 userspace::start(&start).await
