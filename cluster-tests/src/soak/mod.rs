@@ -10,14 +10,17 @@
 //! The limits are much longer than an idle machine needs, but shorter than the faults that they must detect: for example,
 //! a stale neighbour entry lasts 30 s.
 //!
+//! Weft and the engines have no DNS settings, and Compose creates the networks.
+//!
 //! The seed determines all operations. They are chosen by the expected state, not by the actual one.
 
+mod first_queries;
 mod model;
+mod names;
 mod observe;
 mod operation;
 mod perform;
 mod probe;
-mod public_dns;
 mod rules;
 
 use std::{
@@ -27,27 +30,23 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context;
 use rand::{SeedableRng, rngs::StdRng};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use self::rules::{Rule, Violation};
 use self::{
-    model::{BRIDGE, Container, LAN, Model, NETWORKS, OUTSIDE},
+    model::{Container, Model, RunningContainer},
     observe::observe,
     operation::Operation,
-    perform::perform,
-    rules::Comparison,
+    perform::{perform, prepare, start_daemon},
+    rules::{Comparison, check_without_daemon},
 };
-use crate::cluster::{Engines, IMAGE, Observation, until};
+use crate::cluster::{Engines, PublicDns};
 
 /// Pause between two checks.
 const BETWEEN_CHECKS: Duration = Duration::from_millis(200);
-/// Time limit for the result of a container's first DNS query. The query itself has a limit of 10 s.
-const FIRST_QUERY_MAX: Duration = Duration::from_secs(15);
+/// The rules that an older version does not satisfy without DNS settings.
+const NAME_RULES: [Rule; 2] = [Rule::Names, Rule::FirstQuery];
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -82,22 +81,25 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
     let begun = Instant::now();
     let first_program = plan.previous.as_ref().unwrap_or(&plan.program);
     let mut engines = Engines::start(&first_program.to_string_lossy(), plan.hosts).await?;
-    let mut servers = JoinSet::new();
-    servers.spawn(public_dns::serve(engines.gateway_socket(53).await?));
+    let _dns = PublicDns::start(&engines).await?;
     engines.start_weft().await?;
-    prepare(&engines).await?;
+    prepare(&engines, plan.previous.is_some()).await?;
     let mut model = Model::new(plan.hosts.into());
     let mut rng = StdRng::seed_from_u64(plan.seed);
     let mut report = Report::default();
     let mut first = first_operations(plan).into_iter();
     while begun.elapsed() < plan.duration && report.violations.is_empty() {
+        let mut skipped = plan.skipped.clone();
+        if plan.previous.is_some() && first.len() > 1 {
+            skipped.extend(NAME_RULES);
+        }
         let operation = match first.next() {
             Some(operation) => operation,
             None => Operation::choose(&model, &mut rng),
         };
         tracing::info!(number = report.operations.len() + 1, %operation);
         report.operations.push(operation.to_string());
-        report.violations = execute(&mut engines, &mut model, &operation, &plan.skipped).await;
+        report.violations = execute(&mut engines, &mut model, &operation, &skipped).await;
     }
     if report.violations.is_empty() {
         engines.end()?;
@@ -119,32 +121,6 @@ fn first_operations(plan: &Plan) -> Vec<Operation> {
     agents.chain(upgrades).collect()
 }
 
-/// Creates the networks and the containers that are in no Weft network.
-async fn prepare(engines: &Engines) -> anyhow::Result<()> {
-    for (name, subnet) in NETWORKS {
-        let create = ["network", "create", name, "--subnet", subnet];
-        engines.hosts()[0].weft(&create).await?.done()?;
-    }
-    for host in engines.hosts() {
-        for (name, _) in NETWORKS {
-            until("the engine has the network", async || {
-                let found = host.docker(&["network", "inspect", name]).await?;
-                Ok(Observation::when(found.done().is_ok(), || {
-                    found.stderr.clone()
-                }))
-            })
-            .await?;
-        }
-        host.docker(&["network", "create", LAN]).await?.done()?;
-        let options = ["run", "--detach", "--restart", "always", "--name", OUTSIDE];
-        let more = ["--network", BRIDGE, "--stop-signal", "KILL"];
-        let command = [IMAGE, "sleep", "1000000"];
-        let run = [&options[..], &more, &command].concat();
-        host.docker(&run).await?.done()?;
-    }
-    Ok(())
-}
-
 /// Executes an operation, and returns the rules that are still violated after its time limit.
 async fn execute(
     engines: &mut Engines,
@@ -163,18 +139,17 @@ async fn execute(
         if let Err(error) = perform::give_up(engines, model, operation).await {
             return vec![Violation::new(Rule::Commands, format!("{error:#}"))];
         }
-        return Vec::new();
-    }
-    let with_peer = if let Operation::Run(container) = operation {
-        perform::peer(model, container).map(|_| container)
     } else {
-        None
-    };
-    model.apply(operation);
-    if let Some(container) = with_peer.filter(|_| !skipped.contains(&Rule::FirstQuery))
-        && let Err(error) = check_first_query(engines, container).await
-    {
-        return vec![Violation::new(Rule::FirstQuery, format!("{error:#}"))];
+        model.apply(operation);
+    }
+    if let Operation::RestartDaemon { host, .. } = operation {
+        let checked = check_without_daemon(model, *host).await;
+        let started = start_daemon(engines.host(*host)).await;
+        match started.and(checked) {
+            Ok(violations) if violations.is_empty() || skipped.contains(&Rule::StoppedDaemon) => {}
+            Ok(violations) => return violations,
+            Err(error) => return vec![Violation::new(Rule::Commands, format!("{error:#}"))],
+        }
     }
     let ended = Instant::now();
     let limit = operation.settled_within();
@@ -202,7 +177,7 @@ async fn execute(
             for container in found.blocked {
                 model.set_stopped(&container);
             }
-            model.last_assigned = found.assigned;
+            model.last_running = found.running;
             return current;
         }
         violations = current;
@@ -232,48 +207,18 @@ struct CheckResult {
     violations: Vec<Violation>,
     /// Containers that did not start because another one has or had their fixed address.
     blocked: Vec<Container>,
-    /// Networks and addresses of the running containers without a fixed address.
-    assigned: BTreeSet<(&'static str, Ipv4Addr)>,
+    running: Vec<RunningContainer>,
 }
 
 /// Checks all rules once.
 async fn check(engines: &Engines, model: &Model) -> anyhow::Result<CheckResult> {
     let hosts = observe(engines).await?;
     let comparison = Comparison::new(model, &hosts);
-    let mut probes = JoinSet::new();
-    for (at, requests) in comparison.requests().into_iter().enumerate() {
-        probes.spawn(async move { anyhow::Ok((at, probe::probe(requests).await?)) });
-    }
-    let mut responses = Vec::new();
-    for ended in probes.join_all().await {
-        responses.push(ended?);
-    }
-    responses.sort_by_key(|(at, _)| *at);
-    let responses: Vec<_> = responses.into_iter().map(|(_, it)| it).collect();
     Ok(CheckResult {
         blocked: comparison.blocked(),
-        assigned: comparison.assigned_addresses(),
-        violations: comparison.finish(&responses),
+        running: comparison.running(),
+        violations: comparison.finish().await?,
     })
-}
-
-/// Checks that the first DNS query of a new container found another container.
-async fn check_first_query(engines: &Engines, container: &Container) -> anyhow::Result<()> {
-    let host = &engines.hosts()[container.host];
-    let containers = observe::containers(host).await?;
-    let mut containers = containers.iter();
-    let pid = containers.find(|it| it.name == container.name);
-    let pid = pid.and_then(|it| it.pid).context("it is not running")?;
-    let begun = Instant::now();
-    loop {
-        match probe::own_page(pid, "/first").await {
-            Ok(result) if result == "found" => return Ok(()),
-            Ok(result) if !result.is_empty() => anyhow::bail!("{}: {result}", container.name),
-            Ok(_) | Err(_) if begun.elapsed() < FIRST_QUERY_MAX => sleep(BETWEEN_CHECKS).await,
-            Ok(_) => anyhow::bail!("{} has received no answer", container.name),
-            Err(error) => return Err(error.context("cannot read the result of the query")),
-        }
-    }
 }
 
 fn keep_logs(engines: &Engines, to: &Path) -> anyhow::Result<()> {

@@ -3,13 +3,20 @@
 //! The next operation depends only on this state and the seed, so a seed can be replayed. Observations change the state only if
 //! containers have requested the same address.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::net::Ipv4Addr;
 
-use super::operation::{HostBoot, Operation};
+use super::{
+    observe::SeenContainer,
+    operation::{HostBoot, Operation},
+};
 
-/// The Weft networks: name and subnet. The names are also public top-level domains. The second network is so small that
+/// The Weft networks that exist during the whole run: name and subnet. The names are also public top-level domains. The second network is so small that
 /// the hosts have to share its addresses.
 pub(super) const NETWORKS: [(&str, &str); 2] = [("app", "10.60.0.0/24"), ("dev", "10.61.0.0/28")];
+/// The Compose project. It has the same name and the same file on all hosts.
+pub(super) const PROJECT: &str = "shop";
+/// The Weft network that its file declares.
+const PROJECT_NETWORK: &str = "shop_default";
 /// A network on each engine's own bridge.
 pub(super) const LAN: &str = "lan";
 /// The engine's default bridge. Its containers use the name server of the host.
@@ -39,7 +46,7 @@ impl Attachment {
     }
 
     pub(super) fn is_weft(&self) -> bool {
-        NETWORKS.iter().any(|(name, _)| *name == self.network)
+        ![LAN, BRIDGE].contains(&self.network)
     }
 }
 
@@ -84,14 +91,21 @@ impl Container {
     }
 }
 
+/// A container that runs as expected, with its actual state.
+#[derive(Clone, Debug)]
+pub(super) struct RunningContainer {
+    pub(super) container: Container,
+    pub(super) seen: SeenContainer,
+}
+
 /// All containers.
 #[derive(Clone, Debug)]
 pub(super) struct Model {
     /// Number of hosts.
     pub(super) hosts: usize,
     pub(super) containers: Vec<Container>,
-    /// Networks and addresses of the running containers without a fixed address, at the last successful check.
-    pub(super) last_assigned: BTreeSet<(&'static str, Ipv4Addr)>,
+    /// The running containers at the last successful check.
+    pub(super) last_running: Vec<RunningContainer>,
 }
 
 impl Model {
@@ -100,7 +114,7 @@ impl Model {
         Self {
             hosts,
             containers: (0..hosts).map(Container::outside).collect(),
-            last_assigned: BTreeSet::new(),
+            last_running: Vec::new(),
         }
     }
 
@@ -196,20 +210,15 @@ impl Model {
     }
 }
 
-/// Returns the name of the Compose project on a host.
-pub(super) fn project(host: usize) -> String {
-    format!("shop{}", host + 1)
-}
-
 fn composed(host: usize) -> impl Iterator<Item = Container> {
     let containers = move |(service, count): (&'static str, usize)| {
         (1..=count).map(move |number| Container {
             host,
-            name: format!("{}_{service}_{number}", project(host)),
-            networks: vec![Attachment {
+            name: format!("{PROJECT}_{service}_{number}"),
+            networks: Vec::from([PROJECT_NETWORK, NETWORKS[0].0].map(|network| Attachment {
                 alias: Some(service),
-                ..Attachment::new(NETWORKS[0].0)
-            }],
+                ..Attachment::new(network)
+            })),
             is_restarted: true,
             is_running: true,
             is_composed: true,

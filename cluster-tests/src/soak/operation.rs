@@ -7,9 +7,9 @@ use rand::{RngExt, rngs::StdRng, seq::SliceRandom};
 use super::model::{AGENT, Attachment, Container, LAN, Model, NETWORKS, OUTSIDE};
 
 /// Names of containers.
-const NAMES: [&str; 8] = ["web", "db", "cache", "auth", "mail", "blog", "api", "proxy"];
+pub(super) const NAMES: [&str; 8] = ["web", "db", "cache", "auth", "mail", "blog", "api", "proxy"];
 /// Additional names: one that is also a public name, and one that several containers share.
-const ALIASES: [&str; 2] = ["auth.example.com", "www"];
+pub(super) const ALIASES: [&str; 2] = ["auth.example.com", "www"];
 /// Maximum number of containers that were started by [`Operation::Run`].
 const CONTAINERS_MAX: usize = 9;
 /// Maximum number of them in the small network, which has 13 addresses for containers.

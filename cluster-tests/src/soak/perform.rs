@@ -1,6 +1,6 @@
 //! Execution of the operations.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use tokio::{
     process::Command,
@@ -9,20 +9,73 @@ use tokio::{
 };
 
 use super::{
-    model::{Attachment, Container, Model, NETWORKS, SERVICES, project},
+    first_queries,
+    model::{Attachment, BRIDGE, Container, LAN, Model, NETWORKS, OUTSIDE, PROJECT, SERVICES},
     operation::{HostBoot, Operation},
 };
-use crate::cluster::{EngineHost, Engines, IMAGE, run};
+use crate::cluster::{EngineHost, Engines, IMAGE, Observation, run, until};
 
-/// The web server of a container returns its host name, which is unique, and the result of the container's first DNS query.
-const SCRIPT: &str = "echo $HOSTNAME > /www/index.html
-(nslookup -type=a ${PEER:-localhost} > /www/log 2>&1 && echo found || cat /www/log) > /www/first &
-exec httpd -f -h /www";
 /// As `netfilter-persistent` does it: `iptables-save` does not include the tables of other programs.
 const RELOAD_FIREWALL: &str =
     "rules=$(iptables-save) && nft flush ruleset && echo \"$rules\" | iptables-restore";
 
+/// Creates the networks, and the containers that are in no Weft network.
+pub(super) async fn prepare(engines: &Engines, is_previous: bool) -> anyhow::Result<()> {
+    match is_previous {
+        true => create_networks_with_weft(engines).await?,
+        false => create_networks_with_compose(engines).await?,
+    }
+    for host in engines.hosts() {
+        host.docker(&["network", "create", LAN]).await?.done()?;
+        let options = ["run", "--detach", "--restart", "always", "--name", OUTSIDE];
+        let more = ["--network", BRIDGE, "--stop-signal", "KILL"];
+        let command = [IMAGE, "sh", "-c", &script()];
+        let run = [&options[..], &more, &command].concat();
+        host.docker(&run).await?.done()?;
+    }
+    Ok(())
+}
+
+/// Uses the same file on each host. Compose creates only networks that a service uses.
+async fn create_networks_with_compose(engines: &Engines) -> anyhow::Result<()> {
+    let names = NETWORKS.map(|(name, _)| name).join(", ");
+    let service = format!("{{image: {IMAGE}, command: echo, networks: [{names}]}}");
+    let mut file = format!("version: '2.4'\nservices: {{job: {service}}}\nnetworks:\n");
+    for (name, subnet) in NETWORKS {
+        let ipam = format!("{{driver: weft, config: [{{subnet: {subnet}}}]}}");
+        file += &format!("  {name}: {{name: {name}, driver: weft, ipam: {ipam}}}\n");
+    }
+    for host in engines.hosts() {
+        host.compose("base", &file, "run --rm -T job").await?;
+    }
+    Ok(())
+}
+
+/// For releases that cannot create networks from Compose.
+async fn create_networks_with_weft(engines: &Engines) -> anyhow::Result<()> {
+    for (name, subnet) in NETWORKS {
+        let create = ["network", "create", name, "--subnet", subnet];
+        engines.hosts()[0].weft(&create).await?.done()?;
+        for host in engines.hosts() {
+            until("the engine has the network", async || {
+                host.docker(&["network", "inspect", name]).await?.done()?;
+                Ok(Observation::Satisfied(()))
+            })
+            .await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the command of each container: its first queries, and a web server that returns its unique host name.
+fn script() -> String {
+    let queries = first_queries::script();
+    format!("{queries}\necho $HOSTNAME > /www/index.html\nexec httpd -f -h /www")
+}
+
 /// Executes an operation. An error means that a command failed.
+///
+/// [`Operation::RestartDaemon`] only stops the daemon, so that the caller can check the host in this state.
 pub(super) async fn perform(
     engines: &mut Engines,
     model: &Model,
@@ -33,7 +86,7 @@ pub(super) async fn perform(
         ran.done().map(drop)
     };
     match operation {
-        Operation::Run(container) => start(engines, model, container).await,
+        Operation::Run(container) => start(engines, container).await,
         Operation::Move { host, name, to } => {
             docker(*host, &["rm", "--force", name]).await?;
             let moved = model.find(*host, name).map(|container| Container {
@@ -41,7 +94,7 @@ pub(super) async fn perform(
                 ..container.clone()
             });
             match moved {
-                Some(moved) => start(engines, model, &moved).await,
+                Some(moved) => start(engines, &moved).await,
                 None => Ok(()),
             }
         }
@@ -64,28 +117,21 @@ pub(super) async fn perform(
             name,
             network,
         } => docker(*host, &["network", "disconnect", network, name]).await,
-        Operation::ComposeUp { host } => {
-            write_compose_file(&engines.hosts()[*host])?;
-            let mut up = vec!["up".to_owned(), "--detach".to_owned()];
-            for (service, count) in SERVICES {
-                up.extend(["--scale".to_owned(), format!("{service}={count}")]);
-            }
-            compose(engines, *host, &up).await
-        }
-        Operation::ComposeDown { host } => compose(engines, *host, &["down".to_owned()]).await,
-        Operation::Jobs { host, count } => run_jobs(&engines.hosts()[*host], *count).await,
+        Operation::ComposeUp { host } => compose(&engines.hosts()[*host], "up --detach").await,
+        Operation::ComposeDown { host } => compose(&engines.hosts()[*host], "down").await,
+        Operation::Jobs { host, count } => run_jobs(&engines.hosts()[*host], model, *count).await,
         Operation::RestartEngine { host, is_killed } => {
             restart_engine(engines.host(*host), *is_killed).await
         }
-        Operation::RestartDaemon { host, is_killed } => {
-            restart_daemon(engines.host(*host), *is_killed).await
-        }
+        Operation::RestartDaemon { host, is_killed } => match is_killed {
+            true => engines.host(*host).kill_weft(),
+            false => engines.host(*host).stop_weft(),
+        },
         Operation::Upgrade { host, program } => {
             let host = engines.host(*host);
             host.stop_weft()?;
             host.set_program(program.clone());
-            host.start_weft(&[])?;
-            host.until_up().await
+            start_daemon(host).await
         }
         Operation::Reboot(boots) => reboot(engines, boots).await,
         Operation::ReloadFirewall { host } => {
@@ -105,11 +151,7 @@ async fn restart_engine(host: &mut EngineHost, is_killed: bool) -> anyhow::Resul
     host.until_engine().await
 }
 
-async fn restart_daemon(host: &mut EngineHost, is_killed: bool) -> anyhow::Result<()> {
-    match is_killed {
-        true => host.kill_weft()?,
-        false => host.stop_weft()?,
-    }
+pub(super) async fn start_daemon(host: &mut EngineHost) -> anyhow::Result<()> {
     host.start_weft(&[])?;
     host.until_up().await
 }
@@ -135,10 +177,10 @@ pub(super) async fn give_up(
 }
 
 /// Creates a container, connects it to its networks and starts it.
-async fn start(engines: &Engines, model: &Model, container: &Container) -> anyhow::Result<()> {
+async fn start(engines: &Engines, container: &Container) -> anyhow::Result<()> {
     let host = &engines.hosts()[container.host];
-    let peer = format!("PEER={}", peer(model, container).unwrap_or_default());
-    let mut create = vec!["create", "--name", &container.name, "--env", &peer];
+    let script = script();
+    let mut create = vec!["create", "--name", &container.name];
     if container.is_restarted {
         create.extend(["--restart", "always"]);
     }
@@ -152,24 +194,13 @@ async fn start(engines: &Engines, model: &Model, container: &Container) -> anyho
         create.extend(["--network-alias", alias]);
     }
     // The kernel would not deliver SIGTERM to process 1, and the engine would wait ten seconds.
-    create.extend(["--stop-signal", "KILL", IMAGE, "sh", "-c", SCRIPT]);
+    create.extend(["--stop-signal", "KILL", IMAGE, "sh", "-c", &script]);
     host.docker(&create).await?.done()?;
     for attachment in others {
         connect(host, &container.name, attachment).await?;
     }
     host.docker(&["start", &container.name]).await?.done()?;
     Ok(())
-}
-
-/// Returns the name of a running container on another host in the same Weft network.
-pub(super) fn peer<'a>(model: &'a Model, container: &Container) -> Option<&'a str> {
-    let is_shared = |other: &Container| {
-        let mut networks = container.networks.iter();
-        networks.any(|it| it.is_weft() && other.is_in(it.network))
-    };
-    let mut others = model.containers.iter();
-    let peer = others.find(|it| it.is_running && it.host != container.host && is_shared(it));
-    peer.map(|peer| peer.name.as_str())
 }
 
 async fn connect(host: &EngineHost, name: &str, to: &Attachment) -> anyhow::Result<()> {
@@ -185,38 +216,35 @@ async fn connect(host: &EngineHost, name: &str, to: &Attachment) -> anyhow::Resu
     host.docker(&connect).await?.done().map(drop)
 }
 
-fn write_compose_file(host: &EngineHost) -> anyhow::Result<()> {
-    let network = NETWORKS[0].0;
+/// Runs a command for the project. Its services are in its own Weft network and in an external one.
+async fn compose(host: &EngineHost, args: &str) -> anyhow::Result<()> {
+    let external = NETWORKS[0].0;
+    let command = serde_json::to_string(&["sh", "-c", &script().replace('$', "$$")])?;
     let mut file = "version: '2.4'\nservices:\n".to_owned();
-    for (service, _) in SERVICES {
-        let command = serde_json::to_string(&["sh", "-c", &SCRIPT.replace('$', "$$")])?;
+    for (service, count) in SERVICES {
         file += &format!(
-            "  {service}: {{image: {IMAGE}, command: {command}, networks: [{network}], restart: always, stop_signal: SIGKILL}}\n"
+            "  {service}: {{image: {IMAGE}, command: {command}, scale: {count}, networks: [default, {external}],
+                restart: always, stop_signal: SIGKILL}}\n"
         );
     }
-    file += &format!("networks: {{{network}: {{external: true}}}}\n");
-    Ok(fs::write(
-        host.directory().join("docker-compose.yml"),
-        file,
-    )?)
+    file += "networks:\n  default: {driver: weft, ipam: {driver: weft}}\n";
+    file += &format!("  {external}: {{external: true}}\n");
+    host.compose(PROJECT, &file, args).await
 }
 
-async fn compose(engines: &Engines, at: usize, args: &[String]) -> anyhow::Result<()> {
-    let host = &engines.hosts()[at];
-    let mut command = Command::new("docker-compose");
-    command.args(["--project-name", &project(at)]).args(args);
-    command.current_dir(host.directory());
-    command.env("DOCKER_HOST", host.engine_socket());
-    run(command, b"").await?.done().map(drop)
-}
-
-async fn run_jobs(host: &EngineHost, count: usize) -> anyhow::Result<()> {
+/// A job fails if its first query does not find a container of its network.
+async fn run_jobs(host: &EngineHost, model: &Model, count: usize) -> anyhow::Result<()> {
+    let network = NETWORKS[1].0;
+    let mut others = model.containers.iter();
+    let peer = others.find(|it| it.is_running && it.is_in(network));
+    let peer = peer.map_or("$HOSTNAME", |peer| &peer.name);
+    let script = format!("nslookup -type=a -retry=1 -timeout=10 {peer}. && sleep 1");
     let engine = host.engine_socket();
     let mut jobs = JoinSet::new();
     for _ in 0..count {
         let mut job = Command::new("docker");
-        job.args(["-H", &engine, "run", "--rm", "--network", NETWORKS[1].0]);
-        job.args([IMAGE, "sleep", "1"]);
+        job.args(["-H", &engine, "run", "--rm", "--network", network]);
+        job.args([IMAGE, "sh", "-c", &script]);
         jobs.spawn(run(job, b""));
     }
     for ended in jobs.join_all().await {

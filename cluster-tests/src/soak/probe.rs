@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// Time limit of a DNS query. The engine waits 4 s for an answer of the daemon.
+/// Time limit of a DNS query.
 const QUERY_MAX: Duration = Duration::from_secs(5);
 /// Time limit of an HTTP request.
 const REQUEST_MAX: Duration = Duration::from_secs(2);
@@ -28,6 +28,9 @@ const REQUEST_MAX: Duration = Duration::from_secs(2);
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(300);
 /// The port of the web server in each container.
 const PORT: u16 = 80;
+
+/// The addresses of each name; `None` for a query without a response.
+pub(super) type Answers = BTreeMap<String, Option<BTreeSet<Ipv4Addr>>>;
 
 /// The requests of one container.
 #[derive(Clone, Debug)]
@@ -43,14 +46,23 @@ pub(super) struct Requests {
 /// The responses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Responses {
-    /// The addresses of each name; a name without a response is missing.
-    pub(super) names: BTreeMap<String, BTreeSet<Ipv4Addr>>,
+    pub(super) names: Answers,
     /// The first line of each page; an address without a response is missing.
     pub(super) pages: BTreeMap<Ipv4Addr, String>,
 }
 
-/// Sends all requests at the same time.
-pub(super) async fn probe(requests: Requests) -> anyhow::Result<Responses> {
+/// Sends the requests of all containers at the same time, and returns the responses in the same order.
+pub(super) async fn probe_all(requests: Vec<Requests>) -> anyhow::Result<Vec<Responses>> {
+    let mut probes = JoinSet::new();
+    for (at, requests) in requests.into_iter().enumerate() {
+        probes.spawn(async move { (at, probe(requests).await) });
+    }
+    let mut responses = probes.join_all().await;
+    responses.sort_by_key(|(at, _)| *at);
+    responses.into_iter().map(|(_, it)| it).collect()
+}
+
+async fn probe(requests: Requests) -> anyhow::Result<Responses> {
     let (udp, tcp) = sockets(requests.pid, requests.pages.len())?;
     let mut pages = JoinSet::new();
     for (socket, (address, is_expected)) in tcp.into_iter().zip(requests.pages) {
@@ -59,20 +71,13 @@ pub(super) async fn probe(requests: Requests) -> anyhow::Result<Responses> {
             false => UNREACHABLE_AFTER,
         };
         pages.spawn(async move {
-            let page = timeout(limit, page(socket, address, "/")).await;
+            let page = timeout(limit, page(socket, address)).await;
             Some((address, page.ok()?.ok()?))
         });
     }
     let names = resolve(UdpSocket::from_std(udp)?, requests.resolver, requests.names).await?;
     let pages = pages.join_all().await.into_iter().flatten().collect();
     Ok(Responses { names, pages })
-}
-
-/// Returns a file from the web server of a container.
-pub(super) async fn own_page(pid: u32, path: &str) -> anyhow::Result<String> {
-    let (_, tcp) = sockets(pid, 1)?;
-    let socket = tcp.into_iter().next().context("no socket")?;
-    timeout(REQUEST_MAX, page(socket, Ipv4Addr::LOCALHOST, path)).await?
 }
 
 /// Opens sockets in the network namespace of a process. The thread that enters it ends immediately.
@@ -88,10 +93,9 @@ fn sockets(pid: u32, count: usize) -> anyhow::Result<(std::net::UdpSocket, Vec<T
     opened.join().ok().context("a thread panicked")?
 }
 
-async fn page(socket: TcpSocket, address: Ipv4Addr, path: &str) -> anyhow::Result<String> {
+async fn page(socket: TcpSocket, address: Ipv4Addr) -> anyhow::Result<String> {
     let mut stream = socket.connect((address, PORT).into()).await?;
-    let request = format!("GET {path} HTTP/1.0\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     let (_, body) = response
@@ -104,7 +108,7 @@ async fn resolve(
     socket: UdpSocket,
     resolver: SocketAddr,
     names: BTreeSet<String>,
-) -> anyhow::Result<BTreeMap<String, BTreeSet<Ipv4Addr>>> {
+) -> anyhow::Result<Answers> {
     let names: Vec<String> = names.into_iter().collect();
     for (id, name) in names.iter().enumerate() {
         let mut query = Message::new(u16::try_from(id)?, MessageType::Query, OpCode::Query);
@@ -113,10 +117,10 @@ async fn resolve(
         query.add_query(Query::query(name, RecordType::A));
         socket.send_to(&query.to_vec()?, resolver).await?;
     }
-    let mut answers = BTreeMap::new();
+    let mut answers: Answers = names.iter().map(|name| (name.clone(), None)).collect();
     let deadline = Instant::now() + QUERY_MAX;
     let mut buffer = [0; 1500];
-    while answers.len() < names.len() {
+    while answers.values().any(Option::is_none) {
         let Ok(received) = timeout_at(deadline, socket.recv(&mut buffer)).await else {
             break;
         };
@@ -128,7 +132,7 @@ async fn resolve(
             Some(address.0)
         });
         if let Some(name) = names.get(usize::from(answer.metadata.id)) {
-            answers.insert(name.clone(), addresses.collect());
+            answers.insert(name.clone(), Some(addresses.collect()));
         }
     }
     Ok(answers)

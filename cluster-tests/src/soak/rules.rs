@@ -1,7 +1,7 @@
 //! The rules: comparison of the expected state with the actual one.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fmt,
     net::{Ipv4Addr, SocketAddr},
 };
@@ -9,17 +9,17 @@ use std::{
 use clap::ValueEnum;
 
 use super::{
-    model::{Attachment, BRIDGE, Container, Model, NETWORKS},
+    first_queries,
+    model::{BRIDGE, Container, Model, RunningContainer},
+    names::{KnownContainers, all_names},
     observe::{SeenContainer, SeenHost},
-    probe::{Requests, Responses},
-    public_dns::PUBLIC,
+    probe::{Requests, Responses, probe_all},
 };
+use crate::cluster::PublicDns;
 
 /// The DNS server that the engine provides in user-defined networks.
 const ENGINE_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_PORT: u16 = 53;
-/// Public names, below and beside the names of networks.
-const PUBLIC_NAMES: [&str; 3] = ["vercel.app", "www.example.dev", "auth.example.com"];
 
 /// What must be satisfied after each operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
@@ -32,10 +32,12 @@ pub enum Rule {
     Containers,
     /// No address is used twice, and fixed addresses are kept
     Addresses,
-    /// Containers resolve the names of all containers in their networks, and no others
+    /// Containers resolve the names of all containers in their networks, on all hosts, and no others
     Names,
-    /// The first DNS query of a new container is answered
+    /// The same for the first queries after each start of a container, also by the engine
     FirstQuery,
+    /// While the daemon of a host is stopped, its containers resolve each other and public names
+    StoppedDaemon,
     /// Public names have their public addresses
     PublicNames,
     /// Containers of a network reach each other
@@ -79,7 +81,7 @@ impl fmt::Display for Violation {
 pub(super) struct Comparison<'a> {
     model: &'a Model,
     hosts: &'a [SeenHost],
-    running: Vec<(&'a Container, &'a SeenContainer)>,
+    running: Vec<RunningContainer>,
     /// Containers that did not start because another one has their fixed address.
     blocked: Vec<&'a Container>,
     violations: Vec<Violation>,
@@ -99,7 +101,10 @@ impl<'a> Comparison<'a> {
             let mut seen = hosts[container.host].containers.iter();
             let seen = seen.find(|seen| seen.name == container.name);
             match (container.is_running, seen.filter(|it| it.pid.is_some())) {
-                (true, Some(running)) => comparison.running.push((container, running)),
+                (true, Some(seen)) => comparison.running.push(RunningContainer {
+                    container: container.clone(),
+                    seen: seen.clone(),
+                }),
                 (false, None) => {}
                 (_, _) => unexpected.push((container, seen)),
             }
@@ -140,25 +145,21 @@ impl<'a> Comparison<'a> {
     /// Returns whether another container received the fixed address of this one while it was stopped. It may have received a
     /// different address since then, if both hosts were restarted. Docker's bridge has the same conflict.
     fn is_blocked(&self, container: &Container) -> bool {
-        let assigned = self.assigned_addresses();
-        container.networks.iter().any(|attachment| {
-            attachment.address.is_some_and(|address| {
-                let fixed = (attachment.network, address);
-                assigned.contains(&fixed) || self.model.last_assigned.contains(&fixed)
-            })
-        })
-    }
-
-    /// Returns the networks and addresses of the running containers without a fixed address.
-    pub(super) fn assigned_addresses(&self) -> BTreeSet<(&'static str, Ipv4Addr)> {
-        let mut assigned = BTreeSet::new();
-        for (container, seen) in &self.running {
-            for attachment in container.networks.iter().filter(|it| it.address.is_none()) {
-                let address = seen.addresses.get(attachment.network);
-                assigned.extend(address.map(|address| (attachment.network, *address)));
+        let mut assigned = Vec::new();
+        for other in self.running.iter().chain(&self.model.last_running) {
+            let attachments = other.container.networks.iter();
+            for attachment in attachments.filter(|it| it.address.is_none()) {
+                let address = other.seen.addresses.get(attachment.network);
+                assigned.extend(address.map(|address| (attachment.network, Some(*address))));
             }
         }
-        assigned
+        let mut attachments = container.networks.iter();
+        attachments.any(|it| assigned.contains(&(it.network, it.address)))
+    }
+
+    /// Returns the containers that run as expected.
+    pub(super) fn running(&self) -> Vec<RunningContainer> {
+        self.running.clone()
     }
 
     /// Returns the containers that stay stopped until they are started again, because another one had their fixed address.
@@ -173,7 +174,7 @@ impl<'a> Comparison<'a> {
     fn check_addresses(&mut self) {
         let mut users = BTreeMap::<(&str, Ipv4Addr), String>::new();
         let mut violations = Vec::new();
-        for (container, seen) in &self.running {
+        for RunningContainer { container, seen } in &self.running {
             for attachment in container.networks.iter().filter(|it| it.is_weft()) {
                 let network = attachment.network;
                 let Some(address) = seen.addresses.get(network) else {
@@ -199,7 +200,7 @@ impl<'a> Comparison<'a> {
 
     fn check_leftovers(&mut self) {
         let mut endpoints = Vec::new();
-        for (container, _) in &self.running {
+        for RunningContainer { container, .. } in &self.running {
             for attachment in container.networks.iter().filter(|it| it.is_weft()) {
                 let node = format!("h{}", container.host + 1);
                 endpoints.push((container.name.clone(), node, attachment.network.to_owned()));
@@ -231,91 +232,67 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Returns the requests to send from each running container.
-    pub(super) fn requests(&self) -> Vec<Requests> {
-        let mut servers = BTreeMap::new();
-        let mut names: BTreeSet<String> = PUBLIC_NAMES.map(str::to_owned).into();
-        for (container, seen) in &self.running {
-            for attachment in &container.networks {
-                if let Some(address) = seen.addresses.get(attachment.network) {
-                    let server = (*address, attachment.network);
-                    servers.extend(attachment.is_weft().then_some(server));
+    /// Sends requests from each running container, and returns all violations.
+    pub(super) async fn finish(mut self) -> anyhow::Result<Vec<Violation>> {
+        let requests = self.running.iter().map(|client| Requests {
+            pages: self.pages(&client.container),
+            ..queries(client, &self.running)
+        });
+        let responses = probe_all(requests.collect()).await?;
+        let known = KnownContainers {
+            required: self.running.iter().collect(),
+            optional: Vec::new(),
+        };
+        let mut violations = std::mem::take(&mut self.violations);
+        for (client, response) in self.running.iter().zip(&responses) {
+            violations.extend(known.check(&client.container, &response.names));
+            violations.extend(self.check_pages(&client.container, response));
+        }
+        violations.extend(self.check_first_queries());
+        Ok(violations)
+    }
+
+    /// Returns the addresses of all web servers in Weft networks, and whether this client must reach them.
+    fn pages(&self, client: &Container) -> BTreeMap<Ipv4Addr, bool> {
+        let mut pages = BTreeMap::new();
+        for RunningContainer { container, seen } in &self.running {
+            for attachment in container.networks.iter().filter(|it| it.is_weft()) {
+                let address = seen.addresses.get(attachment.network);
+                pages.extend(address.map(|address| (*address, client.is_in(attachment.network))));
+            }
+        }
+        pages
+    }
+
+    /// Checks the containers that have started since the last check. They must have found those that ran all the time.
+    fn check_first_queries(&self) -> Vec<Violation> {
+        let before = &self.model.last_running;
+        let is_old = |it: &&RunningContainer| before.iter().any(|old| old.seen.pid == it.seen.pid);
+        let known = KnownContainers {
+            required: self.running.iter().filter(is_old).collect(),
+            optional: self.running.iter().chain(before).collect(),
+        };
+        let mut faults = Vec::new();
+        for RunningContainer { container, seen } in self.running.iter().filter(|it| !is_old(it)) {
+            match first_queries::answers(seen.pid.unwrap_or_default()) {
+                Ok(answers) => {
+                    let violations = known.check(container, &answers);
+                    faults.extend(violations.into_iter().map(|it| it.what));
                 }
-                names.extend(names_of(container, attachment));
+                Err(error) => faults.push(format!("{}: {error:#}", label(container))),
             }
         }
-        let running = self.running.iter();
-        running
-            .map(|(container, seen)| {
-                let has_engine_resolver = container.networks.iter().any(|it| it.network != BRIDGE);
-                let resolver = match has_engine_resolver {
-                    true => ENGINE_RESOLVER,
-                    false => Ipv4Addr::new(10, 77, 0, container.host as u8 + 1),
-                };
-                Requests {
-                    pid: seen.pid.unwrap_or_default(),
-                    resolver: SocketAddr::from((resolver, DNS_PORT)),
-                    names: names.clone(),
-                    pages: servers
-                        .iter()
-                        .map(|(address, network)| (*address, container.is_in(network)))
-                        .collect(),
-                }
-            })
-            .collect()
+        let violation = |what| Violation::new(Rule::FirstQuery, what);
+        faults.into_iter().map(violation).collect()
     }
 
-    /// Checks the responses to [`Self::requests`], and returns all violations.
-    pub(super) fn finish(mut self, responses: &[Responses]) -> Vec<Violation> {
+    fn check_pages(&self, container: &Container, response: &Responses) -> Vec<Violation> {
         let mut violations = Vec::new();
-        for (at, response) in responses.iter().enumerate() {
-            violations.extend(self.check_names(at, response));
-            violations.extend(self.check_pages(at, response));
-        }
-        self.violations.extend(violations);
-        self.violations
-    }
-
-    fn check_names(&self, at: usize, response: &Responses) -> Vec<Violation> {
-        let (container, _) = self.running[at];
-        let mut violations = Vec::new();
-        for (name, found) in &response.names {
-            let mut expected = self.addresses_for(container, name);
-            let mut rule = Rule::Names;
-            if expected.is_empty() && name.contains('.') {
-                expected.insert(PUBLIC);
-                rule = Rule::PublicNames;
-            }
-            let is_correct = found.is_subset(&expected) && found.is_empty() == expected.is_empty();
-            if !is_correct {
-                let from = label(container);
-                let what = format!("{from} resolves {name} to {found:?} instead of {expected:?}");
-                violations.push(Violation::new(rule, what));
-            }
-        }
-        violations
-    }
-
-    /// Returns the addresses of the containers that have this name in a network of the given container.
-    fn addresses_for(&self, container: &Container, name: &str) -> BTreeSet<Ipv4Addr> {
-        let mut addresses = BTreeSet::new();
-        for (other, seen) in &self.running {
-            for attachment in &other.networks {
-                let is_shared = container.is_in(attachment.network)
-                    && attachment.network != BRIDGE
-                    && (attachment.is_weft() || container.host == other.host);
-                if is_shared && names_of(other, attachment).contains(name) {
-                    addresses.extend(seen.addresses.get(attachment.network));
-                }
-            }
-        }
-        addresses
-    }
-
-    fn check_pages(&self, at: usize, response: &Responses) -> Vec<Violation> {
-        let (container, _) = self.running[at];
-        let mut violations = Vec::new();
-        for (other, seen) in &self.running {
+        for RunningContainer {
+            container: other,
+            seen,
+        } in &self.running
+        {
             for attachment in other.networks.iter().filter(|it| it.is_weft()) {
                 let Some(address) = seen.addresses.get(attachment.network) else {
                     continue;
@@ -341,18 +318,39 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// Returns the names of a container in a network, with and without the name of the network.
-fn names_of(container: &Container, attachment: &Attachment) -> BTreeSet<String> {
-    let names = [Some(container.name.as_str()), attachment.alias];
-    let names: Vec<&str> = names.into_iter().flatten().collect();
-    let is_weft = NETWORKS.iter().any(|(name, _)| *name == attachment.network);
-    let qualified = names.iter().filter(|_| is_weft);
-    let qualified = qualified.map(|name| format!("{name}.{}", attachment.network));
-    let short = names.iter().map(|name| (*name).to_owned());
-    short.chain(qualified).collect()
+/// Checks the containers of a host with a stopped daemon. Only the engine answers their queries.
+pub(super) async fn check_without_daemon(
+    model: &Model,
+    host: usize,
+) -> anyhow::Result<Vec<Violation>> {
+    let running = &model.last_running;
+    let known = KnownContainers {
+        required: Vec::from_iter(running.iter().filter(|it| it.container.host == host)),
+        optional: Vec::new(),
+    };
+    let requests = known.required.iter().map(|client| queries(client, running));
+    let responses = probe_all(requests.collect()).await?;
+    let clients = known.required.iter().zip(&responses);
+    let violations = clients.flat_map(|(client, it)| known.check(&client.container, &it.names));
+    let violations = violations.map(|it| Violation::new(Rule::StoppedDaemon, it.what));
+    Ok(violations.collect())
 }
 
-fn label(container: &Container) -> String {
+/// Returns the DNS queries of a client for the names of all running containers.
+fn queries(client: &RunningContainer, running: &[RunningContainer]) -> Requests {
+    let resolver = match client.container.is_in(BRIDGE) {
+        true => PublicDns::SERVER,
+        false => ENGINE_RESOLVER,
+    };
+    Requests {
+        pid: client.seen.pid.unwrap_or_default(),
+        resolver: SocketAddr::from((resolver, DNS_PORT)),
+        names: all_names(running),
+        pages: BTreeMap::new(),
+    }
+}
+
+pub(super) fn label(container: &Container) -> String {
     format!("{}@h{}", container.name, container.host + 1)
 }
 

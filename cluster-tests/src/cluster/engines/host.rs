@@ -40,7 +40,6 @@ impl EngineHost {
         let host = Self {
             name,
             number,
-            upstream: format!("{address}:53"),
             has_dns_server,
             address,
             mounts: keep_mounts(&namespace, &directory, program.as_ref())?,
@@ -202,10 +201,11 @@ impl EngineHost {
         command.arg("--listen");
         command.arg(format!("{}:9338", self.address));
         if self.has_dns_server {
-            command.args(["--dns", &format!("{}:53", self.address)]);
+            let dns = format!("{}:53", self.address);
+            command.args(["--dns", &dns]);
             // With its own address as upstream, the daemon detects that there is none and responds immediately. With the
             // machine's resolvers, each query would wait for a timeout.
-            command.args(["--dns-upstream", &self.upstream]);
+            command.args(["--dns-upstream", &dns]);
         }
         for (option, path) in [
             ("--data-dir", "weft"),

@@ -11,17 +11,11 @@ mod host;
 mod public_dns;
 
 use std::{
-    fs,
-    net::{Ipv4Addr, SocketAddr},
-    os::unix::fs::MetadataExt,
-    path::PathBuf,
-    process::Child,
-    time::Duration,
+    fs, net::Ipv4Addr, os::unix::fs::MetadataExt, path::PathBuf, process::Child, time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
 use tempfile::TempDir;
-use tokio::net::UdpSocket;
 use weft::api::client::Client;
 
 pub use self::public_dns::PublicDns;
@@ -30,7 +24,6 @@ use super::{
     host_processes::stop,
     image::{IMAGE, busybox, image},
     namespace::Namespace,
-    underlay::udp_in,
 };
 
 /// Number of log lines that are shown when a test fails.
@@ -42,7 +35,7 @@ const ANSWERED_WITHIN: Duration = Duration::from_mins(5);
 /// Time limit for the start of an engine. After a power failure it removes the endpoints of its containers one by one, with
 /// several disk syncs each.
 const STARTED_WITHIN: Duration = Duration::from_mins(3);
-/// The default gateway of the hosts. It exists only after [`Engines::gateway_socket`].
+/// The default gateway of the hosts. It exists only after [`PublicDns::start`].
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 /// The files of a host that a reboot removes: those in `/run`.
 const VOLATILE: [&str; 9] = [
@@ -76,8 +69,6 @@ pub struct EngineHost {
     name: String,
     number: u8,
     address: String,
-    /// The DNS server to which the daemon forwards queries, or its own address if there is none.
-    upstream: String,
     /// Whether the daemon has the setting `dns`, and the engine uses that server.
     has_dns_server: bool,
     namespace: Namespace,
@@ -163,18 +154,6 @@ impl Engines {
     pub async fn heal(&self, at: usize) -> anyhow::Result<()> {
         let port = format!("link set v{} up", at + 1);
         self.underlay.ip(&port).await
-    }
-
-    /// Opens a UDP socket on the hosts' default gateway. The daemons that start later use it as their only upstream DNS
-    /// server.
-    pub async fn gateway_socket(&mut self, port: u16) -> anyhow::Result<UdpSocket> {
-        let address = format!("address replace {GATEWAY}/24 dev shared");
-        self.underlay.ip(&address).await?;
-        for host in &mut self.hosts {
-            host.upstream = format!("{GATEWAY}:{port}");
-        }
-        let namespace = format!("/run/netns/{}", self.underlay.name);
-        udp_in(namespace.into(), SocketAddr::from((GATEWAY, port)))
     }
 
     /// Switches a host off, as in a power failure: ends all its processes, and removes its links, namespaces and the files in
