@@ -1,6 +1,7 @@
 //! Containers on different hosts reach each other by name: Docker engines that are connected only by Weft.
 
 mod aliases;
+mod applications;
 mod clients;
 mod encrypted;
 mod families;
