@@ -18,6 +18,7 @@ mod restarts;
 mod rollback;
 mod setup;
 mod soak;
+mod swarm;
 mod update;
 
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
