@@ -2,7 +2,9 @@
 
 mod aliases;
 mod applications;
+mod beside_engine;
 mod clients;
+mod created;
 mod encrypted;
 mod families;
 mod gone;
