@@ -19,6 +19,11 @@ pub(super) struct Engine {
 #[derive(Default)]
 struct State {
     has_ended: bool,
+    is_podman: bool,
+    /// The connections that receive events.
+    subscribers: Vec<UnixStream>,
+    /// The paths of all requests.
+    requests: Vec<String>,
     networks: Vec<Value>,
     /// Network, endpoint, name, alias.
     containers: Vec<(String, String, String, String)>,
@@ -53,6 +58,31 @@ impl Engine {
     pub(super) fn run(&self, network: &str, endpoint: &str, (name, alias): (&str, &str)) {
         let started = [network, endpoint, name, alias].map(str::to_owned);
         self.state.lock().unwrap().containers.push(started.into());
+    }
+
+    /// Sends an event that happens now.
+    pub(super) fn emit(&self, kind: &str, action: &str, id: &str, attributes: &Value) {
+        let actor = json!({"ID": id, "Attributes": attributes});
+        let time = crate::runtime::clock::wall().0 * 1_000_000;
+        let line = format!(
+            "{}\n",
+            json!({"Type": kind, "Action": action, "Actor": actor, "timeNano": time})
+        );
+        let chunk = format!("{:x}\r\n{line}\r\n", line.len());
+        for mut subscriber in &self.state.lock().unwrap().subscribers {
+            subscriber.write_all(chunk.as_bytes()).unwrap();
+        }
+    }
+
+    /// Makes it answer as Podman does.
+    pub(super) fn become_podman(&self) {
+        self.state.lock().unwrap().is_podman = true;
+    }
+
+    /// Returns the number of requests for a path.
+    pub(super) fn requests(&self, path: &str) -> usize {
+        let state = self.state.lock().unwrap();
+        state.requests.iter().filter(|asked| *asked == path).count()
     }
 
     pub(super) fn stop(&self, endpoint: &str) {
@@ -94,7 +124,12 @@ impl State {
     }
 
     fn answer(&mut self, method: &str, path: &str, body: &[u8]) -> Value {
+        self.requests.push(path.to_owned());
         match (method, path) {
+            ("GET", "/version") if self.is_podman => {
+                json!({"Version": "5.4.2", "Components": [{"Name": "Podman Engine"}]})
+            }
+            _ if path.starts_with("/containers/json") => json!([]),
             ("GET", "/networks") => json!(self.networks),
             ("GET", "/version") => json!({"Version": "99.1.0", "ApiVersion": "9.99"}),
             ("GET", "/info") => json!({"Swarm": {"LocalNodeState": "active", "Cluster": null}}),
@@ -166,6 +201,11 @@ fn serve(stream: UnixStream, state: &Mutex<State>) {
     if path.starts_with("/events") {
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
         (&stream).write_all(head.as_bytes()).unwrap();
+        state
+            .lock()
+            .unwrap()
+            .subscribers
+            .push(stream.try_clone().unwrap());
         // Wait until the client closes the connection.
         let _ = reader.read(&mut [0]);
         return;

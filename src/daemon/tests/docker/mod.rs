@@ -320,8 +320,7 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     let address = served.address(&served.pool().await, "").await.unwrap();
     served.make_in(&network, &address, "").await.unwrap();
     engine.run(&network, ENDPOINT, ("web", "www"));
-    // The node reads the container's name after the next call for the endpoint, or at its regular interval.
-    served.make_in(&network, &address, "").await.unwrap();
+    // The node reads the container's name from the list, because no event follows.
 
     let is_web = async || {
         let endpoints = client.endpoints(Some("app")).await.unwrap();
@@ -338,6 +337,68 @@ async fn networks_are_created_in_the_engine_and_endpoints_get_container_names() 
     client.network_remove("app").await.unwrap();
     eventually(async || engine.networks("weft").is_empty()).await;
     assert_eq!(engine.networks("bridge"), ["db"]);
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn start_of_a_container_needs_no_list_of_its_network() {
+    const STARTS: usize = 20;
+    let directory = tempfile::tempdir().unwrap();
+    let engine = Engine::start(&directory.path().join("engine.sock"));
+    let served = Served::in_directory(directory).await;
+    let client = &served.node.client;
+    let requested = CreateNetwork::overlay(name("app"));
+    client.network_create(&requested).await.unwrap();
+    eventually(async || engine.networks("weft") == ["app"]).await;
+    let (network, pool) = (engine.id_of("app"), served.pool().await);
+    engine.emit("network", "create", &network, &json!({}));
+
+    for number in 0..STARTS {
+        let endpoint = format!("{number:02x}").repeat(32);
+        let (container, web) = (format!("c{endpoint}"), format!("web{number}"));
+        engine.emit("container", "create", &container, &json!({"name": web}));
+        let address = served.address(&pool, "").await.unwrap();
+        let interface = json!({"Address": format!("{address}/24")});
+        let request = json!({"NetworkID": network, "EndpointID": endpoint, "Interface": interface});
+        served
+            .call("NetworkDriver.CreateEndpoint", &request)
+            .await
+            .unwrap();
+        engine.run(&network, &endpoint, (&web, "www"));
+        engine.emit(
+            "network",
+            "connect",
+            &network,
+            &json!({"container": container, "type": "weft"}),
+        );
+        eventually(async || {
+            let endpoints = client.endpoints(Some("app")).await.unwrap();
+            endpoints.iter().any(|endpoint| endpoint.name == name(&web))
+        })
+        .await;
+    }
+
+    // Some lists belong to the new network and to the regular comparison.
+    let lists = engine.requests(&format!("/networks/{network}"));
+    assert!(lists < STARTS / 2, "{lists}");
+    assert_eq!(engine.requests("/networks/docker_gwbridge"), 0);
+    served.node.daemon.stop(ExitReason::Signal).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn socket_of_podman_is_left_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = Engine::start(&directory.path().join("engine.sock"));
+    engine.become_podman();
+    let served = Served::in_directory(directory).await;
+    let client = &served.node.client;
+
+    let requested = CreateNetwork::overlay(name("app"));
+    client.network_create(&requested).await.unwrap();
+
+    eventually(async || client.status().await.unwrap().docker.is_none()).await;
+    assert_eq!(engine.requests("/version"), 1);
+    assert_eq!(engine.requests("/networks"), 0);
     served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
