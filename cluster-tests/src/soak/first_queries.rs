@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use super::{
     model::{AGENT, SERVICES},
@@ -34,8 +34,11 @@ pub(super) fn answers(pid: u32) -> anyhow::Result<Answers> {
         // The address before the first name is the server's.
         let words = output.split(' ').skip_while(|word| *word != "Name:");
         let found = words.filter_map(|word| word.parse().ok());
-        let is_answered = output.contains("Address:");
-        answers.insert(name.to_owned(), is_answered.then(|| found.collect()));
+        ensure!(
+            output.contains("Address:"),
+            "no answer for {name}: {output}"
+        );
+        answers.insert(name.to_owned(), Some(found.collect()));
     }
     Ok(answers)
 }

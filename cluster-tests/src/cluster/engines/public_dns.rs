@@ -40,6 +40,9 @@ impl PublicDns {
 
     /// Starts both servers for UDP and TCP, and writes the first one into `/etc/resolv.conf` of each host.
     pub async fn start(engines: &Engines) -> anyhow::Result<Self> {
+        // By default a bridge has the lowest MAC address of its ports, which changes when a host reboots.
+        let fix = "link set shared address 02:77:00:00:00:fe";
+        engines.underlay.ip(fix).await?;
         let mut servers = JoinSet::new();
         for (server, address) in [
             (Self::SERVER, Self::ANSWER),
