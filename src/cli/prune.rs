@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{consistency, error::CliError, output::Output};
+use super::{error::CliError, output::Output};
 use crate::{
     api::{
         client::Client,
@@ -16,7 +16,7 @@ use crate::{
     core::model::Name,
 };
 
-/// How long this node waits for the endpoints of a network.
+/// How long this node waits for the networks, and for the endpoints of each one.
 const SYNCED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Result of the command.
@@ -30,17 +30,22 @@ struct PrunedNetworks {
 
 /// Removes the networks without endpoints. Removes none if this node may not see all endpoints.
 pub(super) async fn prune(client: &Client, output: Output, dry_run: bool) -> Result<(), CliError> {
-    consistency::ensure(client, output, true).await?;
     let not_ready = |message: String| Err(Failure::new(Code::NotReady, message).into());
-    let members = client.members().await?;
-    if let Some(down) = members
-        .iter()
-        .find(|member| member.state == MemberState::Down)
-    {
-        let name = down
-            .name
-            .as_ref()
-            .map_or_else(|| down.node.to_string(), Name::to_string);
+    if !client.confirm(SYNCED_WITHIN).await?.is_confirmed() {
+        let message = "no leader has confirmed the list of networks: try again; `weft cluster voters` shows the voters";
+        return Err(Failure::new(Code::NoLeader, message).into());
+    }
+    // The leader also lists members that this node has not seen since its start.
+    let (seen, admitted) = (client.members().await?, client.voters().await?.nodes);
+    let seen = seen
+        .into_iter()
+        .filter(|member| member.state == MemberState::Down);
+    let admitted = admitted.into_iter().filter(|member| !member.up);
+    let mut down = seen
+        .map(|member| (member.node, member.name))
+        .chain(admitted.map(|member| (member.node, member.name)));
+    if let Some((node, name)) = down.next() {
+        let name = name.map_or_else(|| node.to_string(), |name| name.to_string());
         return not_ready(format!(
             "node {name} is down, so its endpoints are not visible: start it, remove it with `weft node rm {name}`, or use `weft network rm`"
         ));

@@ -34,7 +34,7 @@ use crate::{
         self,
         types::{Code, Failure},
     },
-    config::{Config, ContainerDns, HostDefaults, Profile},
+    config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected},
     controller::{Controller, Dependencies, Lifetimes, RaftStreams},
     core::{model::Vtep, netdb, node, wire::renewal::CertificateStatus},
     dataplane::Kernel,
@@ -239,6 +239,10 @@ impl Daemon {
             let stop = stop.child_token();
             self.engine = Some((engine.clone(), stop.clone()));
             let dns = (clients.clone(), listeners.dns.as_ref().map(|dns| dns.addr));
+            if is_docker_expected(&engine.socket) {
+                // The version of the engine is not known yet.
+                controller.engine.set_state(Default::default());
+            }
             let followed = engine::run(engine, controller, changes, dns, stop);
             self.serve("the Docker integration", followed);
         }

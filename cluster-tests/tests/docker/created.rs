@@ -91,6 +91,11 @@ networks:
     one.compose("shop", &file, "down").await?;
     one.compose("shop", &file, "up --detach web").await?;
     docker(two, "exec shop_client_1 wget -q -O - http://web/").await?;
+
+    // Newer versions of Compose replace a network whose definition has changed.
+    let changed = file.replace("owner: shop", "owner: sales");
+    one.compose("shop", &changed, "up --detach web").await?;
+    docker(two, "exec shop_client_1 wget -q -O - http://web/").await?;
     Ok(())
 }
 
@@ -260,6 +265,10 @@ async fn creation_without_a_leader_fails(engines: &mut Engines) -> anyhow::Resul
     let two = &engines.hosts()[1];
 
     fails(two, &format!("{CREATE} alone"), "no leader").await?;
+
+    two.weft(&["network", "prune"])
+        .await?
+        .refused(6, &["no leader"])?;
 
     // A copy needs no leader.
     docker(two, "network rm shop_default").await?;

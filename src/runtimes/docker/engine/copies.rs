@@ -41,6 +41,15 @@ impl EngineFollower {
             let definition = NetworkDefinition::of(record);
             let problem = match namesake(record) {
                 _ if !is_usable(record) || state.setup != Setup::Ready => None,
+                Some(copy)
+                    if lists.ours.get(&copy.id) == Some(&record.id)
+                        && is_internal(&record.options)
+                        && !copy.internal =>
+                {
+                    Some(format!(
+                        "it is internal, but an older release has created its copy with a default route: stop its containers and run `docker network rm {name}`"
+                    ))
+                }
                 Some(_) if lists.ours.values().any(|id| *id == record.id) => None,
                 // Its adoption reports the problem.
                 Some(other) if other.is_of(&self.driver) && !lists.ours.contains_key(&other.id) => {

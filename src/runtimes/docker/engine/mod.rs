@@ -51,7 +51,6 @@ use self::{
 pub use self::{starting::StartingContainers, withdraw::withdraw};
 use super::creations::Creations;
 use crate::{
-    config::is_docker_expected,
     controller::{Controller, ControllerError, EngineView},
     core::model::{EndpointId, IdError, NetworkId},
     dns::DnsClients,
@@ -144,10 +143,6 @@ pub async fn run(
         view: EngineView::default(),
         swarm_checked: None,
     };
-    if is_docker_expected(&config.socket) {
-        // The version of the engine is not known yet.
-        follower.controller.engine.set_state(EngineView::default());
-    }
     let followed = async {
         let mut backoff = Backoff::new(RETRY);
         let mut is_logged = false;

@@ -17,6 +17,8 @@ use tracing_mutex::stdsync::Mutex;
 
 /// The engine's pid file, in the directory of its socket.
 const PID_FILE: &str = "docker.pid";
+/// Exists if the first process is systemd.
+const SYSTEMD: &str = "/run/systemd/system";
 /// Exists while systemd runs the engine.
 const ACTIVE_SERVICE: &str = "/run/systemd/units/invocation:docker.service";
 /// Pause between two checks.
@@ -69,7 +71,7 @@ impl EngineProcess {
             SocketOwners {
                 file,
                 listener,
-                is_activated: of_systemd.is_some(),
+                is_activated: of_systemd.is_some() && Path::new(SYSTEMD).exists(),
                 engine: None,
             }
         });
