@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     clock::Clock,
     handle::{self, Handle, LoopCommand, SyncStates},
+    stale::StaleWork,
     streams::{Dialer, Service, StreamError},
     waiting_reads::{ReadSource, WaitingReads},
 };
@@ -29,6 +30,7 @@ use crate::core::{
     model::Instant,
     netdb::{BarrierId, BarrierResult, CallId},
     node::{Node, NodeConfig, NodeEvent},
+    watch::EntryScope,
 };
 
 /// Capacity of the command queue. When it is full, callers wait.
@@ -62,6 +64,7 @@ pub(super) struct EventLoop {
     /// Number of member state transitions.
     transitions: watch::Sender<u64>,
     synced: watch::Sender<SyncStates>,
+    stale: watch::Sender<StaleWork>,
     reads: WaitingReads,
     /// No datagram is sent before this time, because more writes follow.
     deferred_until: Option<Instant>,
@@ -80,6 +83,7 @@ impl EventLoop {
         let (transitions, transitions_seen) =
             watch::channel(node.membership().history().revision());
         let (synced, synced_seen) = watch::channel(node.netdb().networks().collect());
+        let (stale, stale_seen) = watch::channel(StaleWork::default());
         let received = Arc::<AtomicU64>::default();
         let event_loop = Self {
             reads: WaitingReads::default(),
@@ -95,6 +99,7 @@ impl EventLoop {
             members,
             transitions,
             synced,
+            stale,
             barriers: BTreeMap::new(),
         };
         (
@@ -106,6 +111,8 @@ impl EventLoop {
                 members: members_seen,
                 transitions: transitions_seen,
                 synced: synced_seen,
+                stale: stale_seen,
+                scope: EntryScope::Visible,
             },
         )
     }
@@ -310,6 +317,9 @@ impl EventLoop {
         if members {
             self.members.send_modify(|count| *count += 1);
         }
+        let work = StaleWork::of(self.node.stale(), &self.clock);
+        self.stale
+            .send_if_modified(|seen| std::mem::replace(seen, work) != work);
         let newest = self.node.membership().history().revision();
         self.transitions
             .send_if_modified(|seen| std::mem::replace(seen, newest) != newest);

@@ -12,13 +12,13 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{waiting_reads::WaitingRead, watcher::Watcher};
+use super::{stale::StaleWork, waiting_reads::WaitingRead, watcher::Watcher};
 use crate::core::{
     membership::{MemberUpdate, MembershipEvent},
     model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
     node::{Node, NodeStats, NodeStreamError},
-    watch::WatchFilter,
+    watch::{EntryScope, WatchFilter},
     wire::keyring::Keyring,
 };
 
@@ -88,6 +88,8 @@ pub struct Handle {
     pub(super) members: watch::Receiver<u64>,
     pub(super) transitions: watch::Receiver<u64>,
     pub(super) synced: watch::Receiver<SyncStates>,
+    pub(super) stale: watch::Receiver<StaleWork>,
+    pub(super) scope: EntryScope,
 }
 
 impl Handle {
@@ -194,7 +196,15 @@ impl Handle {
         &self,
         filter: WatchFilter,
     ) -> Result<(Vec<EntryView>, u64), Stopped> {
-        self.ask(move |node, _| node.list(&filter)).await
+        let scope = self.scope;
+        self.ask(move |node, _| {
+            let (mut entries, revision) = node.list(&filter);
+            if scope == EntryScope::WithStale {
+                entries.extend(node.stale().list(&filter));
+            }
+            (entries, revision)
+        })
+        .await
     }
 
     /// Returns a receiver that is notified when visible entries have changed.

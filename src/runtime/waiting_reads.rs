@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::core::{
     model::NetworkId,
     netdb::SyncState,
-    watch::{ChangeBatch, ChangeHistory, Lagged, WatchFilter},
+    watch::{ChangeBatch, ChangeHistory, EntryScope, Lagged, WatchFilter},
 };
 
 /// Maximum number of changes to examine for one response. The reader then sends another request.
@@ -22,6 +22,7 @@ pub(super) type AttachState = Option<SyncState>;
 pub(super) struct WaitingRead {
     pub(super) after: u64,
     pub(super) filter: WatchFilter,
+    pub(super) scope: EntryScope,
     /// The state of the filter's network that the reader has received, if any. Another state also ends the wait.
     pub(super) known: Option<AttachState>,
     pub(super) reply: oneshot::Sender<Result<ReadChanges, Lagged>>,
@@ -91,7 +92,9 @@ impl WaitingReads {
 
 /// Returns the read if it has to wait.
 fn answer(source: &ReadSource<'_>, read: WaitingRead) -> Option<WaitingRead> {
-    let batch = source.history.since(read.after, &read.filter, EXAMINED_MAX);
+    let batch = source
+        .history
+        .since_in(read.scope, read.after, &read.filter, EXAMINED_MAX);
     let is_complete = matches!(&batch, Ok(batch) if batch.next == source.history.revision());
     let network = read.filter.network.filter(|_| is_complete);
     let state = network.map(|network| source.states.get(&network).copied());
@@ -195,6 +198,7 @@ mod tests {
             let read = WaitingRead {
                 after: history.revision(),
                 filter,
+                scope: EntryScope::Visible,
                 known: Some(None),
                 reply,
             };

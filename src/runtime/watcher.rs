@@ -118,6 +118,7 @@ impl ChangeReader {
                 let read = WaitingRead {
                     after: self.after,
                     filter: self.filter.clone(),
+                    scope: self.handle.scope,
                     known: self.known,
                     reply,
                 };

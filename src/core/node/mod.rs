@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! datagram ──► envelope ──► records ──► membership ──► up, down ──┐
-//!                              └──────────────────────────► netdb ◄┘──► changes ──► watch history
+//!                              └──────────────────────────► netdb ◄┘──► changes ──► stale entries ──► watch history
 //! datagrams ◄── envelope ◄── one batch per destination ◄── membership, netdb
 //! ```
 //!
@@ -14,6 +14,7 @@ mod member_list;
 #[cfg(test)]
 mod replay_tests;
 mod sending;
+mod stale;
 mod streamed_datagrams;
 mod udp_paths;
 
@@ -31,6 +32,7 @@ use super::{
     netdb::{
         BarrierId, CallId, EntryView, NetDb, PutMode, RejectReason, StreamCall, WriteError, WriteId,
     },
+    stale::StaleEntries,
     watch::{ChangeHistory, WatchFilter},
     wire::{
         codec,
@@ -65,6 +67,7 @@ pub struct Node {
     clocks: ClockOffsets,
     membership: Membership,
     netdb: NetDb,
+    stale: StaleEntries,
     history: ChangeHistory,
     ready: VecDeque<Transmit>,
     events: VecDeque<NodeEvent>,
@@ -107,6 +110,7 @@ impl Node {
             clocks: ClockOffsets::default(),
             membership: Membership::new(membership, identity, seed, now.instant),
             netdb: NetDb::new(netdb, (node, generation), signer, netdb_seed, now),
+            stale: StaleEntries::new(node),
             history: ChangeHistory::of_boot(boot),
             ready: VecDeque::new(),
             events: VecDeque::new(),
@@ -389,6 +393,7 @@ impl Node {
                 MembershipEvent::Left(node) => {
                     self.netdb.handle_members_up(&std::mem::take(&mut up));
                     self.netdb.handle_member_left(node, self.boot_of(node));
+                    self.release_stale(now, node);
                 }
                 MembershipEvent::Rejoined(_) | MembershipEvent::DuplicateId { .. } => {}
             }
@@ -401,14 +406,7 @@ impl Node {
                 request: vec![PING],
             });
         }
-        let mut changed = false;
-        while let Some(change) = self.netdb.poll_change() {
-            self.history.record(change);
-            changed = true;
-        }
-        if changed {
-            self.emit(NodeEvent::Changed);
-        }
+        self.record_changes(now);
         while let Some((network, state)) = self.netdb.poll_synced() {
             self.emit(NodeEvent::Synced(network, state));
         }
@@ -434,6 +432,7 @@ impl Node {
     pub fn remove_member(&mut self, now: Now, node: NodeId) {
         self.membership.remove(now.instant, node);
         self.process_outputs(now);
+        self.release_stale(now, node);
     }
 
     /// Leaves the cluster and notifies all members. The node must keep running for about a second, so that the

@@ -34,6 +34,16 @@ impl WatchFilter {
     }
 }
 
+/// The entries that a reader sees.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum EntryScope {
+    /// The visible entries of the network database.
+    #[default]
+    Visible,
+    /// Also the [stale](crate::stale) ones.
+    WithStale,
+}
+
 /// A change with its revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RevisedChange {
@@ -63,7 +73,8 @@ pub struct ChangeBatch {
 /// The history of table changes.
 #[derive(Debug)]
 pub struct ChangeHistory {
-    changes: RevisedEvents<EntryChange>,
+    /// Each with its scope, if it is a change in only one.
+    changes: RevisedEvents<(Option<EntryScope>, EntryChange)>,
     bytes: usize,
 }
 
@@ -79,10 +90,15 @@ impl ChangeHistory {
 
     /// Appends a change, and drops the oldest ones above the limits.
     pub fn record(&mut self, change: EntryChange) {
+        self.record_for(None, change);
+    }
+
+    /// As [`Self::record`], for the readers of one scope, or of both.
+    pub(crate) fn record_for(&mut self, only: Option<EntryScope>, change: EntryChange) {
         self.bytes += weight(&change);
-        self.changes.push(change);
+        self.changes.push((only, change));
         while self.changes.len() > HISTORY_MAX || self.bytes > HISTORY_BYTES {
-            let Some(oldest) = self.changes.pop_oldest() else {
+            let Some((_, oldest)) = self.changes.pop_oldest() else {
                 break;
             };
             self.bytes -= weight(&oldest);
@@ -104,12 +120,23 @@ impl ChangeHistory {
     pub fn networks_since(&self, after: u64) -> Result<impl Iterator<Item = NetworkId>, Lagged> {
         let newer = self.changes.after(after);
         let newer = newer.map_err(|oldest| Lagged { oldest })?;
-        Ok(newer.map(|(_, change)| change.network))
+        Ok(newer.map(|(_, (_, change))| change.network))
     }
 
     /// Returns the changes after a revision. At most `limit` changes are examined.
     pub fn since(
         &self,
+        after: u64,
+        filter: &WatchFilter,
+        limit: usize,
+    ) -> Result<ChangeBatch, Lagged> {
+        self.since_in(EntryScope::Visible, after, filter, limit)
+    }
+
+    /// As [`Self::since`], for the entries of a scope.
+    pub fn since_in(
+        &self,
+        scope: EntryScope,
         after: u64,
         filter: &WatchFilter,
         limit: usize,
@@ -120,9 +147,11 @@ impl ChangeHistory {
             changes: Vec::new(),
             next: after,
         };
-        for (revision, change) in newer.take(limit) {
+        for (revision, (only, change)) in newer.take(limit) {
             batch.next = revision;
-            if filter.matches(change.network, &change.table, &change.key) {
+            if only.is_none_or(|only| only == scope)
+                && filter.matches(change.network, &change.table, &change.key)
+            {
                 batch.changes.push(RevisedChange {
                     revision,
                     change: change.clone(),

@@ -7,6 +7,8 @@ mod loads;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod mutations;
 mod silent;
+#[cfg(test)]
+mod stale;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod tables;
 

@@ -1,7 +1,7 @@
 //! The desired peers of the WireGuard interface: all live nodes that have published keys.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{Ipv6Addr, SocketAddr},
     time::Duration,
 };
@@ -62,6 +62,7 @@ pub struct WireguardPeers {
     records: BTreeMap<NodeId, WireguardRecord>,
     /// Index of `records` by the key of the interface.
     nodes: BTreeMap<WireguardPublicKey, NodeId>,
+    away: BTreeSet<NodeId>,
     is_synced: bool,
 }
 
@@ -96,6 +97,13 @@ impl WireguardPeers {
         changes
     }
 
+    /// Sets the nodes with a [stale](crate::stale) record. They keep their preshared keys, because they cannot follow a rotation.
+    /// Returns whether the peers must be compared, because such a node has returned.
+    pub fn set_away(&mut self, nodes: BTreeSet<NodeId>) -> bool {
+        let before = std::mem::replace(&mut self.away, nodes);
+        (before.difference(&self.away)).any(|node| self.records.contains_key(node))
+    }
+
     /// Called when the records of all nodes have arrived. Until then, a restarted daemon keeps the peers of its earlier run.
     pub fn mark_synced(&mut self) {
         self.is_synced = true;
@@ -116,6 +124,9 @@ impl WireguardPeers {
             let Some(actual) = actual.get(&desired.key) else {
                 return Some(desired);
             };
+            if self.away.contains(node) {
+                desired.preshared = actual.config.preshared.clone();
+            }
             if actual.handshake_age.is_some_and(|age| age < SESSION) {
                 desired.endpoint = actual.config.endpoint;
             }
@@ -162,6 +173,20 @@ mod tests {
         };
         assert_ne!(now.preshared, before.config.preshared);
         assert_eq!((now.key, now.endpoint), (before.config.key, None));
+    }
+
+    #[test]
+    fn node_that_is_away_keeps_its_preshared_key_until_it_returns() {
+        let (mut peers, actual) = with_peer();
+        let rotated = WireguardKeys {
+            rotating: keys(3).rotating,
+            ..keys(1)
+        };
+
+        assert!(!peers.set_away([NodeId(2)].into()));
+        assert_eq!(peers.compare(&rotated, std::slice::from_ref(&actual)), []);
+        assert!(peers.set_away([].into()));
+        assert_eq!(peers.compare(&rotated, &[actual]).len(), 1);
     }
 
     #[test]

@@ -1,0 +1,522 @@
+//! Stale entries: the routes and names of a member that is down while its endpoints still answer.
+//!
+//! The kernel forwards packets without a daemon. So when the network database hides the entries of a member that is down, this node
+//! keeps a copy of those that its data plane and its DNS servers use. It then sends echoes to the member's endpoints, which the
+//! other kernel answers, as in the echo function of BFD (RFC 5880 §3.2).
+//!
+//! | echoes | conclusion | effect |
+//! |---|---|---|
+//! | all are answered | the daemon is away | the entries are kept, up to a time limit |
+//! | one endpoint is silent | its container has ended | its names are hidden until it answers |
+//! | none is answered | the host has failed | all entries are released |
+//!
+//! Only readers of [`EntryScope::WithStale`](crate::watch::EntryScope) see stale entries.
+//!
+//! **Invariant:** a visible entry has priority. It replaces the stale entry with its key, and a stale endpoint with one of its
+//! addresses.
+
+mod echoes;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::IpAddr,
+    time::Duration,
+};
+
+use self::echoes::MemberEchoes;
+use crate::{
+    model::{Hlc, Instant, Key, Mac, NetworkId, NodeId, PeerRecord, TableEntry, TableName, Value},
+    netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
+    tables::{DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, NODES, OVERLAY_PEERS, UNDERLAYS, WIREGUARD},
+    watch::WatchFilter,
+};
+
+/// Time for a restarted node to set up its networks, and to receive the entries of live members, before it sends echoes.
+const AFTER_RESTART: Duration = Duration::from_secs(5);
+/// Time for the entries of a returned member to arrive, before echoes check the remaining stale ones.
+const AFTER_RETURN: Duration = Duration::from_secs(1);
+/// Maximum time for which the stale entries of a returned member are kept.
+const RETURN_MAX: Duration = Duration::from_secs(30);
+
+/// A network and a key. The entries of an endpoint have the same key in all tables, and so have those of a node.
+type GroupKey = (NetworkId, Key);
+
+/// A request that the kernel of another host answers if an endpoint exists.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Echo {
+    /// The network.
+    pub network: NetworkId,
+    /// An endpoint of this node. The other host has a forwarding entry only for the endpoints that its daemon has known.
+    pub from: PeerRecord,
+    /// The stale endpoint.
+    pub to: PeerRecord,
+}
+
+/// The answer to an [`Echo`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EchoReply {
+    /// The network.
+    pub network: NetworkId,
+    /// The stale endpoint.
+    pub from: Mac,
+    /// The endpoint of this node.
+    pub to: Mac,
+}
+
+/// A member that has stale entries and has not returned.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct AwayMember {
+    /// The member.
+    pub node: NodeId,
+    /// Number of its endpoints that answer; zero before the first answer.
+    pub endpoints: usize,
+    /// Time until its entries are released.
+    pub remaining: Duration,
+}
+
+/// Returns whether the entries of a table can become stale.
+pub fn is_kept(network: NetworkId, table: &TableName) -> bool {
+    match network {
+        NetworkId::CLUSTER => UNDERLAYS.is(table) || WIREGUARD.is(table) || NETWORKS.is(table),
+        _ => {
+            ENDPOINTS.is(table) || OVERLAY_PEERS.is(table) || NAMES.is(table) || DNS_NAMES.is(table)
+        }
+    }
+}
+
+/// The stale entries of one node. Their number is limited by that of the entries in the network database.
+#[derive(Debug)]
+pub struct StaleEntries {
+    own: NodeId,
+    /// Zero: no entry becomes stale.
+    limit: Duration,
+    has_had_endpoint: bool,
+    /// The endpoints of this node in overlay networks.
+    locals: BTreeMap<NetworkId, BTreeMap<Mac, PeerRecord>>,
+    members: BTreeMap<NodeId, StaleMember>,
+    groups: BTreeMap<GroupKey, EntryGroup>,
+    /// Index of `groups` by the addresses of their endpoints.
+    addresses: BTreeMap<(NetworkId, EndpointAddress), Key>,
+    changes: VecDeque<EntryChange>,
+    /// Selects the sender of an echo while no sender is known to work.
+    turn: usize,
+}
+
+#[derive(Debug)]
+struct StaleMember {
+    groups: BTreeSet<GroupKey>,
+    echoes: MemberEchoes,
+    /// For each network, the endpoint of this node that got the last reply.
+    senders: BTreeMap<NetworkId, Mac>,
+    expires: Instant,
+    has_returned: bool,
+}
+
+/// The stale entries with one key.
+#[derive(Debug)]
+struct EntryGroup {
+    owner: NodeId,
+    values: Vec<(TableName, Value)>,
+    /// The decoded entry of [`OVERLAY_PEERS`].
+    peer: Option<PeerRecord>,
+    /// Whether its entry in [`ENDPOINTS`] is hidden, which all of its names depend on.
+    is_silent: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum EndpointAddress {
+    Mac(Mac),
+    Ip(IpAddr),
+}
+
+impl StaleEntries {
+    /// Creates the state of a node that keeps no entries, until [`Self::start`].
+    pub(crate) fn new(own: NodeId) -> Self {
+        Self {
+            own,
+            limit: Duration::ZERO,
+            has_had_endpoint: false,
+            locals: BTreeMap::new(),
+            members: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            changes: VecDeque::new(),
+            turn: 0,
+        }
+    }
+
+    /// Keeps entries for at most `limit` from now on. `visible` are the current entries.
+    ///
+    /// `earlier` are the entries of the node's previous run. They are stale until their owners return. Without them, a restarted
+    /// node would disconnect the members that are away.
+    pub(crate) fn start(
+        &mut self,
+        now: Instant,
+        limit: Duration,
+        earlier: Vec<EarlierEntry>,
+        visible: Vec<EntryView>,
+    ) {
+        self.limit = limit;
+        for (network, owner, entry) in earlier.into_iter().filter(|_| !limit.is_zero()) {
+            let member = self.members.entry(owner);
+            member.or_insert_with(|| StaleMember::new(MemberEchoes::paused(), now + limit));
+            self.insert(network, owner, entry);
+        }
+        for it in visible {
+            let created = change_of(
+                &(it.network, it.key),
+                it.owner,
+                self.own,
+                &(it.table, it.value),
+                true,
+            );
+            self.handle_change(now, &created);
+        }
+        self.changes.clear();
+    }
+
+    /// Handles a change of the visible entries. Returns whether it removes an entry that is now stale.
+    pub(crate) fn handle_change(&mut self, now: Instant, change: &EntryChange) -> bool {
+        let EntryChange { network, owner, .. } = *change;
+        if self.limit.is_zero() {
+            return false;
+        }
+        if change.ours {
+            self.handle_own_change(change);
+        }
+        let is_ready = network == NetworkId::CLUSTER && NODES.is(&change.table);
+        if change.value.is_some() && (is_ready || owner == NodeId::CLUSTER) {
+            self.handle_return(now, owner);
+        }
+        if !is_kept(network, &change.table) {
+            return false;
+        }
+        if change.kind != EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
+            self.replace(change);
+            return false;
+        }
+        let can_ask = match network {
+            NetworkId::CLUSTER => !self.locals.is_empty(),
+            _ => self.locals.contains_key(&network),
+        };
+        let Some(value) = change.previous.clone().filter(|_| can_ask) else {
+            return false;
+        };
+        let down = || StaleMember::new(MemberEchoes::urgent(now), now + self.limit);
+        let member = self.members.entry(owner).or_insert_with(down);
+        if member.has_returned || member.echoes.poll_timeout().is_none() {
+            member.echoes.restart(now);
+            (member.expires, member.has_returned) = (now + self.limit, false);
+        }
+        let (table, key) = (change.table.clone(), change.key.clone());
+        self.insert(network, owner, TableEntry { table, key, value });
+        true
+    }
+
+    /// Releases all entries of a member, for example because it has left or was removed.
+    pub(crate) fn release(&mut self, node: NodeId) {
+        for key in (self.members.remove(&node).into_iter()).flat_map(|member| member.groups) {
+            self.release_group(&key);
+        }
+    }
+
+    /// Handles the answer to an echo.
+    pub(crate) fn handle_reply(&mut self, reply: EchoReply) {
+        let address = (reply.network, EndpointAddress::Mac(reply.from));
+        let Some(key) = self.addresses.get(&address) else {
+            return;
+        };
+        let key = (reply.network, key.clone());
+        let owner = self.groups.get(&key).map(|group| group.owner);
+        let Some(member) = owner.and_then(|owner| self.members.get_mut(&owner)) else {
+            return;
+        };
+        member.senders.insert(reply.network, reply.to);
+        for key in member.echoes.handle_reply(key) {
+            self.set_silent(&key, false);
+        }
+    }
+
+    /// Returns when [`Self::poll_echoes`] has work.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let members = self.members.values();
+        let due = members.flat_map(|member| [member.echoes.poll_timeout(), Some(member.expires)]);
+        due.flatten().min()
+    }
+
+    /// Evaluates the replies since the last call, and returns the echoes that are due.
+    ///
+    /// Losses are counted in calls, not in time, so a caller that is late does not take a member for dead.
+    pub(crate) fn poll_echoes(
+        &mut self,
+        now: Instant,
+        rtt: impl Fn(NodeId) -> Duration,
+    ) -> Vec<Echo> {
+        let mut echoes = Vec::new();
+        for node in self.members.keys().copied().collect::<Vec<_>>() {
+            let Some(member) = self.members.get_mut(&node) else {
+                continue;
+            };
+            let round = member.echoes.poll_round(now, rtt(node));
+            let is_needed = !member.has_returned || !member.groups.is_empty();
+            let Some(round) = round.filter(|_| is_needed && now < member.expires) else {
+                self.release(node);
+                continue;
+            };
+            for key in &round.silent {
+                self.set_silent(key, true);
+            }
+            echoes.extend(round.asked.iter().filter_map(|key| self.echo(key)));
+        }
+        echoes
+    }
+
+    /// Returns the next change of the stale entries. An entry that becomes stale or visible has none.
+    pub(crate) fn poll_change(&mut self) -> Option<EntryChange> {
+        self.changes.pop_front()
+    }
+
+    /// Returns the stale entries that match a filter.
+    pub fn list<'a>(&'a self, filter: &'a WatchFilter) -> impl Iterator<Item = EntryView> + 'a {
+        let entries = self.groups.iter().flat_map(|((network, key), group)| {
+            let shown = group
+                .shown()
+                .filter(|(table, _)| filter.matches(*network, table, key));
+            shown.map(move |entry| (network, key, group.owner, entry))
+        });
+        entries.map(|(network, key, owner, (table, value))| EntryView {
+            network: *network,
+            table: table.clone(),
+            key: key.clone(),
+            value: value.clone(),
+            owner,
+            written: Hlc::default(),
+            ours: owner == self.own,
+        })
+    }
+
+    /// Returns the other members that have stale entries and have not returned.
+    pub fn away(&self, now: Instant) -> Vec<AwayMember> {
+        let members = self.members.iter().filter(|(node, member)| {
+            !member.has_returned && ![self.own, NodeId::CLUSTER].contains(node)
+        });
+        let away = members.map(|(node, member)| AwayMember {
+            node: *node,
+            endpoints: member.echoes.answering(),
+            remaining: member.expires.saturating_duration_since(now),
+        });
+        away.collect()
+    }
+
+    /// Returns whether the next run of this node needs its entries: it keeps stale entries, and has had an endpoint.
+    pub fn is_used(&self) -> bool {
+        self.has_had_endpoint
+    }
+
+    fn handle_own_change(&mut self, change: &EntryChange) {
+        if change.network == NetworkId::CLUSTER {
+            return;
+        }
+        self.has_had_endpoint |= ENDPOINTS.is(&change.table);
+        if !OVERLAY_PEERS.is(&change.table) {
+            return;
+        }
+        let locals = self.locals.entry(change.network).or_default();
+        if let Some(before) = change.previous.as_ref().and_then(read_peer) {
+            locals.remove(&before.mac);
+        }
+        let now = change.value.as_ref().and_then(read_peer);
+        locals.extend(now.map(|peer| (peer.mac, peer)));
+        if locals.is_empty() {
+            self.locals.remove(&change.network);
+        }
+    }
+
+    /// Handles the entry that an owner writes after all others. For the cluster log, any entry counts.
+    fn handle_return(&mut self, now: Instant, owner: NodeId) {
+        if owner == self.own {
+            return self.release(owner);
+        }
+        if let Some(member) = self.members.get_mut(&owner).filter(|it| !it.has_returned) {
+            (member.expires, member.has_returned) = (now + RETURN_MAX, true);
+            member.echoes.continue_at(now + AFTER_RETURN);
+        }
+        if owner == NodeId::CLUSTER {
+            // A restarted node needs the records of the networks to send echoes.
+            let others = self
+                .members
+                .iter_mut()
+                .filter(|(node, _)| **node != self.own);
+            for (_, member) in others.filter(|(_, it)| it.echoes.poll_timeout().is_none()) {
+                member.echoes.continue_at(now + AFTER_RESTART);
+            }
+        }
+    }
+
+    /// Adds an entry that readers already know, or will list. Its owner must be in `members`.
+    fn insert(&mut self, network: NetworkId, owner: NodeId, entry: TableEntry) {
+        let key = (network, entry.key);
+        self.release_other_owner(&key, owner);
+        let Some(member) = self.members.get_mut(&owner) else {
+            return;
+        };
+        member.groups.insert(key.clone());
+        if network != NetworkId::CLUSTER {
+            member.echoes.add(key.clone());
+        }
+        let group = self.groups.entry(key.clone()).or_insert(EntryGroup {
+            owner,
+            values: Vec::new(),
+            peer: None,
+            is_silent: false,
+        });
+        if OVERLAY_PEERS.is(&entry.table) {
+            group.peer = read_peer(&entry.value);
+            let addresses = group.peer.iter().flat_map(addresses_of);
+            (self.addresses).extend(addresses.map(|address| ((network, address), key.1.clone())));
+        }
+        group.is_silent &= !ENDPOINTS.is(&entry.table);
+        group.values.push((entry.table, entry.value));
+    }
+
+    /// Removes the stale entries that a visible change replaces.
+    fn replace(&mut self, change: &EntryChange) {
+        if self.groups.is_empty() {
+            return;
+        }
+        let key = (change.network, change.key.clone());
+        self.release_other_owner(&key, change.owner);
+        self.remove_entry(&key, &change.table);
+        let peer = change
+            .value
+            .as_ref()
+            .filter(|_| OVERLAY_PEERS.is(&change.table));
+        for address in peer.and_then(read_peer).iter().flat_map(addresses_of) {
+            if let Some(holder) = self.addresses.get(&(change.network, address)) {
+                self.release_group(&(change.network, holder.clone()));
+            }
+        }
+    }
+
+    fn release_other_owner(&mut self, key: &GroupKey, owner: NodeId) {
+        if self.groups.get(key).is_some_and(|it| it.owner != owner) {
+            self.release_group(key);
+        }
+    }
+
+    fn release_group(&mut self, key: &GroupKey) {
+        let Some(group) = self.groups.get(key) else {
+            return;
+        };
+        let removals = group
+            .shown()
+            .map(|entry| change_of(key, group.owner, self.own, entry, false));
+        self.changes.extend(removals);
+        for (table, _) in group.values.clone() {
+            self.remove_entry(key, &table);
+        }
+    }
+
+    /// Removes an entry without a change for readers.
+    fn remove_entry(&mut self, key: &GroupKey, table: &TableName) {
+        let Some(group) = self.groups.get_mut(key) else {
+            return;
+        };
+        group.values.retain(|(of, _)| of != table);
+        let peer = group.peer.take_if(|_| OVERLAY_PEERS.is(table));
+        for address in peer.iter().flat_map(addresses_of) {
+            self.addresses.remove(&(key.0, address));
+        }
+        if group.values.is_empty() {
+            if let Some(member) = self.members.get_mut(&group.owner) {
+                member.groups.remove(key);
+                member.echoes.remove(key);
+            }
+            self.groups.remove(key);
+        }
+    }
+
+    fn set_silent(&mut self, key: &GroupKey, is_silent: bool) {
+        let Some(group) = self
+            .groups
+            .get_mut(key)
+            .filter(|it| it.is_silent != is_silent)
+        else {
+            return;
+        };
+        group.is_silent = is_silent;
+        let entry = group.values.iter().find(|(table, _)| ENDPOINTS.is(table));
+        let change = entry.map(|entry| change_of(key, group.owner, self.own, entry, !is_silent));
+        self.changes.extend(change);
+    }
+
+    /// Returns the echo for an endpoint; `None` if either node has no endpoint in an overlay network.
+    fn echo(&mut self, key: &GroupKey) -> Option<Echo> {
+        let (group, network) = (self.groups.get(key)?, key.0);
+        let locals = self.locals.get(&network)?;
+        let known = self.members.get(&group.owner)?.senders.get(&network);
+        self.turn = self.turn.wrapping_add(1);
+        let from = known.and_then(|mac| locals.get(mac));
+        let from = from.or_else(|| locals.values().nth(self.turn % locals.len()))?;
+        Some(Echo {
+            network,
+            from: from.clone(),
+            to: group.peer.clone()?,
+        })
+    }
+}
+
+/// An entry of the previous run of a node, with its network and its owner.
+pub type EarlierEntry = (NetworkId, NodeId, TableEntry);
+
+impl StaleMember {
+    fn new(echoes: MemberEchoes, expires: Instant) -> Self {
+        Self {
+            groups: BTreeSet::new(),
+            echoes,
+            senders: BTreeMap::new(),
+            expires,
+            has_returned: false,
+        }
+    }
+}
+
+impl EntryGroup {
+    fn shown(&self) -> impl Iterator<Item = &(TableName, Value)> {
+        (self.values.iter()).filter(|(table, _)| !(self.is_silent && ENDPOINTS.is(table)))
+    }
+}
+
+fn change_of(
+    (network, key): &GroupKey,
+    owner: NodeId,
+    own: NodeId,
+    (table, value): &(TableName, Value),
+    is_shown: bool,
+) -> EntryChange {
+    EntryChange {
+        kind: match is_shown {
+            true => EntryChangeKind::Created,
+            false => EntryChangeKind::Deleted(RemovalReason::OwnerDown),
+        },
+        network: *network,
+        table: table.clone(),
+        key: key.clone(),
+        value: is_shown.then(|| value.clone()),
+        previous: (!is_shown).then(|| value.clone()),
+        owner,
+        written: Hlc::default(),
+        ours: owner == own,
+    }
+}
+
+fn read_peer(value: &Value) -> Option<PeerRecord> {
+    OVERLAY_PEERS.read_record(value).ok()
+}
+
+fn addresses_of(peer: &PeerRecord) -> impl Iterator<Item = EndpointAddress> {
+    let ips = peer.addresses().map(EndpointAddress::Ip);
+    ips.chain([EndpointAddress::Mac(peer.mac)])
+}

@@ -1,0 +1,194 @@
+//! The echoes to one member, in virtual time.
+
+use super::*;
+use crate::model::{EndpointId, Prefix, Vtep};
+
+const OWN: NodeId = NodeId(1);
+const OTHER: NodeId = NodeId(2);
+const APP: NetworkId = NetworkId(1);
+const HOUR: Duration = Duration::from_secs(3600);
+const DOWN: EntryChangeKind = EntryChangeKind::Deleted(RemovalReason::OwnerDown);
+
+#[test]
+fn failed_host_loses_its_names_within_100_ms_and_then_its_routes() {
+    let mut node = TestNode::with_down_member(3);
+
+    node.run(100, |_| false);
+    assert_eq!(node.counts(), (0, 3));
+    node.run(1_500, |_| false);
+
+    assert_eq!(node.counts(), (0, 0));
+    assert_eq!(node.stale.poll_timeout(), None);
+}
+
+#[test]
+fn late_first_reply_restores_all_names() {
+    let mut node = TestNode::with_down_member(50);
+    node.run(300, |_| false);
+
+    node.run(250, |_| true);
+
+    assert_eq!(node.counts(), (50, 50));
+}
+
+#[test]
+fn caller_that_is_late_does_not_take_the_host_for_failed() {
+    let mut node = TestNode::with_down_member(1);
+    node.run(1, |_| false);
+
+    node.now += Duration::from_secs(60);
+    node.run(1, |_| false);
+
+    assert_eq!(node.counts(), (1, 1));
+}
+
+#[test]
+fn ended_endpoints_among_100_lose_their_names_within_10_s() {
+    for ended in [1..2, 50..51, 100..101, 1..100] {
+        let mut node = TestNode::with_down_member(100);
+        node.run(1_000, |_| true);
+
+        node.run(10_000, |echo| !ended.contains(&echo.to.mac.0[5]));
+
+        assert_eq!(node.counts(), (100 - ended.len(), 100), "{ended:?}");
+        assert_eq!(node.stale.away(node.now)[0].endpoints, 100 - ended.len());
+    }
+}
+
+#[test]
+fn entries_are_released_4_s_after_the_last_reply_and_at_the_limit() {
+    let mut fails = TestNode::with_down_member(2);
+    let mut stays = TestNode::with_down_member(2);
+    fails.run(1_000, |_| true);
+    stays.run(1_000, |_| true);
+
+    fails.run(4_000, |_| false);
+    stays.now += HOUR;
+    stays.run(1, |_| true);
+
+    assert_eq!((fails.counts(), stays.counts()), ((0, 0), (0, 0)));
+}
+
+#[test]
+fn echoes_come_from_an_endpoint_that_the_other_host_knows() {
+    let mut node = TestNode::with_down_member(1);
+    for new in 201..210 {
+        node.change(OWN, new, new, EntryChangeKind::Created);
+    }
+
+    node.run(60_000, |echo| echo.from.mac.0[5] == 204);
+
+    assert_eq!(node.counts(), (1, 1));
+}
+
+#[test]
+fn live_endpoint_replaces_a_stale_one_with_its_address() {
+    let mut node = TestNode::with_down_member(2);
+
+    node.change(NodeId(3), 99, 1, EntryChangeKind::Created);
+
+    assert_eq!(node.counts(), (1, 1));
+    assert_eq!(node.stale.changes.len(), 2);
+}
+
+#[test]
+fn no_entry_is_kept_without_a_limit_or_an_endpoint_in_the_network() {
+    let mut without_limit = TestNode::new(Duration::ZERO, Vec::new());
+    let mut without_endpoint = TestNode::new(HOUR, Vec::new());
+    without_limit.change(OWN, 200, 200, EntryChangeKind::Created);
+
+    for node in [&mut without_limit, &mut without_endpoint] {
+        node.change(OTHER, 1, 1, DOWN);
+
+        assert_eq!((node.counts(), node.stale.poll_timeout()), ((0, 0), None));
+    }
+}
+
+#[test]
+fn entries_of_an_earlier_run_are_checked_once_the_networks_are_known() {
+    let (network, owner) = (NetworkId::CLUSTER, NodeId::CLUSTER);
+    let record = TableEntry {
+        table: NETWORKS.name(),
+        key: NETWORKS.key(&APP),
+        value: Value::new(b"record").unwrap(),
+    };
+    let mut earlier = vec![(network, owner, record.clone())];
+    earlier.extend(entries(1, 1).map(|entry| (APP, OTHER, entry)));
+    let mut node = TestNode::new(HOUR, earlier);
+    node.run(60_000, |_| false);
+    assert_eq!(node.counts(), (1, 1));
+
+    let created = change_of(
+        &(network, record.key),
+        owner,
+        OWN,
+        &(record.table, record.value),
+        true,
+    );
+    node.stale.handle_change(node.now, &created);
+    node.run(9_000, |_| false);
+
+    assert_eq!((node.counts(), node.stale.poll_timeout()), ((0, 0), None));
+}
+
+struct TestNode {
+    stale: StaleEntries,
+    now: Instant,
+}
+
+impl TestNode {
+    fn new(limit: Duration, earlier: Vec<EarlierEntry>) -> Self {
+        let (mut stale, now) = (StaleEntries::new(OWN), Instant::default());
+        stale.start(now, limit, earlier, Vec::new());
+        Self { stale, now }
+    }
+
+    fn with_down_member(endpoints: u8) -> Self {
+        let mut node = Self::new(HOUR, Vec::new());
+        node.change(OWN, 200, 200, EntryChangeKind::Created);
+        (1..=endpoints).for_each(|it| node.change(OTHER, it, it, DOWN));
+        node
+    }
+
+    fn change(&mut self, owner: NodeId, endpoint: u8, address: u8, kind: EntryChangeKind) {
+        for TableEntry { table, key, value } in entries(endpoint, address) {
+            let change = change_of(&(APP, key), owner, OWN, &(table, value), kind != DOWN);
+            self.stale.handle_change(self.now, &change);
+        }
+    }
+
+    fn run(&mut self, milliseconds: u32, is_answered: impl Fn(&Echo) -> bool) {
+        for _ in 0..milliseconds {
+            let echoes = self.stale.poll_echoes(self.now, |_| Duration::ZERO);
+            for Echo { network, from, to } in echoes.into_iter().filter(&is_answered) {
+                let (from, to) = (to.mac, from.mac);
+                self.stale.handle_reply(EchoReply { network, from, to });
+            }
+            self.now += Duration::from_millis(1);
+        }
+    }
+
+    /// Returns the number of stale endpoints with names, and with routes.
+    fn counts(&self) -> (usize, usize) {
+        let count = |filter| self.stale.list(&filter).count();
+        (count(ENDPOINTS.filter()), count(OVERLAY_PEERS.filter()))
+    }
+}
+
+fn entries(endpoint: u8, address: u8) -> [TableEntry; 2] {
+    let record = PeerRecord {
+        address: Prefix(format!("10.0.0.{address}/24").parse().unwrap()),
+        mac: Mac([2, 0, 0, 0, 0, address]),
+        vtep: Vtep([192, 0, 2, 1].into()),
+        others: Vec::new(),
+    };
+    let peer = OVERLAY_PEERS.entry(&EndpointId(endpoint.into()), &record);
+    let table = ENDPOINTS.name();
+    [
+        TableEntry {
+            table,
+            ..peer.clone()
+        },
+        peer,
+    ]
+}
