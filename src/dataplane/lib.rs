@@ -19,9 +19,9 @@ use futures_util::future::{self, BoxFuture};
 use serde::{Deserialize, Serialize};
 
 pub use linux::{
-    DnsRedirect, DnsServers, HostRoute, Kernel, Missing, MountChanges, OpenSandbox, RedirectRules,
-    VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind, connect_tcp, connect_udp,
-    host_routes, nft, run_in_namespace,
+    DnsRedirect, DnsServers, EchoListener, HostRoute, Kernel, Missing, MountChanges, OpenSandbox,
+    RedirectRules, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
+    connect_tcp, connect_udp, echo_packet, host_routes, nft, run_in_namespace,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};
@@ -203,6 +203,11 @@ pub trait Dataplane: Send + Sync {
     /// Waits for the payload of a probe from another node. Returns its network, too.
     fn next_probe(&self) -> BoxFuture<'_, (NetworkId, Vec<u8>)> {
         Box::pin(future::pending())
+    }
+
+    /// Starts to receive the replies to [echoes](echo_packet) in a network.
+    fn echo_listener(&self, _network: NetworkId) -> BoxFuture<'_, std::io::Result<EchoListener>> {
+        Box::pin(future::ready(Err(std::io::ErrorKind::Unsupported.into())))
     }
 
     /// Returns the network namespace at a path, or `None` if there is none.

@@ -21,6 +21,7 @@ use crate::{
         EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, Prefix, Subnet,
         TableEntry, TableName, Value,
     },
+    core::watch::EntryScope,
     dataplane::DataplaneError,
 };
 
@@ -520,6 +521,11 @@ pub trait Driver: Send + Sync {
     /// Returns the position in the events of a network, if the driver has stored it.
     fn position(&self, _network: NetworkId) -> Option<Position> {
         None
+    }
+
+    /// Returns which entries of other nodes the driver receives. By default, those of a node that is down are removed.
+    fn entry_scope(&self) -> EntryScope {
+        EntryScope::Visible
     }
 
     /// Returns whether the driver keeps its state across a restart of this daemon.

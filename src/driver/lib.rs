@@ -31,7 +31,7 @@ pub use ipam::{
     AddressRequest, IpamCapability, IpamDriver, IpamError, Pool, PoolRequest, Spaces, pick_pool,
 };
 pub use null::Null;
-pub use overlay::{Encryption, Overlay};
+pub use overlay::{EchoSender, Encryption, Overlay};
 pub use registry::{
     DEFAULT_IPAM, DriverSource, NOT_FOUND_FOR, NULL_IPAM, Notify, Origin, Registry, RegistryError,
     RegistryKind, SOURCE_DEADLINE, SourceError, SourceLookup, Veto,

@@ -29,9 +29,9 @@ use crate::{
     },
 };
 
-const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
-const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
-const ICMPV6: u8 = 58;
+pub(super) const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
+pub(super) const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+pub(super) const ICMPV6: u8 = 58;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 /// The addresses of a network whose MAC address is not derived from them. Endpoints may have cached it.
@@ -146,18 +146,32 @@ fn gratuitous_arp(address: Ipv4Addr, Mac(mac): Mac) -> Vec<u8> {
     .concat()
 }
 
-fn neighbour_advertisement(address: Ipv6Addr, Mac(mac): Mac) -> Vec<u8> {
-    let (source, destination) = (address.octets(), ALL_NODES.octets());
+fn neighbour_advertisement(address: Ipv6Addr, mac: Mac) -> Vec<u8> {
     // Type 136 with the override flag, then the option "target link-layer address".
-    let mut message = [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &source, &[2, 1], &mac].concat();
+    let header = [136, 0, 0, 0, 0x20, 0, 0, 0];
+    let message = [&header[..], &address.octets(), &[2, 1], &mac.0].concat();
+    icmpv6_frame(
+        (mac, address),
+        (Mac([0x33, 0x33, 0, 0, 0, 1]), ALL_NODES),
+        message,
+    )
+}
+
+/// Returns the frame of a message of neighbour discovery, and sets its checksum.
+pub(super) fn icmpv6_frame(
+    from: (Mac, Ipv6Addr),
+    to: (Mac, Ipv6Addr),
+    mut message: Vec<u8>,
+) -> Vec<u8> {
+    let (source, destination) = (from.1.octets(), to.1.octets());
     let length = u8::try_from(message.len()).expect("the message has 32 bytes");
     let pseudo_header = [0, 0, 0, length, 0, 0, 0, ICMPV6];
     let checksum = checksum(&[&source[..], &destination, &pseudo_header, &message].concat());
     message[2..4].copy_from_slice(&checksum.to_be_bytes());
     let header = [0x60, 0, 0, 0, 0, length, ICMPV6, 255];
     [
-        &[0x33, 0x33, 0, 0, 0, 1][..],
-        &mac,
+        &to.0.0[..],
+        &from.0.0,
         &ETHERTYPE_IPV6,
         &header,
         &source,

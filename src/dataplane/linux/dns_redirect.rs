@@ -14,6 +14,7 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
 use nix::sys::socket::{setsockopt, sockopt::Ipv4RecvErr};
@@ -24,8 +25,9 @@ use rtnetlink::{
         route::RouteScope,
         rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange},
     },
-    sys::TokioSocket,
+    sys::AsyncSocket,
 };
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
@@ -58,7 +60,7 @@ const LAST_RESORT: u32 = 49_338;
 const BACKLOG: i32 = 128;
 
 /// The DNS servers whose queries are redirected.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum DnsServers {
     /// The resolver of the Docker engine.
     Engine,
@@ -79,14 +81,11 @@ pub struct DnsRedirect {
 }
 
 /// The rules of a sandbox. They are deleted when this value is dropped.
-pub struct RedirectRules(Option<TokioSocket>);
+pub struct RedirectRules(Option<OwnedFd>);
 
 impl Drop for RedirectRules {
     fn drop(&mut self) {
-        // The kernel waits for an RCU grace period, which takes many milliseconds.
-        if let (Some(owner), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn_blocking(move || drop(owner));
-        }
+        namespace::close_in_background(self.0.take());
     }
 }
 
@@ -121,8 +120,27 @@ impl DnsRedirect {
             }
         }
         transaction.commit().await?;
-        let rules = RedirectRules(table.into_owner());
+        let owner = table.into_owner().ok_or(io::ErrorKind::NotConnected)?;
+        let rules = RedirectRules(Some(owner.socket_ref().as_fd().try_clone_to_owned()?));
         Ok(Self { udp, tcp, rules })
+    }
+
+    /// Returns the descriptors with which another process can continue: see [`Self::from_descriptors`].
+    pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        let rules = self.rules.0.iter().map(AsFd::as_fd);
+        [self.udp.as_fd(), self.tcp.as_fd()]
+            .into_iter()
+            .chain(rules)
+            .collect()
+    }
+
+    /// Continues the redirect of another process. No query is lost, because both read from the same sockets.
+    pub fn from_descriptors([udp, tcp, rules]: [OwnedFd; 3]) -> io::Result<Self> {
+        Ok(Self {
+            udp: UdpSocket::from_std(udp.into())?,
+            tcp: TcpListener::from_std(tcp.into())?,
+            rules: RedirectRules(Some(rules)),
+        })
     }
 }
 

@@ -10,6 +10,7 @@ mod address;
 mod announce;
 mod changed_networks;
 mod dns_redirect;
+mod echoes;
 mod entries;
 mod expected;
 mod fdb;
@@ -49,6 +50,7 @@ use tokio::{
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};
+pub use echoes::{EchoListener, echo_packet};
 pub use host_routes::{HostRoute, host_routes};
 pub use namespace::inside as run_in_namespace;
 pub use probe::Missing;
@@ -412,6 +414,12 @@ impl Kernel {
         let (netlink, mut listener) = opened.await.map_err(refused(failed))?;
         let again = namespace.try_clone().map_err(refused(failed))?;
         listener.spawn(tunnel_probes::receive(network, again, self.probes.clone()));
+        let again = namespace.try_clone().map_err(refused(failed))?;
+        listener.spawn(async move {
+            if let Err(error) = echoes::pass_replies(again).await {
+                tracing::warn!(%network, %error, "cannot add a rule of the nftables family bridge: other hosts disconnect the endpoints of this one while its daemon is away");
+            }
+        });
         let space = Arc::new(NetworkNamespace {
             namespace,
             netlink,
@@ -512,6 +520,14 @@ impl Dataplane for Kernel {
                 // `self.probes` is a sender, so the channel never closes.
                 None => std::future::pending().await,
             }
+        })
+    }
+
+    fn echo_listener(&self, network: NetworkId) -> BoxFuture<'_, std::io::Result<EchoListener>> {
+        Box::pin(async move {
+            let space = self.namespaces().get(&network).cloned();
+            let space = space.ok_or(std::io::ErrorKind::NotFound)?;
+            EchoListener::open(network, space.namespace.try_clone()?).await
         })
     }
 

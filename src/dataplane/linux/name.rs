@@ -20,6 +20,9 @@ use crate::{
 
 const BRIDGE: &str = "br-";
 const VXLAN: &str = "vx-";
+/// The same for nftables.
+pub(super) const TUNNEL_PREFIX: [u8; 3] =
+    *VXLAN.as_bytes().first_chunk().expect("it has three bytes");
 const ENDPOINT: &str = "weft";
 /// Number of digits of the endpoint id in a link name.
 const DIGITS: usize = 11;

@@ -62,6 +62,14 @@ pub(super) async fn in_new_namespace<T: Send + 'static>(
     .await
 }
 
+/// Drops a value with a socket in another thread. Closing a packet or nftables socket waits for an RCU grace period, which takes many
+/// milliseconds.
+pub(super) fn close_in_background(socket: impl Send + 'static) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn_blocking(move || drop(socket));
+    }
+}
+
 async fn run_in_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

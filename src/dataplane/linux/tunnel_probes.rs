@@ -38,7 +38,7 @@ const DESTINATION: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0x0e];
 /// A locally administered address.
 const SOURCE: [u8; 6] = [0x02, 0x57, 0x45, 0x46, 0x54, 0];
 /// IEEE 802 Local Experimental Ethertype 1.
-const ETHERTYPE: u16 = 0x88b5;
+pub(super) const ETHERTYPE: u16 = 0x88b5;
 /// Flag of a VXLAN header with a VNI (RFC 7348 §5).
 const HAS_VNI: u8 = 0x08;
 const UDP_HEADER: usize = 8;
@@ -64,17 +64,17 @@ pub(super) fn send(path: &ProbePath, payload: &[u8], size: u32) -> io::Result<()
             40
         }
     };
-    let mut packet = packet(path.vni, payload);
+    let frame = [&DESTINATION[..], &SOURCE, &ETHERTYPE.to_be_bytes(), payload];
+    let mut packet = packet(path.vni, &frame.concat());
     let length = size.saturating_sub(ip_header + UDP_HEADER);
     packet.resize(length.max(packet.len()), 0);
     socket.send(&packet).map(drop)
 }
 
-fn packet(vni: Vni, payload: &[u8]) -> Vec<u8> {
+/// Returns the VXLAN packet with an Ethernet frame.
+pub(super) fn packet(vni: Vni, frame: &[u8]) -> Vec<u8> {
     let [_, a, b, c] = vni.get().to_be_bytes();
-    let header = [HAS_VNI, 0, 0, 0, a, b, c, 0];
-    let ethertype = ETHERTYPE.to_be_bytes();
-    [&header[..], &DESTINATION, &SOURCE, &ethertype, payload].concat()
+    [&[HAS_VNI, 0, 0, 0, a, b, c, 0], frame].concat()
 }
 
 /// Receives the probes of a network until it is dropped.

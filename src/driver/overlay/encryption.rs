@@ -93,6 +93,13 @@ impl Encryption {
         self.damaged.notify_one();
     }
 
+    /// Sets the nodes that are away: see [`WireguardPeers::set_away`].
+    pub(super) async fn set_away(&self, nodes: BTreeSet<NodeId>) {
+        if self.state.lock().await.peers.set_away(nodes) {
+            self.damaged.notify_one();
+        }
+    }
+
     /// Replaces the rotating key. Sessions continue until their next handshake.
     pub async fn rotate(&self, key: WireguardSecret) {
         let mut state = self.state.lock().await;

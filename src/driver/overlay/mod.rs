@@ -3,6 +3,7 @@
 //! VNIs, subnets and gateways come with the network; the leader's allocator assigns them.
 
 mod cluster_tables;
+mod echoes;
 mod encryption;
 mod network;
 mod options;
@@ -46,12 +47,13 @@ use crate::{
         },
         overlay::{self, DataplaneState, LocalEndpoint, Underlay, is_encrypted, set_encrypted},
         tables::{OVERLAY_PEERS, TableKey},
+        watch::EntryScope,
     },
     dataplane::{Dataplane, DataplaneError, reconcile, steps},
     former_names::former_names,
 };
 
-pub use self::encryption::Encryption;
+pub use self::{echoes::EchoSender, encryption::Encryption};
 
 /// The driver `overlay`.
 pub struct Overlay {
@@ -501,6 +503,10 @@ impl Driver for Overlay {
             NetworkId::CLUSTER => Box::pin(self.mark_cluster_synced().map(Ok)),
             _ => Box::pin(self.drop_adopted(network)),
         }
+    }
+
+    fn entry_scope(&self) -> EntryScope {
+        EntryScope::WithStale
     }
 
     fn cluster_tables(&self) -> Vec<TableInterest> {

@@ -67,6 +67,11 @@ impl TunnelsOfNetwork {
         wireguard_node(Vtep(self.source)).is_some()
     }
 
+    /// Returns `None` unless the source filter admits the node.
+    pub(super) fn path_to_member(&self, vtep: Vtep) -> Option<ProbePath> {
+        self.members.contains(&vtep).then(|| self.path(vtep))
+    }
+
     fn path(&self, vtep: Vtep) -> ProbePath {
         ProbePath {
             source: self.source,
@@ -164,6 +169,8 @@ struct ProbingState {
     own: Option<(NodeId, ProbeKey)>,
     probes: TunnelProbes,
     paths: BTreeMap<Tunnel, ProbePath>,
+    /// The nodes that cannot respond, because their daemon is away.
+    away: BTreeSet<NodeId>,
     /// The time of the last update.
     now: model::Instant,
 }
@@ -207,6 +214,17 @@ impl Overlay {
         }
     }
 
+    /// Sets the nodes with [stale](crate::core::stale) entries. Their tunnels are not probed, and keep their preshared keys.
+    pub async fn set_away(&self, nodes: BTreeSet<NodeId>) {
+        if std::mem::replace(&mut self.probing.lock().away, nodes.clone()) == nodes {
+            return;
+        }
+        self.update_tunnels();
+        if let Some(encryption) = self.encryption() {
+            encryption.set_away(nodes).await;
+        }
+    }
+
     /// Probes the tunnels to other nodes, and responds to their probes. Runs until it is dropped.
     pub(super) async fn probe_tunnels(&self) {
         let start = Instant::now();
@@ -230,10 +248,10 @@ impl Overlay {
     /// Lists the nodes that have endpoints in the same networks as this one, and respond to probes.
     fn update_tunnels(&self) {
         let (mut sizes, mut paths) = (BTreeMap::new(), BTreeMap::new());
-        let networks = self.all_networks();
+        let (networks, away) = (self.all_networks(), self.probing.lock().away.clone());
         for tunnels in networks.iter().filter_map(|network| network.tunnels()) {
             for vtep in &tunnels.members {
-                let Some(node) = self.underlays.node(*vtep) else {
+                let Some(node) = self.underlays.node(*vtep).filter(|it| !away.contains(it)) else {
                     continue;
                 };
                 let tunnel = self.tunnel_to(node, &tunnels);

@@ -76,6 +76,7 @@ impl Feed {
         interests: &[TableInterest],
         initial_sync: oneshot::Sender<()>,
     ) -> Result<(), Stopped> {
+        self.handle = self.handle.in_scope(driver.entry_scope());
         let mut initial_sync = Some(initial_sync);
         let tables = interests.iter().map(|interest| interest.table.clone());
         let tables: BTreeSet<TableName> = tables.collect();

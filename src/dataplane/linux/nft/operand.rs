@@ -75,6 +75,11 @@ pub fn output_interface() -> Operand<InterfaceName> {
     Operand::new(Source::Meta(libc::NFT_META_OIFNAME))
 }
 
+/// `oifname`, for a comparison such as `"prefix*"`.
+pub fn output_interface_prefix<const N: usize>() -> Operand<[u8; N]> {
+    Operand::new(Source::Meta(libc::NFT_META_OIFNAME))
+}
+
 /// `meta mark`
 pub fn mark() -> Operand<u32> {
     Operand::new(Source::Meta(libc::NFT_META_MARK))
@@ -82,7 +87,12 @@ pub fn mark() -> Operand<u32> {
 
 /// `ether saddr`
 pub fn source_mac() -> Operand<Mac> {
-    let mut operand = payload(libc::NFT_PAYLOAD_LL_HEADER, 6);
+    link_header(6)
+}
+
+/// `@ll`: the value that begins this many bytes after the start of the Ethernet header.
+pub fn link_header<T: Value>(offset: u32) -> Operand<T> {
+    let mut operand = payload(libc::NFT_PAYLOAD_LL_HEADER, offset);
     operand.headers.push(Header::Ethernet);
     operand
 }

@@ -107,6 +107,17 @@ impl Rule {
             .store::<Mac>(libc::NFT_PAYLOAD_LL_HEADER, 0, Register::FIRST, None)
     }
 
+    /// `ether type set ethertype`
+    pub fn set_ethertype(mut self, ethertype: u16) -> Self {
+        self.require(Header::Ethernet);
+        self.load(constant(ethertype)).store::<u16>(
+            libc::NFT_PAYLOAD_LL_HEADER,
+            12,
+            Register::FIRST,
+            None,
+        )
+    }
+
     /// Exchanges the source and the destination address. No checksum changes, because both are in the same sums.
     ///
     /// `nft` lists it as `ip saddr set ip daddr ip daddr set ip saddr`, but both values are read first.
