@@ -9,6 +9,8 @@ tests:
         values: "1x20 0x20"
       - series: weft_members{state="down",job="weft",instance="n1"}
         values: "0x20 1x20"
+      - series: weft_members_away{job="weft",instance="n1"}
+        values: "0x20 1x20"
       - series: weft_disk_full{job="weft",instance="n1"}
         values: "0x20 1x20"
       - series: weft_problems{job="weft",instance="n1"}
@@ -36,6 +38,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="WeftNotScraped"}', value: 1 }
           - { labels: '{alertname="WeftNoLeader"}', value: 1 }
+          - { labels: '{alertname="WeftDaemonAway"}', value: 1 }
           - { labels: '{alertname="WeftMemberDown"}', value: 1 }
           - { labels: '{alertname="WeftDiskFull"}', value: 1 }
           - { labels: '{alertname="WeftHostProblem"}', value: 1 }

@@ -9,7 +9,7 @@ groups:
           severity: critical
         annotations:
           summary: "Weft on {{ $labels.instance }} does not respond"
-          description: "Other hosts do not reach its containers if the daemon is stopped. Run `systemctl status weft`."
+          description: "Without the daemon, the host starts no containers and learns no changes. Run `systemctl status weft`."
       - alert: WeftNoLeader
         expr: weft_has_leader == 0
         for: 1m
@@ -18,6 +18,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no leader"
           description: "Networks and address blocks cannot be allocated. Start or reconnect a majority of the voters."
+      - alert: WeftDaemonAway
+        expr: max by (job) (weft_members_away) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Hosts with containers and without a daemon: {{ $value }}"
+          description: "`weft members` shows when their containers are disconnected. Start the daemon, or run `weft node rm`."
       - alert: WeftMemberDown
         expr: max by (job) (weft_members{state="down"}) > 0
         for: 10m

@@ -19,7 +19,7 @@ use crate::{
         },
     },
     core::model::Name,
-    daemon::namespaces,
+    daemon::{namespaces, remove_stale_names},
     dataplane::{Dataplane as _, Kernel, Missing},
 };
 
@@ -61,6 +61,7 @@ async fn clean(client: &Client, output: Output) -> Result<(), CliError> {
     let cleaned = kernel.keep_only(&BTreeSet::new()).await;
     cleaned.map_err(anyhow::Error::from)?;
     Kernel::disconnect_stale_taps().await;
+    remove_stale_names(client.socket()).await;
     let removed = serde_json::json!({ "removed": left });
     output.answer(&removed, |_| match left.as_slice() {
         [] => "no kernel state to remove".to_owned(),

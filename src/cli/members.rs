@@ -86,7 +86,23 @@ pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
             ],
         );
     }
-    listing.render()
+    let notes = members.iter().filter_map(|member| {
+        let away = member.away?;
+        let (count, left) = (away.endpoints, show_duration(Duration::from_secs(away.kept_for_s)));
+        let name = show_name(member);
+        Some(format!("{name}: daemon away; endpoints that answer: {count}; their routes and names are kept for {left}\n"))
+    });
+    let table = listing.render();
+    match notes.collect::<String>().as_str() {
+        "" => table,
+        notes => format!("{}\n\n{notes}", table.trim_end()),
+    }
+}
+
+/// Returns the name of a member, or its id.
+pub(super) fn show_name(member: &Member) -> String {
+    let name = member.name.as_ref();
+    name.map_or_else(|| member.node.to_string(), Name::to_string)
 }
 
 fn none() -> String {
@@ -156,6 +172,7 @@ mod tests {
             ours: !leader,
             labels: Labels::new(labels.iter().map(|label| label.parse().unwrap())).unwrap(),
             capabilities: Vec::new(),
+            away: None,
         };
 
         let mut members = [

@@ -40,6 +40,7 @@ use self::{
 use crate::{
     api::{client::Client, http::Exit},
     config::HostDefaults,
+    dns,
 };
 
 /// Maximum number of threads for blocking operations; further operations wait. The data file has one writer at a time and each
@@ -57,9 +58,12 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     if let Some(answered) = cni::answer_if_called() {
         return answered;
     }
-    // Only the daemon starts this process, so it is not in the help.
+    // Only the daemon starts these processes, so they are not in the help.
     if std::env::args_os().skip(1).eq([weft_wireguard::ARGUMENT]) {
         return weft_wireguard::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if std::env::args_os().skip(1).eq([dns::process::ARGUMENT]) {
+        return dns::process::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     let args = match Args::try_parse() {
         Ok(args) => args,

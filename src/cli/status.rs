@@ -294,6 +294,10 @@ fn show_members(members: &MemberCounts) -> String {
         (members.suspect, "suspect"),
         (members.down, "down"),
     ]);
+    let counts = match members.away {
+        0 => counts,
+        away => format!("{counts} (daemon away: {away})"),
+    };
     if members.doubted == 0 {
         return counts;
     }

@@ -291,6 +291,7 @@ mod tests {
     fn member_is_shown_with_its_history() {
         let found = MemberDetail {
             member: Member {
+                away: None,
                 node: NodeId(3),
                 name: Name::new("n3").ok(),
                 address: "10.0.0.3:9338".parse().unwrap(),

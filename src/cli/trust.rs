@@ -10,7 +10,10 @@ use super::{
 use crate::{
     api::{
         client::Client,
-        http::trust::{KeyRotationReport, Keys, RemovedMember},
+        http::{
+            trust::{KeyRotationReport, Keys, RemovedMember},
+            types::Member,
+        },
     },
     core::model::Name,
 };
@@ -39,7 +42,10 @@ pub(super) async fn node(
         NodeCommand::Label { changes } => return members::label(client, output, changes).await,
         NodeCommand::Rm { node, keep_token } => {
             let removed = client.member_remove(&node, keep_token).await?;
-            output.answer(&removed, show_removed)?;
+            let others = client.members().await.unwrap_or_default();
+            output.answer(&removed, |removed| {
+                show_removed(removed) + &show_away(&others)
+            })?;
         }
     }
     Ok(())
@@ -81,6 +87,19 @@ fn show_behind(behind: &[Name]) -> String {
         "; these nodes have not confirmed it and will fetch it later: {}",
         names.join(", ")
     )
+}
+
+/// Names the hosts that cannot apply a removal.
+fn show_away(members: &[Member]) -> String {
+    let away = members.iter().filter(|member| member.away.is_some());
+    let names: Vec<String> = away.map(members::show_name).collect();
+    match names.is_empty() {
+        true => String::new(),
+        false => format!(
+            "\nthese hosts accept its packets until their daemon returns: {}",
+            names.join(", ")
+        ),
+    }
 }
 
 fn show_removed(removed: &RemovedMember) -> String {

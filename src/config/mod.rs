@@ -16,6 +16,7 @@ use std::{
     net::{Ipv6Addr, SocketAddr},
     num::NonZeroU16,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use ipnet::IpNet;
@@ -27,8 +28,9 @@ pub use docker::{DockerMode, DockerSockets};
 pub(crate) use docker::{docker_settings, is_docker_expected};
 pub use membership::MembershipOverrides;
 pub use setting::{
-    Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, HttpListen, KeyRotation, Listen,
-    LogFormat, Profile, Resolver, SecretSetting, Seed, SettingError, WireVersion,
+    Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, HttpListen, KeepStaleFor,
+    KeyRotation, Listen, LogFormat, Profile, Resolver, SecretSetting, Seed, SettingError,
+    WireVersion,
 };
 pub use text::read_text;
 pub use wireguard::{WIREGUARD_PORT, WireguardMode};
@@ -163,6 +165,9 @@ pub struct Layer {
     /// Whether to answer DNS queries inside containers.
     #[serde(default, deserialize_with = "setting::one")]
     pub container_dns: Option<ContainerDns>,
+    /// How long routes and names are kept while a daemon is away.
+    #[serde(default, deserialize_with = "setting::one")]
+    pub keep_stale_for: Option<KeepStaleFor>,
     /// Whether to integrate with the Docker engine.
     #[serde(default, deserialize_with = "setting::one")]
     pub docker: Option<DockerMode>,
@@ -267,6 +272,7 @@ impl Layer {
             dns_ttl: self.dns_ttl.or(lower.dns_ttl),
             dns_allow: self.dns_allow.or(lower.dns_allow),
             container_dns: self.container_dns.or(lower.container_dns),
+            keep_stale_for: self.keep_stale_for.or(lower.keep_stale_for),
             docker: self.docker.or(lower.docker),
             docker_plugin: self.docker_plugin.or(lower.docker_plugin),
             docker_engine: self.docker_engine.or(lower.docker_engine),
@@ -341,6 +347,8 @@ pub struct Config {
     pub dns_allow: Vec<IpNet>,
     /// Whether to answer DNS queries inside containers.
     pub container_dns: ContainerDns,
+    /// How long routes and names are kept while a daemon is away.
+    pub keep_stale_for: Duration,
     /// Sockets of the Docker integration; `None` disables it.
     pub docker: Option<DockerSockets>,
     /// Directory of driver plugins, instead of Docker's.
@@ -402,6 +410,7 @@ impl Config {
                 .map(|allowed| allowed.0)
                 .collect(),
             container_dns: layer.container_dns.unwrap_or_default(),
+            keep_stale_for: layer.keep_stale_for.unwrap_or_default().0,
             docker,
             plugin_dir: layer.plugin_dir,
             dataplane: layer.dataplane,

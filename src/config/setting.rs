@@ -253,11 +253,23 @@ pub struct KeyRotation(pub Duration);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DnsTtl(pub Duration);
 
+/// How long routes and names are kept while a daemon is away: 0 s to 365 d.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeepStaleFor(pub Duration);
+
+impl Default for KeepStaleFor {
+    fn default() -> Self {
+        Self(Duration::from_secs(3600))
+    }
+}
+
 const LIFETIME_MIN: (&str, u64) = ("5s", 5);
 const DNS_TTL_MIN: (&str, u64) = ("0s", 0);
 const DNS_TTL_MAX: (&str, u64) = ("1h", 3600);
 const CERTIFICATE_LIFE_MAX: (&str, u64) = ("3650d", 3650 * DAY);
 const KEY_ROTATION_MAX: (&str, u64) = ("365d", 365 * DAY);
+const KEEP_STALE_MIN: (&str, u64) = ("0s", 0);
+const KEEP_STALE_MAX: (&str, u64) = ("365d", 365 * DAY);
 const DAY: u64 = 24 * 3600;
 
 impl FromStr for CertificateLife {
@@ -281,6 +293,14 @@ impl FromStr for DnsTtl {
 
     fn from_str(text: &str) -> Result<Self, SettingError> {
         time(text, DNS_TTL_MIN, DNS_TTL_MAX).map(Self)
+    }
+}
+
+impl FromStr for KeepStaleFor {
+    type Err = SettingError;
+
+    fn from_str(text: &str) -> Result<Self, SettingError> {
+        time(text, KEEP_STALE_MIN, KEEP_STALE_MAX).map(Self)
     }
 }
 

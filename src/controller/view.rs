@@ -317,6 +317,8 @@ pub struct NamedMember {
     pub is_voter: bool,
     /// Its last state change.
     pub last: Option<super::NamedTransition>,
+    /// Its stale entries, if its daemon is away and its endpoints answer.
+    pub away: Option<crate::core::stale::AwayMember>,
 }
 
 /// Kind of a driver.

@@ -24,10 +24,12 @@ use super::{
     DaemonError, StartedNode,
     address::{self, AddressMonitor, Advertised},
     api_tls, disk_space, drivers,
+    entry_journal::EntryJournal,
     founding::{self, VOTERS},
     known_members,
     listeners::{Listeners, PluginListener},
     member::LocalMember,
+    stale,
 };
 use crate::{
     api::http::{
@@ -170,11 +172,16 @@ impl Daemon {
         if overlay.carries() {
             controller.sandbox_dns.configure(dns::SandboxSettings {
                 is_enabled: config.container_dns == ContainerDns::Auto,
-                ttl: dns_ttl(config),
+                process: dns::ProcessConfig {
+                    control_socket: config.socket.clone(),
+                    ttl: dns_ttl(config),
+                    keep_stale_for: config.keep_stale_for,
+                },
                 clients: clients.clone(),
             });
             let restored = controller.endpoints.restore_sandboxes().await;
             restored.map_err(anyhow::Error::from)?;
+            stale::start(config, member.identity.node, &store, &handle, &overlay).await?;
         }
         let (moves, moved) = oneshot::channel();
         let mut daemon = Self {
@@ -323,6 +330,12 @@ impl Daemon {
         self.spawn(refusals);
         let overlay = self.overlay.clone();
         self.spawn(async move { overlay.run_repairs().await });
+        self.spawn(stale::send_echoes(
+            self.handle.clone(),
+            self.overlay.clone(),
+        ));
+        let journal = EntryJournal::next_to(&self.socket);
+        self.spawn(journal.run(self.handle.clone(), self.member.identity.node));
         let exchange = self.controller.clone();
         let exchange = exchange.drivers.exchange_underlays(self.overlay.clone());
         self.spawn(exchange);
@@ -442,6 +455,7 @@ impl Daemon {
         }
         if ended.is_permanent() && self.overlay.carries() {
             Kernel::disconnect_stale_taps().await;
+            drivers::remove_stale_names(&self.socket).await;
         }
         self.raft.shutdown().await;
         self.stop_loop.cancel();

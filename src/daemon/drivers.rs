@@ -12,7 +12,7 @@ use nix::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::listeners::PluginListener;
+use super::{entry_journal::EntryJournal, listeners::PluginListener};
 use crate::{
     api::http::types::Code,
     config::{Config, DataplaneMode, DockerSockets, HostDefaults},
@@ -23,6 +23,7 @@ use crate::{
     },
     daemon::DaemonError,
     dataplane::{Dataplane, Kernel, Memory},
+    dns,
     driver::{Encryption, Overlay, Plugins, Registry},
     plugin::{self, Directories, Getter},
     runtime::clock,
@@ -122,6 +123,7 @@ pub(super) async fn clear_if_removed(
     if config.dataplane == Some(DataplaneMode::None) {
         return;
     }
+    remove_stale_names(&config.socket).await;
     // If the kernel data plane cannot be opened, no earlier run has used it.
     if let Ok(kernel) = Kernel::open(namespaces(&config.socket)).await
         && let Err(error) = kernel.keep_only(&BTreeSet::new()).await
@@ -129,6 +131,12 @@ pub(super) async fn clear_if_removed(
         tracing::warn!(%error, "cannot remove kernel state of earlier runs");
     }
     Kernel::disconnect_stale_taps().await;
+}
+
+/// Ends the DNS process, and removes the journal of entries, which the daemon with this control socket has left.
+pub(crate) async fn remove_stale_names(socket: &Path) {
+    dns::process::stop(socket).await;
+    EntryJournal::next_to(socket).remove().await;
 }
 
 /// Returns the optional features of this node, which other nodes may lack.

@@ -6,11 +6,13 @@ mod api_tls;
 mod daemon;
 mod disk_space;
 mod drivers;
+mod entry_journal;
 mod error;
 pub(crate) mod founding;
 mod known_members;
 mod listeners;
 mod member;
+mod stale;
 #[cfg(test)]
 mod tests;
 
@@ -22,7 +24,7 @@ use serde::Serialize;
 pub use self::error::DaemonError;
 pub(crate) use self::{
     daemon::{Daemon, ExitReason},
-    drivers::namespaces,
+    drivers::{namespaces, remove_stale_names},
 };
 use self::{listeners::Listeners, member::LocalMember};
 use crate::{

@@ -4,7 +4,7 @@
 //! endpoints have the same name, the order of their addresses rotates. There are no SRV records, because an endpoint does not
 //! announce ports.
 //!
-//! Queries arrive inside the network namespace of each container (`sandbox`), or at an optional server on an address of the host
+//! Queries arrive inside the network namespace of each container (`sandbox`, `process`), or at an optional server on an address of the host
 //! ([`serve`]), which has to find the container by its address ([`DnsClients`]).
 //!
 //! **Invariant:** only names of existing endpoints are answered here. All other queries are forwarded, with a limit on their number
@@ -15,21 +15,26 @@ mod access;
 mod answer;
 mod client;
 mod follower;
+pub(crate) mod process;
 mod rotation;
+mod run;
 mod sandbox;
 mod server;
 mod table;
 mod upstream;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::PoisonError};
+
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use answer::{QueryContext, QueryOutcome, TTL, Transport, answer};
 pub use client::{Bridge, DnsClient, DnsClients};
-pub use follower::run;
-pub(crate) use follower::{HostServer, run_all};
+pub(crate) use process::protocol::{ProcessConfig, SandboxedPlace};
 pub use rotation::Rotation;
+pub use run::run;
+pub(crate) use run::{HostServer, run_all};
 pub use sandbox::{NameMethod, NamesStatus};
-pub(crate) use sandbox::{SandboxDns, SandboxSettings, SandboxedPlace};
+pub(crate) use sandbox::{SandboxDns, SandboxSettings};
 pub use server::{DnsService, serve};
 pub use table::NameTable;
 pub(crate) use upstream::second_resolver;
@@ -40,3 +45,8 @@ use crate::core::model::NetworkId;
 /// For each network, the revision of this node's history up to which the driver has installed routes to other hosts' endpoints. Networks
 /// whose drivers install no routes are missing.
 pub type InstalledRoutes = BTreeMap<NetworkId, u64>;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Each change is a single insert or remove.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

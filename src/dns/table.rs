@@ -5,6 +5,8 @@ use std::{
     net::IpAddr,
 };
 
+use serde::{Deserialize, Serialize};
+
 use super::DnsClient;
 use crate::core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord};
 
@@ -26,7 +28,7 @@ pub struct NameTable {
 }
 
 /// The table of the network database that an alias is from.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum AliasKind {
     /// `names`, which all versions read.
     Short,
@@ -35,7 +37,7 @@ pub enum AliasKind {
 }
 
 /// The aliases of an endpoint.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Aliases {
     /// The network of the endpoint.
     pub network: NetworkId,

@@ -32,6 +32,12 @@ pub struct MemberCounts {
     /// Number of down members that may be alive, because this node was isolated.
     #[serde(default)]
     pub doubted: u64,
+    /// Number of members with a daemon that is away while their endpoints answer. They also count as down.
+    #[serde(default)]
+    pub away: u64,
+    /// Number of their endpoints for which this node keeps routes and names.
+    #[serde(default)]
+    pub stale_endpoints: u64,
 }
 
 /// State of a member in this node's member list.
@@ -117,6 +123,18 @@ pub struct Member {
     /// Its optional features; empty while it is down.
     #[serde(default)]
     pub capabilities: Vec<Name>,
+    /// Present while its daemon is away and its endpoints answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub away: Option<DaemonAway>,
+}
+
+/// The routes and names that this node keeps for a member that is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DaemonAway {
+    /// Number of its endpoints that answer.
+    pub endpoints: u64,
+    /// Time until the routes and names are removed, in seconds.
+    pub kept_for_s: u64,
 }
 
 /// Results of the last probes of a member.
@@ -256,6 +274,10 @@ async fn change_labels(
 pub(super) fn member(view: NamedMember) -> Member {
     let health = view.member.health;
     Member {
+        away: view.away.map(|away| DaemonAway {
+            endpoints: away.endpoints as u64,
+            kept_for_s: away.remaining.as_secs(),
+        }),
         node: view.member.node,
         name: view.name,
         address: view.member.addr,
@@ -292,6 +314,8 @@ pub(super) fn counts(members: &[NamedMember]) -> MemberCounts {
     let mut counts = MemberCounts::default();
     for view in members {
         counts.doubted += u64::from(view.member.doubted);
+        counts.away += u64::from(view.away.is_some());
+        counts.stale_endpoints += view.away.map_or(0, |away| away.endpoints as u64);
         match view.member.state {
             CoreState::Alive => counts.alive += 1,
             CoreState::Suspect => counts.suspect += 1,

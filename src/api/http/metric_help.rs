@@ -15,6 +15,8 @@ const HELP: &[(&str, &str)] = &[
     ("certificate_expiry_timestamp_seconds", "Time at which the certificate of this node expires."),
     ("endpoints", "Endpoints of this node."),
     ("members", "Members by state."),
+    ("members_away", "Members that are down while their endpoints answer."),
+    ("stale_endpoints", "Endpoints of those members for which this node keeps routes and names."),
     ("has_leader", "1 if this node knows a leader."),
     ("leads", "1 if this node is the leader."),
     ("raft_term", "Current Raft term."),

@@ -68,6 +68,8 @@ fn record(status: &Status) {
     gauge!("weft_members", "state" => "alive").set(status.members.alive as f64);
     gauge!("weft_members", "state" => "suspect").set(status.members.suspect as f64);
     gauge!("weft_members", "state" => "down").set(status.members.down as f64);
+    gauge!("weft_members_away").set(status.members.away as f64);
+    gauge!("weft_stale_endpoints").set(status.members.stale_endpoints as f64);
     gauge!("weft_networks", "setup" => "ready").set(status.networks.ready as f64);
     gauge!("weft_networks", "setup" => "pending").set(status.networks.pending as f64);
     gauge!("weft_networks", "setup" => "removing").set(status.networks.removing as f64);

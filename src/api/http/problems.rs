@@ -21,12 +21,7 @@ pub(super) fn of(
     address: SocketAddr,
     members: &[NamedMember],
 ) -> Vec<String> {
-    let names = BorrowedNodeNames(
-        members
-            .iter()
-            .filter_map(|view| Some((view.member.node, view.name.as_ref()?)))
-            .collect(),
-    );
+    let names = BorrowedNodeNames::of(members);
     let port = address.port();
     let mut problems = Vec::new();
     let blocked = &stats.blocked_udp;
@@ -47,6 +42,22 @@ pub(super) fn of(
         problems.push("this node and another one reject each other's connections, because a certificate has expired for one of them: compare the clocks of the hosts, and correct the wrong one".to_owned());
     }
     problems
+}
+
+/// Returns the warning for the members with stale entries, if there are any.
+pub(super) fn away(members: &[NamedMember]) -> Option<String> {
+    let away: Vec<_> = members.iter().filter_map(|view| view.away).collect();
+    let minutes = away
+        .iter()
+        .map(|it| it.remaining)
+        .min()?
+        .as_secs()
+        .div_ceil(60);
+    let nodes: Vec<NodeId> = away.iter().map(|it| it.node).collect();
+    Some(format!(
+        "the daemon of {} is away: its containers keep their routes and names for {minutes} min, and cannot reach new ones; start it, or run `weft node rm`",
+        BorrowedNodeNames::of(members).list(&nodes)
+    ))
 }
 
 fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<String> {
@@ -89,7 +100,12 @@ fn difference(ms: i64) -> String {
 /// Names of nodes, if known.
 struct BorrowedNodeNames<'a>(BTreeMap<NodeId, &'a Name>);
 
-impl BorrowedNodeNames<'_> {
+impl<'a> BorrowedNodeNames<'a> {
+    fn of(members: &'a [NamedMember]) -> Self {
+        let named = |view: &'a NamedMember| Some((view.member.node, view.name.as_ref()?));
+        Self(members.iter().filter_map(named).collect())
+    }
+
     fn name_of(&self, node: NodeId) -> String {
         self.0
             .get(&node)

@@ -107,7 +107,9 @@ pub(super) fn status(
         docker: view.docker,
         dns: None,
         names: None,
-        warnings: view.faults.warnings,
+        warnings: (view.faults.warnings.into_iter())
+            .chain(problems::away(members))
+            .collect(),
         counters: counters.collect(),
     })
 }

@@ -36,8 +36,8 @@ use crate::{
     api::http::pools::DefaultPool,
     config::{
         Advertise, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen, DnsTtl,
-        DockerMode, HttpListen, KeyRotation, Layer, Listen, LogFormat, Profile, Resolver,
-        SecretSetting, Seed, WireVersion, WireguardMode,
+        DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat, Profile,
+        Resolver, SecretSetting, Seed, WireVersion, WireguardMode,
     },
     core::{
         membership::TunableOverride,
@@ -383,6 +383,9 @@ pub(super) struct UpArgs {
     /// Answer DNS queries for the names of other hosts inside each container [default: auto]
     #[arg(long, env = "WEFT_CONTAINER_DNS", hide_env_values = true, value_name = "MODE", value_parser = container_dns(), ignore_case = true)]
     pub(super) container_dns: Option<ContainerDns>,
+    /// How long containers keep their routes and names while a daemon is stopped or hangs; 0s: not at all [default: 1h]
+    #[arg(long, env = "WEFT_KEEP_STALE_FOR", hide_env_values = true, value_name = "TIME", value_parser = trimmed::<KeepStaleFor>)]
+    pub(super) keep_stale_for: Option<KeepStaleFor>,
     /// Integrate with the Docker engine of this host: it gets Weft's networks, and its containers become endpoints; auto: if
     /// there is an engine and this is root [default: auto]
     #[arg(long, env = "WEFT_DOCKER", hide_env_values = true, value_parser = docker(), ignore_case = true)]
@@ -552,6 +555,7 @@ impl UpArgs {
             dns: self.dns,
             dns_upstream: Some(self.dns_upstream).filter(|all| !all.is_empty()),
             dns_ttl: self.dns_ttl,
+            keep_stale_for: self.keep_stale_for,
             dns_allow: Some(self.dns_allow).filter(|all| !all.is_empty()),
             container_dns: self.container_dns,
             docker: self.docker,

@@ -44,7 +44,6 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     tokio::pin!(stopped);
     let mut tasks = JoinSet::new();
     tasks.spawn(ignore_hangups(signal(SignalKind::hangup())?));
-    tasks.spawn(SystemdNotifier::from_environment().feed_watchdog());
     let notify = SystemdNotifier::from_environment();
 
     let start = daemon::start(&config, may_found, is_requested);

@@ -3,7 +3,6 @@
 use std::{
     ffi::OsString,
     io,
-    num::NonZeroU64,
     os::{
         linux::net::SocketAddrExt,
         unix::{
@@ -11,7 +10,6 @@ use std::{
             net::{SocketAddr, UnixDatagram},
         },
     },
-    time::Duration,
 };
 
 /// Sends notifications to systemd. Without `NOTIFY_SOCKET`, it sends none.
@@ -44,19 +42,6 @@ impl SystemdNotifier {
     /// Sets the status text that `systemctl status` shows.
     pub(super) fn status(&self, status: &str) {
         self.send_or_log(&format!("STATUS={status}\n"));
-    }
-
-    /// Reports regularly that the daemon runs, if the unit has `WatchdogSec`. All DNS queries of containers pass the daemon, so
-    /// systemd must end one that hangs.
-    pub(super) async fn feed_watchdog(self) {
-        let limit = std::env::var("WATCHDOG_USEC").ok();
-        let Some(limit) = limit.and_then(|text| text.parse::<NonZeroU64>().ok()) else {
-            return;
-        };
-        loop {
-            self.send_or_log("WATCHDOG=1\n");
-            tokio::time::sleep(Duration::from_micros(limit.get()) / 4).await;
-        }
     }
 
     fn send_or_log(&self, message: &str) {

@@ -144,6 +144,9 @@ impl MemberDirectory {
         let mut labels = self.node_labels().await?;
         let mut capabilities = self.node_capabilities().await?;
         let names = self.member_names().await?;
+        let away = self.handle.away_members().await?.into_iter();
+        let away = away.filter(|it| it.endpoints > 0).map(|it| (it.node, it));
+        let away: BTreeMap<NodeId, _> = away.collect();
         let (leader, raft) = (self.raft.leader(), self.raft.status());
         let views = members.into_iter().map(|member| NamedMember {
             name: names.get(&member.node).cloned(),
@@ -156,6 +159,7 @@ impl MemberDirectory {
             is_leader: leader == Some(member.node),
             is_voter: raft.voters.contains(&member.node),
             last: member.last.map(|last| self.with_name(last, &names)),
+            away: away.get(&member.node).copied(),
             member,
         });
         Ok((views.collect(), revision))

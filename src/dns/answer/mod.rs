@@ -22,6 +22,9 @@ const UDP_MAX: u16 = 1232;
 /// sent.
 const RECORDS_MAX: usize = 2048;
 
+/// Length of an A record with a compressed name, in bytes.
+const RECORD_MIN: usize = 16;
+
 /// How a query arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Transport {
@@ -173,6 +176,11 @@ fn encode(mut response: Message, request: &Message, transport: Transport) -> Opt
         Transport::Udp => request.max_payload().min(UDP_MAX),
         Transport::Tcp => u16::MAX,
     });
+    // Only the first names of a message are compressed, so more records would distort the estimate below.
+    if response.answers.len() > limit / RECORD_MIN {
+        response.answers.truncate(limit / RECORD_MIN);
+        response.metadata.truncation = true;
+    }
     loop {
         let bytes = response.to_vec().ok()?;
         let count = response.answers.len();

@@ -1,22 +1,17 @@
 //! Updates the names from the network database: the cluster's table `networks`, and the tables `endpoints`, `names` and
 //! `weft.dns-names` of each network that this node is attached to.
 //!
-//! **Invariant:** the names depend on the visible entries only, not on the sequence of changes. The first event is a snapshot, and after
+//! **Invariant:** the names depend on the visible and the stale entries only, not on the sequence of changes. The first event is a snapshot, and after
 //! lost changes there is another one. Only new endpoints without a route are queued.
 
 mod pending;
 
-use std::{sync::Arc, time::Duration};
-
-use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use self::pending::PendingEndpoints;
 use super::{
-    DnsClients, DnsService, InstalledRoutes, NameTable, SandboxDns, Upstream,
-    access::Access,
-    server::{Senders, serve_senders},
+    InstalledRoutes, NameTable,
     table::{AliasKind, Aliases},
 };
 use crate::{
@@ -25,163 +20,120 @@ use crate::{
             DnsNamesRecord, EndpointId, EndpointRecord, NamesRecord, NetworkId, NetworkRecord,
         },
         tables::{DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, Row},
+        watch::EntryScope,
     },
-    runtime::{Handle, RowEvent, Sockets, Stopped},
+    runtime::{Handle, RowEvent, Stopped, TableWatcher},
 };
 
-/// The server on an address of the host.
-pub(crate) struct HostServer {
-    pub(crate) sockets: Sockets,
-    pub(crate) clients: DnsClients,
-    pub(crate) upstream: Upstream,
-    pub(crate) ttl: Duration,
-    /// Senders with public addresses that get answers.
-    pub(crate) allowed: Vec<IpNet>,
-    /// Whether this node follows a Docker engine, which writes `clients`.
-    pub(crate) has_engine: bool,
+/// A change of a [`NameTable`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum NameChange {
+    SetNetworks(Vec<NetworkRecord>),
+    PutNetwork(NetworkRecord),
+    RemoveNetwork(NetworkId),
+    SetEndpoints(Vec<EndpointRecord>),
+    PutEndpoints(Vec<EndpointRecord>),
+    RemoveEndpoint(EndpointId),
+    SetAliases(AliasKind, Vec<Aliases>),
+    PutAliases(AliasKind, Aliases),
+    RemoveAliases(AliasKind, EndpointId),
 }
 
-/// Runs the DNS server on an address of the host until `stop`, or until the node stops.
-pub async fn run(
-    handle: Handle,
-    sockets: Sockets,
-    (clients, upstream, ttl): (DnsClients, Upstream, Duration),
-    routes: watch::Receiver<InstalledRoutes>,
-    stop: CancellationToken,
-) {
-    let server = HostServer {
-        sockets,
-        clients,
-        upstream,
-        ttl,
-        allowed: Vec::new(),
-        has_engine: false,
-    };
-    run_all(handle, Some(server), SandboxDns::default(), routes, stop).await;
-}
-
-/// Runs the DNS servers of a node until `stop`, or until the node stops.
-pub(crate) async fn run_all(
-    handle: Handle,
-    server: Option<HostServer>,
-    sandboxes: SandboxDns,
-    routes: watch::Receiver<InstalledRoutes>,
-    stop: CancellationToken,
-) {
-    let has_server = server.is_some();
-    let followed = async {
-        if !has_server {
-            sandboxes.until_needed().await;
+impl NameChange {
+    pub(super) fn apply(self, names: &mut NameTable) {
+        match self {
+            Self::SetNetworks(all) => names.set_networks(all),
+            Self::PutNetwork(record) => names.put_network(record),
+            Self::RemoveNetwork(id) => names.remove_network(id),
+            Self::SetEndpoints(all) => names.set_endpoints(all),
+            Self::PutEndpoints(records) => {
+                records.into_iter().for_each(|it| names.put_endpoint(it));
+            }
+            Self::RemoveEndpoint(id) => names.remove_endpoint(id),
+            Self::SetAliases(kind, all) => names.set_aliases(kind, all),
+            Self::PutAliases(kind, aliases) => names.put_aliases(kind, aliases),
+            Self::RemoveAliases(kind, id) => names.remove_aliases(kind, id),
         }
-        let (names, is_loaded) = sandboxes.names();
-        follow(&handle, names, is_loaded, routes).await
-    };
-    let served = async {
-        match server {
-            Some(server) => serve_host(server, &handle, &sandboxes).await,
-            None => std::future::pending().await,
-        }
-    };
-    tokio::select! {
-        () = stop.cancelled() => {}
-        () = served => {}
-        () = sandboxes.follow_mounts() => {}
-        Err(Stopped) = followed => {}
-    }
-    sandboxes.clear();
-}
-
-async fn serve_host(server: HostServer, handle: &Handle, sandboxes: &SandboxDns) {
-    let access = Arc::new(Access::new(server.allowed));
-    let service = DnsService {
-        names: sandboxes.names().0.subscribe(),
-        clients: server.clients,
-        upstream: server.upstream,
-        ttl: server.ttl,
-    };
-    let senders = Senders {
-        access: access.clone(),
-        sandboxes: sandboxes.clone(),
-        has_engine: server.has_engine,
-    };
-    let Sockets { udp, tcp, .. } = server.sockets;
-    tokio::select! {
-        () = serve_senders(udp, tcp, service, senders) => {}
-        Err(Stopped) = access.follow_members(handle) => {}
     }
 }
 
-/// Follows the tables until the node stops. Sets `is_loaded` after their snapshots.
-async fn follow(
-    handle: &Handle,
-    names: &watch::Sender<NameTable>,
-    is_loaded: &watch::Sender<bool>,
-    routes: watch::Receiver<InstalledRoutes>,
-) -> Result<(), Stopped> {
-    let mut networks = handle.watch_table(NETWORKS);
-    let mut short = handle.watch_table(NAMES);
-    let mut long = handle.watch_table(DNS_NAMES);
-    let mut endpoints = handle.watch_table(ENDPOINTS);
-    let mut pending = PendingEndpoints::new(routes);
-    let mut table = NameTable::default();
-    handle_networks(&mut table, networks.next().await?);
-    handle_short_names(&mut table, short.next().await?);
-    handle_long_names(&mut table, long.next().await?);
-    handle_endpoints(&mut table, &mut pending, endpoints.next().await?);
-    names.send_replace(table);
-    is_loaded.send_replace(true);
-    loop {
-        tokio::select! {
-            event = networks.next() => {
-                let event = event?;
-                names.send_modify(|names| handle_networks(names, event));
-            }
-            event = endpoints.next() => {
-                let event = event?;
-                names.send_if_modified(|names| handle_endpoints(names, &mut pending, event));
-            }
-            ready = pending.next() => {
-                names.send_modify(|names| ready.into_iter().for_each(|record| names.put_endpoint(record)));
-            }
-            event = short.next() => {
-                let event = event?;
-                names.send_modify(|names| handle_short_names(names, event));
-            }
-            event = long.next() => {
-                let event = event?;
-                names.send_modify(|names| handle_long_names(names, event));
+/// The changes of the names.
+pub(super) struct NameFollower {
+    networks: TableWatcher<NetworkId, NetworkRecord>,
+    short: TableWatcher<EndpointId, NamesRecord>,
+    long: TableWatcher<EndpointId, DnsNamesRecord>,
+    endpoints: TableWatcher<EndpointId, EndpointRecord>,
+    pending: PendingEndpoints,
+}
+
+impl NameFollower {
+    pub(super) fn new(handle: &Handle, routes: watch::Receiver<InstalledRoutes>) -> Self {
+        let handle = handle.in_scope(EntryScope::WithStale);
+        Self {
+            networks: handle.watch_table(NETWORKS),
+            short: handle.watch_table(NAMES),
+            long: handle.watch_table(DNS_NAMES),
+            endpoints: handle.watch_table(ENDPOINTS),
+            pending: PendingEndpoints::new(routes),
+        }
+    }
+
+    /// Returns the changes that fill an empty table. Must be the first call.
+    pub(super) async fn snapshot(
+        &mut self,
+    ) -> Result<impl Iterator<Item = NameChange> + use<>, Stopped> {
+        let changes = [
+            of_networks(self.networks.next().await?),
+            of_short_names(self.short.next().await?),
+            of_long_names(self.long.next().await?),
+            of_endpoints(&mut self.pending, self.endpoints.next().await?),
+        ];
+        Ok(changes.into_iter().flatten())
+    }
+
+    /// Waits for the next change. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Result<NameChange, Stopped> {
+        loop {
+            let change = tokio::select! {
+                event = self.networks.next() => of_networks(event?),
+                event = self.short.next() => of_short_names(event?),
+                event = self.long.next() => of_long_names(event?),
+                event = self.endpoints.next() => of_endpoints(&mut self.pending, event?),
+                ready = self.pending.next() => Some(NameChange::PutEndpoints(ready)),
+            };
+            if let Some(change) = change {
+                return Ok(change);
             }
         }
     }
 }
 
-fn handle_networks(names: &mut NameTable, event: RowEvent<NetworkId, NetworkRecord>) {
-    match event {
+fn of_networks(event: RowEvent<NetworkId, NetworkRecord>) -> Option<NameChange> {
+    Some(match event {
         RowEvent::Snapshot(rows) => {
-            names.set_networks(rows.into_iter().map(|row| row.record).collect());
+            NameChange::SetNetworks(rows.into_iter().map(|row| row.record).collect())
         }
-        RowEvent::Put { row, .. } => names.put_network(row.record),
-        RowEvent::Removed { key, .. } => names.remove_network(key),
-        RowEvent::Synced => {}
-    }
+        RowEvent::Put { row, .. } => NameChange::PutNetwork(row.record),
+        RowEvent::Removed { key, .. } => NameChange::RemoveNetwork(key),
+        RowEvent::Synced => return None,
+    })
 }
 
-/// Returns whether the names have changed.
-fn handle_endpoints(
-    names: &mut NameTable,
+fn of_endpoints(
     pending: &mut PendingEndpoints,
     event: RowEvent<EndpointId, EndpointRecord>,
-) -> bool {
+) -> Option<NameChange> {
     match event {
         RowEvent::Snapshot(rows) => {
-            let valid = rows.into_iter().filter(matches_key);
-            names.set_endpoints(valid.map(|row| row.record).collect());
             pending.clear();
-            true
+            let valid = rows.into_iter().filter(matches_key);
+            Some(NameChange::SetEndpoints(
+                valid.map(|row| row.record).collect(),
+            ))
         }
         RowEvent::Put { row, revision } if matches_key(&row) => {
             pending.add(row.record, revision);
-            false
+            None
         }
         RowEvent::Put {
             row: Row { key, .. },
@@ -189,42 +141,38 @@ fn handle_endpoints(
         }
         | RowEvent::Removed { key, .. } => {
             pending.remove(key);
-            names.remove_endpoint(key);
-            true
+            Some(NameChange::RemoveEndpoint(key))
         }
-        RowEvent::Synced => false,
+        RowEvent::Synced => None,
     }
 }
 
-fn handle_short_names(names: &mut NameTable, event: RowEvent<EndpointId, NamesRecord>) {
-    handle_aliases(names, AliasKind::Short, event, |record| {
-        texts(&record.names)
-    });
+fn of_short_names(event: RowEvent<EndpointId, NamesRecord>) -> Option<NameChange> {
+    of_aliases(AliasKind::Short, event, |record| texts(&record.names))
 }
 
-fn handle_long_names(names: &mut NameTable, event: RowEvent<EndpointId, DnsNamesRecord>) {
-    handle_aliases(names, AliasKind::Long, event, |record| texts(&record.names));
+fn of_long_names(event: RowEvent<EndpointId, DnsNamesRecord>) -> Option<NameChange> {
+    of_aliases(AliasKind::Long, event, |record| texts(&record.names))
 }
 
-fn handle_aliases<V>(
-    names: &mut NameTable,
+fn of_aliases<V>(
     kind: AliasKind,
     event: RowEvent<EndpointId, V>,
     read: impl Fn(&V) -> Vec<String>,
-) {
+) -> Option<NameChange> {
     let aliases = |row: Row<EndpointId, V>| Aliases {
         network: row.network,
         endpoint: row.key,
         names: read(&row.record),
     };
-    match event {
+    Some(match event {
         RowEvent::Snapshot(rows) => {
-            names.set_aliases(kind, rows.into_iter().map(aliases).collect());
+            NameChange::SetAliases(kind, rows.into_iter().map(aliases).collect())
         }
-        RowEvent::Put { row, .. } => names.put_aliases(kind, aliases(row)),
-        RowEvent::Removed { key, .. } => names.remove_aliases(kind, key),
-        RowEvent::Synced => {}
-    }
+        RowEvent::Put { row, .. } => NameChange::PutAliases(kind, aliases(row)),
+        RowEvent::Removed { key, .. } => NameChange::RemoveAliases(kind, key),
+        RowEvent::Synced => return None,
+    })
 }
 
 fn texts(names: &[impl ToString]) -> Vec<String> {

@@ -7,7 +7,7 @@ use hickory_proto::{
     rr::{Name as DnsName, RecordType},
 };
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
-use tokio_util::task::TaskTracker;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::*;
 use crate::{
@@ -22,9 +22,12 @@ use crate::{
             signature::Unsigned,
         },
     },
-    dns::{DnsClient, TTL},
+    dns::{
+        DnsClient, DnsClients, TTL, Upstream,
+        run::{follow, run},
+    },
     runtime::{
-        self, clock,
+        self, Sockets, clock,
         streams::{Dialer, Limits, Tls},
         trust::{Ca, CertifiedName, NodeKey, VALID_FOR},
     },
@@ -85,9 +88,7 @@ async fn existing_and_changed_records_are_followed() {
     let (names, mut known) = watch::channel(NameTable::default());
     let mut running = JoinSet::new();
     let handle = node.handle.clone();
-    running.spawn(
-        async move { follow(&handle, &names, &watch::Sender::default(), no_routes()).await },
-    );
+    running.spawn(async move { follow(NameFollower::new(&handle, no_routes()), &names).await });
 
     let is_at = |known: &NameTable, address: &str| {
         known.resolve("web.app", &DnsClient::Other) == Some(vec![address.parse().unwrap()])

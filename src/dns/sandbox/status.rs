@@ -51,7 +51,7 @@ impl SandboxDns {
         let is_enabled = self.0.settings.get()?.is_enabled;
         let mut served = BTreeSet::new();
         let mut reason = (!is_enabled).then(|| "container-dns is off".to_owned());
-        for endpoint in lock(&self.0.endpoints).values() {
+        for endpoint in lock(&self.0.endpoints).all.values() {
             match &*endpoint.state.borrow() {
                 ServerState::Serving(sandbox) => served.extend([*sandbox]),
                 ServerState::Failed(failure) => reason = reason.or_else(|| Some(failure.clone())),

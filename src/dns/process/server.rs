@@ -11,16 +11,21 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
+use tokio_util::{
+    codec::{FramedRead, LengthDelimitedCodec},
+    sync::CancellationToken,
+    task::TaskTracker,
+};
 use tracing_mutex::stdsync::Mutex;
 
-use super::{SandboxedPlace, lock};
+use super::protocol::SandboxedPlace;
 use crate::{
     core::model::EndpointId,
     dataplane::{DnsRedirect, DnsServers, OpenSandbox, SandboxId, connect_tcp, connect_udp},
     dns::{
         DnsClient, NameTable, QueryContext, Rotation, Transport,
         answer::{answer_if_known, end_of_search, failed},
+        lock,
         server::{CONNECTIONS_MAX, ERROR_PAUSE, QUERY_MAX, WAITING_MAX, send},
         upstream::is_failure,
     },
@@ -35,7 +40,25 @@ const DATAGRAM_MAX: usize = 4096;
 /// The server of a namespace. It runs from its first endpoint until it is dropped.
 pub(super) struct SandboxServer {
     names: Arc<SandboxNames>,
-    task: OnceCell<JoinSet<()>>,
+    running: OnceCell<(Arc<DnsRedirect>, JoinSet<()>)>,
+    tasks: ServerTasks,
+}
+
+/// The tasks of all servers.
+#[derive(Clone, Default)]
+pub(super) struct ServerTasks {
+    tracker: TaskTracker,
+    is_replaced: CancellationToken,
+}
+
+impl ServerTasks {
+    /// Stops receiving, and waits for the answers to the queries that have been received.
+    pub(super) async fn finish(&self) {
+        self.is_replaced.cancel();
+        self.tracker.close();
+        // A client could keep its connection forever.
+        let _late = timeout(ANSWER_MAX, self.tracker.wait()).await;
+    }
 }
 
 /// What the queries of a sandbox need.
@@ -62,28 +85,40 @@ impl Drop for Membership {
 }
 
 impl SandboxServer {
-    pub(super) fn new(names: SandboxNames) -> Self {
+    pub(super) fn new(names: SandboxNames, tasks: ServerTasks) -> Self {
         Self {
             names: Arc::new(names),
-            task: OnceCell::new(),
+            running: OnceCell::new(),
+            tasks,
         }
     }
 
-    /// Adds an endpoint, and starts the server unless it runs.
+    /// Returns `None` until the server runs.
+    pub(super) fn redirect(&self) -> Option<Arc<DnsRedirect>> {
+        self.running.get().map(|(redirect, _)| redirect.clone())
+    }
+
+    /// Adds an endpoint, and starts the server unless it runs. `inherited` is the redirect of the previous process.
     pub(super) async fn add(
         &self,
         place: &Arc<SandboxedPlace>,
         sandbox: OpenSandbox,
+        inherited: Option<DnsRedirect>,
     ) -> io::Result<Membership> {
         lock(&self.names.endpoints).insert(place.endpoint, place.clone());
         let membership = Membership(self.names.clone(), place.clone());
         let start = async || -> io::Result<_> {
-            let redirect = DnsRedirect::open(sandbox, place.servers).await?;
+            let redirect = Arc::new(match inherited {
+                Some(redirect) => redirect,
+                None => DnsRedirect::open(sandbox, place.servers).await?,
+            });
+            let (names, until) = (self.names.clone(), self.tasks.is_replaced.clone());
+            let served = serve(redirect.clone(), names, place.servers, until);
             let mut task = JoinSet::new();
-            task.spawn(serve(redirect, self.names.clone(), place.servers));
-            Ok(task)
+            task.spawn(self.tasks.tracker.track_future(served));
+            Ok((redirect, task))
         };
-        self.task.get_or_try_init(start).await?;
+        self.running.get_or_try_init(start).await?;
         Ok(membership)
     }
 }
@@ -133,7 +168,6 @@ impl SandboxNames {
 
     /// Returns the answer if the server cannot be asked.
     fn after_error(&self, query: &[u8], error: &io::Error) -> Option<Vec<u8>> {
-        tracing::debug!(%error, "cannot pass on a DNS query of a container");
         let is_final = error.kind() == io::ErrorKind::NetworkUnreachable;
         let replaced = is_final.then(|| self.end_of_search(query));
         replaced.flatten().or_else(|| failed(query))
@@ -150,26 +184,26 @@ impl SandboxNames {
     }
 }
 
-async fn serve(redirect: DnsRedirect, names: Arc<SandboxNames>, servers: DnsServers) {
-    let DnsRedirect {
-        udp,
-        tcp,
-        rules: _rules,
-    } = redirect;
-    let udp = Arc::new(udp);
+async fn serve(
+    redirect: Arc<DnsRedirect>,
+    names: Arc<SandboxNames>,
+    servers: DnsServers,
+    until: CancellationToken,
+) {
+    let DnsRedirect { udp, tcp, .. } = &*redirect;
     let (mut forwarded, mut connections) = (JoinSet::new(), JoinSet::new());
     loop {
         let outcome = tokio::select! {
-            received = receive(&udp) => match received {
+            received = receive(udp) => match received {
                 Ok((query, from)) => {
                     match names.answer(&query, Transport::Udp) {
-                        Some(answer) => send(&udp, &answer, from).await,
+                        Some(answer) => send(udp, &answer, from).await,
                         None if forwarded.len() < WAITING_MAX => {
-                            forwarded.spawn(forward(udp.clone(), query, from, names.clone(), servers));
+                            forwarded.spawn(forward(redirect.clone(), query, from, names.clone(), servers));
                         }
                         None => {
                             if let Some(answer) = failed(&query) {
-                                send(&udp, &answer, from).await;
+                                send(udp, &answer, from).await;
                             }
                         }
                     }
@@ -184,12 +218,13 @@ async fn serve(redirect: DnsRedirect, names: Arc<SandboxNames>, servers: DnsServ
             }
             Some(_ended) = forwarded.join_next() => Ok(()),
             Some(_ended) = connections.join_next() => Ok(()),
+            () = until.cancelled() => break,
         };
-        if let Err(error) = outcome {
-            tracing::warn!(%error, "cannot receive the DNS queries of a container");
+        if outcome.is_err() {
             sleep(ERROR_PAUSE).await;
         }
     }
+    tokio::join!(forwarded.join_all(), connections.join_all());
 }
 
 /// Receives a datagram. An idle server has no buffer.
@@ -211,7 +246,7 @@ fn server_of(sender: SocketAddr) -> SocketAddr {
 
 /// Passes a datagram on, and its answer back. If there is none, the client repeats its query.
 async fn forward(
-    socket: Arc<UdpSocket>,
+    redirect: Arc<DnsRedirect>,
     query: Vec<u8>,
     from: SocketAddr,
     names: Arc<SandboxNames>,
@@ -235,7 +270,7 @@ async fn forward(
         Err(_elapsed) => None,
     };
     if let Some(answer) = answer {
-        send(&socket, &answer, from).await;
+        send(&redirect.udp, &answer, from).await;
     }
 }
 

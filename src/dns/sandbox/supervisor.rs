@@ -1,0 +1,187 @@
+//! Starts the DNS process, sends it the names and the endpoints, and replaces it if it ends or hangs.
+
+use std::{convert::Infallible, io, os::fd::OwnedFd, process::Stdio, time::Duration};
+
+use futures_util::{FutureExt, StreamExt};
+use tokio::{
+    net::UnixStream,
+    process::{Child, Command},
+    sync::watch,
+    time::{Instant, MissedTickBehavior, interval, timeout},
+};
+
+use super::SandboxDns;
+use crate::{
+    core::model::EndpointId,
+    dns::{
+        InstalledRoutes,
+        follower::NameFollower,
+        lock,
+        process::{
+            self,
+            protocol::{
+                self, PING_INTERVAL, ProcessConfig, ProcessReport, ProcessRequest, ServerState,
+            },
+        },
+    },
+    runtime::{Backoff, Handle, RetryLog, Stopped},
+};
+
+/// Number of pings without an answer after which the process is killed. All queries of containers wait for a process that hangs.
+const MISSED_MAX: u32 = 4;
+/// First and longest pause before another process is started. The pause is reset after a process that has run for the longest one.
+const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(10));
+/// Number of consecutive failures that are not in the status.
+const SILENT_FAILURES: u32 = 3;
+/// Maximum number of changes of names in one write.
+const BATCH_MAX: usize = 256;
+
+#[derive(Debug, thiserror::Error)]
+enum ProcessError {
+    #[error("it has ended")]
+    Ended,
+    #[error("it does not respond")]
+    Hangs,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+impl SandboxDns {
+    /// Keeps a DNS process running from the first endpoint on, until the node stops. The process continues after that.
+    pub(in crate::dns) async fn supervise(
+        &self,
+        handle: &Handle,
+        routes: watch::Receiver<InstalledRoutes>,
+    ) -> Result<Infallible, Stopped> {
+        let Some(config) = self.0.settings.get().map(|settings| &settings.process) else {
+            return std::future::pending().await;
+        };
+        if lock(&self.0.endpoints).changed.is_empty() {
+            process::stop(&config.control_socket).await;
+            self.0.changed.notified().await;
+        }
+        let (mut backoff, log, mut failures) = (Backoff::new(RETRY), RetryLog::default(), 0);
+        loop {
+            let since = Instant::now();
+            let follower = NameFollower::new(handle, routes.clone());
+            let Err(error) = self.run_process(config, follower).await;
+            if let ProcessError::Stopped(stopped) = error {
+                return Err(stopped);
+            }
+            if since.elapsed() > RETRY.1 {
+                backoff.reset();
+                failures = 0;
+            }
+            failures += 1;
+            if failures == 1 || log.is_new(&error) {
+                tracing::warn!(%error, "the DNS process has failed, starting another one");
+            }
+            let state = match failures > SILENT_FAILURES {
+                true => ServerState::Failed(format!("the process weft-dns fails: {error}")),
+                false => ServerState::Starting,
+            };
+            for endpoint in lock(&self.0.endpoints).all.values() {
+                endpoint.state.send_replace(state.clone());
+            }
+            backoff.wait().await;
+        }
+    }
+
+    async fn run_process(
+        &self,
+        config: &ProcessConfig,
+        follower: NameFollower,
+    ) -> Result<Infallible, ProcessError> {
+        let (stream, mut child) = spawn()?;
+        let Err(error) = self.serve_process(stream, config, follower).await;
+        if !matches!(error, ProcessError::Stopped(_)) {
+            // It may have ended.
+            let _ = child.start_kill();
+        }
+        Err(error)
+    }
+
+    async fn serve_process(
+        &self,
+        stream: UnixStream,
+        config: &ProcessConfig,
+        mut follower: NameFollower,
+    ) -> Result<Infallible, ProcessError> {
+        let (mut reports, mut process) = protocol::split(stream);
+        let mut requests = vec![ProcessRequest::Configure(config.clone())];
+        requests.extend(follower.snapshot().await?.map(ProcessRequest::Names));
+        requests.extend(self.take_changes(true));
+        requests.push(ProcessRequest::Start);
+        let (mut pings, mut missed) = (interval(PING_INTERVAL), 0);
+        // Pings are counted, so a pause of this daemon is not taken for one of the process.
+        pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let sent = timeout(
+                PING_INTERVAL * MISSED_MAX,
+                process.send(std::mem::take(&mut requests)),
+            );
+            sent.await.map_err(|_elapsed| ProcessError::Hangs)??;
+            tokio::select! {
+                report = reports.next() => match report.ok_or(ProcessError::Ended)? {
+                    ProcessReport::State(endpoint, state) => self.set_state(endpoint, state),
+                    ProcessReport::Pong => missed = 0,
+                },
+                change = follower.next() => requests.push(ProcessRequest::Names(change?)),
+                () = self.0.changed.notified() => requests = self.take_changes(false),
+                _ = pings.tick() => {
+                    if missed == MISSED_MAX {
+                        return Err(ProcessError::Hangs);
+                    }
+                    missed += 1;
+                    requests.push(ProcessRequest::Ping);
+                }
+            }
+            let ready = std::iter::from_fn(|| follower.next().now_or_never());
+            for change in ready.take(BATCH_MAX) {
+                requests.push(ProcessRequest::Names(change?));
+            }
+        }
+    }
+
+    /// Returns the requests for the changed endpoints, or for all.
+    fn take_changes(&self, is_all: bool) -> Vec<ProcessRequest> {
+        let mut endpoints = lock(&self.0.endpoints);
+        let mut changed = std::mem::take(&mut endpoints.changed);
+        if is_all {
+            changed.extend(endpoints.all.keys());
+        }
+        let requests = changed.into_iter().map(|id| match endpoints.all.get(&id) {
+            Some(endpoint) => ProcessRequest::Enter(endpoint.place.clone()),
+            None => ProcessRequest::Leave(id),
+        });
+        requests.collect()
+    }
+
+    fn set_state(&self, endpoint: EndpointId, state: ServerState) {
+        if let ServerState::Failed(reason) = &state {
+            tracing::warn!(%endpoint, reason, "cannot answer DNS queries inside a container, retrying");
+        }
+        if let Some(endpoint) = lock(&self.0.endpoints).all.get(&endpoint) {
+            endpoint.state.send_replace(state);
+        }
+    }
+}
+
+fn spawn() -> io::Result<(UnixStream, Child)> {
+    let (ours, theirs) = UnixStream::pair()?;
+    // This path also works after an upgrade has replaced the program's file.
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg0("weft")
+        .arg(process::ARGUMENT)
+        .env_clear()
+        .current_dir("/");
+    command.stdin(OwnedFd::from(theirs.into_std()?));
+    let child = command
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+    Ok((ours, child))
+}
