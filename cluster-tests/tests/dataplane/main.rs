@@ -1,5 +1,6 @@
 //! Traffic between endpoints: daemons on separate hosts (network namespaces), endpoints in sandboxes, real packets.
 
+mod away;
 mod changes;
 mod conntrack;
 mod encryption;

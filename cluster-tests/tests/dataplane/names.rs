@@ -4,6 +4,7 @@ use std::{
     fs::File,
     io::{Read, Write},
     net::{IpAddr, SocketAddr, TcpStream, UdpSocket},
+    path::Path,
     time::Duration,
 };
 
@@ -198,8 +199,16 @@ pub(super) async fn until_found(
 
 /// Returns the IPv4 addresses of a name in a sandbox.
 pub(super) async fn resolve(sandbox: &Namespace, name: &str) -> anyhow::Result<Vec<IpAddr>> {
+    resolve_in(&sandbox.path(), name, false).await
+}
+
+pub(super) async fn resolve_in(
+    sandbox: &Path,
+    name: &str,
+    is_tcp: bool,
+) -> anyhow::Result<Vec<IpAddr>> {
     Ok(addresses(
-        &ask(sandbox, MISSING[0], query(name)?, false).await?,
+        &ask_in(sandbox, MISSING[0], query(name)?, is_tcp).await?,
     ))
 }
 
@@ -227,17 +236,23 @@ fn query(name: &str) -> anyhow::Result<Message> {
     Ok(message)
 }
 
-/// Sends one query from a connected socket, which accepts only an answer from the address and port of the server.
 async fn ask(
     from: &Namespace,
     server: &str,
     query: Message,
     is_tcp: bool,
 ) -> anyhow::Result<Message> {
-    let (namespace, server) = (
-        File::open(from.path())?,
-        SocketAddr::new(server.parse()?, 53),
-    );
+    ask_in(&from.path(), server, query, is_tcp).await
+}
+
+/// Sends one query from a connected socket, which accepts only an answer from the address and port of the server.
+async fn ask_in(
+    from: &Path,
+    server: &str,
+    query: Message,
+    is_tcp: bool,
+) -> anyhow::Result<Message> {
+    let (namespace, server) = (File::open(from)?, SocketAddr::new(server.parse()?, 53));
     let limit = Duration::from_secs(10);
     let exchange = move || {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;

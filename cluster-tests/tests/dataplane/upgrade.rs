@@ -64,7 +64,7 @@ async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
 }
 
 /// Waits long enough for the repetition of a handshake.
-async fn until_connected(one: &Member, other: &Member) -> anyhow::Result<()> {
+pub(super) async fn until_connected(one: &Member, other: &Member) -> anyhow::Result<()> {
     until("the endpoints are connected", async || {
         let is_connected = one.reaches(other).await? && other.reaches(one).await?;
         Ok(Observation::when(is_connected, String::new))
