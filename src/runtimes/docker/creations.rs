@@ -60,7 +60,7 @@ struct CreationRejection {
 }
 
 impl Creations {
-    /// Notes a subnet that was offered for a network whose name is not known, or not in the cluster.
+    /// Notes a subnet that was offered for a network without a name, or with one that the cluster lacks.
     pub(super) fn offer(&self, subnet: Prefix, is_automatic: bool) {
         let mut state = self.lock();
         let offer = PoolOffer {
@@ -80,7 +80,7 @@ impl Creations {
         self.lock().named.insert(subnet, network);
     }
 
-    /// Returns the network with whose name a subnet was requested.
+    /// Returns the network that the request for a subnet has named.
     pub(super) fn named(&self, subnet: Prefix) -> Option<NetworkId> {
         self.lock().named.get(&subnet).copied()
     }
@@ -92,7 +92,7 @@ impl Creations {
         }
     }
 
-    /// Forgets an offer that the engine has released, or whose network belongs to the cluster now.
+    /// Forgets an offer: the engine has released it, or its network belongs to the cluster now.
     pub(super) fn end_offer(&self, subnet: Prefix) {
         self.lock().offers.remove(&subnet);
     }

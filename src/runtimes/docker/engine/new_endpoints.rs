@@ -1,4 +1,4 @@
-//! Finds the container of a new endpoint without the list of its network, whose size grows with the containers.
+//! Finds the container of a new endpoint without the list of its network, which grows with the containers.
 //!
 //! The plugin calls name the endpoint, and the `connect` event that follows them names the container. If only one endpoint of the
 //! network waits for its event, they belong together. Otherwise the network is listed.

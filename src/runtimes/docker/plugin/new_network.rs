@@ -72,7 +72,7 @@ pub(super) async fn offer_subnet(
         })?;
     }
     let networks = state.controller.context.network_list().await?;
-    // A request without a name may be meant for a network that another host has just created, or whose copy was just removed.
+    // A request without a name may be meant for a network that another host has just created, or that has just lost its copy.
     let may_be_meant =
         |network: &NetworkRecord| name.is_none() && state.creations.is_missing(network.id);
     let prefix = match requested {
