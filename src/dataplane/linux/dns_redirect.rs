@@ -145,8 +145,8 @@ impl DnsRedirect {
 }
 
 /// Connects a UDP socket in a sandbox to a DNS server. Its queries are not redirected.
-pub async fn connect_udp(sandbox: OpenSandbox, server: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = upstream_socket(sandbox, server, Type::DGRAM).await?;
+pub fn connect_udp(sandbox: OpenSandbox, server: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = upstream_socket(&sandbox, server, Type::DGRAM)?;
     if server.is_ipv4() {
         // Otherwise the kernel does not report the ICMP message of a gateway without a route.
         setsockopt(&socket, Ipv4RecvErr, &true)?;
@@ -157,14 +157,14 @@ pub async fn connect_udp(sandbox: OpenSandbox, server: SocketAddr) -> io::Result
 
 /// As [`connect_udp`], for TCP.
 pub async fn connect_tcp(sandbox: OpenSandbox, server: SocketAddr) -> io::Result<TcpStream> {
-    let socket = upstream_socket(sandbox, server, Type::STREAM).await?;
+    let socket = upstream_socket(&sandbox, server, Type::STREAM)?;
     let socket = TcpSocket::from_std_stream(socket.into());
     socket.connect(server).await
 }
 
-async fn upstream_socket(sandbox: OpenSandbox, to: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let open = move || Socket::new(Domain::for_address(to), kind.nonblocking(), None);
-    let socket = namespace::inside(sandbox.file, open).await?;
+fn upstream_socket(sandbox: &OpenSandbox, to: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let open = || Socket::new(Domain::for_address(to), kind.nonblocking(), None);
+    let socket = namespace::visit(&sandbox.file, open)?;
     socket.set_mark(UPSTREAM_MARK)?;
     Ok(socket)
 }

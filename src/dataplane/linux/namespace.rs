@@ -51,6 +51,20 @@ pub async fn inside<T: Send + 'static>(
     .await
 }
 
+/// Runs `work` inside `namespace` in the calling thread, which is much faster than [`inside`]. It must not block.
+///
+/// # Panics
+///
+/// If the thread cannot return to its namespace.
+pub(super) fn visit<T>(namespace: &File, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let own = File::open(THREAD_NAMESPACE)?;
+    setns(namespace, CloneFlags::CLONE_NEWNET)?;
+    let done = work();
+    let returned = setns(&own, CloneFlags::CLONE_NEWNET);
+    assert_eq!(returned, Ok(()), "cannot return from a network namespace");
+    done
+}
+
 /// Runs `work` in a thread inside a new namespace.
 pub(super) async fn in_new_namespace<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,

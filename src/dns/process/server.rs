@@ -253,7 +253,7 @@ async fn forward(
     servers: DnsServers,
 ) {
     let exchange = async {
-        let upstream = connect_udp(names.open()?, server_of(from)).await?;
+        let upstream = connect_udp(names.open()?, server_of(from))?;
         upstream.send(&query).await?;
         let mut answer = vec![0; DATAGRAM_MAX];
         loop {
