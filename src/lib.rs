@@ -84,6 +84,7 @@
 //! Weft uses the terms of SWIM, Raft, VXLAN (RFC 7348) and Docker's container network model. These are its own:
 //!
 //! - **Attach epoch**: number of one attachment of a node to a network. Entries of earlier attachments are hidden.
+//! - **Away**: a member is down, but its endpoints answer **echoes**. Other nodes keep its routes and names as **stale** entries.
 //! - **Barrier**: a wait until every live member of a network has received a write.
 //! - **Block**: range of addresses of a subnet that the leader leases to one node, which then assigns them without the leader.
 //! - **Boot**: number of one start of a node's process, not of its host. It increases with every start.

@@ -145,3 +145,38 @@ fn append(bytes: &mut Vec<u8>, record: &JournalRecord) {
         codec::encode_into(record, bytes);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::tables::ENDPOINTS;
+
+    #[tokio::test]
+    async fn complete_records_of_the_same_node_are_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let journal = EntryJournal::next_to(&directory.path().join("weft.sock"));
+        let mut bytes = header(NodeId(1));
+        for (key, value) in [
+            ("a", Some("1")),
+            ("b", Some("2")),
+            ("a", None),
+            ("c", Some("3")),
+        ] {
+            let (key, value) = (
+                Key::new(key.as_bytes()).unwrap(),
+                value.map(|it| Value::new(it.as_bytes()).unwrap()),
+            );
+            append(
+                &mut bytes,
+                &(NetworkId(1), ENDPOINTS.name(), key, NodeId(2), value),
+            );
+        }
+        bytes.pop();
+        std::fs::write(&journal.path, bytes).unwrap();
+
+        let (own, of_other) = (journal.read(NodeId(1)).await, journal.read(NodeId(3)).await);
+
+        let keys: Vec<_> = own.iter().map(|(.., entry)| entry.key.as_bytes()).collect();
+        assert_eq!((keys, of_other), (vec![&b"b"[..]], vec![]));
+    }
+}

@@ -32,16 +32,27 @@ const OUTAGE: Duration = Duration::from_secs(4);
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
 async fn plain_network_loses_no_packet_and_no_query() -> anyhow::Result<()> {
-    no_packet_and_no_query_is_lost(false).await
+    no_packet_and_no_query_is_lost(false, OUTAGE).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
 async fn encrypted_network_loses_no_packet_and_no_query() -> anyhow::Result<()> {
-    no_packet_and_no_query_is_lost(true).await
+    no_packet_and_no_query_is_lost(true, OUTAGE).await
 }
 
-async fn no_packet_and_no_query_is_lost(is_encrypted: bool) -> anyhow::Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; .ci/release runs it"]
+async fn before_release_handshakes_succeed_after_a_rotation_that_one_daemon_has_missed()
+-> anyhow::Result<()> {
+    // Longer than a WireGuard session.
+    no_packet_and_no_query_is_lost(true, Duration::from_secs(200)).await
+}
+
+async fn no_packet_and_no_query_is_lost(
+    is_encrypted: bool,
+    frozen_for: Duration,
+) -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
     let option = format!("encrypted={is_encrypted}");
     let created = cluster[1]
@@ -63,7 +74,7 @@ async fn no_packet_and_no_query_is_lost(is_encrypted: bool) -> anyhow::Result<()
     cluster[1].signal(Signal::SIGSTOP)?;
     until_away(&cluster, 0, Some(1)).await?;
     cluster[0].run(&["keys", "rotate"]).await?.done()?;
-    tokio::time::sleep(OUTAGE).await;
+    tokio::time::sleep(frozen_for).await;
     status_names_the_member(&cluster).await?;
     cluster[1].signal(Signal::SIGCONT)?;
     until_away(&cluster, 0, None).await?;
@@ -300,7 +311,7 @@ async fn until_no_route(cluster: &Cluster, to: &Member) -> anyhow::Result<()> {
     .await
 }
 
-async fn dns_process(cluster: &Cluster, at: usize) -> anyhow::Result<Pid> {
+pub(super) async fn dns_process(cluster: &Cluster, at: usize) -> anyhow::Result<Pid> {
     let path = cluster[at].namespaces().with_file_name("dns.sock");
     until("the DNS process runs", async || {
         let stream = std::os::unix::net::UnixStream::connect(&path)?;
@@ -311,7 +322,7 @@ async fn dns_process(cluster: &Cluster, at: usize) -> anyhow::Result<Pid> {
     .await
 }
 
-async fn until_ended(process: Pid) -> anyhow::Result<()> {
+pub(super) async fn until_ended(process: Pid) -> anyhow::Result<()> {
     until("the DNS process has ended", async || {
         // A process that has ended has no command line.
         let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();

@@ -251,6 +251,20 @@ async fn nodes_behind_nat_are_connected_if_one_of_them_is_reachable() -> anyhow:
     let second = join(&cluster, 2, "app", "second").await?;
     until_connected(&public, &second).await?;
 
+    // The first node keeps the port that it has learned while the daemon behind the router is away.
+    let traffic = Traffic::start(&public, &first)?;
+    cluster[1].kill().await?;
+    until("the daemon is away", async || {
+        let members = cluster[0].client().status().await?.members;
+        Ok(Observation::when(members.away == 1, || {
+            format!("{members:?}")
+        }))
+    })
+    .await?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
+    cluster.until_members(3).await?;
+
     ensure!(!first.reaches(&second).await?);
     until_within(
         Duration::from_secs(60),
@@ -270,6 +284,7 @@ async fn nodes_behind_nat_are_connected_if_one_of_them_is_reachable() -> anyhow:
         "nft add rule ip nat in iifname u0 udp dport 9339 dnat to 172.30.0.2",
     )?;
     until_connected(&first, &second).await?;
+    traffic.end().await?;
     cluster.end().await
 }
 

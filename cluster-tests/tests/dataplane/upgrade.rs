@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::ensure;
 use cluster_tests::cluster::{Capture, Cluster, Observation, Profile, Release, Underlay, until};
 
-use super::{Member, Traffic, WEFT, join, leave_all};
+use super::{Member, Traffic, WEFT, away, join, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, tcpdump and the program of the previous release"]
@@ -35,7 +35,11 @@ async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
     until_connected(&here, &there).await?;
     let traffic = Traffic::start(&here, &there)?;
 
+    let mut dns_processes = Vec::new();
     for (at, program) in [(0, WEFT), (1, WEFT), (0, &previous), (1, &previous)] {
+        if program == previous {
+            dns_processes.push(away::dns_process(&cluster, at).await?);
+        }
         cluster[at].restart_with(Path::new(program)).await?;
         cluster.until_members(2).await?;
         cluster.until_leader().await?;
@@ -46,6 +50,10 @@ async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
         cluster[at].client().endpoint_remove("app", "new").await?;
     }
     traffic.until_sent(1_000).await?;
+    // They would answer with outdated names.
+    for process in dns_processes {
+        away::until_ended(process).await?;
+    }
 
     traffic.end().await?;
     let is_readable = capture.contains(here.address, there.address).await?;

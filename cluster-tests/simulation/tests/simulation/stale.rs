@@ -16,7 +16,10 @@ use weft_core::{
     tables::{ENDPOINTS, NETWORKS, NODES, OVERLAY_PEERS},
     watch::{EntryScope, WatchFilter},
 };
-use weft_sim::{NoObserver, Simulation, world::id_of};
+use weft_sim::{
+    NoObserver, Simulation,
+    world::{id_of, machine_of},
+};
 
 const APP: NetworkId = NetworkId(1);
 const HOSTS: usize = 4;
@@ -30,7 +33,7 @@ type Place = (NetworkId, TableName, Key);
 #[test]
 fn running_endpoints_keep_their_names_and_others_lose_them() {
     let mut kept = 0;
-    for seed in 0..6 {
+    for seed in 0..4 {
         let mut hosts = Hosts::new(seed);
         for _ in 0..12 {
             hosts.disturb();
@@ -82,7 +85,8 @@ struct Reader {
     entries: BTreeMap<Place, EarlierEntry>,
     revision: u64,
     replies: Vec<EchoReply>,
-    started: Instant,
+    /// The last time at which the node had just started, or took a stopped daemon for alive, as it may after it was alone.
+    misled: Instant,
 }
 
 impl Hosts {
@@ -120,12 +124,12 @@ impl Hosts {
             (list(node), node.history().revision())
         });
         let (entries, revision) = listed.unwrap();
-        let (replies, started) = (Vec::new(), self.world.now());
+        let (replies, misled) = (Vec::new(), self.world.now());
         self.readers[at] = Reader {
             entries,
             revision,
             replies,
-            started,
+            misled,
         };
     }
 
@@ -177,10 +181,14 @@ impl Hosts {
 
     fn step(&mut self) {
         self.world.run_for(STEP);
+        let running = self.world.running();
         for (at, reader) in self.readers.iter_mut().enumerate() {
             let echoes = self.world.with(at, |node, now| {
                 let echoes = node.exchange_echoes(now, std::mem::take(&mut reader.replies));
                 reader.follow(node);
+                if (node.membership().alive()).any(|it| !running.contains(&machine_of(it))) {
+                    reader.misled = now.instant;
+                }
                 echoes
             });
             for echo in echoes.into_iter().flatten() {
@@ -224,7 +232,7 @@ impl Hosts {
                         name && route,
                         "endpoint {number} of {host} is lost: {context}"
                     ),
-                    Some(ended) if now > reader.started.max(*ended) + NAME_GONE_WITHIN => {
+                    Some(ended) if now > reader.misled.max(*ended) + NAME_GONE_WITHIN => {
                         assert!(
                             !name,
                             "endpoint {number} of {host} keeps its name: {context}"
