@@ -50,6 +50,8 @@ struct Objects {
     deleted: BTreeSet<Object>,
     /// Objects whose last notification differs from the expected state.
     differing: BTreeSet<Object>,
+    /// Whether a list has replaced differing objects, and no steps have followed. A list for a report does not repair them.
+    has_listed_difference: bool,
 }
 
 impl ExpectedObjects {
@@ -60,7 +62,10 @@ impl ExpectedObjects {
         tunnels: BTreeMap<Vni, u32>,
         entries: BTreeSet<Object>,
     ) {
-        *self.lock() = Objects {
+        let mut objects = self.lock();
+        let differs = !objects.differing.is_empty() || !objects.entries.is_subset(&entries);
+        *objects = Objects {
+            has_listed_difference: objects.has_listed_difference || differs,
             links,
             tunnels,
             entries,
@@ -133,7 +138,13 @@ impl ExpectedObjects {
 
     /// Returns whether another program has probably changed an object.
     pub(super) fn differs(&self) -> bool {
-        !self.lock().differing.is_empty()
+        let objects = self.lock();
+        objects.has_listed_difference || !objects.differing.is_empty()
+    }
+
+    /// Called when the differences of the last list are repaired, or reported for that.
+    pub(super) fn forget_listed_difference(&self) {
+        self.lock().has_listed_difference = false;
     }
 
     /// Handles a notification. Returns whether it differs from the expected state: it may also report an intermediate state of an own

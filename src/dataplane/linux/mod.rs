@@ -237,6 +237,9 @@ impl Kernel {
                 plane.neighbours = neighbour::list(&space.netlink, &tunnels).await?;
             }
             expect(&space.expected, &found, &tunnels, &plane);
+            if space.expected.differs() {
+                self.changed_networks.add(network, false);
+            }
             space.unusual_macs().record_all(&plane);
         }
         Ok(plane)
@@ -254,6 +257,7 @@ impl Kernel {
             None => None,
         };
         if let Some(space) = &space {
+            space.expected.forget_listed_difference();
             self.set_outer_mtus(network, space, &mut steps).await?;
         }
         let mut rest = steps.as_slice();
@@ -440,7 +444,8 @@ impl Kernel {
                 continue;
             };
             let space = self.namespaces().get(&network).cloned();
-            if is_certain || space.is_some_and(|space| space.expected.differs()) {
+            if is_certain || space.as_ref().is_some_and(|space| space.expected.differs()) {
+                space.inspect(|space| space.expected.forget_listed_difference());
                 return network;
             }
         }
