@@ -379,7 +379,7 @@ mod tests {
 
         let expected = [
             "engine 20.10.24",
-            "it is newer",
+            "note: it is newer",
             "network db: another",
             "a swarm",
         ];
