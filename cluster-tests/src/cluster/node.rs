@@ -23,6 +23,7 @@ use weft::{
 
 use super::{
     command::{CommandOutput, run},
+    outage::dns_process,
     until::{Observation, until},
 };
 
@@ -30,6 +31,8 @@ use super::{
 const CALL_MAX: Duration = Duration::from_secs(30);
 /// Name of the directory for driver plugins.
 const PLUGINS: &str = "plugins";
+/// The files next to the control socket that outlive the daemon, but not a reboot.
+pub(super) const VOLATILE: [&str; 4] = ["dns.sock", "entries", "wireguard.keys", "wireguard.sock"];
 /// Number of log lines that are shown when a test fails.
 const TAIL: usize = 40;
 
@@ -352,7 +355,7 @@ impl Node {
         Ok(kill(Pid::from_raw(pid.try_into()?), signal)?)
     }
 
-    /// Kills the process (SIGKILL), as in a power failure, and waits until it has exited.
+    /// Kills the process (SIGKILL), as in a crash, and waits until it has exited. Its endpoints keep their traffic and names.
     pub async fn kill(&mut self) -> anyhow::Result<()> {
         self.signal(Signal::SIGKILL)?;
         self.until_ended().await?;
@@ -432,6 +435,19 @@ impl Node {
         Ok(kilobytes.trim().parse::<u64>()? * 1024)
     }
 
+    /// Removes the network namespaces and the other files that a real host has in `/run`.
+    pub(super) fn remove_volatile_files(&self) {
+        // Each of them may be missing.
+        let namespaces = fs::read_dir(self.namespaces()).into_iter().flatten();
+        for namespace in namespaces.flatten() {
+            let _ = umount2(&namespace.path(), MntFlags::MNT_DETACH);
+            let _ = fs::remove_file(namespace.path());
+        }
+        for name in VOLATILE {
+            let _ = fs::remove_file(self.directory.join(name));
+        }
+    }
+
     pub(super) fn log(&self) -> PathBuf {
         self.directory.join("log")
     }
@@ -444,14 +460,11 @@ impl Drop for Node {
             let _ = child.kill();
             let _ = child.wait();
         }
-        // The network namespaces of its networks are designed to outlive the daemon.
-        for namespace in fs::read_dir(self.namespaces())
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let _ = umount2(&namespace.path(), MntFlags::MNT_DETACH);
+        // The DNS process and the network namespaces of its networks are designed to outlive the daemon.
+        if let Some(process) = dns_process(&self.directory) {
+            let _ = kill(process, Signal::SIGKILL);
         }
+        self.remove_volatile_files();
         if let Some(disk) = &self.disk {
             let _ = umount2(disk, MntFlags::MNT_DETACH);
         }

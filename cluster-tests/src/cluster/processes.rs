@@ -23,7 +23,7 @@ use weft::{
 
 use super::{
     node::{Node, OnDisk},
-    underlay::Underlay,
+    underlay::{Underlay, inside},
     until::{Observation, until},
 };
 
@@ -181,6 +181,21 @@ impl Cluster {
     /// Returns the hosts of the nodes.
     pub fn underlay(&self) -> anyhow::Result<&Underlay> {
         self.underlay.as_ref().context("the nodes have no hosts")
+    }
+
+    /// Ends all processes of a node's host, and removes the state of its data plane from the kernel. The caller removes the sandboxes.
+    pub async fn power_off(&mut self, at: usize) -> anyhow::Result<()> {
+        self.nodes[at].kill().await?;
+        let host = self.underlay()?.host(at);
+        host.kill_processes()?;
+        self.nodes[at].remove_volatile_files();
+        // The interface exists only with an encrypted network, and may end with its process.
+        let _ = host.ip(&["link", "del", "weft-wg"]);
+        let tables = inside(&host.path(), &["nft", "list", "tables"])?;
+        for table in tables.lines().filter(|table| table.contains("weft")) {
+            inside(&host.path(), &["nft", "delete", table])?;
+        }
+        Ok(())
     }
 
     /// Adds a node that initialises the cluster.

@@ -13,7 +13,8 @@ use std::{
 use anyhow::{Context, ensure};
 use nix::{
     sched::{CloneFlags, setns},
-    unistd::geteuid,
+    sys::signal::{Signal, kill},
+    unistd::{Pid, geteuid},
 };
 use tokio::net::UdpSocket;
 
@@ -50,6 +51,15 @@ impl Namespace {
         let mut all = vec!["-n", &self.name];
         all.extend(arguments);
         ip(&all)
+    }
+
+    /// Kills the processes in the namespace.
+    pub(super) fn kill_processes(&self) -> anyhow::Result<()> {
+        for pid in ip(&["netns", "pids", &self.name])?.lines() {
+            // It may have exited meanwhile.
+            let _ = kill(Pid::from_raw(pid.parse()?), Signal::SIGKILL);
+        }
+        Ok(())
     }
 
     /// Opens a UDP socket in the namespace.
@@ -153,14 +163,21 @@ fn address(number: u8, is_v6: bool) -> IpAddr {
 
 /// Opens a UDP socket in the namespace with this path.
 pub fn udp_in(namespace: PathBuf, address: SocketAddr) -> anyhow::Result<UdpSocket> {
+    let socket = open_in(namespace, move || std::net::UdpSocket::bind(address))?;
+    socket.set_nonblocking(true)?;
+    Ok(UdpSocket::from_std(socket)?)
+}
+
+/// Opens sockets in the namespace with this path.
+pub fn open_in<T: Send + 'static>(
+    namespace: PathBuf,
+    open: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
     let opened = std::thread::spawn(move || {
         setns(File::open(namespace)?, CloneFlags::CLONE_NEWNET)?;
-        let socket = std::net::UdpSocket::bind(address)?;
-        socket.set_nonblocking(true)?;
-        anyhow::Ok(socket)
+        anyhow::Ok(open()?)
     });
-    let socket = opened.join().ok().context("a thread panicked")??;
-    Ok(UdpSocket::from_std(socket)?)
+    opened.join().ok().context("a thread panicked")?
 }
 
 /// Runs a command in the namespace with this path.

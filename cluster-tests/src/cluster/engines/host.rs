@@ -1,6 +1,7 @@
 //! Starts and stops the engine and the daemon of one host, and runs commands there.
 
 use std::{
+    collections::BTreeSet,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -247,7 +248,13 @@ impl EngineHost {
         .await
     }
 
-    /// Kills the daemon (SIGKILL), as in a power failure.
+    /// Sends a signal to the daemon.
+    pub fn signal_weft(&self, signal: Signal) -> anyhow::Result<()> {
+        let pid = self.weft_pid().context("the daemon does not run")?;
+        Ok(kill(Pid::from_raw(pid.try_into()?), signal)?)
+    }
+
+    /// Kills the daemon (SIGKILL), as in a crash. The containers keep their traffic and names.
     pub fn kill_weft(&mut self) -> anyhow::Result<()> {
         if let Some(mut child) = self.weft.take() {
             child.kill()?;
@@ -305,14 +312,20 @@ impl EngineHost {
         Ok(())
     }
 
-    /// Kills all processes of the host, also those of its containers.
-    pub(super) async fn end_processes(&mut self) -> anyhow::Result<()> {
+    /// Kills all processes of the host, also those of its containers, and returns their ids.
+    fn kill_processes(&self) -> anyhow::Result<BTreeSet<i32>> {
         let namespace = fs::read_link(format!("/proc/{}/ns/mnt", self.mounts.id()))?;
         let ended = processes_in(&namespace)?;
         for pid in &ended {
             // It may have exited meanwhile.
             let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
+        Ok(ended)
+    }
+
+    /// The same, and waits until they have ended.
+    pub(super) async fn end_processes(&mut self) -> anyhow::Result<()> {
+        let ended = self.kill_processes()?;
         for mut child in [self.weft.take(), self.engine.take()].into_iter().flatten() {
             child.wait()?;
         }
@@ -378,6 +391,10 @@ impl Drop for EngineHost {
         let _ = self.remove_containers();
         let _ = self.stop_engine();
         let _ = self.stop_weft();
+        // `weft-dns` and `weft-wireguard` outlive the daemon.
+        if let Ok(None) = self.mounts.try_wait() {
+            let _ = self.kill_processes();
+        }
         let _ = self.mounts.kill();
         let _ = self.mounts.wait();
     }

@@ -24,6 +24,7 @@ use super::{
     host_processes::stop,
     image::{IMAGE, busybox, image},
     namespace::Namespace,
+    node,
 };
 
 /// Number of log lines that are shown when a test fails.
@@ -161,7 +162,7 @@ impl Engines {
     pub async fn reboot(&mut self, at: usize) -> anyhow::Result<()> {
         let host = &mut self.hosts[at];
         host.end_processes().await?;
-        for name in VOLATILE {
+        for name in VOLATILE.into_iter().chain(node::VOLATILE) {
             let path = host.directory.join(name);
             match path.is_dir() {
                 true => fs::remove_dir_all(&path),

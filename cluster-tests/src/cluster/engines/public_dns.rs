@@ -10,7 +10,10 @@ use hickory_proto::{
     op::{Message, ResponseCode},
     rr::{RData, Record, RecordType, rdata::A},
 };
-use nix::sched::{CloneFlags, setns};
+use nix::{
+    sched::{CloneFlags, setns},
+    sys::socket::{setsockopt, sockopt::RcvBufForce},
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -21,6 +24,8 @@ use super::{Engines, GATEWAY};
 
 const PORT: u16 = 53;
 const TTL: u32 = 60;
+/// Size of the UDP receive buffer: all containers of the soak may send all their queries at the same time.
+const BUFFER: usize = 4 << 20;
 
 /// The running servers. They stop on drop.
 #[derive(Debug)]
@@ -71,6 +76,7 @@ fn sockets(namespace: &str, server: Ipv4Addr) -> anyhow::Result<(UdpSocket, TcpL
         anyhow::Ok((udp, std::net::TcpListener::bind((server, PORT))?))
     });
     let (udp, tcp) = opened.join().ok().context("a thread panicked")??;
+    setsockopt(&udp, RcvBufForce, &BUFFER)?;
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
     Ok((UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?))
