@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use super::{
     model::{AGENT, SERVICES},
     operation::{ALIASES, NAMES},
-    probe::Answers,
 };
+use crate::cluster::Answers;
 
 /// The file with the answers. The engine empties this directory at each start of a container.
 const FILE: &str = "/dev/shm/first";

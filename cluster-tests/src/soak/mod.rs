@@ -4,17 +4,21 @@
 //! | operation | time limit |
 //! |---|---:|
 //! | run, stop, start, restart, rename, remove, move, connect or disconnect a container; Compose up and down; short-lived containers; reload of the host firewall | 20 s |
-//! | restart of an engine or a daemon | 30 s |
+//! | restart of an engine; return of one or all daemons that were stopped, killed or frozen | 30 s |
 //! | power failure of one or all hosts, after the last one has started | 60 s |
 //!
 //! The limits are much longer than an idle machine needs, but shorter than the faults that they must detect: for example,
 //! a stale neighbour entry lasts 30 s.
+//!
+//! From before daemons are away until all rules are satisfied again, containers have open connections and send queries. Any loss is a
+//! violation.
 //!
 //! Weft and the engines have no DNS settings, and Compose creates the networks.
 //!
 //! The seed determines all operations. They are chosen by the expected state, not by the actual one.
 
 mod first_queries;
+mod load;
 mod model;
 mod names;
 mod observe;
@@ -38,13 +42,15 @@ use self::{
     model::{Container, Model, RunningContainer},
     observe::observe,
     operation::Operation,
-    perform::{perform, prepare, start_daemon},
-    rules::{Comparison, check_without_daemon},
+    perform::{perform, prepare},
+    rules::Comparison,
 };
 use crate::cluster::{Engines, PublicDns};
 
 /// Pause between two checks.
 const BETWEEN_CHECKS: Duration = Duration::from_millis(200);
+/// Time for which the load continues after all rules are satisfied: a daemon that has returned still removes stale state.
+const LOAD_AFTER_RETURN: Duration = Duration::from_secs(4);
 /// The rules that an older version does not satisfy without DNS settings.
 const NAME_RULES: [Rule; 2] = [Rule::Names, Rule::FirstQuery];
 
@@ -121,8 +127,29 @@ fn first_operations(plan: &Plan) -> Vec<Operation> {
     agents.chain(upgrades).collect()
 }
 
-/// Executes an operation, and returns the rules that are still violated after its time limit.
+/// Executes an operation, under load if it affects only daemons, and returns the violated rules.
 async fn execute(
+    engines: &mut Engines,
+    model: &mut Model,
+    operation: &Operation,
+    skipped: &BTreeSet<Rule>,
+) -> Vec<Violation> {
+    if !matches!(operation, Operation::DaemonsAway { .. }) {
+        return perform_and_check(engines, model, operation, skipped).await;
+    }
+    let load = match load::start(&model.last_running).await {
+        Ok(load) => load,
+        Err(error) => return vec![Violation::new(Rule::Reachability, format!("{error:#}"))],
+    };
+    let mut violations = perform_and_check(engines, model, operation, skipped).await;
+    sleep(LOAD_AFTER_RETURN).await;
+    violations.extend(load::end(load).await);
+    violations.retain(|it| it.rule == Rule::Commands || !skipped.contains(&it.rule));
+    violations
+}
+
+/// Executes an operation, and returns the rules that are still violated after its time limit.
+async fn perform_and_check(
     engines: &mut Engines,
     model: &mut Model,
     operation: &Operation,
@@ -141,15 +168,6 @@ async fn execute(
         }
     } else {
         model.apply(operation);
-    }
-    if let Operation::RestartDaemon { host, .. } = operation {
-        let checked = check_without_daemon(model, *host).await;
-        let started = start_daemon(engines.host(*host)).await;
-        match started.and(checked) {
-            Ok(violations) if violations.is_empty() || skipped.contains(&Rule::StoppedDaemon) => {}
-            Ok(violations) => return violations,
-            Err(error) => return vec![Violation::new(Rule::Commands, format!("{error:#}"))],
-        }
     }
     let ended = Instant::now();
     let limit = operation.settled_within();

@@ -12,7 +12,13 @@ use super::{
 
 /// The Weft networks that exist during the whole run: name and subnet. The names are also public top-level domains. The second network is so small that
 /// the hosts have to share its addresses.
-pub(super) const NETWORKS: [(&str, &str); 2] = [("app", "10.60.0.0/24"), ("dev", "10.61.0.0/28")];
+pub(super) const NETWORKS: [(&str, &str); 3] = [
+    ("app", "10.60.0.0/24"),
+    ("dev", "10.61.0.0/28"),
+    (ENCRYPTED, "10.62.0.0/24"),
+];
+/// The encrypted one of them.
+pub(super) const ENCRYPTED: &str = "secure";
 /// The Compose project. It has the same name and the same file on all hosts.
 pub(super) const PROJECT: &str = "shop";
 /// The Weft network that its file declares.
@@ -23,7 +29,7 @@ pub(super) const LAN: &str = "lan";
 pub(super) const BRIDGE: &str = "bridge";
 /// The name of the container in it, on each host.
 pub(super) const OUTSIDE: &str = "outside";
-/// The name of a container in the first network, on each host.
+/// The name of a container in the first and in the encrypted network, on each host.
 pub(super) const AGENT: &str = "agent";
 /// The services of the Compose project, with the number of their containers.
 pub(super) const SERVICES: [(&str, usize); 2] = [("front", 2), ("back", 1)];
@@ -80,7 +86,7 @@ impl Container {
     pub(super) fn agent(host: usize) -> Self {
         Self {
             name: AGENT.to_owned(),
-            networks: vec![Attachment::new(NETWORKS[0].0)],
+            networks: Vec::from([NETWORKS[0].0, ENCRYPTED].map(Attachment::new)),
             ..Self::outside(host)
         }
     }
@@ -184,7 +190,7 @@ impl Model {
             }
             Operation::Restart { .. }
             | Operation::Jobs { .. }
-            | Operation::RestartDaemon { .. }
+            | Operation::DaemonsAway { .. }
             | Operation::Upgrade { .. }
             | Operation::ReloadFirewall { .. } => {}
         }

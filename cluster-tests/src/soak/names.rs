@@ -7,10 +7,9 @@ use std::{
 
 use super::{
     model::{Attachment, BRIDGE, Container, RunningContainer},
-    probe::Answers,
     rules::{Rule, Violation, label},
 };
-use crate::cluster::PublicDns;
+use crate::cluster::{Answers, PublicDns};
 
 /// Public names, below and beside the names of networks.
 const PUBLIC_NAMES: [&str; 3] = ["vercel.app", "www.example.dev", "auth.example.com"];

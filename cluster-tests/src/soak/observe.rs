@@ -142,6 +142,6 @@ pub(super) async fn containers(host: &EngineHost) -> anyhow::Result<Vec<SeenCont
 /// Returns the names of the links that belong to endpoints, from the output of `ip -o link`.
 fn endpoint_links(output: &str) -> BTreeSet<String> {
     let names = output.lines().filter_map(|line| line.split(": ").nth(1));
-    let own = names.filter(|name| name.starts_with("weft"));
+    let own = names.filter(|name| name.starts_with("weft") && *name != "weft-wg");
     own.map(str::to_owned).collect()
 }

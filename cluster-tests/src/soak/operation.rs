@@ -4,7 +4,8 @@ use std::{fmt, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use rand::{RngExt, rngs::StdRng, seq::SliceRandom};
 
-use super::model::{AGENT, Attachment, Container, LAN, Model, NETWORKS, OUTSIDE};
+use super::model::{AGENT, Attachment, Container, ENCRYPTED, LAN, Model, NETWORKS, OUTSIDE};
+use crate::cluster::Outage;
 
 /// Names of containers.
 pub(super) const NAMES: [&str; 8] = ["web", "db", "cache", "auth", "mail", "blog", "api", "proxy"];
@@ -35,7 +36,7 @@ const FREQUENCIES: [(OperationKind, u32); 17] = [
     (OperationKind::Compose, 4),
     (OperationKind::Jobs, 4),
     (OperationKind::RestartEngine, 4),
-    (OperationKind::RestartDaemon, 6),
+    (OperationKind::DaemonsAway, 6),
     (OperationKind::RebootOne, 4),
     (OperationKind::RebootAll, 4),
     (OperationKind::ReloadFirewall, 2),
@@ -49,7 +50,7 @@ enum OperationKind {
     Compose,
     Jobs,
     RestartEngine,
-    RestartDaemon,
+    DaemonsAway,
     RebootOne,
     RebootAll,
     ReloadFirewall,
@@ -130,10 +131,11 @@ pub(super) enum Operation {
         host: usize,
         is_killed: bool,
     },
-    /// Restarts the Weft daemon, as an upgrade does, or after a crash.
-    RestartDaemon {
-        host: usize,
-        is_killed: bool,
+    /// Stops, kills or freezes Weft daemons for some time.
+    DaemonsAway {
+        hosts: Vec<usize>,
+        outage: Outage,
+        time: Duration,
     },
     /// Replaces the program of the daemon by a newer version, and restarts it.
     Upgrade {
@@ -193,7 +195,14 @@ impl Operation {
             }
             OperationKind::Jobs => Some(Self::Jobs { host, count: JOBS }),
             OperationKind::RestartEngine => Some(Self::RestartEngine { host, is_killed }),
-            OperationKind::RestartDaemon => Some(Self::RestartDaemon { host, is_killed }),
+            OperationKind::DaemonsAway => Some(Self::DaemonsAway {
+                hosts: match rng.random_bool(0.4) {
+                    true => (0..model.hosts).collect(),
+                    false => vec![host],
+                },
+                outage: Outage::ALL[rng.random_range(0..Outage::ALL.len())],
+                time: Outage::choose_time(rng),
+            }),
             OperationKind::ReloadFirewall => Some(Self::ReloadFirewall { host }),
             OperationKind::RebootOne => Some(Self::Reboot(vec![HostBoot::choose(host, rng)])),
             OperationKind::RebootAll => {
@@ -223,9 +232,8 @@ impl Operation {
     pub(super) fn settled_within(&self) -> Duration {
         if let Self::Reboot(_) = self {
             Duration::from_secs(60)
-        } else if let Self::RestartEngine { .. }
-        | Self::RestartDaemon { .. }
-        | Self::Upgrade { .. } = self
+        } else if let Self::RestartEngine { .. } | Self::DaemonsAway { .. } | Self::Upgrade { .. } =
+            self
         {
             Duration::from_secs(30)
         } else {
@@ -340,7 +348,7 @@ fn choose_change(change: ContainerChange, model: &Model, rng: &mut StdRng) -> Op
             is_free.then_some(Operation::Move { host, name, to })
         }
         ContainerChange::Connect => {
-            let networks = [NETWORKS[0].0, NETWORKS[1].0, LAN];
+            let networks = [NETWORKS[0].0, NETWORKS[1].0, ENCRYPTED, LAN];
             let network = networks[rng.random_range(0..networks.len())];
             let is_full = network == NETWORKS[1].0 && in_small(model) >= SMALL_MAX;
             let is_possible = !container.is_in(network) && !is_full;
@@ -394,8 +402,13 @@ impl fmt::Display for Operation {
             Self::RestartEngine { host, is_killed } => {
                 write!(f, "h{}: {} the engine", host + 1, restarted(*is_killed))
             }
-            Self::RestartDaemon { host, is_killed } => {
-                write!(f, "h{}: {} the daemon", host + 1, restarted(*is_killed))
+            Self::DaemonsAway {
+                hosts,
+                outage,
+                time,
+            } => {
+                let hosts: Vec<String> = hosts.iter().map(|at| format!("h{}", at + 1)).collect();
+                write!(f, "{}: daemon {outage} for {time:.1?}", hosts.join(", "))
             }
             Self::Upgrade { host, .. } => write!(f, "h{}: upgrade the daemon", host + 1),
             Self::Reboot(boots) => {

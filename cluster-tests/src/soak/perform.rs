@@ -5,12 +5,14 @@ use std::time::Duration;
 use tokio::{
     process::Command,
     task::JoinSet,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{
     first_queries,
-    model::{Attachment, BRIDGE, Container, LAN, Model, NETWORKS, OUTSIDE, PROJECT, SERVICES},
+    model::{
+        Attachment, BRIDGE, Container, ENCRYPTED, LAN, Model, NETWORKS, OUTSIDE, PROJECT, SERVICES,
+    },
     operation::{HostBoot, Operation},
 };
 use crate::cluster::{EngineHost, Engines, IMAGE, Observation, run, until};
@@ -43,7 +45,8 @@ async fn create_networks_with_compose(engines: &Engines) -> anyhow::Result<()> {
     let mut file = format!("version: '2.4'\nservices: {{job: {service}}}\nnetworks:\n");
     for (name, subnet) in NETWORKS {
         let ipam = format!("{{driver: weft, config: [{{subnet: {subnet}}}]}}");
-        file += &format!("  {name}: {{name: {name}, driver: weft, ipam: {ipam}}}\n");
+        let options = format!("driver_opts: {{encrypted: '{}'}}", name == ENCRYPTED);
+        file += &format!("  {name}: {{name: {name}, driver: weft, {options}, ipam: {ipam}}}\n");
     }
     for host in engines.hosts() {
         host.compose("base", &file, "run --rm -T job").await?;
@@ -54,7 +57,8 @@ async fn create_networks_with_compose(engines: &Engines) -> anyhow::Result<()> {
 /// For releases that cannot create networks from Compose.
 async fn create_networks_with_weft(engines: &Engines) -> anyhow::Result<()> {
     for (name, subnet) in NETWORKS {
-        let create = ["network", "create", name, "--subnet", subnet];
+        let option = format!("encrypted={}", name == ENCRYPTED);
+        let create = ["network", "create", name, "--subnet", subnet, "-o", &option];
         engines.hosts()[0].weft(&create).await?.done()?;
         for host in engines.hosts() {
             until("the engine has the network", async || {
@@ -74,8 +78,6 @@ fn script() -> String {
 }
 
 /// Executes an operation. An error means that a command failed.
-///
-/// [`Operation::RestartDaemon`] only stops the daemon, so that the caller can check the host in this state.
 pub(super) async fn perform(
     engines: &mut Engines,
     model: &Model,
@@ -123,15 +125,29 @@ pub(super) async fn perform(
         Operation::RestartEngine { host, is_killed } => {
             restart_engine(engines.host(*host), *is_killed).await
         }
-        Operation::RestartDaemon { host, is_killed } => match is_killed {
-            true => engines.host(*host).kill_weft(),
-            false => engines.host(*host).stop_weft(),
-        },
+        Operation::DaemonsAway {
+            hosts,
+            outage,
+            time,
+        } => {
+            for host in hosts {
+                engines.host(*host).begin_outage(*outage)?;
+            }
+            sleep(*time).await;
+            for host in hosts {
+                engines.host(*host).end_outage(*outage)?;
+            }
+            for host in hosts {
+                engines.host(*host).until_up().await?;
+            }
+            Ok(())
+        }
         Operation::Upgrade { host, program } => {
             let host = engines.host(*host);
             host.stop_weft()?;
             host.set_program(program.clone());
-            start_daemon(host).await
+            host.start_weft(&[])?;
+            host.until_up().await
         }
         Operation::Reboot(boots) => reboot(engines, boots).await,
         Operation::ReloadFirewall { host } => {
@@ -149,11 +165,6 @@ async fn restart_engine(host: &mut EngineHost, is_killed: bool) -> anyhow::Resul
     }
     host.start_engine()?;
     host.until_engine().await
-}
-
-pub(super) async fn start_daemon(host: &mut EngineHost) -> anyhow::Result<()> {
-    host.start_weft(&[])?;
-    host.until_up().await
 }
 
 /// Removes the container that an operation could not start.

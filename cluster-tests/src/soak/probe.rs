@@ -2,35 +2,27 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
     net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
     time::Duration,
 };
 
 use anyhow::Context;
-use hickory_proto::{
-    op::{Message, MessageType, OpCode, Query},
-    rr::{Name, RData, RecordType},
-};
-use nix::sched::{CloneFlags, setns};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpSocket, UdpSocket},
+    net::TcpSocket,
     task::JoinSet,
-    time::{Instant, timeout, timeout_at},
+    time::timeout,
 };
 
-/// Time limit of a DNS query.
-const QUERY_MAX: Duration = Duration::from_secs(5);
+use crate::cluster::{Answers, open_in, resolve};
+
 /// Time limit of an HTTP request.
 const REQUEST_MAX: Duration = Duration::from_secs(2);
 /// Time after which a server counts as unreachable, if that is the expected result.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(300);
 /// The port of the web server in each container.
 const PORT: u16 = 80;
-
-/// The addresses of each name; `None` for a query without a response.
-pub(super) type Answers = BTreeMap<String, Option<BTreeSet<Ipv4Addr>>>;
 
 /// The requests of one container.
 #[derive(Clone, Debug)]
@@ -63,7 +55,9 @@ pub(super) async fn probe_all(requests: Vec<Requests>) -> anyhow::Result<Vec<Res
 }
 
 async fn probe(requests: Requests) -> anyhow::Result<Responses> {
-    let (udp, tcp) = sockets(requests.pid, requests.pages.len())?;
+    let (namespace, count) = (namespace(requests.pid), requests.pages.len());
+    let open = move || (0..count).map(|_| TcpSocket::new_v4()).collect();
+    let tcp: Vec<TcpSocket> = open_in(namespace.clone(), open)?;
     let mut pages = JoinSet::new();
     for (socket, (address, is_expected)) in tcp.into_iter().zip(requests.pages) {
         let limit = match is_expected {
@@ -75,22 +69,14 @@ async fn probe(requests: Requests) -> anyhow::Result<Responses> {
             Some((address, page.ok()?.ok()?))
         });
     }
-    let names = resolve(UdpSocket::from_std(udp)?, requests.resolver, requests.names).await?;
+    let names = resolve(&namespace, requests.resolver, &requests.names).await?;
     let pages = pages.join_all().await.into_iter().flatten().collect();
     Ok(Responses { names, pages })
 }
 
-/// Opens sockets in the network namespace of a process. The thread that enters it ends immediately.
-fn sockets(pid: u32, count: usize) -> anyhow::Result<(std::net::UdpSocket, Vec<TcpSocket>)> {
-    let opened = std::thread::spawn(move || {
-        let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
-        setns(namespace, CloneFlags::CLONE_NEWNET)?;
-        let udp = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        udp.set_nonblocking(true)?;
-        let tcp: std::io::Result<_> = (0..count).map(|_| TcpSocket::new_v4()).collect();
-        anyhow::Ok((udp, tcp?))
-    });
-    opened.join().ok().context("a thread panicked")?
+/// Returns the path of the network namespace of a process.
+pub(super) fn namespace(pid: u32) -> PathBuf {
+    format!("/proc/{pid}/ns/net").into()
 }
 
 async fn page(socket: TcpSocket, address: Ipv4Addr) -> anyhow::Result<String> {
@@ -102,38 +88,4 @@ async fn page(socket: TcpSocket, address: Ipv4Addr) -> anyhow::Result<String> {
         .split_once("\r\n\r\n")
         .context("no HTTP response")?;
     Ok(body.trim().to_owned())
-}
-
-async fn resolve(
-    socket: UdpSocket,
-    resolver: SocketAddr,
-    names: BTreeSet<String>,
-) -> anyhow::Result<Answers> {
-    let names: Vec<String> = names.into_iter().collect();
-    for (id, name) in names.iter().enumerate() {
-        let mut query = Message::new(u16::try_from(id)?, MessageType::Query, OpCode::Query);
-        query.metadata.recursion_desired = true;
-        let name = Name::from_ascii(format!("{name}."))?;
-        query.add_query(Query::query(name, RecordType::A));
-        socket.send_to(&query.to_vec()?, resolver).await?;
-    }
-    let mut answers: Answers = names.iter().map(|name| (name.clone(), None)).collect();
-    let deadline = Instant::now() + QUERY_MAX;
-    let mut buffer = [0; 1500];
-    while answers.values().any(Option::is_none) {
-        let Ok(received) = timeout_at(deadline, socket.recv(&mut buffer)).await else {
-            break;
-        };
-        let answer = Message::from_vec(&buffer[..received?])?;
-        let addresses = answer.answers.iter().filter_map(|record| {
-            let RData::A(address) = record.data else {
-                return None;
-            };
-            Some(address.0)
-        });
-        if let Some(name) = names.get(usize::from(answer.metadata.id)) {
-            answers.insert(name.clone(), Some(addresses.collect()));
-        }
-    }
-    Ok(answers)
 }

@@ -36,8 +36,10 @@ pub enum Rule {
     Names,
     /// The same for the first queries after each start of a container, also by the engine
     FirstQuery,
-    /// While the daemon of a host is stopped, its containers resolve each other and public names
-    StoppedDaemon,
+    /// While daemons are stopped, killed or frozen, and when they return, no connection and no packet is lost
+    AwayConnections,
+    /// During the same time, each query has the right answer
+    AwayNames,
     /// Public names have their public addresses
     PublicNames,
     /// Containers of a network reach each other
@@ -318,26 +320,8 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// Checks the containers of a host with a stopped daemon. Only the engine answers their queries.
-pub(super) async fn check_without_daemon(
-    model: &Model,
-    host: usize,
-) -> anyhow::Result<Vec<Violation>> {
-    let running = &model.last_running;
-    let known = KnownContainers {
-        required: Vec::from_iter(running.iter().filter(|it| it.container.host == host)),
-        optional: Vec::new(),
-    };
-    let requests = known.required.iter().map(|client| queries(client, running));
-    let responses = probe_all(requests.collect()).await?;
-    let clients = known.required.iter().zip(&responses);
-    let violations = clients.flat_map(|(client, it)| known.check(&client.container, &it.names));
-    let violations = violations.map(|it| Violation::new(Rule::StoppedDaemon, it.what));
-    Ok(violations.collect())
-}
-
 /// Returns the DNS queries of a client for the names of all running containers.
-fn queries(client: &RunningContainer, running: &[RunningContainer]) -> Requests {
+pub(super) fn queries(client: &RunningContainer, running: &[RunningContainer]) -> Requests {
     let resolver = match client.container.is_in(BRIDGE) {
         true => PublicDns::SERVER,
         false => ENGINE_RESOLVER,
