@@ -45,7 +45,7 @@ struct Args {
     /// Write every call and its result to this file, as one JSON object per line
     #[arg(long)]
     history: Option<PathBuf>,
-    /// Change the hosts instead, without clients: addresses, interfaces, firewalls, clocks, power failures
+    /// Change the hosts instead, without clients: addresses, interfaces, firewalls, clocks, power failures, daemons that are away
     #[arg(long, conflicts_with_all = ["calls", "longest", "history"])]
     hosts: bool,
     /// With --hosts: run only these types of operations

@@ -1,13 +1,18 @@
 //! Random operations on the hosts of a cluster, as in operation: new addresses, interfaces and routes, closed UDP ports,
-//! wrong clocks, power failures, failing disks, and nodes that leave and join again.
+//! wrong clocks, power failures, failing disks, daemons that are away, and nodes that leave and join again.
 //!
 //! After each operation, the state is checked from outside. Within [`WITHIN`], every node lists every other one as alive
 //! together with its endpoint, or `status` reports the reason on both nodes. All hosts can reach each other over TCP, so
-//! each node can reach a majority.
+//! each node can reach a majority. The endpoints of nodes that list each other must also resolve and reach each other, in a plain and
+//! in an encrypted network.
+//!
+//! These endpoints have open connections and send queries from before each operation until after its check. A lost packet or a wrong
+//! answer is a violation, unless the operation turns off, renumbers or removes one of the two hosts. In particular, none is lost while
+//! daemons are stopped, killed or frozen.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom, seq::SliceRandom};
 use serde::Serialize;
@@ -22,7 +27,7 @@ use weft::{
 
 use super::spread;
 use crate::cluster::{
-    Cluster, FakeClock, Observation, Profile, Strace, Underlay, inside, until_within,
+    Cluster, FakeClock, Load, Observation, Outage, Sandbox, Strace, Underlay, inside, until_within,
 };
 
 /// Time limit for the recovery after an operation.
@@ -39,6 +44,12 @@ const FAR_HOURS: i64 = 21 * 24;
 const PORT: u16 = 9338;
 /// The network with one endpoint on each node.
 const NETWORK: &str = "app";
+/// An encrypted network with one endpoint on each node.
+const ENCRYPTED: &str = "secure";
+/// Time for which the load continues after a check: nodes may detect the effects of an operation only later.
+const LOAD_AFTER_CHECK: Duration = Duration::from_secs(4);
+/// Maximum number of losses in the message of a violation.
+const SHOWN_MAX: usize = 20;
 /// The first three bytes of the addresses.
 const SUBNET: &str = "192.0.2";
 /// The last bytes of new addresses. The gateway has the next one.
@@ -64,6 +75,8 @@ pub enum HostOperation {
     Disk,
     /// A node leaves, and its host joins again.
     Leave,
+    /// The daemon of one host, or those of all hosts, are stopped, killed or frozen.
+    Daemon,
 }
 
 /// The parameters of a run.
@@ -92,6 +105,10 @@ pub struct HostReport {
     pub operations: Vec<String>,
     /// Time until the state was correct after each operation: median and maximum, in milliseconds.
     pub recovered_ms: (u64, u64),
+    /// Number of datagrams between endpoints that had to arrive.
+    pub packets: usize,
+    /// Number of DNS queries that had to have the right answer.
+    pub queries: usize,
     /// The violation that ended the run.
     pub violation: Option<String>,
     /// Directory with the nodes' logs, if there was a violation.
@@ -102,21 +119,14 @@ pub struct HostReport {
 pub async fn run_on_hosts(plan: &HostPlan) -> anyhow::Result<HostReport> {
     let underlay = Underlay::create(plan.hosts)?;
     let program = plan.program.to_string_lossy();
-    let mut hosts = Hosts::start(Cluster::on(&program, Profile::Lan, underlay)?, plan).await?;
+    let mut hosts = Hosts::start(Cluster::empty_on(&program, underlay)?, plan).await?;
     let mut report = HostReport {
         seed: plan.seed,
         ..HostReport::default()
     };
     let (began, mut times) = (Instant::now(), Vec::new());
     while began.elapsed() < plan.time && report.operations.len() < plan.count {
-        let changed = hosts.change(&mut report.operations).await;
-        let done = Instant::now();
-        let checked = match changed {
-            Ok(()) => hosts.check().await,
-            failed => failed,
-        };
-        times.push(done.elapsed());
-        if let Err(error) = checked {
+        if let Err(error) = hosts.step(&mut report, &mut times).await {
             report.violation = Some(format!("{error:#}"));
             report.logs = Some(hosts.cluster.keep_logs()?);
             break;
@@ -140,6 +150,12 @@ struct Hosts {
     next_address: u8,
     has_second_interface: Vec<bool>,
     is_closed: Vec<bool>,
+    /// The endpoints of each host, one in each network. Empty after a power failure, until the next check.
+    sandboxes: Vec<Vec<Sandbox>>,
+    /// The pairs of hosts that were connected at the last check.
+    connected: Vec<[usize; 2]>,
+    /// The running load of these pairs.
+    loads: BTreeMap<[usize; 2], Load>,
 }
 
 impl Hosts {
@@ -169,13 +185,17 @@ impl Hosts {
             next_address: *NEW_ADDRESSES.start(),
             has_second_interface: vec![false; count],
             is_closed: vec![false; count],
+            sandboxes: (0..count).map(|_| Vec::new()).collect(),
+            connected: Vec::new(),
+            loads: BTreeMap::new(),
         };
         let mut first = hosts.cluster[0].up();
         first.arg("--init");
         hosts.cluster[0].start_as(first)?;
         hosts.cluster[0].until_ready().await?;
         hosts.cluster.create_network(0, NETWORK).await?;
-        hosts.create_endpoint(0).await?;
+        let create = ["network", "create", ENCRYPTED, "--encrypted"];
+        hosts.cluster[0].run(&create).await?.done()?;
         for at in 1..count {
             hosts.join(at, 0).await?;
         }
@@ -183,7 +203,7 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Joins the cluster through a member, and creates the endpoint of the new node.
+    /// Joins the cluster through a member.
     async fn join(&mut self, at: usize, seed: usize) -> anyhow::Result<()> {
         // The member may be restarting because its address has changed.
         let token = until_within(WITHIN, "the token", async || {
@@ -200,19 +220,51 @@ impl Hosts {
         ])
         .env("WEFT_TOKEN", token);
         self.cluster[at].start_as(up)?;
-        self.cluster[at].until_ready().await?;
-        self.create_endpoint(at).await
+        self.cluster[at].until_ready().await.map(drop)
     }
 
-    async fn create_endpoint(&self, at: usize) -> anyhow::Result<()> {
-        until_within(WITHIN, "the endpoint is created", async || {
-            let name = endpoint_name(at);
-            let created = self.cluster.create_endpoint(at, NETWORK, &name).await;
-            let listed = self.cluster[at].client().endpoints(Some(NETWORK)).await?;
-            let is_there = listed.iter().any(|endpoint| endpoint.name.as_str() == name);
-            Ok(Observation::when(is_there, || format!("{created:?}")))
-        })
-        .await
+    /// Executes an operation under load, and checks the state after it. Adds the time of the recovery to `times`.
+    async fn step(
+        &mut self,
+        report: &mut HostReport,
+        times: &mut Vec<Duration>,
+    ) -> anyhow::Result<()> {
+        for pair @ [one, other] in self.connected.iter().copied() {
+            let load = self.loads.entry(pair).or_default();
+            for (from, to) in self.sandboxes[one].iter().zip(&self.sandboxes[other]) {
+                from.add_load(to, load).await?;
+            }
+        }
+        let before = report.operations.len();
+        self.change(&mut report.operations).await?;
+        if report.operations.len() > before {
+            let done = Instant::now();
+            self.check().await?;
+            times.push(done.elapsed());
+            sleep(LOAD_AFTER_CHECK).await;
+        }
+        let mut losses = Vec::new();
+        for load in std::mem::take(&mut self.loads).into_values() {
+            let ended = load.end().await;
+            report.packets += ended.packets;
+            report.queries += ended.queries;
+            losses.extend(ended.lost.into_iter().chain(ended.failed));
+        }
+        let shown = losses[..losses.len().min(SHOWN_MAX)].join("; ");
+        ensure!(losses.is_empty(), "{} losses: {shown}", losses.len());
+        Ok(())
+    }
+
+    /// Cancels the load of a host that legitimately loses packets in this operation.
+    fn cancel_load(&mut self, at: usize) {
+        self.loads.retain(|pair, _| !pair.contains(&at));
+    }
+
+    async fn power_off(&mut self, at: usize) -> anyhow::Result<()> {
+        self.cancel_load(at);
+        self.cluster.power_off(at).await?;
+        self.sandboxes[at].clear();
+        Ok(())
     }
 
     /// Executes a random operation, and adds its description to `log`.
@@ -237,6 +289,7 @@ impl Hosts {
             HostOperation::Address => {
                 let address = self.free_address();
                 note(format!("n{n}: new address {SUBNET}.{address}"));
+                self.cancel_load(at);
                 self.set_address(at, address)?;
             }
             HostOperation::Exchange => {
@@ -282,6 +335,22 @@ impl Hosts {
                 note(format!("n{n}: leaves and joins through n{m}"));
                 self.rejoin(at, other).await?;
             }
+            HostOperation::Daemon => {
+                let (hosts, names) = match self.rng.random_bool(0.4) {
+                    true => (0..count, "all hosts".to_owned()),
+                    false => (at..at + 1, format!("n{n}")),
+                };
+                let outage = Outage::ALL[self.rng.random_range(0..Outage::ALL.len())];
+                let time = Outage::choose_time(&mut self.rng);
+                note(format!("{names}: daemon {outage} for {time:.1?}"));
+                for host in hosts.clone() {
+                    self.cluster[host].begin_outage(outage).await?;
+                }
+                sleep(time).await;
+                for host in hosts {
+                    self.cluster[host].end_outage(outage)?;
+                }
+            }
         }
         Ok(())
     }
@@ -309,7 +378,7 @@ impl Hosts {
 
     async fn exchange_addresses(&mut self, at: usize, other: usize) -> anyhow::Result<()> {
         for host in [at, other] {
-            self.cluster[host].kill().await?;
+            self.power_off(host).await?;
         }
         let (first, second) = (self.addresses[at], self.addresses[other]);
         let free = self.free_address();
@@ -323,7 +392,7 @@ impl Hosts {
     /// Stops the hosts at the same time, and starts them one after the other.
     async fn reboot(&mut self, hosts: Vec<usize>) -> anyhow::Result<()> {
         for host in &hosts {
-            self.cluster[*host].kill().await?;
+            self.power_off(*host).await?;
         }
         for host in hosts {
             let delay = self.rng.random_range(0..BOOT_DELAY);
@@ -358,12 +427,14 @@ impl Hosts {
 
     /// Makes a node leave, and join again through another one.
     async fn rejoin(&mut self, at: usize, seed: usize) -> anyhow::Result<()> {
+        self.cancel_load(at);
         until_within(WITHIN, "the node leaves", async || {
             self.cluster[at].client().leave(false).await?;
             Ok(Observation::Satisfied(()))
         })
         .await?;
         self.cluster[at].until_ended().await?;
+        self.sandboxes[at].clear();
         self.join(at, seed).await
     }
 
@@ -448,19 +519,34 @@ impl Hosts {
         Ok(())
     }
 
-    /// Waits until every node sees every other one, or both report the reason.
+    /// Joins the missing endpoints. Waits until every node sees and reaches every other one, or both report the reason.
     async fn check(&mut self) -> anyhow::Result<()> {
         until_within(WITHIN, "all nodes see each other", async || {
             let mut views = Vec::new();
             for at in 0..self.addresses.len() {
+                for network in &[NETWORK, ENCRYPTED][self.sandboxes[at].len()..] {
+                    let joined =
+                        Sandbox::join(&self.cluster[at], network, &endpoint_name(at)).await;
+                    self.sandboxes[at].push(joined.with_context(|| format!("n{}", at + 1))?);
+                }
                 let view = ReportedCluster::of(&self.cluster, at).await;
                 views.push(view.with_context(|| format!("n{}", at + 1))?);
             }
             let faults = faults(&views);
             if !faults.is_empty() {
                 sleep(CHECK_EVERY).await;
+                return Ok(Observation::NotYet(faults.join("; ")));
             }
-            Ok(Observation::when(faults.is_empty(), || faults.join("; ")))
+            let sees =
+                |at: usize, of: usize| views[at].sees(views[of].status.node, &endpoint_name(of));
+            let pairs = (0..views.len()).flat_map(|one| (0..one).map(move |other| [other, one]));
+            self.connected = pairs.filter(|&[a, b]| sees(a, b) && sees(b, a)).collect();
+            for [one, other] in &self.connected {
+                for (from, to) in self.sandboxes[*one].iter().zip(&self.sandboxes[*other]) {
+                    from.check(to).await?;
+                }
+            }
+            Ok(Observation::Satisfied(()))
         })
         .await
     }

@@ -7,7 +7,7 @@
 //! checks: the cluster recovers soon after the end of the faults, all nodes then list the same networks, and no node has
 //! logged a message that always indicates a defect.
 //!
-//! [`run_on_hosts`] changes the hosts instead: their addresses, interfaces, firewalls and clocks.
+//! [`run_on_hosts`] changes the hosts instead: their addresses, interfaces, firewalls, clocks and daemons, under traffic between endpoints.
 
 mod clients;
 mod history;
