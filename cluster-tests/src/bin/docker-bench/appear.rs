@@ -3,13 +3,8 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
 use cluster_tests::cluster::EngineHost;
-use nix::{
-    sys::signal::{Signal, kill},
-    time::clock_getcpuclockid,
-    unistd::Pid,
-};
+use nix::{sys::signal::Signal, time::clock_getcpuclockid, unistd::Pid};
 use tokio::time::Instant;
 
 use crate::{
@@ -129,7 +124,7 @@ pub(crate) async fn measure_among_others(
 /// The measurements with one number of containers on the first host.
 struct StartCosts {
     weft: System,
-    /// Processor time of that host's daemon in each round.
+    /// Processor time of that host's daemon and DNS process in each round.
     processor: Vec<Duration>,
     /// Duration of `docker run` without Weft: the engine itself becomes slower with each container.
     bridge: Vec<Duration>,
@@ -137,18 +132,22 @@ struct StartCosts {
 
 impl StartCosts {
     async fn measure(hosts: &[EngineHost], rounds: usize) -> anyhow::Result<Self> {
-        let daemon = hosts[0].weft_pid().context("the daemon does not run")?;
-        let daemon = Pid::from_raw(daemon.try_into()?);
-        let clock = clock_getcpuclockid(daemon)?;
+        let mut clocks = Vec::new();
+        for pid in hosts[0].weft_pids()? {
+            clocks.push(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
+        }
+        let used = || -> nix::Result<Duration> {
+            clocks.iter().map(|it| it.now().map(Duration::from)).sum()
+        };
         let (mut weft, mut processor) = (System::new(WEFT, 0), Vec::new());
         for round in 0..rounds {
-            let before = clock.now()?;
+            let before = used()?;
             weft.round(hosts, round).await?;
-            processor.push(Duration::from(clock.now()? - before));
+            processor.push(used()? - before);
         }
-        kill(daemon, Signal::SIGSTOP)?;
+        hosts[0].signal_weft(Signal::SIGSTOP)?;
         let bridge = run_in_bridge(&hosts[0], rounds).await;
-        kill(daemon, Signal::SIGCONT)?;
+        hosts[0].signal_weft(Signal::SIGCONT)?;
         Ok(Self {
             weft,
             processor,

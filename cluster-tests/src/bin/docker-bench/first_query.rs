@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
 use cluster_tests::cluster::{EngineHost, Observation, until_within};
 
 use crate::{
@@ -32,15 +31,18 @@ pub(crate) async fn measure(
     report: &mut Report,
 ) -> anyhow::Result<()> {
     let (remote, host) = (&hosts[0], &hosts[1]);
-    let daemon = host.weft_pid().context("the daemon does not run")?;
     let create = ["network", "create", SECOND, "--option", "vxlan_port=4792"];
     remote.weft(&create).await?.done()?;
     let weft = [server(remote, WEFT).await?, server(remote, SECOND).await?];
     let bridge = [server(host, LOCAL).await?];
 
-    let before = descriptors(daemon)?;
+    // The DNS process starts with the first container.
+    net::until_run(host, WEFT, "first").await?;
+    let open = || -> anyhow::Result<f64> { host.weft_pids()?.into_iter().map(descriptors).sum() };
+    let before = open()?;
     let weft = Starts::measure(host, &weft, starts).await?;
-    let descriptors_left = descriptors(daemon)? - before;
+    let descriptors_left = open()? - before;
+    net::remove(host, "first").await?;
     let bridge = Starts::measure(host, &bridge, starts).await?;
 
     let mut add = |what: &str, weft, beside: Option<f64>, goal| {
@@ -63,7 +65,7 @@ pub(crate) async fn measure(
     let (left, none) = (weft.namespaces_left, Goal::at_most(Statistic::Median, 0.0));
     add("namespaces left", left, Some(bridge.namespaces_left), none);
     add(
-        "descriptors left in the daemon",
+        "descriptors left in the daemon and the DNS process",
         descriptors_left,
         None,
         None,

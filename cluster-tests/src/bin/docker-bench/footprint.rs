@@ -1,5 +1,5 @@
-//! Descriptors and memory of the daemon for each running container. The reference is the engine, for containers in a bridge
-//! network. Both figures include all that the process keeps for a container, not only its DNS server.
+//! Descriptors and memory of the DNS process and of the daemon for each running container. The targets are for DNS. The reference is
+//! the engine, for containers in a bridge network.
 
 use std::fs;
 
@@ -29,53 +29,64 @@ pub(crate) async fn measure(
     count: usize,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let weft = Footprint::measure(host, host.weft_pid(), WEFT, count).await?;
-    let engine = Footprint::measure(host, host.engine_pid(), LOCAL, count).await?;
-    let mut add = |what: &str, unit, weft, engine, limit| {
-        report.add(Line {
-            what: format!("{what} for each of {count} containers"),
-            unit,
-            weft: Distribution::single(weft),
-            swarm: None,
-            beside: Distribution::single(engine),
-            goal: Goal::at_most(Statistic::Median, limit),
-        });
-    };
-    add(
-        "descriptors",
-        "",
-        weft.descriptors,
-        engine.descriptors,
-        DESCRIPTORS_MAX,
-    );
-    add(
-        "resident heap and stacks",
-        "kB",
-        weft.kilobytes,
-        engine.kilobytes,
-        KILOBYTES_MAX,
-    );
+    let weft = [EngineHost::dns_pid, EngineHost::weft_pid];
+    let weft = Footprint::measure(host, &weft, WEFT, count).await?;
+    let engine = Footprint::measure(host, &[EngineHost::engine_pid], LOCAL, count).await?;
+    for (process, weft, has_goal) in [("DNS process", &weft[0], true), ("daemon", &weft[1], false)]
+    {
+        let mut add = |what: &str, unit, weft, engine, limit| {
+            report.add(Line {
+                what: format!("{process}: {what} for each of {count} containers"),
+                unit,
+                weft: Distribution::single(weft),
+                swarm: None,
+                beside: Distribution::single(engine),
+                goal: Goal::at_most(Statistic::Median, limit).filter(|_| has_goal),
+            });
+        };
+        add(
+            "descriptors",
+            "",
+            weft.descriptors,
+            engine[0].descriptors,
+            DESCRIPTORS_MAX,
+        );
+        add(
+            "resident heap and stacks",
+            "kB",
+            weft.kilobytes,
+            engine[0].kilobytes,
+            KILOBYTES_MAX,
+        );
+    }
     Ok(())
 }
 
 impl Footprint {
+    /// Measures several processes with the same containers.
     async fn measure(
         host: &EngineHost,
-        pid: Option<u32>,
+        processes: &[fn(&EngineHost) -> Option<u32>],
         network: &'static str,
         count: usize,
-    ) -> anyhow::Result<Self> {
-        let pid = pid.context("the process does not run")?;
-        let mut ids = batch::start_idle(host, network, FIRST).await?;
-        let before = (descriptors(pid)?, kilobytes(pid, "RssAnon")?);
-        ids.extend(batch::start_idle(host, network, count).await?);
-        let each = Self {
-            // Rounded, because connections to the engine come and go.
-            descriptors: ((descriptors(pid)? - before.0) / count as f64 * 10.0).round() / 10.0,
-            kilobytes: (kilobytes(pid, "RssAnon")? - before.1) / count as f64,
+    ) -> anyhow::Result<Vec<Self>> {
+        let used = || -> anyhow::Result<Vec<(f64, f64)>> {
+            let of = |pid: Option<u32>| {
+                let pid = pid.context("the process does not run")?;
+                Ok((descriptors(pid)?, kilobytes(pid, "RssAnon")?))
+            };
+            processes.iter().map(|pid| of(pid(host))).collect()
         };
+        let mut ids = batch::start_idle(host, network, FIRST).await?;
+        let before = used()?;
+        ids.extend(batch::start_idle(host, network, count).await?);
+        let each = used()?.into_iter().zip(before).map(|(after, before)| Self {
+            // Rounded, because connections come and go.
+            descriptors: ((after.0 - before.0) / count as f64 * 10.0).round() / 10.0,
+            kilobytes: (after.1 - before.1) / count as f64,
+        });
         batch::remove(host, ids).await?;
-        Ok(each)
+        Ok(each.collect())
     }
 }
 

@@ -11,6 +11,7 @@
 #![expect(clippy::print_stdout, reason = "it is a command line tool")]
 
 mod appear;
+mod away;
 mod batch;
 mod creation;
 mod entries;
@@ -47,9 +48,12 @@ struct Args {
     /// Number of containers that are created and removed for each system, or of networks in the row `creation`
     #[arg(long, default_value_t = 10)]
     rounds: usize,
-    /// Number of times that a host is disconnected and connected again
+    /// Number of times that a host is disconnected and connected again, or that an endpoint ends in the row `away`
     #[arg(long, default_value_t = 5)]
     cuts: usize,
+    /// Time for which daemons are away in the row `away`
+    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
+    outage: u64,
     /// Number of endpoints that are created and joined through the plugin socket alone
     #[arg(long, default_value_t = 200)]
     joins: usize,
@@ -123,9 +127,12 @@ async fn main() -> anyhow::Result<()> {
     }
     for row in alone {
         report.begin(row);
-        match row == Row::Creation {
-            true => creation::measure(&program(&args).await?, &args, &mut report).await?,
-            false => entries::measure(&mut report).await?,
+        if row == Row::Away {
+            away::measure(&program(&args).await?, &args, &mut report).await?;
+        } else if row == Row::Creation {
+            creation::measure(&program(&args).await?, &args, &mut report).await?;
+        } else {
+            entries::measure(&mut report).await?;
         }
     }
     report.end(args.check)
@@ -151,7 +158,7 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::First => first_query::measure(engines.hosts(), args.starts, report).await?,
             Row::External => external::measure(&engines.hosts()[1], args.queries, report).await?,
             Row::Footprint => footprint::measure(&engines.hosts()[1], args.others, report).await?,
-            Row::Creation | Row::Entries => {}
+            Row::Away | Row::Creation | Row::Entries => {}
         }
     }
     engines.end()

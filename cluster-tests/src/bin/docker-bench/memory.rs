@@ -1,4 +1,4 @@
-//! Memory use of the daemon with many endpoints, and of the engine as a comparison.
+//! Memory use of the daemon and its DNS process with many endpoints, and of the engine as a comparison.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use crate::{
 
 /// A network with enough addresses for all endpoints.
 const LARGE_NETWORK: &str = "roomy";
-/// Limit of the daemon's resident memory, in megabytes.
+/// Limit of the resident memory of both processes, in megabytes.
 const RESIDENT_MAX: f64 = 30.0;
 
 pub(crate) async fn measure(
@@ -37,7 +37,7 @@ pub(crate) async fn measure(
         }))
     })
     .await?;
-    let before = measure_memory(host.weft_pid(), "VmRSS")?;
+    let before = measure_memory(host.weft_pids()?, "VmRSS")?;
     let plugin_client = PluginClient::open(host, LARGE_NETWORK).await?;
     let mut brought = Vec::new();
     for number in 0..endpoints {
@@ -55,16 +55,16 @@ pub(crate) async fn measure(
         ("resident heap and stacks", "RssAnon", None),
     ] {
         report.add(Line {
-            what: format!("daemon, {what}, {beside}"),
+            what: format!("daemon and DNS process, {what}, {beside}"),
             unit: "MB",
-            weft: measure_memory(host.weft_pid(), field)?,
-            swarm: measure_memory(host.engine_pid(), field)?,
+            weft: measure_memory(host.weft_pids()?, field)?,
+            swarm: measure_memory(vec![host.engine_pid().context("no engine")?], field)?,
             beside: None,
             goal,
         });
     }
     report.add(Line {
-        what: "daemon, resident, without endpoints".to_owned(),
+        what: "daemon and DNS process, resident, without endpoints".to_owned(),
         unit: "MB",
         weft: before,
         swarm: None,
@@ -77,9 +77,12 @@ pub(crate) async fn measure(
     Ok(())
 }
 
-fn measure_memory(pid: Option<u32>, field: &str) -> anyhow::Result<Option<Distribution>> {
-    let pid = pid.context("the process does not run")?;
-    Ok(Distribution::single(kilobytes(pid, field)? / 1_000.0))
+/// Returns the sum over some processes. Pages of the program that they share are counted for each.
+fn measure_memory(pids: Vec<u32>, field: &str) -> anyhow::Result<Option<Distribution>> {
+    let each = pids.into_iter().map(|pid| kilobytes(pid, field));
+    Ok(Distribution::single(
+        each.sum::<anyhow::Result<f64>>()? / 1_000.0,
+    ))
 }
 
 /// Returns a field of `/proc/PID/status`, in units of 1,000 bytes.

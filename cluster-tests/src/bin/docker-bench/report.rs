@@ -22,7 +22,7 @@ pub(crate) enum Row {
     Traffic,
     /// Latency of the plugin socket
     Joins,
-    /// Memory use of the daemon
+    /// Memory use of the daemon and the DNS process
     Memory,
     /// The first DNS query of new containers, and what they leave behind
     First,
@@ -30,6 +30,8 @@ pub(crate) enum Row {
     External,
     /// Descriptors and memory for each container
     Footprint,
+    /// Traffic and names while daemons are stopped, killed or frozen
+    Away,
     /// Many hosts create a network with the same name at the same time
     Creation,
     /// Adding entries to the kernel
@@ -37,7 +39,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 13] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -48,13 +50,14 @@ impl Row {
         Self::First,
         Self::External,
         Self::Footprint,
+        Self::Away,
         Self::Creation,
         Self::Entries,
     ];
 
     /// Returns whether the measurement uses the three engines with Weft and Swarm.
     pub(crate) fn needs_engines(self) -> bool {
-        ![Self::Creation, Self::Entries].contains(&self)
+        ![Self::Away, Self::Creation, Self::Entries].contains(&self)
     }
 }
 
