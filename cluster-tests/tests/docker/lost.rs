@@ -33,8 +33,7 @@ pub(super) async fn partitioned_host_is_removed_and_rediscovered(
 pub(super) async fn failed_host_is_removed_and_returns(
     engines: &mut Engines,
 ) -> anyhow::Result<()> {
-    engines.host(2).kill_engine()?;
-    engines.host(2).kill_weft()?;
+    engines.reboot(2).await?;
     let [_, second, third] = engines.hosts() else {
         anyhow::bail!("expected three hosts")
     };
