@@ -232,7 +232,7 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// Stops all running nodes with SIGTERM, and kills those that do not exit in time.
+    /// Stops all running nodes with SIGTERM, and kills those that do not exit in time. Then ends their DNS processes.
     pub(super) async fn stop(&mut self) {
         let mut children: Vec<Child> = self
             .nodes
@@ -252,6 +252,9 @@ impl DemoCluster {
             if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 let _ = child.kill().await;
             }
+        }
+        for node in &self.nodes {
+            crate::dns::process::stop(node.client.socket()).await;
         }
     }
 
