@@ -16,18 +16,21 @@
 //! addresses.
 
 mod echoes;
+mod groups;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    net::IpAddr,
+    collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use self::echoes::MemberEchoes;
+use self::{
+    echoes::MemberEchoes,
+    groups::{EntryGroups, GroupKey, change_of, read_peer},
+};
 use crate::{
-    model::{Hlc, Instant, Key, Mac, NetworkId, NodeId, PeerRecord, TableEntry, TableName, Value},
+    model::{Instant, Mac, NetworkId, NodeId, PeerRecord, TableEntry, TableName},
     netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
     tables::{DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, NODES, OVERLAY_PEERS, UNDERLAYS, WIREGUARD},
     watch::WatchFilter,
@@ -39,9 +42,6 @@ const AFTER_RESTART: Duration = Duration::from_secs(5);
 const AFTER_RETURN: Duration = Duration::from_secs(1);
 /// Maximum time for which the stale entries of a returned member are kept.
 const RETURN_MAX: Duration = Duration::from_secs(30);
-
-/// A network and a key. The entries of an endpoint have the same key in all tables, and so have those of a node.
-type GroupKey = (NetworkId, Key);
 
 /// A request that the kernel of another host answers if an endpoint exists.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,10 +96,7 @@ pub struct StaleEntries {
     /// The endpoints of this node in overlay networks.
     locals: BTreeMap<NetworkId, BTreeMap<Mac, PeerRecord>>,
     members: BTreeMap<NodeId, StaleMember>,
-    groups: BTreeMap<GroupKey, EntryGroup>,
-    /// Index of `groups` by the addresses of their endpoints.
-    addresses: BTreeMap<(NetworkId, EndpointAddress), Key>,
-    changes: VecDeque<EntryChange>,
+    groups: EntryGroups,
     /// Selects the sender of an echo while no sender is known to work.
     turn: usize,
 }
@@ -114,23 +111,6 @@ struct StaleMember {
     has_returned: bool,
 }
 
-/// The stale entries with one key.
-#[derive(Debug)]
-struct EntryGroup {
-    owner: NodeId,
-    values: Vec<(TableName, Value)>,
-    /// The decoded entry of [`OVERLAY_PEERS`].
-    peer: Option<PeerRecord>,
-    /// Whether its entry in [`ENDPOINTS`] is hidden, which all of its names depend on.
-    is_silent: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum EndpointAddress {
-    Mac(Mac),
-    Ip(IpAddr),
-}
-
 impl StaleEntries {
     /// Creates the state of a node that keeps no entries, until [`Self::start`].
     pub(crate) fn new(own: NodeId) -> Self {
@@ -140,9 +120,7 @@ impl StaleEntries {
             has_had_endpoint: false,
             locals: BTreeMap::new(),
             members: BTreeMap::new(),
-            groups: BTreeMap::new(),
-            addresses: BTreeMap::new(),
-            changes: VecDeque::new(),
+            groups: EntryGroups::new(own),
             turn: 0,
         }
     }
@@ -174,7 +152,7 @@ impl StaleEntries {
             );
             self.handle_change(now, &created);
         }
-        self.changes.clear();
+        while self.groups.poll_change().is_some() {}
     }
 
     /// Handles a change of the visible entries. Returns whether it removes an entry that is now stale.
@@ -194,7 +172,8 @@ impl StaleEntries {
             return false;
         }
         if change.kind != EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
-            self.replace(change);
+            self.groups.replace(change);
+            self.forget_removed();
             return false;
         }
         let can_ask = match network {
@@ -218,24 +197,22 @@ impl StaleEntries {
     /// Releases all entries of a member, for example because it has left or was removed.
     pub(crate) fn release(&mut self, node: NodeId) {
         for key in (self.members.remove(&node).into_iter()).flat_map(|member| member.groups) {
-            self.release_group(&key);
+            self.groups.release_group(&key);
         }
+        self.forget_removed();
     }
 
     /// Handles the answer to an echo.
     pub(crate) fn handle_reply(&mut self, reply: EchoReply) {
-        let address = (reply.network, EndpointAddress::Mac(reply.from));
-        let Some(key) = self.addresses.get(&address) else {
+        let Some((owner, key)) = self.groups.find(reply.network, reply.from) else {
             return;
         };
-        let key = (reply.network, key.clone());
-        let owner = self.groups.get(&key).map(|group| group.owner);
-        let Some(member) = owner.and_then(|owner| self.members.get_mut(&owner)) else {
+        let Some(member) = self.members.get_mut(&owner) else {
             return;
         };
         member.senders.insert(reply.network, reply.to);
         for key in member.echoes.handle_reply(key) {
-            self.set_silent(&key, false);
+            self.groups.set_silent(&key, false);
         }
     }
 
@@ -266,35 +243,21 @@ impl StaleEntries {
                 continue;
             };
             for key in &round.silent {
-                self.set_silent(key, true);
+                self.groups.set_silent(key, true);
             }
-            echoes.extend(round.asked.iter().filter_map(|key| self.echo(key)));
+            echoes.extend(round.asked.iter().filter_map(|key| self.echo(node, key)));
         }
         echoes
     }
 
     /// Returns the next change of the stale entries. An entry that becomes stale or visible has none.
     pub(crate) fn poll_change(&mut self) -> Option<EntryChange> {
-        self.changes.pop_front()
+        self.groups.poll_change()
     }
 
     /// Returns the stale entries that match a filter.
     pub fn list<'a>(&'a self, filter: &'a WatchFilter) -> impl Iterator<Item = EntryView> + 'a {
-        let entries = self.groups.iter().flat_map(|((network, key), group)| {
-            let shown = group
-                .shown()
-                .filter(|(table, _)| filter.matches(*network, table, key));
-            shown.map(move |entry| (network, key, group.owner, entry))
-        });
-        entries.map(|(network, key, owner, (table, value))| EntryView {
-            network: *network,
-            table: table.clone(),
-            key: key.clone(),
-            value: value.clone(),
-            owner,
-            written: Hlc::default(),
-            ours: owner == self.own,
-        })
+        self.groups.list(filter)
     }
 
     /// Returns the other members that have stale entries and have not returned.
@@ -355,115 +318,40 @@ impl StaleEntries {
         }
     }
 
-    /// Adds an entry that readers already know, or will list. Its owner must be in `members`.
+    /// Adds an entry of an owner in `members`.
     fn insert(&mut self, network: NetworkId, owner: NodeId, entry: TableEntry) {
-        let key = (network, entry.key);
-        self.release_other_owner(&key, owner);
-        let Some(member) = self.members.get_mut(&owner) else {
-            return;
-        };
-        member.groups.insert(key.clone());
-        if network != NetworkId::CLUSTER {
-            member.echoes.add(key.clone());
+        let key = (network, entry.key.clone());
+        self.groups.insert(network, owner, entry);
+        self.forget_removed();
+        if let Some(member) = self.members.get_mut(&owner) {
+            if network != NetworkId::CLUSTER {
+                member.echoes.add(key.clone());
+            }
+            member.groups.insert(key);
         }
-        let group = self.groups.entry(key.clone()).or_insert(EntryGroup {
-            owner,
-            values: Vec::new(),
-            peer: None,
-            is_silent: false,
-        });
-        if OVERLAY_PEERS.is(&entry.table) {
-            group.peer = read_peer(&entry.value);
-            let addresses = group.peer.iter().flat_map(addresses_of);
-            (self.addresses).extend(addresses.map(|address| ((network, address), key.1.clone())));
-        }
-        group.is_silent &= !ENDPOINTS.is(&entry.table);
-        group.values.push((entry.table, entry.value));
     }
 
-    /// Removes the stale entries that a visible change replaces.
-    fn replace(&mut self, change: &EntryChange) {
-        if self.groups.is_empty() {
-            return;
-        }
-        let key = (change.network, change.key.clone());
-        self.release_other_owner(&key, change.owner);
-        self.remove_entry(&key, &change.table);
-        let peer = change
-            .value
-            .as_ref()
-            .filter(|_| OVERLAY_PEERS.is(&change.table));
-        for address in peer.and_then(read_peer).iter().flat_map(addresses_of) {
-            if let Some(holder) = self.addresses.get(&(change.network, address)) {
-                self.release_group(&(change.network, holder.clone()));
+    fn forget_removed(&mut self) {
+        while let Some((owner, key)) = self.groups.poll_removed() {
+            if let Some(member) = self.members.get_mut(&owner) {
+                member.groups.remove(&key);
+                member.echoes.remove(&key);
             }
         }
-    }
-
-    fn release_other_owner(&mut self, key: &GroupKey, owner: NodeId) {
-        if self.groups.get(key).is_some_and(|it| it.owner != owner) {
-            self.release_group(key);
-        }
-    }
-
-    fn release_group(&mut self, key: &GroupKey) {
-        let Some(group) = self.groups.get(key) else {
-            return;
-        };
-        let removals = group
-            .shown()
-            .map(|entry| change_of(key, group.owner, self.own, entry, false));
-        self.changes.extend(removals);
-        for (table, _) in group.values.clone() {
-            self.remove_entry(key, &table);
-        }
-    }
-
-    /// Removes an entry without a change for readers.
-    fn remove_entry(&mut self, key: &GroupKey, table: &TableName) {
-        let Some(group) = self.groups.get_mut(key) else {
-            return;
-        };
-        group.values.retain(|(of, _)| of != table);
-        let peer = group.peer.take_if(|_| OVERLAY_PEERS.is(table));
-        for address in peer.iter().flat_map(addresses_of) {
-            self.addresses.remove(&(key.0, address));
-        }
-        if group.values.is_empty() {
-            if let Some(member) = self.members.get_mut(&group.owner) {
-                member.groups.remove(key);
-                member.echoes.remove(key);
-            }
-            self.groups.remove(key);
-        }
-    }
-
-    fn set_silent(&mut self, key: &GroupKey, is_silent: bool) {
-        let Some(group) = self
-            .groups
-            .get_mut(key)
-            .filter(|it| it.is_silent != is_silent)
-        else {
-            return;
-        };
-        group.is_silent = is_silent;
-        let entry = group.values.iter().find(|(table, _)| ENDPOINTS.is(table));
-        let change = entry.map(|entry| change_of(key, group.owner, self.own, entry, !is_silent));
-        self.changes.extend(change);
     }
 
     /// Returns the echo for an endpoint; `None` if either node has no endpoint in an overlay network.
-    fn echo(&mut self, key: &GroupKey) -> Option<Echo> {
-        let (group, network) = (self.groups.get(key)?, key.0);
+    fn echo(&mut self, owner: NodeId, key: &GroupKey) -> Option<Echo> {
+        let network = key.0;
         let locals = self.locals.get(&network)?;
-        let known = self.members.get(&group.owner)?.senders.get(&network);
+        let known = self.members.get(&owner)?.senders.get(&network);
         self.turn = self.turn.wrapping_add(1);
         let from = known.and_then(|mac| locals.get(mac));
         let from = from.or_else(|| locals.values().nth(self.turn % locals.len()))?;
         Some(Echo {
             network,
             from: from.clone(),
-            to: group.peer.clone()?,
+            to: self.groups.peer(key)?.clone(),
         })
     }
 }
@@ -481,42 +369,4 @@ impl StaleMember {
             has_returned: false,
         }
     }
-}
-
-impl EntryGroup {
-    fn shown(&self) -> impl Iterator<Item = &(TableName, Value)> {
-        (self.values.iter()).filter(|(table, _)| !(self.is_silent && ENDPOINTS.is(table)))
-    }
-}
-
-fn change_of(
-    (network, key): &GroupKey,
-    owner: NodeId,
-    own: NodeId,
-    (table, value): &(TableName, Value),
-    is_shown: bool,
-) -> EntryChange {
-    EntryChange {
-        kind: match is_shown {
-            true => EntryChangeKind::Created,
-            false => EntryChangeKind::Deleted(RemovalReason::OwnerDown),
-        },
-        network: *network,
-        table: table.clone(),
-        key: key.clone(),
-        value: is_shown.then(|| value.clone()),
-        previous: (!is_shown).then(|| value.clone()),
-        owner,
-        written: Hlc::default(),
-        ours: owner == own,
-    }
-}
-
-fn read_peer(value: &Value) -> Option<PeerRecord> {
-    OVERLAY_PEERS.read_record(value).ok()
-}
-
-fn addresses_of(peer: &PeerRecord) -> impl Iterator<Item = EndpointAddress> {
-    let ips = peer.addresses().map(EndpointAddress::Ip);
-    ips.chain([EndpointAddress::Mac(peer.mac)])
 }

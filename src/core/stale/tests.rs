@@ -1,7 +1,7 @@
 //! The echoes to one member, in virtual time.
 
 use super::*;
-use crate::model::{EndpointId, Prefix, Vtep};
+use crate::model::{EndpointId, Prefix, Value, Vtep};
 
 const OWN: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
@@ -88,7 +88,7 @@ fn live_endpoint_replaces_a_stale_one_with_its_address() {
     node.change(NodeId(3), 99, 1, EntryChangeKind::Created);
 
     assert_eq!(node.counts(), (1, 1));
-    assert_eq!(node.stale.changes.len(), 2);
+    assert_eq!(std::iter::from_fn(|| node.stale.poll_change()).count(), 2);
 }
 
 #[test]
