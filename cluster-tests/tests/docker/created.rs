@@ -92,7 +92,7 @@ networks:
     one.compose("shop", &file, "up --detach web").await?;
     docker(two, "exec shop_client_1 wget -q -O - http://web/").await?;
 
-    // Newer versions of Compose replace a network whose definition has changed.
+    // Newer versions of Compose replace a network after a change of its definition.
     let changed = file.replace("owner: shop", "owner: sales");
     one.compose("shop", &changed, "up --detach web").await?;
     docker(two, "exec shop_client_1 wget -q -O - http://web/").await?;
@@ -278,7 +278,7 @@ async fn creation_without_a_leader_fails(engines: &mut Engines) -> anyhow::Resul
     one.until_up().await
 }
 
-/// Runs a command whose arguments have no spaces, and returns its output.
+/// Runs a command without spaces in its arguments, and returns its output.
 pub(super) async fn docker(host: &EngineHost, line: &str) -> anyhow::Result<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     Ok(host.docker(&words).await?.done()?.to_owned())

@@ -289,13 +289,13 @@ impl EngineEndpoints {
             .await
     }
 
-    /// Returns the ids of the containers whose addresses are stored.
+    /// Returns the ids of the containers with stored addresses.
     pub(crate) async fn remembered_containers(&self) -> Result<BTreeSet<String>, ControllerError> {
         let containers = self.store.access(|store| store.containers()).await?;
         Ok(containers.into_keys().collect())
     }
 
-    /// Returns the containers whose last address in a network is not in use on this node, the one that stopped last first.
+    /// Returns the containers with a last address in a network that is not in use on this node, the one that stopped last first.
     pub(crate) async fn stopped_containers(
         &self,
         network: NetworkId,

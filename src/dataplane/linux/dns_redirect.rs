@@ -59,7 +59,7 @@ const LAST_RESORT: u32 = 49_338;
 /// Maximum number of TCP connections that wait to be accepted.
 const BACKLOG: i32 = 128;
 
-/// The DNS servers whose queries are redirected.
+/// Selects the redirected queries by their DNS server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum DnsServers {
     /// The resolver of the Docker engine.
