@@ -22,6 +22,7 @@ pub use linux::{
     DnsRedirect, DnsServers, EchoListener, HostRoute, Kernel, Missing, MountChanges, OpenSandbox,
     RedirectRules, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
     connect_tcp, connect_udp, echo_packet, host_routes, nft, run_in_namespace,
+    sandboxes_with_processes,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};

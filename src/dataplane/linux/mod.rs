@@ -54,7 +54,7 @@ pub use echoes::{EchoListener, echo_packet};
 pub use host_routes::{HostRoute, host_routes};
 pub use namespace::inside as run_in_namespace;
 pub use probe::Missing;
-pub use sandbox_path::{MountChanges, OpenSandbox};
+pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
 pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 

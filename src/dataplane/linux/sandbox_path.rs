@@ -1,6 +1,13 @@
 //! Sandboxes that other programs create and delete, found by their path.
 
-use std::{fs::File, io, net::IpAddr, path::Path};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io,
+    net::IpAddr,
+    os::unix::fs::MetadataExt,
+    path::Path,
+};
 
 use tokio::io::{Interest, unix::AsyncFd};
 
@@ -31,12 +38,40 @@ impl OpenSandbox {
         own.is_ok_and(|own| own.is_some_and(|own| own.id == self.id))
     }
 
+    /// Lets its kernel ignore all ARP requests, and so the [echoes](super::echo_packet) of other hosts.
+    pub fn ignore_arp(&self) -> io::Result<()> {
+        namespace::visit(&self.file, || {
+            fs::write("/proc/sys/net/ipv4/conf/all/arp_ignore", "8")
+        })
+    }
+
     /// Returns the addresses of its interfaces.
     pub async fn addresses(self) -> io::Result<Vec<IpAddr>> {
         let inside = namespace::inside(self.file, Netlink::open).await?;
         let listed = address::list(&inside).await.map_err(io::Error::other)?;
         Ok(listed.iter().map(|(_, prefix)| prefix.0.addr()).collect())
     }
+}
+
+/// Returns the namespaces in which a visible process runs. It blocks.
+pub fn sandboxes_with_processes() -> io::Result<BTreeSet<SandboxId>> {
+    let of_task = |task: &Path| fs::metadata(task.join("ns/net")).map(|it| SandboxId(it.ino()));
+    let mut found = BTreeSet::new();
+    for process in fs::read_dir("/proc")? {
+        let process = process?.path();
+        match of_task(&process) {
+            Ok(sandbox) => found.extend([sandbox]),
+            // The first thread of a process may end before the others.
+            Err(_) => {
+                let tasks = fs::read_dir(process.join("task"))
+                    .into_iter()
+                    .flatten()
+                    .flatten();
+                found.extend(tasks.filter_map(|task| of_task(&task.path()).ok()));
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// Notifications of mounts and unmounts, by which programs give a namespace its path and remove it.

@@ -42,7 +42,7 @@ const SILENT_FAILURES: u32 = 4;
 /// The endpoints of the process.
 pub(super) struct ServedEndpoints {
     shared: Arc<SharedServers>,
-    tasks: BTreeMap<EndpointId, JoinSet<()>>,
+    tasks: BTreeMap<EndpointId, (Arc<SandboxedPlace>, JoinSet<()>)>,
     background: JoinSet<()>,
 }
 
@@ -106,9 +106,16 @@ impl ServedEndpoints {
     }
 
     pub(super) fn enter(&mut self, place: SandboxedPlace) {
-        let (mut task, endpoint) = (JoinSet::new(), place.endpoint);
-        task.spawn(self.shared.clone().serve(Arc::new(place)));
-        self.tasks.insert(endpoint, task);
+        let (mut task, place) = (JoinSet::new(), Arc::new(place));
+        task.spawn(self.shared.clone().serve(place.clone()));
+        self.tasks.insert(place.endpoint, (place, task));
+    }
+
+    /// Opens the sandboxes of the Docker engine.
+    pub(super) fn engine_sandboxes(&self) -> impl Iterator<Item = OpenSandbox> {
+        let places = self.tasks.values().map(|(place, _)| place);
+        let of_engine = places.filter(|place| place.servers == DnsServers::Engine);
+        of_engine.filter_map(|place| OpenSandbox::at(&place.path).ok()?)
     }
 
     pub(super) fn leave(&mut self, endpoint: EndpointId) {

@@ -9,27 +9,23 @@
 //!
 //! Its rules end with it, so the queries of containers then reach their own servers.
 
+mod absence;
 mod endpoints;
 mod handover;
 pub(super) mod protocol;
 mod server;
 
-use std::{io, os::fd::AsFd, path::Path, time::Duration};
+use std::{io, os::fd::AsFd, time::Duration};
 
 use futures_util::StreamExt;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::UnixStream,
-    sync::mpsc,
-    task::JoinSet,
-    time::{Instant, sleep, timeout},
-};
+use tokio::{net::UnixStream, sync::mpsc, task::JoinSet, time::sleep};
 
 pub(crate) use self::handover::stop;
 use self::{
+    absence::DaemonAbsence,
     endpoints::ServedEndpoints,
     handover::HandoverSocket,
-    protocol::{PING_INTERVAL, ProcessConfig, ProcessReport, ProcessRequest},
+    protocol::{PING_INTERVAL, ProcessReport, ProcessRequest},
 };
 
 /// The argument with which the program calls [`run`].
@@ -37,9 +33,6 @@ pub(crate) const ARGUMENT: &str = "dns-process";
 
 /// Time without a ping after which the daemon counts as away.
 const SILENCE: Duration = PING_INTERVAL.saturating_mul(2);
-/// Number of checks in which another daemon has answered, after which it will not replace this process.
-const OTHER_DAEMON_CHECKS: u32 = 5;
-
 /// Maximum number of reports that wait for the daemon. Further ones are dropped, and its status then lacks them.
 const REPORTS_MAX: usize = 65_536;
 
@@ -88,10 +81,13 @@ async fn serve(daemon: UnixStream) -> io::Result<()> {
         tokio::select! {
             request = requests.next(), if is_connected => match request {
                 Some(request) => {
-                    absence.since = Instant::now();
+                    absence.reset();
                     handle_request(&mut endpoints, &reports, request);
                 }
-                None => is_connected = false,
+                None => {
+                    is_connected = false;
+                    absence.find_ended_containers(&endpoints).await;
+                }
             },
             Ok(successor) = socket.accept() => {
                 if successor.hand_over(endpoints.redirects()).await.is_ok() {
@@ -104,6 +100,7 @@ async fn serve(daemon: UnixStream) -> io::Result<()> {
                 if is_unused || !socket.exists() || absence.is_too_long(is_connected).await {
                     return Ok(());
                 }
+                absence.find_ended_containers(&endpoints).await;
             }
         }
     }
@@ -121,40 +118,4 @@ fn handle_request(
         ProcessRequest::Leave(endpoint) => endpoints.leave(endpoint),
         ProcessRequest::Ping => drop(reports.try_send(ProcessReport::Pong)),
     }
-}
-
-/// The time without a daemon.
-struct DaemonAbsence {
-    config: ProcessConfig,
-    since: Instant,
-    /// Number of consecutive checks in which another daemon has answered.
-    answers: u32,
-}
-
-impl DaemonAbsence {
-    fn new(config: ProcessConfig) -> Self {
-        let (since, answers) = (Instant::now(), 0);
-        Self {
-            config,
-            since,
-            answers,
-        }
-    }
-
-    /// Returns whether the names are no longer valid.
-    async fn is_too_long(&mut self, is_connected: bool) -> bool {
-        let has_other = !is_connected && answers(&self.config.control_socket).await;
-        self.answers = if has_other { self.answers + 1 } else { 0 };
-        self.answers >= OTHER_DAEMON_CHECKS || self.since.elapsed() > self.config.keep_stale_for
-    }
-}
-
-/// Returns whether a daemon answers. It binds its socket long before it is ready.
-async fn answers(control_socket: &Path) -> bool {
-    let request = async {
-        let mut stream = UnixStream::connect(control_socket).await?;
-        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
-        stream.read_u8().await
-    };
-    matches!(timeout(PING_INTERVAL / 2, request).await, Ok(Ok(_)))
 }
