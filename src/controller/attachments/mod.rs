@@ -366,23 +366,8 @@ impl NetworkAttachments {
     /// Disconnects endpoints when their sandbox is deleted. Does not end.
     async fn leave_with_sandboxes(&self, driver: &dyn Driver, network: &NetworkRecord) {
         loop {
-            let endpoint = driver.next_lost_sandbox(network.id).await.to_string();
-            let mut backoff = Backoff::new(RETRY);
-            let log = RetryLog::default();
-            while let Err(error) =
-                Box::pin(self.endpoints.leave(network.name.as_str(), &endpoint)).await
-            {
-                if matches!(
-                    error,
-                    ControllerError::NoSuchEndpoint { .. } | ControllerError::Stopped
-                ) {
-                    break;
-                }
-                if log.is_new(&error) {
-                    tracing::warn!(network = %network.name, %endpoint, %error, "cannot disconnect an endpoint without sandbox, retrying");
-                }
-                backoff.wait().await;
-            }
+            let endpoint = driver.next_lost_sandbox(network.id).await;
+            Box::pin(self.endpoints.leave_lost_sandbox(network, endpoint)).await;
         }
     }
 

@@ -41,6 +41,7 @@ pub struct Endpoints {
     ipam: Arc<IpamDrivers>,
     addresses: Arc<AddressLeases>,
     sandbox_dns: SandboxDns,
+    lost: sandboxes::LostSandboxes,
 }
 
 impl Endpoints {
@@ -63,6 +64,7 @@ impl Endpoints {
             ipam: Arc::new(ipam.clone()),
             addresses: Arc::new(addresses.clone()),
             sandbox_dns: sandbox_dns.clone(),
+            lost: sandboxes::LostSandboxes::default(),
         }
     }
 
@@ -435,6 +437,15 @@ impl Endpoints {
         endpoint: &str,
     ) -> Result<EndpointView, ControllerError> {
         let _lock = self.locks.lock(network.id).await;
+        self.leave_locked(network, endpoint).await
+    }
+
+    /// The caller must hold the lock of the network.
+    async fn leave_locked(
+        &self,
+        network: &NetworkRecord,
+        endpoint: &str,
+    ) -> Result<EndpointView, ControllerError> {
         let stored = self.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
         self.release_tap(stored.record.id).await?;

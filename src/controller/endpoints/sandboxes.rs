@@ -4,20 +4,28 @@
 //! Its endpoint stays on disk, with its address, until its engine or CNI runtime removes it. It is not published again: clients
 //! of a name that resolves to a stopped container would run into a timeout.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::Path,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
 
 use tokio::time::timeout;
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use crate::{
     controller::{
         ControllerError, Endpoints, context::local_store::LocalStore, endpoints::publish::created,
     },
     core::{
-        model::{EndpointId, EndpointRecord, NetworkId},
+        model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
         netdb::SyncState,
     },
     dataplane::DnsServers,
     dns::SandboxedPlace,
+    runtime::{Backoff, RetryLog},
     store::{StoredEndpoint, StoredSandbox},
 };
 
@@ -27,7 +35,48 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Maximum time that a new container waits for the first synchronisation of its network.
 const SYNCED_WITHIN: Duration = Duration::from_secs(2);
 
+/// First and maximum delay before a leave is repeated.
+const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+
+/// The endpoints that must leave because their sandbox is gone. All clones share them.
+#[derive(Clone, Default)]
+pub(super) struct LostSandboxes(Arc<Mutex<BTreeSet<EndpointId>>>);
+
+impl LostSandboxes {
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<EndpointId>> {
+        // Each change is a single insert or remove.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl Endpoints {
+    /// Disconnects an endpoint after its sandbox was deleted, unless it enters another one first. Retries until that succeeds.
+    pub(crate) async fn leave_lost_sandbox(&self, network: &NetworkRecord, endpoint: EndpointId) {
+        self.lost.lock().insert(endpoint);
+        let (mut backoff, log) = (Backoff::new(RETRY), RetryLog::default());
+        loop {
+            let (this, record) = (self.clone(), network.clone());
+            let left = self.context.run_to_completion(async move {
+                let _lock = this.locks.lock(record.id).await;
+                if this.lost.lock().contains(&endpoint) {
+                    this.leave_locked(&record, &endpoint.to_string()).await?;
+                }
+                Ok(())
+            });
+            match left.await {
+                Ok(()) | Err(ControllerError::NoSuchEndpoint { .. } | ControllerError::Stopped) => {
+                    break;
+                }
+                Err(error) if log.is_new(&error) => {
+                    tracing::warn!(network = %network.name, %endpoint, %error, "cannot disconnect an endpoint without sandbox, retrying");
+                }
+                Err(_same) => {}
+            }
+            backoff.wait().await;
+        }
+        self.lost.lock().remove(&endpoint);
+    }
+
     /// Waits until this node has received the entries of a network, which the first query of a container needs.
     pub(super) async fn until_names_known(&self, network: NetworkId) {
         let mut states = self.handle.synced();
@@ -43,6 +92,7 @@ impl Endpoints {
         path: &Path,
         servers: DnsServers,
     ) {
+        self.lost.lock().remove(&record.id);
         self.publisher.check_addresses(record, path.to_owned());
         self.sandbox_dns.enter(place(record, path, servers)).await;
     }

@@ -68,6 +68,34 @@ async fn restarted_node_keeps_fixed_addresses_for_their_containers() {
 }
 
 #[tokio::test]
+async fn late_report_of_a_lost_sandbox_does_not_undo_a_join() {
+    let (mut cluster, disk) = (TestCluster::new(), tempdir().unwrap());
+    let node = cluster.start(1, &disk, Spy::new().0).await;
+    let network = cluster.network("app", &[&node]).await;
+    make(&node, network.id).await;
+    let (controller, sandbox) = (&node.controller, Some(disk.path().join("web")));
+    let state = async || controller.endpoints.list(Some("app")).await.unwrap()[0].state;
+    let lock = controller.locks.lock(network.id).await;
+    let report = async {
+        while !controller.locks.has_waiters(network.id) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let left = controller.endpoints.leave_lost_sandbox(&network, ENDPOINT);
+        futures_util::future::join(left, async { drop(lock) }).await
+    };
+
+    let (joined, _) = tokio::join!(
+        controller.engine.join(network.id, ENDPOINT, sandbox),
+        report
+    );
+
+    joined.unwrap();
+    assert_eq!(state().await, EndpointState::Joined);
+    (controller.endpoints.leave_lost_sandbox(&network, ENDPOINT)).await;
+    assert_eq!(state().await, EndpointState::Created);
+}
+
+#[tokio::test]
 async fn endpoint_without_sandbox_is_not_published_and_its_address_is_free() {
     let (mut cluster, disk) = (TestCluster::new(), tempdir().unwrap());
     let sandboxes = tempdir().unwrap();
