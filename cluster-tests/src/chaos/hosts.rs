@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use weft::{
     api::http::{
         members::MemberState,
-        types::{Endpoint, Member, Status},
+        types::{Endpoint, EndpointState, Member, Status},
     },
     core::model::NodeId,
 };
@@ -587,10 +587,16 @@ impl ReportedCluster {
     }
 }
 
-/// Returns the pairs of nodes that do not see each other without a report.
+/// Returns the nodes without a joined endpoint, and the pairs of nodes that do not see each other without a report.
 fn faults(views: &[ReportedCluster]) -> Vec<String> {
     let mut faults = Vec::new();
     for (of, subject) in views.iter().enumerate() {
+        // A report of a separation does not explain this.
+        let is_joined =
+            |it: &Endpoint| it.node == subject.status.node && it.state == EndpointState::Joined;
+        if !subject.endpoints.iter().any(is_joined) {
+            faults.push(format!("the endpoint of {} has left", subject.status.name));
+        }
         for view in views {
             let is_seen = view.sees(subject.status.node, &endpoint_name(of));
             let is_reported = view.reports_separation() && subject.reports_separation();
