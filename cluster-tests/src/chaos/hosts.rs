@@ -7,8 +7,8 @@
 //! in an encrypted network.
 //!
 //! These endpoints have open connections and send queries from before each operation until after its check. A lost packet or a wrong
-//! answer is a violation, unless the operation turns off, renumbers or removes one of the two hosts. In particular, none is lost while
-//! daemons are stopped, killed or frozen.
+//! answer is a violation, unless the operation turns off, renumbers or removes one of the two hosts, or sets its clock. In
+//! particular, none is lost while daemons are stopped, killed or frozen.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::PathBuf, time::Duration};
 
@@ -310,6 +310,8 @@ impl Hosts {
             HostOperation::Clock => {
                 let hours = self.draw_clock(at);
                 note(format!("n{n}: clock {hours:+} h"));
+                // The node may publish its entries again, and its names are missing meanwhile.
+                self.cancel_load(at);
                 if let Some(clock) = self.clocks.get(&at) {
                     clock.set(hours * 3_600)?;
                 }
