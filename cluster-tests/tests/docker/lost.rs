@@ -1,6 +1,10 @@
-//! A partitioned or failed host: its names and forwarding entries are removed, and return with it.
+//! A partitioned or failed host: its names and forwarding entries are removed, and return with it. A frozen daemon is no failed
+//! host.
+
+use std::time::Duration;
 
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, inside, until};
+use nix::sys::signal::Signal;
 
 use super::until_joined;
 
@@ -28,6 +32,42 @@ pub(super) async fn partitioned_host_is_removed_and_rediscovered(
     engines.heal(2).await?;
 
     until_reached(second, third).await
+}
+
+/// The engine keeps the container's interface while it waits for the plugin.
+pub(super) async fn container_loses_its_name_while_its_daemon_is_frozen(
+    engines: &Engines,
+) -> anyhow::Result<()> {
+    let [_, second, third] = engines.hosts() else {
+        anyhow::bail!("expected three hosts")
+    };
+    let options = ["run", "--detach", "--network", "app", "--name", "ends"];
+    let command = ["--stop-signal", "KILL", IMAGE, "sleep", "600"];
+    third
+        .docker(&[&options[..], &command].concat())
+        .await?
+        .done()?;
+    until_resolves(second, "ends", true).await?;
+    third.signal_weft(Signal::SIGSTOP)?;
+    until("both endpoints are stale", async || {
+        let members = second.client().status().await?.members;
+        Ok(Observation::when(members.stale_endpoints == 2, || {
+            format!("{members:?}")
+        }))
+    })
+    .await?;
+    // The DNS process watches the containers only after two seconds without its daemon.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+
+    tokio::select! {
+        stopped = third.docker(&["stop", "ends"]) => anyhow::bail!("the name outlasted {stopped:?}"),
+        gone = until_resolves(second, "ends", false) => gone?,
+    }
+
+    until_reached(second, third).await?;
+    third.signal_weft(Signal::SIGCONT)?;
+    third.docker(&["rm", "--force", "ends"]).await?.done()?;
+    until_joined(second, &[CLIENT, FAR]).await
 }
 
 pub(super) async fn failed_host_is_removed_and_returns(
@@ -69,16 +109,21 @@ async fn until_reached(second: &EngineHost, third: &EngineHost) -> anyhow::Resul
 
 /// Waits until the second host has neither the name nor the forwarding entries of the third.
 async fn until_forgotten(second: &EngineHost, third: &EngineHost) -> anyhow::Result<()> {
-    until("the container's name no longer resolves", async || {
+    until("the forwarding entries are removed", async || {
         let fdb = routes(second).await?;
-        if fdb.contains(third.address()) {
-            return Ok(Observation::NotYet(fdb));
-        }
-        // With the network's name appended, the name belongs to Weft, and no upstream DNS server is asked.
-        let name = format!("{FAR}.app");
-        let asked = ["exec", CLIENT, "nslookup", &name];
-        let asked = second.docker(&asked).await?;
-        Ok(Observation::when(asked.done().is_err(), || {
+        Ok(Observation::when(!fdb.contains(third.address()), || fdb))
+    })
+    .await?;
+    until_resolves(second, FAR, false).await
+}
+
+/// Waits until a name resolves on the second host, or no longer does.
+async fn until_resolves(second: &EngineHost, name: &str, expected: bool) -> anyhow::Result<()> {
+    // With the network's name appended, the name belongs to Weft, and no upstream DNS server is asked.
+    let name = format!("{name}.app");
+    until(&format!("{name} resolves: {expected}"), async || {
+        let asked = second.docker(&["exec", CLIENT, "nslookup", &name]).await?;
+        Ok(Observation::when(asked.done().is_ok() == expected, || {
             asked.stdout.clone()
         }))
     })

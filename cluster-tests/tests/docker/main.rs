@@ -72,6 +72,10 @@ async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Res
     ))
     .await?;
     step(lost::partitioned_host_is_removed_and_rediscovered(&engines)).await?;
+    step(lost::container_loses_its_name_while_its_daemon_is_frozen(
+        &engines,
+    ))
+    .await?;
     step(lost::failed_host_is_removed_and_returns(&mut engines)).await?;
     step(gone::conflicting_swarm_is_reported(&engines)).await?;
     step(removed_network_is_deleted_on_every_engine(&engines)).await?;

@@ -43,13 +43,17 @@ pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> 
     for network in NETWORKS {
         let what = format!("{network}: host fails while its daemon is away: name is gone");
         let times = host_fails(program, network, args.cuts).await?;
-        report.add(times_line(what, &times, Some(HOST_GONE_MAX)));
+        report.add(times_line(what, &times, HOST_GONE_MAX));
         let what = format!("{network}: one of {ENDPOINTS} endpoints ends meanwhile: name is gone");
         let times = endpoints_end(program, network, args.cuts).await?;
-        report.add(times_line(what, &times, Some(ENDPOINT_GONE_MAX)));
+        report.add(times_line(what, &times, ENDPOINT_GONE_MAX));
     }
     let what = "`docker kill` while the daemon is away: name is gone".to_owned();
-    report.add(times_line(what, &[container_ends(program).await?], None));
+    report.add(times_line(
+        what,
+        &[container_ends(program).await?],
+        ENDPOINT_GONE_MAX,
+    ));
     Ok(())
 }
 
@@ -206,13 +210,13 @@ async fn until_gone(resolves: impl AsyncFn() -> anyhow::Result<bool>) -> anyhow:
     Ok(begun.elapsed())
 }
 
-fn times_line(what: String, times: &[Duration], limit: Option<f64>) -> Line {
+fn times_line(what: String, times: &[Duration], limit: f64) -> Line {
     Line {
         what,
         unit: "ms",
         weft: Distribution::of_times(times),
         swarm: None,
         beside: None,
-        goal: limit.and_then(|limit| Goal::at_most(Statistic::Every, limit)),
+        goal: Goal::at_most(Statistic::Every, limit),
     }
 }
