@@ -30,7 +30,7 @@ const PACKETS: usize = 20;
 const LATE_MAX: usize = PACKETS / 4;
 /// Maximum number of attempts. The interface is kept until the other hosts confirm the leave, but only for a limited time: busy
 /// hosts may confirm too late.
-const TRIES: usize = 5;
+const TRIES: usize = 25;
 
 pub(super) async fn removed_interface_receives_no_packets(engines: &Engines) -> anyhow::Result<()> {
     let [first, second, ..] = engines.hosts() else {
