@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_by_other_programs_differ_until_the_objects_are_listed_again() {
+    fn changes_by_other_programs_differ_until_they_are_listed_and_repaired() {
         let expected = ExpectedObjects::default();
         expected.add_link(2, STATE, Vni::new(4096));
         let entry = Object::Neighbour(2, IpAddr::from([10, 0, 0, 2]));
@@ -266,6 +266,8 @@ mod tests {
 
         assert!(expected.differs());
         expected.replace(BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        assert!(expected.differs());
+        expected.forget_listed_difference();
         assert!(!expected.differs());
         assert!(!expected.handle(&gone));
     }
