@@ -277,7 +277,9 @@ impl<'a> Comparison<'a> {
         let mut faults = Vec::new();
         for RunningContainer { container, seen } in self.running.iter().filter(|it| !is_old(it)) {
             match first_queries::answers(seen.pid.unwrap_or_default()) {
-                Ok(answers) => {
+                Ok(mut answers) => {
+                    // The engine had connected such a container to its own networks, before the start failed.
+                    answers.retain(|name, _| self.blocked.iter().all(|it| it.name != *name));
                     let violations = known.check(container, &answers);
                     faults.extend(violations.into_iter().map(|it| it.what));
                 }

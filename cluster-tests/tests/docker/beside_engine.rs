@@ -80,6 +80,11 @@ async fn address_is_kept(host: &mut EngineHost) -> anyhow::Result<()> {
     run(host, "before", "--network app").await?;
     run(host, "db", "--network app --restart always").await?;
     let first = address(host).await?;
+    let (subnet, _) = first.rsplit_once('.').unwrap_or_default();
+    for number in 201..204 {
+        let options = format!("--network app --restart always --ip {subnet}.{number}");
+        run(host, &format!("fixed{number}"), &options).await?;
+    }
 
     docker(host, "stop db").await?;
     for _ in 0..8 {
@@ -96,6 +101,8 @@ async fn address_is_kept(host: &mut EngineHost) -> anyhow::Result<()> {
         after_jobs == first && after_restart == first,
         "{first}, {after_jobs}, {after_restart}"
     );
+    let running = docker(host, "ps --quiet --filter name=fixed").await?;
+    ensure!(running.lines().count() == 3, "{running}");
     Ok(())
 }
 

@@ -230,6 +230,18 @@ struct NetworkAttachment {
     /// All names, including that of the container, in Docker 25 and later.
     #[serde(rename = "DNSNames", default, deserialize_with = "null_as_default")]
     dns_names: Vec<String>,
+    #[serde(rename = "IPAMConfig", default, deserialize_with = "null_as_default")]
+    fixed: FixedAddresses,
+}
+
+/// The values of `--ip` and `--ip6`; empty if not given.
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(default)]
+struct FixedAddresses {
+    #[serde(rename = "IPv4Address")]
+    v4: String,
+    #[serde(rename = "IPv6Address")]
+    v6: String,
 }
 
 impl EngineContainer {
@@ -254,6 +266,12 @@ impl EngineContainer {
         let attachments = self.network_settings.networks.values();
         let connected = attachments.filter(|attachment| !attachment.endpoint.is_empty());
         connected.map(|attachment| (attachment.network.as_str(), attachment.endpoint.as_str()))
+    }
+
+    /// Returns whether it requests a certain address in the network with this id.
+    pub(super) fn has_fixed_address(&self, network: &str) -> bool {
+        let mut attachments = self.network_settings.networks.values();
+        attachments.any(|it| it.network == network && it.fixed != FixedAddresses::default())
     }
 
     /// Returns whether the engine removes it when it ends.

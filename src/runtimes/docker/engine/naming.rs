@@ -191,7 +191,10 @@ impl EngineFollower {
         else {
             return;
         };
-        let endpoints = self.containers.endpoints(container).into_values().collect();
+        let mut endpoints = self.containers.endpoints(container);
+        // At the start of the engine, a stored address may go to another container. This one could then not start.
+        endpoints.retain(|network, _| !known.has_fixed_address(network));
+        let endpoints = endpoints.into_values().collect();
         let stored =
             self.controller
                 .engine
