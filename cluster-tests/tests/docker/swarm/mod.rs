@@ -23,7 +23,7 @@ const STARTING: [&str; 2] = ["near", "printer"];
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn containers_see_the_same_as_in_swarm() -> anyhow::Result<()> {
+async fn before_release_containers_see_the_same_as_in_swarm() -> anyhow::Result<()> {
     let both = Systems::start().await?;
 
     step(new_containers_see_the_same(&both)).await?;
