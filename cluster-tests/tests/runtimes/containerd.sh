@@ -59,7 +59,8 @@ call ADD /proc/$server/ns/net
 busybox wget -Y off -q -O - http://172.30.0.1:8080/
 call DEL ""
 
-# An internal network has no uplink.
+# An internal network has no uplink. The former one is left, because its detachment had no namespace.
+nsenter --target $server --net ip link del uplink0
 "$weft" network create quiet --internal >/dev/null
 sed -i 's/"app"/"quiet"/' /etc/cni/net.d/10-weft-app.conflist
 until "$weft" network inspect quiet >/dev/null; do sleep 0.05; done
