@@ -216,7 +216,7 @@ impl StaleEntries {
         }
     }
 
-    /// Returns when [`Self::poll_echoes`] has work.
+    /// Returns when the next round of echoes, or a time limit, is due.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let members = self.members.values();
         let due = members.flat_map(|member| [member.echoes.poll_timeout(), Some(member.expires)]);
