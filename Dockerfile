@@ -6,6 +6,9 @@
 #   With this machine's Rust. Pulls no image:
 #     cargo static && docker build --target local --tag weft .
 #
+#   From any program that runs on this machine. It uses the stage `local`, up to the next empty line:
+#     weft compose image
+#
 # `docker-compose up` uses the image `weft` if it exists, and builds it from source otherwise.
 # The static program resolves host names itself, so no library has to be copied.
 

@@ -1,10 +1,13 @@
-# A cluster of three nodes. Without a registry, build the image first (see Dockerfile), then:
+# A cluster of three or more nodes. `cargo run -- compose up --nodes 20` builds the image and starts it. With the image:
 #
 #   docker-compose up --detach
 #   docker-compose exec node1 weft members
 #   docker-compose exec node2 weft network create app
+#   docker-compose up --detach --scale node=50
 #
-# node1 writes the join token to a shared volume; the others wait for it, then join. At later starts every node
+# More than 32 nodes need a larger ARP table on this machine: sudo sysctl net.ipv4.neigh.default.gc_thresh3=65536
+#
+# node1 keeps the join token in a shared volume; the others wait for it, then join. At later starts every node
 # knows its cluster: `--init` has no effect, and `--join` only helps to find the others.
 #
 # The network namespace of a node's container is its host. The container can be an endpoint itself, and so can
@@ -16,14 +19,20 @@
 #   docker run --rm --network container:$(docker-compose ps -q node3) busybox nslookup web.app 127.0.0.1
 
 x-node: &node
-  image: weft
+  image: ${WEFT_IMAGE:-weft}
   build: .
   networks: [underlay]
   # For container traffic: create interfaces and network namespaces, and mount the latter. Without them the health check fails.
   cap_add: [NET_ADMIN, SYS_ADMIN]
   security_opt: ["apparmor:unconfined"]
+  # For encrypted networks, if the kernel has no WireGuard.
+  devices: [/dev/net/tun]
+  # Their interface has IPv6 addresses, and a node cannot change this setting in a container.
+  sysctls: [net.ipv6.conf.default.disable_ipv6=0]
+  # `weft chaos --compose` touches only containers with this label.
+  labels: [weft.compose-node]
   restart: unless-stopped
-  healthcheck:
+  healthcheck: &healthcheck
     test: ["CMD", "weft", "status", "--check"]
     interval: 2s
     timeout: 2s
@@ -46,6 +55,18 @@ services:
     hostname: node3
     command: ["up", "--join", "node1:9338", "--listen", "0.0.0.0:9338", "--dns", "0.0.0.0:53", "--token-file", "/shared/token"]
     volumes: ["shared:/shared:ro", "node3:/var/lib/weft"]
+  # Further nodes, named by their containers' ids. One that is stopped leaves the cluster, and joins as a new node if it is started again.
+  node:
+    <<: *node
+    deploy: { replicas: 0 }
+    command: ["up", "--join", "node1,node2,node3", "--leave-on-terminate", "--listen", "0.0.0.0:9338", "--dns", "0.0.0.0:53", "--token-file", "/shared/token"]
+    volumes: ["shared:/shared:ro"]
+    # These nodes are stopped first, while a leader can confirm that they leave.
+    depends_on: [node1, node2, node3]
+    stop_grace_period: 60s
+    restart: on-failure
+    # Each check costs the engine more processor time than the node needs between two checks.
+    healthcheck: { <<: *healthcheck, interval: 30s, timeout: 10s }
 
 networks:
   underlay: {}

@@ -60,6 +60,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`report`] | HTML reports of benchmarks and chaos tests |
 //! | [`controller`] | operations on networks, endpoints and addresses |
 //! | [`dns`] | DNS server for endpoints and containers |
 //! | [`api`] | HTTP API and its client |
@@ -112,6 +113,7 @@ pub mod config;
 pub mod controller;
 pub mod daemon;
 pub mod dns;
+pub mod report;
 pub mod runtimes;
 
 // The path of release 0.2.0.

@@ -13,6 +13,7 @@ const ORDER: [(&str, &[&str]); 2] = [
     (
         "src",
         &[
+            "report",
             "dns",
             "controller",
             "api",
@@ -34,6 +35,7 @@ const ORDER: [(&str, &[&str]); 2] = [
             "prevote",
             "overlay",
             "tables",
+            "services",
             "allocator",
             "node",
         ],

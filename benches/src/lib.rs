@@ -6,6 +6,7 @@
 //!   `counts.md`.
 //! - `src/bin/latency.rs`: real processes: the time from a put on one node to the watch event on another, and the
 //!   resource use of idle nodes.
+//! - `src/bin/large-cluster`: up to 250 real daemons in network namespaces, beside Serf.
 //!
 //! `docs/performance.md` contains the results that users need.
 

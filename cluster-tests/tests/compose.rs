@@ -1,9 +1,11 @@
-//! The cluster of the compose file: three containers, the life of an endpoint, and Docker operations on nodes.
+//! The cluster of the compose file: the life of an endpoint, Docker operations on nodes, scaling, and `weft chaos --compose`.
 
 use std::cell::Cell;
 
 use anyhow::Context;
-use cluster_tests::cluster::{Compose, Docker, Observation, Service, until};
+use cluster_tests::cluster::{Compose, Docker, Observation, Service, run, until};
+use serde_json::Value;
+use tokio::process::Command;
 use weft::api::http::{
     trust::{KeyRotationReport, Keys},
     types::{ChangeKind, Endpoint, Entry, Member, MemberState, Network, Status},
@@ -34,8 +36,126 @@ async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()
     cluster.recreate().await?;
     until_alive(&cluster, &[N1, N2, N3], 3).await?;
     until_peers(&cluster, &[N1, N2, N3], 3).await?;
+    encrypted_network_carries_traffic(&mut cluster).await?;
+    scaled_nodes_join_and_leave(&cluster).await?;
+    chaos_removes_its_faults_and_networks(&cluster).await?;
     cluster.down();
     Ok(())
+}
+
+/// Runs the first commands of `docs/experiments.md` with four nodes, and with the program under test instead of Cargo.
+#[tokio::test]
+#[ignore = "needs Docker and Compose"]
+async fn five_commands_give_a_report_of_convergence_under_loss() -> anyhow::Result<()> {
+    let page = include_str!("../../docs/experiments.md");
+    let block = page
+        .split("```sh\n")
+        .nth(1)
+        .and_then(|rest| rest.split("```").next());
+    let lines: Vec<&str> = block.context("no commands")?.lines().collect();
+    let [_clone, up, measure, _open, down] = lines[..] else {
+        anyhow::bail!("expected five commands: {lines:?}");
+    };
+    let name = format!("weft-page-{}", std::process::id());
+    let place = tempfile::tempdir()?;
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker-compose.yml");
+    let shell = async |line: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", line]).current_dir(&place);
+        shell.env("WEFT", WEFT).env("COMPOSE_FILE", file);
+        shell
+            .env("COMPOSE_PROJECT_NAME", &name)
+            .env("WEFT_IMAGE", &name);
+        run(shell, b"").await?.done().map(drop)
+    };
+    let up = up
+        .replace("cargo run --", "\"$WEFT\"")
+        .replace("--nodes 20", "--nodes 4");
+    let measure = measure.replace("sudo target/debug/weft", "\"$WEFT\"");
+
+    let measured = shell(&format!("{up} && {measure}")).await;
+    let removed = shell(&format!("{down} && docker rmi {name}")).await;
+
+    measured.and(removed)?;
+    assert!(std::fs::read_to_string(place.path().join("loss.html"))?.contains("<svg"));
+    Ok(())
+}
+
+async fn encrypted_network_carries_traffic(cluster: &mut Compose) -> anyhow::Result<()> {
+    let create = ["network", "create", "told", "-o", "encrypted=true"];
+    until_listed(cluster, &cluster.ask(N2, &create).await?).await?;
+    let web: Endpoint = cluster.ask(N1, &enter("web")).await?;
+    let _asks: Endpoint = cluster.ask(N3, &enter("asks")).await?;
+    let address = web.address.context("no address")?.0.addr().to_string();
+
+    until("a ping is answered", async || {
+        let ping = cluster
+            .run_busybox(N3, &["ping", "-c1", "-W1", &address])
+            .await?;
+        Ok(Observation::when(ping.code == Some(0), || {
+            format!("{ping:?}")
+        }))
+    })
+    .await
+}
+
+/// Nodes that are scaled away leave. A new one joins also after `weft node rm` has replaced the token.
+async fn scaled_nodes_join_and_leave(cluster: &Compose) -> anyhow::Result<()> {
+    cluster.scale(3).await?;
+    until_alive(cluster, &[N1, N2, N3], 6).await?;
+
+    let last = cluster.scale(1).await?.remove(0);
+    until_alive(cluster, &[N1, N2, N3], 4).await?;
+    let members: Vec<Member> = cluster.ask(N1, &["members"]).await?;
+    assert!(
+        members
+            .iter()
+            .all(|member| member.state != MemberState::Down),
+        "{members:?}"
+    );
+
+    let mut remove = Command::new("docker");
+    remove.args(["rm", "--force", "--volumes", &last]);
+    run(remove, b"").await?.done()?;
+    until_alive(cluster, &[N1, N2, N3], 3).await?;
+    until("the node is removed", async || {
+        cluster
+            .weft(N2, &["node", "rm", &last[..12]])
+            .await?
+            .done()?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
+    cluster.scale(1).await?;
+    until_alive(cluster, &[N1, N2, N3], 4).await
+}
+
+async fn chaos_removes_its_faults_and_networks(cluster: &Compose) -> anyhow::Result<()> {
+    let before: Vec<Network> = cluster.ask(N1, &["network", "ls"]).await?;
+    let faults = [
+        "type = 'delay'\ndelay = '5ms'\nfor = '4s'",
+        "type = 'kill'\nnodes = 1\noverlap-after = '0s'\nfor = '1s'",
+        "type = 'pause'\nnodes = 2\noverlap-after = '0s'\nfor = '1s'",
+        "type = 'restart'\nnodes = 4\noverlap-after = '0s'\nfor = '1s'",
+    ];
+    let scenario = faults.map(|fault| format!("[[fault]]\n{fault}\n")).concat();
+    let mut chaos = Command::new(WEFT);
+    chaos.args([
+        "--json",
+        "chaos",
+        "--scenario=/dev/stdin",
+        "--compose",
+        cluster.project(),
+    ]);
+
+    let report: Value = run(chaos, scenario.as_bytes()).await?.json()?;
+
+    assert_eq!(report["faults"].as_array().map(Vec::len), Some(4));
+    assert_eq!(
+        cluster.ask::<Vec<Network>>(N1, &["network", "ls"]).await?,
+        before
+    );
+    until_alive(cluster, &[N1, N2, N3], 4).await
 }
 
 /// Containers that share a node's network namespace reach each other through the overlay network and resolve endpoint

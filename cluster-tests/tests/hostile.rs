@@ -381,7 +381,10 @@ fn waiting_and_dropped(addr: SocketAddr) -> anyhow::Result<(u64, u64)> {
     };
     let ip = u32::from_ne_bytes(ip.octets());
     let local = format!("{ip:08X}:{:04X}", addr.port());
-    let table = fs::read_to_string("/proc/net/udp")?;
+    // The kernel can skip a line if another socket is closed between two reads.
+    let tables = (0..10).filter_map(|_| fs::read_to_string("/proc/net/udp").ok());
+    let table = tables.into_iter().find(|table| table.contains(&local));
+    let table = table.unwrap_or_default();
     let mut lines = table.lines().map(|line| line.split_whitespace());
     let mut line = lines
         .find(|line| line.clone().nth(1) == Some(&local))

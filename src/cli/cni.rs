@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{args::CniCommand, error::CliError, output::Output};
 use crate::{
     api::client::Client,
-    config::HostDefaults,
+    config::{HostDefaults, read_text},
     core::model::Name,
     runtimes::{cni, podman},
 };
@@ -38,9 +38,14 @@ const PREFIX: &str = "10-weft-";
 pub(super) fn answer_if_called() -> Option<ExitCode> {
     let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
     let (input, output) = (io::stdin(), io::stdout());
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let mut arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+    // Podman starts plugins by their path. Users type `weft info`.
+    let has_path = arguments
+        .next()
+        .is_some_and(|program| program.contains('/'));
+    let arguments: Vec<String> = arguments.collect();
     let done = match podman::PodmanCommand::parse(&arguments) {
-        Some(command) if !input.is_terminal() => {
+        Some(command) if has_path && !input.is_terminal() => {
             answer_podman(command, variable, input.lock(), output.lock())
         }
         Some(_) | None => answer(variable, input.lock(), output.lock()),
@@ -81,7 +86,9 @@ fn answer_podman(
 
 fn socket(variable: impl Fn(&str) -> Option<String>) -> PathBuf {
     let socket = variable("WEFT_SOCKET").map(PathBuf::from);
-    socket.unwrap_or_else(|| HostDefaults::here().socket())
+    socket
+        .filter(|path| !path.as_os_str().is_empty())
+        .unwrap_or_else(|| HostDefaults::here().client_socket())
 }
 
 /// Writes the answer, and returns the exit code. The answer consists of JSON, which may be empty, and whether it is an error.
@@ -123,14 +130,21 @@ pub(super) async fn run(
         },
     };
     let is_default = client.socket() == HostDefaults::here().socket();
-    let socket = (!is_default).then(|| client.socket());
+    let socket = (!is_default).then(|| {
+        client
+            .socket()
+            .to_str()
+            .context("the path of the socket is not valid UTF-8")
+    });
+    let socket = socket.transpose()?;
     let file = config_dir.join(format!("{PREFIX}{network}.conflist"));
     let text = serde_json::to_string_pretty(&configuration(&network, &uplink, socket))
         .context("cannot write the configuration in JSON")?;
     fs::create_dir_all(&config_dir)
         .and_then(|()| replace(&file, |new| fs::write(new, text + "\n")))
         .with_context(|| format!("cannot write {}", file.display()))?;
-    let installed = json!({ "plugin": plugin, "configuration": file });
+    let installed =
+        json!({ "plugin": plugin.to_string_lossy(), "configuration": file.to_string_lossy() });
     let show = |_: &Value| format!("{}\n{}", plugin.display(), file.display());
     Ok(output.answer(&installed, show)?)
 }
@@ -160,7 +174,7 @@ fn replace(file: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Res
     fs::rename(&new, file)
 }
 
-fn configuration(network: &Name, uplink: &Value, socket: Option<&Path>) -> Value {
+fn configuration(network: &Name, uplink: &Value, socket: Option<&str>) -> Value {
     let mut plugin = json!({
         "type": "weft",
         "capabilities": {
@@ -195,8 +209,8 @@ fn installed_uplink(directory: &Path) -> Option<Value> {
     let files = fs::read_dir(directory).ok()?.flatten();
     let ours = files.filter(|file| file.file_name().to_string_lossy().starts_with(PREFIX));
     let mut uplinks = ours.filter_map(|file| {
-        let text = fs::read(file.path()).ok()?;
-        let configuration: Value = serde_json::from_slice(&text).ok()?;
+        let text = read_text(&file.path()).ok()?;
+        let configuration: Value = serde_json::from_str(&text).ok()?;
         Some(configuration["plugins"][0]["uplink"].clone())
     });
     uplinks.find(Value::is_array)

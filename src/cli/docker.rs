@@ -18,12 +18,10 @@ use serde_json::{Value, json};
 
 use super::{args::DockerCommand, error::CliError, output::Output};
 use crate::{
-    config::{DnsListen, Layer, docker_settings, read_text},
+    config::{DnsListen, Layer, SYSTEM_FILE, docker_settings, read_text},
     dns::second_resolver,
 };
 
-/// The daemon's configuration in the packages and in the documentation.
-const CONFIG: &str = "/etc/weft.toml";
 /// The setting with the DNS servers of containers.
 const DNS: &str = "dns";
 
@@ -86,7 +84,9 @@ fn server(chosen: Option<DnsListen>, config: Option<&Path>) -> Result<IpAddr, Cl
     let dns = match (chosen, config) {
         (Some(dns), _) => Some(dns),
         (None, Some(config)) => Layer::from_file(config)?.dns,
-        (None, None) if Path::new(CONFIG).exists() => Layer::from_file(Path::new(CONFIG))?.dns,
+        (None, None) if Path::new(SYSTEM_FILE).exists() => {
+            Layer::from_file(Path::new(SYSTEM_FILE))?.dns
+        }
         (None, None) => None,
     };
     let usage = |message: &str| Err(CliError::Usage(message.to_owned()));

@@ -10,7 +10,7 @@ use crate::{
         client::Client,
         http::types::{Driver, Scope},
     },
-    core::model::Name,
+    core::model::{Name, driver_name},
 };
 
 pub(super) async fn run(
@@ -43,16 +43,19 @@ fn show(drivers: &[Driver]) -> String {
     ]);
     for driver in drivers {
         let networks: Vec<&str> = driver.networks.iter().map(Name::as_str).collect();
-        let tone = if driver.alive { Tone::Plain } else { Tone::Bad };
         let origin = driver.address.as_deref().unwrap_or("built-in");
-        let state = if driver.alive { "ready" } else { "restarting" };
+        let (tone, state) = match (&driver.problem, driver.alive) {
+            (Some(problem), _) => (Tone::Bad, format!("broken: {problem}")),
+            (None, false) => (Tone::Bad, "restarting".to_owned()),
+            (None, true) => (Tone::Plain, "ready".to_owned()),
+        };
         listing.row(
             tone,
             vec![
-                driver.name.to_string(),
+                driver_name::text(&driver.name).into_owned(),
                 driver.kind.as_str().to_owned(),
                 origin.to_owned(),
-                state.to_owned(),
+                state,
                 driver.data_scope.map_or("-", Scope::as_str).to_owned(),
                 capability(driver),
                 comma_separated(&networks),
@@ -101,6 +104,7 @@ mod tests {
             built_in: true,
             address: None,
             alive: true,
+            problem: None,
             data_scope: Some(Scope::Global),
             connectivity_scope: None,
             needs: Vec::new(),

@@ -1,22 +1,27 @@
 //! `weft endpoint`.
 
-use std::net::IpAddr;
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use super::{
-    args::{EndpointCommand, EndpointName, SandboxArgs},
+    args::{EndpointCommand, EndpointName, EndpointNames, SandboxArgs},
     debug,
     error::CliError,
     network::check_replicated,
     output::{Listing, Output, Tone},
+    service::drain,
+    several::{for_each, print_ids, with_full_id},
 };
 use crate::{
     api::{
-        client::Client,
+        client::{Client, ClientError},
         http::types::{
             Blob, CreateEndpoint, Endpoint, EndpointDetail, EndpointState, JoinQuery, LaggingMember,
         },
     },
-    core::model::{Family, Name},
+    core::model::{Family, Name, driver_name},
 };
 
 pub(super) async fn run(
@@ -50,42 +55,89 @@ pub(super) async fn run(
             sandbox,
         } => {
             let query = query(sandbox)?;
-            client.endpoint_enter(&network, &endpoint, &query).await?
+            let join = async |it: &str| client.endpoint_enter(&network, it, &query).await;
+            request(client, &network, &endpoint, join).await?
         }
         EndpointCommand::Leave {
             at: EndpointName { network, endpoint },
             wait,
         } => {
             let Some(limit) = wait.limit() else {
-                let left = client.endpoint_leave(&network, &endpoint).await?;
+                let leave = async |it: &str| client.endpoint_leave(&network, it).await;
+                let left = request(client, &network, &endpoint, leave).await?;
                 return show(&left, output);
             };
-            let left = client
-                .endpoint_leave_applied(&network, &endpoint, limit)
-                .await?;
+            let leave = async |it: &str| client.endpoint_leave_applied(&network, it, limit).await;
+            let left = request(client, &network, &endpoint, leave).await?;
             output.answer(&left, |left| {
                 show_endpoints(std::slice::from_ref(&left.endpoint))
             })?;
             return check_replicated(left.applied.as_ref(), limit);
         }
-        EndpointCommand::Inspect(EndpointName { network, endpoint }) => {
-            let detail = client.endpoint(&network, &endpoint).await?;
-            output.answer(&detail, show_detail)?;
-            return Ok(());
+        EndpointCommand::Drain {
+            names,
+            wait,
+            timeout,
+            undo,
+        } => {
+            let mut names = names.iter().rev().map(String::as_str);
+            let (name, network) = (names.next().unwrap_or_default(), names.next());
+            return drain(
+                client,
+                output,
+                (network, name),
+                wait.then_some(timeout),
+                undo,
+            )
+            .await;
         }
-        EndpointCommand::Rm(EndpointName { network, endpoint }) => {
-            client.endpoint_remove(&network, &endpoint).await?;
-            let removed = serde_json::json!({ "removed": endpoint, "network": network });
-            output.answer(&removed, |_| format!("endpoint {endpoint} removed"))?;
-            return Ok(());
+        EndpointCommand::Inspect(EndpointNames { network, endpoints }) => {
+            return for_each(output, endpoints, async |endpoint| {
+                let inspect = async |it: &str| client.endpoint(&network, it).await;
+                let detail = request(client, &network, endpoint, inspect).await?;
+                Ok(output.answer(&detail, show_detail)?)
+            })
+            .await;
         }
-        EndpointCommand::Ls { network } => {
+        EndpointCommand::Rm(EndpointNames { network, endpoints }) => {
+            return for_each(output, endpoints, async |endpoint| {
+                let remove = async |it: &str| client.endpoint_remove(&network, it).await;
+                request(client, &network, endpoint, remove).await?;
+                let removed = serde_json::json!({ "removed": endpoint, "network": network });
+                Ok(output.answer(&removed, |_| format!("endpoint {endpoint} removed"))?)
+            })
+            .await;
+        }
+        EndpointCommand::Ls { network, quiet } => {
             let endpoints = client.endpoints(network.as_deref()).await?;
+            if quiet {
+                return print_ids(
+                    output,
+                    endpoints.iter().map(|endpoint| endpoint.id).collect(),
+                );
+            }
             output.answer(&endpoints, |endpoints| show_endpoints(endpoints))?;
             return Ok(());
         }
     };
     show(&endpoint, output)
+}
+
+/// Sends a request about an endpoint, which may be given by a shortened id.
+async fn request<T>(
+    client: &Client,
+    network: &str,
+    endpoint: &str,
+    send: impl AsyncFn(&str) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    with_full_id(endpoint, send, async || {
+        let endpoints = client.endpoints(Some(network)).await?;
+        Ok(endpoints
+            .iter()
+            .map(|endpoint| endpoint.id.to_string())
+            .collect())
+    })
+    .await
 }
 
 /// Joins an endpoint that this command has created. If that fails, the endpoint is removed again.
@@ -114,7 +166,15 @@ async fn join_or_remove(
 
 /// Converts the options for the interface. Relative paths become absolute, because the daemon has another working directory.
 fn query(sandbox: SandboxArgs) -> Result<JoinQuery, CliError> {
-    let netns = sandbox.netns.map(std::path::absolute).transpose()?;
+    let by_name = |path: PathBuf| match path.components().count() == 1 && !path.exists() {
+        true => Path::new("/run/netns").join(path),
+        false => path,
+    };
+    let netns = sandbox
+        .netns
+        .map(by_name)
+        .map(std::path::absolute)
+        .transpose()?;
     let netns = netns.map(|path| path.into_os_string().into_string());
     let no_text =
         |_path| CliError::Usage("the path of the namespace is not valid UTF-8".to_owned());
@@ -170,7 +230,7 @@ fn show_detail(detail: &EndpointDetail) -> String {
         "{}{} {}\n{} {applied}\n\n{}\n{}",
         show_endpoints(std::slice::from_ref(&detail.endpoint)),
         heading("\ndriver:"),
-        detail.driver,
+        driver_name::text(&detail.driver),
         heading("applied by:"),
         listing.render(),
         dataplane.unwrap_or_default(),

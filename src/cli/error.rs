@@ -11,6 +11,7 @@ use crate::{
         },
     },
     config::ConfigError,
+    core::model::printable,
     daemon::DaemonError,
     store::StoreError,
 };
@@ -104,7 +105,10 @@ impl CliError {
             | Self::Failed(_) => false,
         };
         (!is_reported).then(|| match self.refusal() {
-            _ if !json => format!("weft: {self}"),
+            _ if !json => {
+                let lines: Vec<String> = self.to_string().lines().map(printable).collect();
+                format!("weft: {}", lines.join("\n"))
+            }
             Some(failure) => as_json(failure).to_string(),
             None => in_json(self.code(), &self.to_string()),
         })

@@ -14,7 +14,7 @@ use crate::{
         pools::to_default_pools,
         types::{Code, Failure},
     },
-    config::{Config, HostDefaults, Layer, PORT},
+    config::{Config, HostDefaults, PORT},
     core::{
         allocator::Action,
         ipam::DefaultPools,
@@ -38,11 +38,11 @@ pub(super) async fn run(
     global: &GlobalArgs,
     output: Output,
 ) -> Result<(), CliError> {
-    let file = match &args.place.config {
-        Some(path) => Layer::from_file(path)?,
-        None => Layer::default(),
-    };
-    let config = Config::resolve(args.place.layer(global).over(file), &HostDefaults::here())?;
+    let (file, host) = (args.place.config.clone(), HostDefaults::here());
+    let config = Config::resolve(
+        args.place.layer(global).with_file(file.as_deref(), &host)?,
+        &host,
+    )?;
     let pools = to_default_pools(&args.default_address_pool);
     if let Err(error) = pools.check() {
         return Err(CliError::Usage(error.to_string()));
@@ -73,16 +73,18 @@ pub(super) async fn run(
         data_dir: &config.data_dir,
         token: token.to_string(),
     };
-    output.answer(&founded, show)?;
+    output.answer(&founded, |founded| show(founded, file.as_deref()))?;
     Ok(())
 }
 
-fn show(founded: &InitReport<'_>) -> String {
+fn show(founded: &InitReport<'_>, file: Option<&Path>) -> String {
+    let file = file.map(|file| format!(" --config {}", file.display()));
     format!(
-        "cluster {} is initialised; {} is its first node\n\nstart it:\n  weft up --data-dir {}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",
+        "cluster {} is initialised; {} is its first node\n\nstart it:\n  weft up --data-dir {}{}\n\nthen add other nodes with:\n  weft up --join HOST:{PORT} --token {}\n\nwhere HOST is this host",
         founded.cluster,
         founded.name,
         founded.data_dir.display(),
+        file.unwrap_or_default(),
         founded.token
     )
 }

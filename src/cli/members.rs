@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     api::{
-        client::Client,
+        client::{Client, ClientError},
         http::types::{Member, MemberState},
     },
     core::model::{LabelChange, Labels, Name, UnixMillis},
@@ -22,6 +22,13 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), CliError
     let now = clock::wall();
     output.answer(&members, |members| show_members(members, now))?;
     Ok(())
+}
+
+/// Returns the ids of the members that have not left.
+pub(super) async fn ids(client: &Client) -> Result<Vec<String>, ClientError> {
+    let members = client.members().await?.into_iter();
+    let present = members.filter(|member| member.state != MemberState::Left);
+    Ok(present.map(|member| member.node.to_string()).collect())
 }
 
 pub(super) async fn label(
@@ -79,6 +86,7 @@ pub(super) fn show_members(members: &[Member], now: UnixMillis) -> String {
                 member
                     .health
                     .percent
+                    .filter(|_| matches!(member.state, MemberState::Alive | MemberState::Suspect))
                     .map_or_else(none, |share| format!("{share} %")),
                 role.to_owned(),
                 member.labels.to_string(),

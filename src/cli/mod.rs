@@ -1,9 +1,12 @@
 //! Command line: one file for each group of commands. All commands except `init`, `up`, `cluster recover`, `docker`, `demo`,
-//! `sim`, `version`, `man` and `completion` are clients of the control API.
+//! `compose`, `chaos`, `sim`, `version`, `man` and `completion` are clients of the control API.
 
 mod args;
+mod bench;
+mod chaos;
 mod cluster;
 mod cni;
+mod compose;
 mod consistency;
 mod daemon_process;
 mod debug;
@@ -15,11 +18,14 @@ mod endpoint;
 mod error;
 mod init;
 mod ipam;
+mod local;
 mod members;
 mod network;
 mod output;
 mod plugin;
 mod prune;
+mod service;
+mod several;
 mod sim;
 mod status;
 mod table;
@@ -29,7 +35,7 @@ mod up;
 
 use std::{io, path::PathBuf, process::ExitCode};
 
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 
 use self::{
     args::{Args, Command},
@@ -37,11 +43,7 @@ use self::{
     error::CliError,
     output::Output,
 };
-use crate::{
-    api::{client::Client, http::Exit},
-    config::HostDefaults,
-    dns,
-};
+use crate::{api::client::Client, config::HostDefaults, dns, runtimes::podman_health as podman};
 
 /// Maximum number of threads for blocking operations; further operations wait. The data file has one writer at a time and each
 /// thread has its own heap, so a low limit saves memory. Above one, reads need not wait for all writes while the disk is slow.
@@ -58,25 +60,33 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     if let Some(answered) = cni::answer_if_called() {
         return answered;
     }
-    // Only the daemon starts these processes, so they are not in the help.
+    // Only Weft starts these processes, so they are not in the help.
     if std::env::args_os().skip(1).eq([weft_wireguard::ARGUMENT]) {
         return weft_wireguard::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if std::env::args_os().skip(1).eq([dns::process::ARGUMENT]) {
         return dns::process::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    let args = match Args::try_parse() {
+    if std::env::args_os().skip(1).eq([podman::ARGUMENT]) {
+        return podman::follow().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    let args = match args::usage::parse() {
         Ok(args) => args,
-        Err(error) => return report_usage(&error),
+        Err(code) => return code,
     };
     let json = args.global.json;
-    let is_demo = matches!(args.command, Command::Demo { .. });
+    let starts_nodes = matches!(args.command, Command::Demo { .. })
+        || matches!(&args.command, Command::Chaos(chaos) if chaos.compose.is_none());
     let is_service =
         matches!(args.command, Command::Up(_)) && Supervisor::find() == Some(Supervisor::Systemd);
     // Before the demo leaves its mount namespace: if that ends, the kernel reports the path without its mount point.
     let program = std::env::current_exe();
     // Before the runtime starts threads: only a process with one thread can enter a user namespace.
-    let isolated = if is_demo { demo::isolate() } else { Ok(()) };
+    let isolated = if starts_nodes {
+        local::isolate()
+    } else {
+        Ok(())
+    };
     let done = tokio::runtime::Builder::new_multi_thread()
         .max_blocking_threads(BLOCKING_MAX)
         .enable_all()
@@ -110,9 +120,11 @@ async fn dispatch(
         global
             .socket
             .clone()
-            .unwrap_or_else(|| HostDefaults::here().socket())
+            .unwrap_or_else(|| HostDefaults::here().client_socket())
     };
-    let client = || Client::new(socket());
+    // With `--json`, standard error has only the error object.
+    let notice = (!global.json).then_some(output::print_notice as fn(&str));
+    let client = || Client::new(socket()).with_wait_notice(notice);
     match args.command {
         Command::Init(args) => init::run(args, &global, output).await,
         Command::Up(args) => up::run(*args, &global, output).await,
@@ -123,6 +135,8 @@ async fn dispatch(
         Command::Members { watch: false, .. } => members::list(&client(), output).await,
         Command::Network(command) => network::run(&client(), output, command).await,
         Command::Endpoint(command) => endpoint::run(&client(), output, command).await,
+        Command::Service(command) => service::run(&client(), output, command).await,
+        Command::Host(command) => service::host(&client(), output, command).await,
         Command::Driver(command) => driver::run(&client(), output, command).await,
         Command::Plugin(command) => plugin::run(&client(), output, command).await,
         Command::Cni(command) => cni::run(&client(), output, command).await,
@@ -133,8 +147,14 @@ async fn dispatch(
         Command::Docker(command) => docker::run(output, command),
         Command::Cluster(command) => cluster::run(&client(), output, command).await,
         Command::Debug(command) => debug::run(&client(), output, command).await,
+        // It has a progress bar.
+        Command::Bench(command) => {
+            bench::run(&client().with_wait_notice(None), output, command).await
+        }
         Command::Sim(args) => sim::run(args, output).await,
         Command::Demo { nodes, keep } => demo::run(output, nodes, keep, program?, isolated).await,
+        Command::Compose(command) => compose::run(output, command, &program?).await,
+        Command::Chaos(args) => chaos::run(output, args, program?, isolated).await,
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             let value = serde_json::json!({ "version": version, "commit": commit });
@@ -145,7 +165,14 @@ async fn dispatch(
         }
         Command::Man { directory } => {
             std::fs::create_dir_all(&directory)?;
-            Ok(clap_mangen::generate_to(Args::command(), &directory)?)
+            clap_mangen::generate_to(Args::command(), &directory)?;
+            if output.is_json() {
+                output.answer(
+                    &serde_json::json!({ "directory": directory.to_string_lossy() }),
+                    |_| String::new(),
+                )?;
+            }
+            Ok(())
         }
         Command::Completion { shell } => {
             let mut script = Vec::new();
@@ -153,25 +180,4 @@ async fn dispatch(
             Ok(output.bytes(&script)?)
         }
     }
-}
-
-/// Prints the result of clap: help and version to standard output, errors to standard error, as JSON with `--json`.
-fn report_usage(error: &clap::Error) -> ExitCode {
-    if !error.use_stderr() {
-        let _ = error.print();
-        return ExitCode::SUCCESS;
-    }
-    let wants_json = std::env::args_os().any(|argument| argument == "--json");
-    if wants_json {
-        let rendered = error.render().to_string();
-        // The text after the first blank line is usage and hints.
-        let message = rendered.split("\n\n").next().unwrap_or_default();
-        output::print_error(&error::in_json(
-            "usage",
-            message.trim_start_matches("error: "),
-        ));
-    } else {
-        let _ = error.print();
-    }
-    ExitCode::from(Exit::Usage as u8)
 }

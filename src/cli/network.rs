@@ -8,8 +8,9 @@ use super::{
     encryption::show_encryption,
     endpoint::show_endpoints,
     error::CliError,
-    output::{Listing, Output, Tone},
+    output::{Listing, Output, Tone, print_notice},
     prune::prune,
+    several::{for_each, print_ids},
 };
 use crate::{
     api::{
@@ -20,8 +21,9 @@ use crate::{
             UpdatedNetwork,
         },
     },
+    core::services::{hosts::HOSTS_OPTION, labels::LABELS_OPTION},
     core::{
-        model::{INTERNAL_OPTION, Prefix, Subnet, Vni},
+        model::{INTERNAL_OPTION, Prefix, Subnet, Vni, driver_name, printable},
         overlay::set_encrypted,
     },
 };
@@ -42,6 +44,8 @@ pub(super) async fn run(
             ipv6,
             encrypted,
             internal,
+            hosts,
+            label_prefixes,
             options: driver_options,
             ipam_driver,
             ipam_options,
@@ -64,27 +68,39 @@ pub(super) async fn run(
                     .options
                     .insert(INTERNAL_OPTION.to_owned(), "true".to_owned());
             }
+            let prefixes = (!label_prefixes.is_empty()).then(|| label_prefixes.join(","));
+            for (option, value) in [(HOSTS_OPTION, hosts), (LABELS_OPTION, prefixes)] {
+                requested
+                    .options
+                    .extend(value.map(|value| (option.to_owned(), value)));
+            }
             let network = client.network_create(&requested).await?;
             output.answer(&network, show_network)?;
+            if !output.is_json() {
+                print_warnings(client, &requested).await;
+            }
         }
-        NetworkCommand::Ls { confirmed } => {
+        NetworkCommand::Ls { confirmed, quiet } => {
             consistency::ensure(client, output, confirmed).await?;
             let networks = client.network_states().await?;
+            if quiet {
+                return print_ids(
+                    output,
+                    networks.iter().map(|listed| listed.network.id).collect(),
+                );
+            }
             output.answer(&networks, |networks| show_listed(networks))?;
         }
         NetworkCommand::Inspect {
-            network,
+            networks,
             wait,
             timeout,
         } => {
-            let detail = match wait {
-                true => client.network_until_synced(&network, timeout).await?,
-                false => client.network(&network).await?,
-            };
-            output.answer(&detail, show_detail)?;
-            if wait {
-                check_usable(&detail, timeout)?;
-            }
+            let wait = wait.then_some(timeout);
+            return for_each(output, networks, async |network| {
+                inspect(client, output, network, wait).await
+            })
+            .await;
         }
         NetworkCommand::Applied { network, timeout } => {
             return wait_until_applied(client, output, &network, timeout).await;
@@ -112,14 +128,59 @@ pub(super) async fn run(
             })?;
         }
         NetworkCommand::Prune { dry_run } => return prune(client, output, dry_run).await,
-        NetworkCommand::Rm { network } => {
-            client.network_remove(&network).await?;
-            output.answer(&serde_json::json!({ "removed": network }), |_| {
-                format!("network {network} removed")
-            })?;
+        NetworkCommand::Rm { networks } => {
+            return for_each(output, networks, async |network| {
+                remove(client, output, network).await
+            })
+            .await;
         }
     }
     Ok(())
+}
+
+/// Prints why a new network may not work on this host.
+async fn print_warnings(client: &Client, created: &CreateNetwork) {
+    let name = created.name.as_str();
+    let is_of_docker = ["bridge", "host", "none"].contains(&name);
+    if is_of_docker {
+        print_notice(&format!(
+            "warning: Docker has a network {name} of its own, so its containers cannot use this one by that name"
+        ));
+    }
+    if !created.subnets.is_empty() {
+        let dataplane = client
+            .status()
+            .await
+            .ok()
+            .and_then(|status| status.dataplane);
+        let warnings = dataplane
+            .into_iter()
+            .flat_map(|dataplane| dataplane.warnings);
+        for warning in warnings.filter(|warning| warning.contains(&format!(" of network {name} ")))
+        {
+            print_notice(&format!("warning: {warning}"));
+        }
+    }
+}
+
+async fn inspect(
+    client: &Client,
+    output: Output,
+    network: &str,
+    wait: Option<Duration>,
+) -> Result<(), CliError> {
+    let detail = match wait {
+        Some(limit) => client.network_until_synced(network, limit).await?,
+        None => client.network(network).await?,
+    };
+    output.answer(&detail, show_detail)?;
+    wait.map_or(Ok(()), |limit| check_usable(&detail, limit))
+}
+
+async fn remove(client: &Client, output: Output, network: &str) -> Result<(), CliError> {
+    client.network_remove(network).await?;
+    let removed = serde_json::json!({ "removed": network });
+    Ok(output.answer(&removed, |_| format!("network {network} removed"))?)
 }
 
 async fn wait_until_applied(
@@ -130,9 +191,9 @@ async fn wait_until_applied(
 ) -> Result<(), CliError> {
     let applied = client.applied(network, timeout).await?;
     if applied.applied {
-        output.answer(&applied, |applied| {
-            let seq = applied.version.seq;
-            format!("{seq} changes replicated to all live nodes")
+        output.answer(&applied, |applied| match applied.version.seq {
+            1 => "1 change replicated to all live nodes".to_owned(),
+            seq => format!("{seq} changes replicated to all live nodes"),
         })?;
     } else if output.is_json() {
         output.answer(&applied, |_| String::new())?;
@@ -322,7 +383,7 @@ fn cells(network: &Network) -> Vec<String> {
     vec![
         network.id.to_string(),
         network.name.to_string(),
-        network.driver.to_string(),
+        driver_name::text(&network.driver).into_owned(),
         each(|subnet| subnet.prefix.to_string()),
         each(|subnet| subnet.gateway.to_string()),
         each(|subnet| {
@@ -354,7 +415,7 @@ fn show_detail(detail: &NetworkDetail) -> String {
         .network
         .options
         .iter()
-        .map(|(name, value)| format!("  {name} = {value}\n"))
+        .map(|(name, value)| printable(&format!("  {name} = {value}")) + "\n")
         .collect();
     let driver = serde_json::to_string_pretty(&detail.driver_state)
         .expect("a JSON value can be written as JSON");

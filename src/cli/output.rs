@@ -6,6 +6,8 @@ use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, presets};
 use serde::Serialize;
 
+use crate::core::model::{controls_terminal, printable};
+
 /// Output format of a command.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Output {
@@ -113,6 +115,11 @@ pub(super) fn print_error(line: &str) {
     let _ = writeln!(anstream::stderr().lock(), "{line}");
 }
 
+/// Writes a warning or a note about the progress to standard error.
+pub(super) fn print_notice(line: &str) {
+    print_error(&Tone::Warning.paint(&printable(line)));
+}
+
 /// A table without borders. Colours apply to entire rows, so that the columns stay aligned.
 pub(super) struct Listing {
     table: comfy_table::Table,
@@ -141,7 +148,7 @@ impl Listing {
         // A line end would break the table, and other control characters the terminal.
         let plain = |cell: String| -> String {
             cell.chars()
-                .map(|c| if c.is_control() { ' ' } else { c })
+                .map(|c| if controls_terminal(c) { ' ' } else { c })
                 .collect()
         };
         self.table.add_row(cells.into_iter().map(plain));

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{error::CliError, output::Output};
 use crate::{
     api::{
-        client::Client,
+        client::{Client, ClientError},
         http::{
             members::MemberState,
             types::{Code, Failure, SyncState},
@@ -50,12 +50,17 @@ pub(super) async fn prune(client: &Client, output: Output, dry_run: bool) -> Res
             "node {name} is down, so its endpoints are not visible: start it, remove it with `weft node rm {name}`, or use `weft network rm`"
         ));
     }
+    // A daemon of an older release has no services.
+    let services = match client.services(None).await {
+        Err(ClientError::Refused(failure)) if failure.code == Code::NoSuchRoute => Vec::new(),
+        services => services?,
+    };
     let mut unused = Vec::new();
     for network in client.networks().await? {
         let detail = client
             .network_until_synced(network.name.as_str(), SYNCED_WITHIN)
             .await?;
-        if !detail.endpoints.is_empty() {
+        if !detail.endpoints.is_empty() || services.iter().any(|it| it.network == network.name) {
             continue;
         }
         if detail.sync != Some(SyncState::Synced) {

@@ -24,16 +24,20 @@ use crate::{
     core::model::{Name, NodeId},
 };
 
+/// Time limit for the answer of the leader.
+const VOTERS_WITHIN: Duration = Duration::from_secs(1);
+
 pub(super) async fn status(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
-    let status = client.status().await?;
+    let status = match check {
+        true => client.checked_status().await?,
+        false => client.status().await?,
+    };
     let (names, voters) = if output.is_json() {
         (NodeNames::default(), None)
     } else {
-        // The status of the voters is optional: without a leader it is omitted.
-        (
-            NodeNames::of(&client.members().await?),
-            client.voters().await.ok(),
-        )
+        // The status of the voters is optional: without an answer of the leader it is omitted.
+        let voters = client.clone().with_deadline(VOTERS_WITHIN).voters().await;
+        (NodeNames::of(&client.members().await?), voters.ok())
     };
     output.answer(&status, |status| {
         show_status(status, &names, voters.as_ref())
@@ -144,10 +148,7 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         ("address", status.address.to_string()),
         ("version", status.version.clone()),
         ("leader", leader),
-        (
-            "raft",
-            format!("{}, term {}", status.raft.role, status.raft.term),
-        ),
+        ("raft", show_raft(status)),
         ("voters", show_voters(&status.raft, names, voters)),
         ("members", show_members(&status.members)),
         ("networks", show_networks(status)),
@@ -176,6 +177,14 @@ fn show_status(status: &Status, names: &NodeNames, voters: Option<&Voters>) -> S
         .chain(&warnings)
         .map(|(what, text)| format!("{}  {text}\n", Tone::Heading.paint(&format!("{what:<9}"))))
         .collect()
+}
+
+fn show_raft(status: &Status) -> String {
+    let (role, term) = (status.raft.role.to_string(), status.raft.term);
+    match status.leader.is_none() && role == "leader" {
+        true => format!("former leader, without a majority, term {term}"),
+        false => format!("{role}, term {term}"),
+    }
 }
 
 /// Shows how containers resolve the names of other hosts.

@@ -2,12 +2,16 @@
 
 use std::io::Read;
 
+use serde::Serialize;
+use tokio::time::Instant;
+
 use super::{
     args::{TableCommand, TableKey, WaitArgs},
     error::CliError,
     network::check_replicated,
     output::{Listing, Output, Tone},
     status::NodeNames,
+    transitions::show_time,
 };
 use crate::{
     api::{
@@ -18,10 +22,21 @@ use crate::{
         },
     },
     core::model::{NodeId, TableName, Value},
+    runtime::clock,
 };
 
 /// Maximum length of a value in a table, in characters.
 const SHOWN_MAX: usize = 60;
+
+/// A line of `weft table watch --json`.
+#[derive(Serialize)]
+struct ReceivedEvent {
+    #[serde(flatten)]
+    event: WatchEvent,
+    /// When this command received a change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    received_ms: Option<u64>,
+}
 
 pub(super) async fn run(
     client: &Client,
@@ -62,16 +77,16 @@ pub(super) async fn run(
             };
             let value = read_value(&value, at.encoding())?;
             let entry = PutEntry { value, mode };
+            let began = Instant::now();
             client
                 .put_with(&at.network, &at.table, &at.key()?, &entry)
                 .await?;
-            output.answer(&at.done("put")?, |_| format!("{} put", at.key))?;
-            return wait_for_replication(client, &at.network, wait).await;
+            return confirm(client, output, (&at, "put"), wait, began).await;
         }
         TableCommand::Rm { at, wait } => {
+            let began = Instant::now();
             client.remove(&at.network, &at.table, &at.key()?).await?;
-            output.answer(&at.done("removed")?, |_| format!("{} removed", at.key))?;
-            return wait_for_replication(client, &at.network, wait).await;
+            return confirm(client, output, (&at, "removed"), wait, began).await;
         }
         TableCommand::Watch {
             network,
@@ -117,17 +132,34 @@ fn encoding(base64: bool) -> Encoding {
     }
 }
 
-/// With `--wait`, waits until all live members have applied the changes of this node.
-async fn wait_for_replication(
+/// Prints that a change is made. With `--wait`, waits until all live members have applied it, and prints their number and the
+/// time since `began`.
+async fn confirm(
     client: &Client,
-    network: &str,
+    output: Output,
+    (at, what): (&TableKey, &str),
     wait: WaitArgs,
+    began: Instant,
 ) -> Result<(), CliError> {
+    let (mut done, text) = (at.done(what)?, format!("{} {what}", at.key));
     let Some(limit) = wait.limit() else {
-        return Ok(());
+        return Ok(output.answer(&done, |_| text)?);
     };
-    let applied = client.applied(network, limit).await?;
-    check_replicated(Some(&applied), limit)
+    output.print_line(&text)?;
+    let waited = client.applied_on(&at.network, limit).await;
+    let millis = began.elapsed().as_micros() as f64 / 1e3;
+    let confirmed = waited.as_ref().ok().and_then(|waited| waited.confirmed);
+    if output.is_json() {
+        (done["confirmed"], done["took_ms"]) = (confirmed.into(), millis.into());
+        output.answer(&done, |_| String::new())?;
+    }
+    check_replicated(Some(&waited?.applied), limit)?;
+    Ok(output.print_line(&match confirmed {
+        None => format!("confirmed after {millis:.1} ms"),
+        Some(0) => "no other live node has this network".to_owned(),
+        Some(1) => format!("confirmed by 1 other node after {millis:.1} ms"),
+        Some(nodes) => format!("confirmed by {nodes} other nodes after {millis:.1} ms"),
+    })?)
 }
 
 fn parse(text: &str, encoding: Encoding) -> Result<Blob, CliError> {
@@ -164,7 +196,29 @@ async fn watch(client: &Client, output: Output, query: &WatchQuery) -> Result<()
     let mut watch = client.watch(query).await?;
     while let Some(event) = watch.next().await {
         let event = event?;
-        output.each(&event, |event| show_event(event, &names))?;
+        let received_ms = clock::wall().0;
+        let suffix = match &event {
+            WatchEvent::Change(change) => show_times(change, received_ms),
+            WatchEvent::State { sync: Some(_), .. } if !output.is_json() => {
+                let members = client.status().await?.members;
+                match members.alive + members.suspect {
+                    1 => "  1 live node".to_owned(),
+                    nodes => format!("  {nodes} live nodes"),
+                }
+            }
+            WatchEvent::Entry(_)
+            | WatchEvent::Synced { .. }
+            | WatchEvent::State { .. }
+            | WatchEvent::Lagged => String::new(),
+        };
+        let received = ReceivedEvent {
+            received_ms: matches!(event, WatchEvent::Change(_)).then_some(received_ms),
+            event,
+        };
+        output.each(&received, |received| match suffix.is_empty() {
+            true => show_event(&received.event, &names),
+            false => show_event(&received.event, &names) + &Tone::Faint.paint(&suffix),
+        })?;
     }
     Err(anyhow::anyhow!("the daemon ended the watch").into())
 }
@@ -242,6 +296,14 @@ fn show_change(change: &Change, names: &NodeNames) -> String {
         show(&change.key),
         owner(change.owner, change.ours, names)
     )
+}
+
+/// Returns the time at which a change was received, and for a new value of another node its age by the two wall clocks.
+fn show_times(change: &Change, received_ms: u64) -> String {
+    let age = received_ms.checked_sub(change.written_ms);
+    let age = age.filter(|_| change.value.is_some() && !change.ours);
+    let age = age.map_or_else(String::new, |age| format!(", {age} ms after the write"));
+    format!("  {}{age}", show_time(received_ms))
 }
 
 /// Returns the owner's name, with `*` for this node.

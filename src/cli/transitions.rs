@@ -6,6 +6,7 @@ use super::{
     error::CliError,
     members::{age, show_members, show_rtt, show_state},
     output::{Listing, Output, Tone},
+    several::with_full_id,
     status::show_duration,
 };
 use crate::{
@@ -55,13 +56,22 @@ pub(super) async fn watch(
 
 /// Shows a member with its history.
 pub(super) async fn inspect(client: &Client, output: Output, which: &str) -> Result<(), CliError> {
-    let found = client.member(which).await?;
+    let request = async |which: &str| match client.member(which).await {
+        Err(_) if which == "self" => {
+            client
+                .member(&client.status().await?.node.to_string())
+                .await
+        }
+        found => found,
+    };
+    let found = with_full_id(which, request, async || super::members::ids(client).await).await?;
     let now = clock::wall();
     output.answer(&found, |found| show_detail(found, now))?;
     Ok(())
 }
 
-fn show_event(event: &MemberEvent, listed: Vec<Member>) -> String {
+fn show_event(event: &MemberEvent, mut listed: Vec<Member>) -> String {
+    listed.sort_by(|a, b| (&a.name, a.node).cmp(&(&b.name, b.node)));
     match event {
         MemberEvent::Synced { .. } if !listed.is_empty() => {
             let table = show_members(&listed, clock::wall());
@@ -141,7 +151,7 @@ fn reason(transition: &Transition) -> String {
 }
 
 /// Formats the time of day in UTC.
-fn show_time(at_ms: u64) -> String {
+pub(super) fn show_time(at_ms: u64) -> String {
     let (seconds, millis) = (at_ms / 1_000, at_ms % 1_000);
     let (hours, minutes) = (seconds / 3_600 % 24, seconds / 60 % 60);
     format!("{hours:02}:{minutes:02}:{:02}.{millis:03}Z", seconds % 60)

@@ -5,7 +5,9 @@ use super::{
     error::CliError,
     members,
     output::Output,
+    several::{for_each, print_ids, with_full_id},
     status::show_certificate,
+    transitions,
 };
 use crate::{
     api::{
@@ -38,17 +40,36 @@ pub(super) async fn node(
     command: NodeCommand,
 ) -> Result<(), CliError> {
     match command {
-        NodeCommand::Ls => return members::list(client, output).await,
-        NodeCommand::Label { changes } => return members::label(client, output, changes).await,
-        NodeCommand::Rm { node, keep_token } => {
-            let removed = client.member_remove(&node, keep_token).await?;
-            let others = client.members().await.unwrap_or_default();
-            output.answer(&removed, |removed| {
-                show_removed(removed) + &show_away(&others)
-            })?;
+        NodeCommand::Ls { quiet: false } => members::list(client, output).await,
+        NodeCommand::Ls { quiet: true } => print_ids(output, members::ids(client).await?),
+        NodeCommand::Inspect { nodes } => {
+            for_each(output, nodes, async |node| {
+                transitions::inspect(client, output, node).await
+            })
+            .await
+        }
+        NodeCommand::Label { changes } => members::label(client, output, changes).await,
+        NodeCommand::Rm { nodes, keep_token } => {
+            for_each(output, nodes, async |node| {
+                remove(client, output, node, keep_token).await
+            })
+            .await
         }
     }
-    Ok(())
+}
+
+async fn remove(
+    client: &Client,
+    output: Output,
+    node: &str,
+    keep_token: bool,
+) -> Result<(), CliError> {
+    let request = async |node: &str| client.member_remove(node, keep_token).await;
+    let removed = with_full_id(node, request, async || members::ids(client).await).await?;
+    let others = client.members().await.unwrap_or_default();
+    Ok(output.answer(&removed, |removed| {
+        show_removed(removed) + &show_away(&others)
+    })?)
 }
 
 fn show_keys(keys: &Keys) -> String {

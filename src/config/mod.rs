@@ -6,6 +6,7 @@
 mod api;
 mod dns;
 mod docker;
+mod files;
 mod membership;
 mod setting;
 mod text;
@@ -26,15 +27,17 @@ pub use api::TlsApi;
 pub use dns::{AllowedSenders, ContainerDns};
 pub use docker::{DockerMode, DockerSockets};
 pub(crate) use docker::{docker_settings, is_docker_expected};
+pub(crate) use files::SYSTEM_FILE;
 pub use membership::MembershipOverrides;
 pub use setting::{
-    Advertise, CertificateLife, DataplaneMode, DnsListen, DnsTtl, HttpListen, KeepStaleFor,
-    KeyRotation, Listen, LogFormat, Profile, Resolver, SecretSetting, Seed, SettingError,
-    WireVersion,
+    Advertise, AdvertiseSetting, AdvertisedName, CertificateLife, DataplaneMode, DnsListen, DnsTtl,
+    HttpListen, KeepStaleFor, KeyRotation, Listen, LogFormat, Profile, Resolver, SecretSetting,
+    Seed, SettingError, WireVersion,
 };
 pub use text::read_text;
 pub use wireguard::{WIREGUARD_PORT, WireguardMode};
 
+use self::text::FILE_MAX;
 use crate::core::{
     membership::{MembershipConfig, TunableError},
     model::{Label, LabelError, Labels, LimitError, Name},
@@ -43,8 +46,6 @@ use crate::core::{
 
 /// Default port of all protocols: "weft" on a phone keypad.
 pub const PORT: u16 = 9338;
-/// Maximum size of a configuration file, in bytes.
-const FILE_MAX: u64 = 1024 * 1024;
 
 /// Error in the configuration. No change was made.
 #[derive(Debug, thiserror::Error)]
@@ -103,8 +104,11 @@ pub struct Layer {
     #[serde(default, deserialize_with = "setting::one")]
     pub listen: Option<Listen>,
     /// Address at which other nodes reach this node, if it differs from `listen`.
-    #[serde(default, deserialize_with = "setting::one")]
+    #[serde(skip)]
     pub advertise: Option<Advertise>,
+    /// The same setting, which may also be a name. `advertise` has priority.
+    #[serde(default, rename = "advertise", deserialize_with = "setting::one")]
+    pub advertise_setting: Option<AdvertiseSetting>,
     /// Data directory.
     #[serde(default)]
     pub data_dir: Option<PathBuf>,
@@ -203,38 +207,50 @@ pub struct Layer {
 impl Layer {
     /// Reads a TOML file.
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
-        let unreadable = |source| ConfigError::Unreadable {
-            path: path.to_owned(),
-            source,
-        };
-        if std::fs::metadata(path).map_err(unreadable)?.len() > FILE_MAX {
-            return Err(ConfigError::TooLong(path.to_owned()));
-        }
-        let text = read_text(path).map_err(unreadable)?;
-        Self::from_toml(path, &text)
+        let text = read_text(path).map_err(|source| {
+            match source.kind() == std::io::ErrorKind::FileTooLarge {
+                true => ConfigError::TooLong(path.to_owned()),
+                false => ConfigError::Unreadable {
+                    path: path.to_owned(),
+                    source,
+                },
+            }
+        })?;
+        Ok(Self::from_toml(path, &text)?.with_home(std::env::var_os("HOME").map(PathBuf::from)))
     }
 
     fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        toml::from_str(text).map_err(|error| {
-            let before = error
-                .span()
-                .and_then(|span| text.get(..span.start))
-                .unwrap_or_default();
-            let lines_before = before.matches('\n').count();
-            let line = text.lines().nth(lines_before).unwrap_or_default();
-            let what = match quoted(line) {
-                // Copied from a web page. It looks like a space.
-                _ if line.contains('\u{a0}') => {
-                    Some("the line contains a non-breaking space: type its spaces again".to_owned())
+        toml::from_str(text)
+            .map(Self::with_advertised_address)
+            .map_err(|error| {
+                let before = error
+                    .span()
+                    .and_then(|span| text.get(..span.start))
+                    .unwrap_or_default();
+                let lines_before = before.matches('\n').count();
+                let line = text.lines().nth(lines_before).unwrap_or_default();
+                let what = match quoted(line) {
+                    // Copied from a web page. It looks like a space.
+                    _ if line.contains('\u{a0}') => Some(
+                        "the line contains a non-breaking space: type its spaces again".to_owned(),
+                    ),
+                    quoted => quoted.map(|line| format!("quotation marks are missing: {line}")),
+                };
+                ConfigError::Malformed {
+                    path: path.to_owned(),
+                    line: lines_before + 1,
+                    what: what.unwrap_or_else(|| error.message().to_owned()),
                 }
-                quoted => quoted.map(|line| format!("quotation marks are missing: {line}")),
-            };
-            ConfigError::Malformed {
-                path: path.to_owned(),
-                line: lines_before + 1,
-                what: what.unwrap_or_else(|| error.message().to_owned()),
-            }
-        })
+            })
+    }
+
+    /// Moves an address from `advertise_setting` to `advertise`.
+    pub(crate) fn with_advertised_address(mut self) -> Self {
+        if let Some(AdvertiseSetting::Address(address)) = self.advertise_setting {
+            self.advertise.get_or_insert(address);
+            self.advertise_setting = None;
+        }
+        self
     }
 
     /// Merges two layers. Settings of `self` override those of `lower`.
@@ -244,11 +260,16 @@ impl Layer {
             (None, None) => (lower.token, lower.token_file),
             ours => ours,
         };
+        let (advertise, advertise_setting) = match (self.advertise, self.advertise_setting) {
+            (None, None) => (lower.advertise, lower.advertise_setting),
+            ours => ours,
+        };
         Self {
             name: self.name.or(lower.name),
             label: self.label.or(lower.label),
             listen: self.listen.or(lower.listen),
-            advertise: self.advertise.or(lower.advertise),
+            advertise,
+            advertise_setting,
             data_dir: self.data_dir.or(lower.data_dir),
             socket: self.socket.or(lower.socket),
             metrics: self.metrics.or(lower.metrics),
@@ -297,7 +318,9 @@ fn quoted(line: &str) -> Option<String> {
     let plain = value.trim_matches(['“', '”', '„', '‘', '’']);
     let is_text = !plain.is_empty() && !plain.contains(['"', '\'', '[', ']', '{', '}']);
     let fixed = format!("\"{plain}\"");
-    (is_text && !is_valid(value) && is_valid(&fixed)).then(|| format!("{} = {fixed}", key.trim()))
+    let key = key.trim();
+    let shown = if key == "token" { "\"…\"" } else { &fixed };
+    (is_text && !is_valid(value) && is_valid(&fixed)).then(|| format!("{key} = {shown}"))
 }
 
 /// The complete configuration of a daemon.
@@ -313,6 +336,8 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Address at which other nodes reach this node, if it differs from `listen`.
     pub advertise: Option<Advertise>,
+    /// A name of that address, which the node follows.
+    pub advertise_name: Option<AdvertisedName>,
     /// Data directory.
     pub data_dir: PathBuf,
     /// Socket of the control API.
@@ -370,6 +395,7 @@ pub struct Config {
 impl Config {
     /// Adds the defaults and validates the combination.
     pub fn resolve(layer: Layer, host: &HostDefaults) -> Result<Self, ConfigError> {
+        let layer = layer.with_advertised_address();
         let docker = DockerSockets::resolve(&layer, host);
         let api = TlsApi::resolve(&layer)?;
         let upstream = layer.dns_upstream;
@@ -388,6 +414,10 @@ impl Config {
                 None => (Ipv6Addr::UNSPECIFIED, PORT).into(),
             },
             advertise: layer.advertise,
+            advertise_name: match layer.advertise_setting {
+                Some(AdvertiseSetting::Name(name)) if layer.advertise.is_none() => Some(name),
+                Some(_) | None => None,
+            },
             data_dir: layer.data_dir.unwrap_or_else(|| host.data_dir()),
             socket: layer.socket.unwrap_or_else(|| host.socket()),
             metrics: layer.metrics.map(|listen| listen.0),

@@ -71,7 +71,7 @@ pub enum SettingError {
     Resolver(String),
     /// Not a duration within the limits.
     #[error(
-        "invalid time {given:?}: expected a whole number with s, m, h or d, from {least} to {most}, for example 90d"
+        "invalid time {given:?}: expected a whole number with s, m, h or d, from {least} to {most}"
     )]
     Time {
         /// The value.
@@ -86,7 +86,7 @@ pub enum SettingError {
     WireVersion(String),
     /// Not an address that other nodes can reach.
     #[error(
-        "{0:?} cannot be reached by other nodes: expected IP or IP:PORT, not unspecified or multicast"
+        "{0:?} cannot be reached by other nodes: expected an address or a host name, with or without :PORT, not unspecified or multicast"
     )]
     Advertise(String),
 }
@@ -222,6 +222,47 @@ impl FromStr for Advertise {
             return Err(invalid());
         }
         Ok(advertise)
+    }
+}
+
+/// A DNS name of the advertised address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdvertisedName {
+    /// The name.
+    pub host: String,
+    /// The port; `None` for the one that the node listens on.
+    pub port: Option<u16>,
+}
+
+/// The value of the setting `advertise`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AdvertiseSetting {
+    /// A fixed address.
+    Address(Advertise),
+    /// A name that the node follows.
+    Name(AdvertisedName),
+}
+
+impl FromStr for AdvertiseSetting {
+    type Err = SettingError;
+
+    fn from_str(text: &str) -> Result<Self, SettingError> {
+        text.parse().map(Self::Address).or_else(|invalid| {
+            let Ok(Seed { host, port }) = text.parse() else {
+                return Err(invalid);
+            };
+            // The last label of a name is not a number. So a mistyped address stays an error.
+            let last = host
+                .trim_end_matches('.')
+                .rsplit('.')
+                .next()
+                .unwrap_or_default();
+            if host.contains(':') || last.chars().all(|c| c.is_ascii_digit()) {
+                return Err(invalid);
+            }
+            let port = text.contains(':').then_some(port);
+            Ok(Self::Name(AdvertisedName { host, port }))
+        })
     }
 }
 

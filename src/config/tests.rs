@@ -229,3 +229,32 @@ fn examples_in_the_packaged_configuration_are_valid() {
 
     assert!(layer.join.is_some() && layer.membership.is_some());
 }
+
+#[test]
+fn advertise_accepts_a_name_and_rejects_a_mistyped_address() {
+    let name = |host: &str, port| {
+        let host = host.to_owned();
+        Ok(AdvertiseSetting::Name(AdvertisedName { host, port }))
+    };
+    let parse = |text: &str| {
+        text.parse::<AdvertiseSetting>()
+            .map_err(|error| error.to_string())
+    };
+
+    assert_eq!(parse("host.example"), name("host.example", None));
+    assert_eq!(
+        parse("host.example:7000"),
+        name("host.example", Some(7_000))
+    );
+    for invalid in [
+        "192.0.2",
+        "192.0.2.256",
+        "0.0.0.0",
+        "::",
+        "ff02::1",
+        "a b",
+        "",
+    ] {
+        assert!(parse(invalid).is_err(), "{invalid}");
+    }
+}

@@ -1,10 +1,24 @@
 //! Text files that users write, also with the editors and shells of other systems.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs,
+    io::{self, Read},
+    path::Path,
+};
 
-/// Reads a file in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it.
+/// Maximum size of a file, in bytes.
+pub(super) const FILE_MAX: u64 = 1024 * 1024;
+
+/// Reads a file in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it. Rejects one of more than 1 MiB.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    let bytes = fs::read(path)?;
+    let mut bytes = Vec::new();
+    fs::File::open(path)?
+        .take(FILE_MAX + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_MAX {
+        let what = format!("it is longer than {FILE_MAX} bytes");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
+    }
     let (text, _encoding, is_invalid) = encoding_rs::UTF_8.decode(&bytes);
     if is_invalid || text.contains('\0') {
         let what = "it is not text in UTF-8: save it with this encoding";

@@ -5,6 +5,7 @@ use std::vec;
 use bincode::{Decode, Encode};
 
 use super::{
+    bench::BenchReply,
     members::reachability::{Reachability, ReachabilityRequest},
     trust::{
         authority::{AuthoritiesReply, CaRotationReply},
@@ -70,6 +71,7 @@ pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -
             round_trip::<MemberTrust>(bytes),
             round_trip::<CaRotationReply>(bytes),
             round_trip::<TransferReply>(bytes),
+            round_trip::<BenchReply>(bytes),
         ],
     };
     read.into_iter().flatten().collect()

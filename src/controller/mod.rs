@@ -9,6 +9,7 @@
 
 mod addresses;
 mod attachments;
+mod bench;
 mod context;
 mod decode;
 mod drivers;
@@ -17,7 +18,10 @@ mod error;
 mod ipam;
 mod members;
 mod networks;
+mod relay;
+mod restores;
 mod run;
+mod services;
 mod status;
 mod stream_handlers;
 mod tables;
@@ -35,8 +39,10 @@ use self::{
     context::{
         local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
     },
+    endpoints::host_guard::HostGuard,
     ipam::IpamDrivers,
     networks::allocation::NetworkAllocators,
+    restores::Restores,
 };
 use crate::{
     core::model::{ClusterId, Labels, Name, NodeId},
@@ -51,10 +57,16 @@ use crate::{
     store::Store,
 };
 
+pub(crate) use bench::{BENCH_CAPABILITY, BENCH_MAX};
+pub use bench::{
+    BENCH_NETWORK, BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries,
+    Benchmarks, SkippedNode,
+};
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use decode::{MessageDirection, decode_any};
 pub use endpoints::names::EndpointNames;
-pub use error::{ControllerError, OwnerNode};
+pub use endpoints::properties::UpdateEndpoint;
+pub use error::{ControllerError, OwnerNode, ServiceError};
 pub use members::faults::Faults;
 pub use members::reachability::Reachability;
 pub use members::versions::reads_actions;
@@ -65,6 +77,10 @@ pub use members::{MemberWatch, MemberWatchEvent, MemberWithHistory, NamedTransit
 pub use networks::default_pools::PoolInUse;
 pub use networks::update::{OutdatedNode, UpdateNetwork, UpdatedNetwork};
 pub use networks::usage::{BlockUsage, SubnetUsage};
+pub(crate) use restores::backup::Backup;
+pub use services::{
+    CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend, Services,
+};
 pub use status::{DataplaneReadiness, DataplaneStatus, Disk, DockerEngine};
 pub use stream_handlers::{RaftStreams, is_removal_error};
 pub use trust::TrustServices;
@@ -151,8 +167,14 @@ pub struct Controller {
     pub tables: NetworkTables,
     /// Networks in their drivers.
     pub attachments: NetworkAttachments,
+    /// Services, and this host as a member of networks.
+    pub services: Services,
     /// Drivers and plugins.
     pub drivers: DriverReports,
+    /// Benchmarks.
+    pub bench: Benchmarks,
+    /// Backups, and consistency after a restore.
+    pub(crate) restores: Arc<Restores>,
     /// The DNS servers in the sandboxes of endpoints.
     pub(crate) sandbox_dns: SandboxDns,
     left: CancellationToken,
@@ -168,7 +190,8 @@ impl Controller {
         let members = MemberDirectory::new(&parts, &context);
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
-        let networks = Networks::new(&parts, &context, &members, &ipam, &allocators);
+        let host_guard = HostGuard::default();
+        let networks = Networks::new(&parts, &context, &members, &ipam, &allocators, &host_guard);
         let addresses = AddressLeases::new(&parts, &context, &locks, &members);
         let endpoints = Endpoints::new(
             &parts,
@@ -178,6 +201,7 @@ impl Controller {
             &ipam,
             &addresses,
             &sandbox_dns,
+            &host_guard,
         );
         let tables = NetworkTables::new(&parts, &context, &locks, &removals);
         let reachability = PeerReachability::new(&parts, &context);
@@ -195,9 +219,39 @@ impl Controller {
             &networks,
             &tables,
         );
+        let services = Services::new(
+            &parts,
+            &context,
+            &members,
+            &addresses,
+            &endpoints,
+            &host_guard,
+            attachments.feed_positions(),
+        );
         let drivers = DriverReports::new(&parts, &context, &networks);
+        let bench = Benchmarks::new(
+            &parts,
+            &context,
+            &members,
+            &networks,
+            &endpoints,
+            &attachments,
+        );
+        let trust = Arc::new(TrustServices::new(&parts, &context));
+        let restores = Restores::new(
+            &parts,
+            &context,
+            &trust,
+            &publisher,
+            &addresses,
+            &endpoints,
+            &attachments,
+            &reachability,
+        );
         Self {
-            trust: Arc::new(TrustServices::new(&parts, &context)),
+            bench,
+            trust,
+            restores: Arc::new(restores),
             store: LocalStore::new(&parts.store),
             parts: Arc::new(parts),
             context,
@@ -205,6 +259,7 @@ impl Controller {
             reachability,
             engine,
             attachments,
+            services,
             drivers,
             publisher,
             members,

@@ -1,12 +1,14 @@
 //! The start of the controller: it publishes the stored entries, then runs the background tasks of the services.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::{Controller, ControllerError, context::pending_removals::FIRST_RETRY, status::VERSION};
+use super::{
+    Controller, ControllerError, Restores, context::pending_removals::FIRST_RETRY, status::VERSION,
+};
 use crate::{
     core::{
         model::{NetworkId, NodeRecord, TableEntry},
@@ -32,6 +34,13 @@ impl Controller {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.clone().forward_cluster_log(updates).boxed());
         tasks.spawn(self.attachments.clone().feed_cluster_tables().boxed());
+        // The comparison with the leader's state needs these.
+        tasks.extend([
+            self.members.clone().follow_leader().boxed(),
+            self.trust.removal.clone().follow_removed().boxed(),
+            self.trust.keys.clone().ask_for_keys().boxed(),
+            Restores::clone(&self.restores).run().boxed(),
+        ]);
         match self.restore_entries().await {
             // Stopped during the start. The cause of the stop is logged elsewhere.
             Err(ControllerError::Stopped) => return Ok(()),
@@ -40,26 +49,28 @@ impl Controller {
         }
         let background = [
             self.attachments.clone().follow_networks().boxed(),
-            self.members.clone().follow_leader().boxed(),
             self.members.clone().announce_leadership().boxed(),
             self.members.clone().report_members().boxed(),
             self.publisher.clone().retry_removals().boxed(),
-            self.trust.removal.clone().follow_removed().boxed(),
             self.trust.keys.clone().follow_keys().boxed(),
             self.trust.authorities.clone().lead_ca_rotation().boxed(),
-            self.trust.keys.clone().ask_for_keys().boxed(),
             self.trust.keys.clone().rotate_when_due().boxed(),
             self.trust.certificates.clone().renew_when_due().boxed(),
             self.addresses.clone().return_leases().boxed(),
-            self.addresses.clone().follow_claims().boxed(),
+            Restores::clone(&self.restores).follow_received().boxed(),
             self.networks.clone().publish_routes().boxed(),
             self.drivers.clone().log_dataplane_warnings().boxed(),
+            self.drivers.clone().check_plugins().boxed(),
             self.networks.clone().watch_pools().boxed(),
             self.reachability
                 .clone()
                 .report_unreachable_callers()
                 .boxed(),
             self.attachments.clone().sweep().boxed(),
+            self.services.balancers.as_ref().clone().run().boxed(),
+            self.services.hosts.clone().run().boxed(),
+            self.services.clone().follow_labels().boxed(),
+            self.bench.clone().supervise_networks().boxed(),
         ];
         tasks.extend(background);
         let outcome = tokio::select! {
@@ -104,15 +115,7 @@ impl Controller {
 
     /// Publishes the stored entries again, then marks the node as ready. Other nodes see no change.
     async fn restore_entries(&self) -> Result<(), ControllerError> {
-        let endpoints = self.store.access(|store| store.endpoints()).await?;
-        for endpoint in endpoints.iter().filter(|endpoint| endpoint.joined) {
-            self.parts.handle.attach(endpoint.record.network).await?;
-            self.write_until_done(endpoint).await?;
-        }
-        for (network, entry) in self.store.access(|store| store.entries()).await? {
-            self.parts.handle.attach(network).await?;
-            self.put_until_done(network, entry).await?;
-        }
+        let endpoints = self.restore_network_entries().await?;
         let record = NodeRecord {
             name: self.context.own_name().clone(),
             version: VERSION.to_owned(),
@@ -125,8 +128,37 @@ impl Controller {
             self.put_until_done(NetworkId::CLUSTER, entry).await?;
         }
         self.parts.handle.ready().await?;
-        tracing::info!(endpoints = endpoints.len(), "restored entries from disk");
+        tracing::info!(endpoints, "restored entries from disk");
         Ok(())
+    }
+
+    /// Publishes the stored endpoints and table entries. Returns the number of endpoints.
+    ///
+    /// The API already serves requests. Without the locks, an entry that is removed meanwhile would be published again, and stay.
+    async fn restore_network_entries(&self) -> Result<usize, ControllerError> {
+        let networks = self.store.access(|store| {
+            let endpoints = store.endpoints()?.into_iter().map(|it| it.record.network);
+            let entries = store.entries()?.into_iter().map(|(network, _)| network);
+            Ok(endpoints.chain(entries).collect::<BTreeSet<_>>())
+        });
+        let networks = networks.await?;
+        if !networks.is_empty() {
+            self.restores.until_compared().await;
+        }
+        let mut locks = Vec::new();
+        for network in networks {
+            locks.push(self.locks.lock(network).await);
+        }
+        let endpoints = self.store.access(|store| store.endpoints()).await?;
+        for endpoint in endpoints.iter().filter(|endpoint| endpoint.joined) {
+            self.parts.handle.attach(endpoint.record.network).await?;
+            self.write_until_done(endpoint).await?;
+        }
+        for (network, entry) in self.store.access(|store| store.entries()).await? {
+            self.parts.handle.attach(network).await?;
+            self.put_until_done(network, entry).await?;
+        }
+        Ok(endpoints.len())
     }
 
     async fn write_until_done(&self, endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
@@ -145,7 +177,7 @@ impl Controller {
         entry: TableEntry,
     ) -> Result<(), ControllerError> {
         loop {
-            let put = self.parts.handle.put_entry(network, entry.clone());
+            let put = self.parts.handle.put_entry_deferred(network, entry.clone());
             let Err(error) = put.await else {
                 return Ok(());
             };

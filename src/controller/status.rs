@@ -5,10 +5,13 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Controller, ControllerError, EngineView, StatusView, networks::encryption};
+use super::{
+    Controller, ControllerError, EngineView, StatusView,
+    networks::{encryption, mtu},
+};
 use crate::{
     core::model::{Name, NetworkId},
-    driver::DataplaneHealth,
+    driver::{DataplaneHealth, EncryptionView},
 };
 
 /// How long a node keeps running after its leave message, so that all members receive it.
@@ -74,9 +77,12 @@ impl Controller {
     pub async fn status(&self) -> Result<StatusView, ControllerError> {
         let endpoints = self.store.access(|store| store.endpoints()).await?.len();
         let problems = self.networks.engine_problems();
-        let networks = self.context.network_list().await?.into_iter();
-        let names: BTreeMap<NetworkId, Name> =
-            networks.map(|network| (network.id, network.name)).collect();
+        let networks = self.context.network_list().await?;
+        let mtus = mtu::faults(&self.context, &self.parts.handle, &networks).await?;
+        let names: BTreeMap<NetworkId, Name> = networks
+            .into_iter()
+            .map(|network| (network.id, network.name))
+            .collect();
         let engine_problems = names
             .iter()
             .filter_map(|(id, name)| Some((name.clone(), problems.get(id)?.clone())));
@@ -84,14 +90,14 @@ impl Controller {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
         let encryption = encryption::view(&self.parts.registry, &overlay).await;
         let mut faults = self.reachability.faults();
-        if encryption
-            .as_ref()
-            .is_some_and(|view| view.is_needed && view.implementation.is_err())
-        {
-            faults
-                .problems
-                .push("WireGuard fails: encrypted networks have no connectivity".to_owned());
+        faults
+            .problems
+            .extend(encryption.as_ref().and_then(wireguard_problem));
+        for more in [mtus, self.drivers.faults(), self.services.faults()] {
+            faults.problems.extend(more.problems);
+            faults.warnings.extend(more.warnings);
         }
+        faults.warnings.extend(self.context.disconnected());
         let overlay = self.parts.registry.driver(&overlay);
         let warnings = self.drivers.dataplane_warnings().await?;
         let health = overlay.and_then(|driver| driver.dataplane_health());
@@ -116,6 +122,52 @@ impl Controller {
             faults,
             encryption,
         })
+    }
+
+    /// Returns why this node cannot start containers, apart from the faults in its disk and data plane states.
+    pub(crate) async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
+        let overlay = Name::new(OVERLAY).expect("letters are a name");
+        let encryption = encryption::view(&self.parts.registry, &overlay).await;
+        let networks = self.context.network_list().await?;
+        let mut mtus = mtu::faults(&self.context, &self.parts.handle, &networks).await?;
+        let wireguard = encryption.as_ref().and_then(wireguard_problem);
+        Ok(self
+            .restores
+            .problem()
+            .or(wireguard)
+            .or(mtus.problems.pop()))
+    }
+
+    /// Asks the leader whether it has a majority. Returns the problem if this node knows a leader and gets no such answer.
+    pub(crate) async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
+        let raft = &self.parts.raft;
+        if raft.leader().is_none() || raft.confirmed().await.is_some() {
+            return Ok(None);
+        }
+        let mut names = self.context.admitted_names().await?;
+        let leader = raft.leader().and_then(|leader| names.remove(&leader));
+        let leader = leader.map_or_else(String::new, |name| format!(" {name}"));
+        Ok(Some(format!(
+            "the leader{leader} does not answer this node, or has lost its majority, so this node gets no more addresses: check that the TCP port of Weft is open between the nodes"
+        )))
+    }
+
+    /// Sends probes through all tunnels. Returns the problem if a node does not respond.
+    pub(crate) async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
+        let overlay = Name::new(OVERLAY).expect("letters are a name");
+        let nodes = match self.parts.registry.driver(&overlay) {
+            Some(driver) => driver.unreachable_nodes().await,
+            None => return Ok(None),
+        };
+        if nodes.is_empty() {
+            return Ok(None);
+        }
+        let names = self.trust.client.names_of(nodes).await?;
+        let names: Vec<&str> = names.iter().map(Name::as_str).collect();
+        Ok(Some(format!(
+            "containers of this node cannot reach those of {}: open the UDP ports of VXLAN and WireGuard between the hosts",
+            names.join(", ")
+        )))
     }
 
     /// Leaves the cluster permanently: removes the endpoints, then the membership, then the data on disk. The daemon must exit
@@ -180,6 +232,11 @@ impl Controller {
         self.left.cancel();
         Ok(is_removed)
     }
+}
+
+fn wireguard_problem(view: &EncryptionView) -> Option<String> {
+    let fails = view.is_needed && view.implementation.is_err();
+    fails.then(|| "WireGuard fails: encrypted networks have no connectivity".to_owned())
 }
 
 fn dataplane_status(

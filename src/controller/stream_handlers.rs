@@ -6,7 +6,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::{Controller, ControllerError, TrustServices, trust::requests::TrustRequest};
+use super::{
+    Controller, ControllerError, TrustServices, relay::Relay, trust::requests::TrustRequest,
+};
 use crate::{
     core::{model::NodeId, wire::codec},
     raft::{self, RaftTransport, TransportError},
@@ -91,6 +93,20 @@ impl Controller {
             TrustRequest::NetworkOptions(query) => {
                 codec::encode(&self.networks.until_in_effect(&query).await)
             }
+            TrustRequest::Effect(query) => {
+                codec::encode(&Box::pin(self.services.until_in_effect(&query)).await)
+            }
+            TrustRequest::Bench(request) => {
+                codec::encode(&Box::pin(self.bench.answer(request)).await)
+            }
+            TrustRequest::Compare(node, received) => {
+                let known = self.restores.answer(node, received).await;
+                codec::encode(&keys.voter_answer(known).await)
+            }
+            TrustRequest::Relay(request) => {
+                let relay = Relay::new(&self.parts.handle, &self.parts.dialer);
+                return Box::pin(relay.forward(request)).await;
+            }
             TrustRequest::TransferAddress(query) => {
                 let reply = self.engine.answer_addresses(from, query).await;
                 codec::encode(&reply.map_err(failed)?)
@@ -142,7 +158,7 @@ impl Controller {
 #[derive(Clone, Debug)]
 pub struct RaftStreams {
     handle: Handle,
-    dialer: Dialer,
+    relay: Relay,
     removed: CancellationToken,
 }
 
@@ -150,8 +166,8 @@ impl RaftStreams {
     /// Creates a transport. Both arguments must belong to the same node.
     pub fn new(handle: Handle, dialer: Dialer) -> Self {
         Self {
+            relay: Relay::new(&handle, &dialer),
             handle,
-            dialer,
             removed: CancellationToken::new(),
         }
     }
@@ -177,7 +193,7 @@ impl RaftTransport for RaftStreams {
         Box::pin(async move {
             let addr = self.handle.address(to).await.ok().flatten();
             let addr = addr.ok_or(TransportError::NoAddress(to))?;
-            let call = self.dialer.call(to, addr, service, request, deadline);
+            let call = self.relay.call((to, addr), service, request, deadline);
             call.await.map_err(|error| {
                 if is_removal_error(&error) {
                     self.removed.cancel();

@@ -27,7 +27,8 @@ pub struct CreateNetwork {
     /// Its name, unique in the cluster.
     pub name: Name,
     /// The driver; `overlay` by default.
-    #[serde(default = "overlay")]
+    #[serde(default = "overlay", with = "crate::core::model::driver_name")]
+    #[schemars(with = "String")]
     pub driver: Name,
     /// Options that are passed to the driver unchanged.
     #[serde(default)]
@@ -66,6 +67,8 @@ fn overlay() -> Name {
 #[serde(deny_unknown_fields)]
 pub struct CreateIpam {
     /// Its name.
+    #[serde(with = "crate::core::model::driver_name")]
+    #[schemars(with = "String")]
     pub driver: Name,
     /// Options that are passed to the driver unchanged.
     #[serde(default)]
@@ -348,6 +351,8 @@ impl DriverKind {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DriverInfo {
     /// Its name.
+    #[serde(with = "crate::core::model::driver_name")]
+    #[schemars(with = "String")]
     pub name: Name,
     /// Kind of the driver.
     pub kind: DriverKind,
@@ -357,6 +362,9 @@ pub struct DriverInfo {
     pub address: Option<String>,
     /// Whether the driver has its state. A plugin that has ended loses it until it has restarted.
     pub alive: bool,
+    /// Why the plugin does not work, if it does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
     /// For a network driver, the scope in which network resources are allocated. For an allocator, `global`.
     pub data_scope: Option<Scope>,
     /// For a network driver, the scope in which endpoints are connected. Only `global` drivers use tables.

@@ -11,6 +11,7 @@ pub mod netdb;
 pub mod node;
 pub mod overlay;
 pub mod prevote;
+pub mod services;
 pub mod stale;
 pub mod tables;
 pub mod watch;

@@ -11,9 +11,10 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Context;
 use futures_util::FutureExt;
 use tokio::{
-    net::TcpListener,
+    net::{TcpListener, UdpSocket},
     sync::{mpsc, oneshot},
     task::JoinSet,
     time::{sleep, timeout},
@@ -22,14 +23,18 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     DaemonError, StartedNode,
-    address::{self, AddressMonitor, Advertised},
-    api_tls, disk_space, drivers,
+    address::{self, Advertised, monitor::AddressMonitor},
+    api_tls,
+    control::StartProgress,
+    disk_space, drivers,
     entry_journal::EntryJournal,
     founding::{self, VOTERS},
     known_members,
     listeners::{Listeners, PluginListener},
     member::LocalMember,
-    stale,
+    node_names, recovery, stale,
+    threads::{CallDispatcher, ProtocolThread, run_on},
+    token_file,
 };
 use crate::{
     api::http::{
@@ -38,7 +43,7 @@ use crate::{
     },
     config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected},
     controller::{Controller, Dependencies, Lifetimes, RaftStreams},
-    core::{model::Vtep, netdb, node, wire::renewal::CertificateStatus},
+    core::{model::Hlc, netdb, node, tables::NODES, wire::renewal::CertificateStatus},
     dataplane::Kernel,
     dns::{self, Upstream},
     driver::Overlay,
@@ -57,6 +62,8 @@ use crate::{
 
 /// Time that a node which has left continues to gossip, so that all members receive its departure.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for its disk before it hands over its leadership.
+const STORED_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum duration of the shutdown.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// Maximum time for a node with an expired certificate to load its Raft state, which shows whether it is a voter.
@@ -78,13 +85,15 @@ pub(crate) enum ExitReason {
     Removed,
     /// Other nodes reach this host at another address: the node must start again with it.
     Moved(IpAddr),
+    /// The node is the only voter, and lacks decisions up to this time: it must recover its state and start again.
+    RolledBack(Hlc),
 }
 
 impl ExitReason {
     /// Returns whether the node is no longer a member.
     fn is_permanent(self) -> bool {
         match self {
-            Self::Signal | Self::Moved(_) => false,
+            Self::Signal | Self::Moved(_) | Self::RolledBack(_) => false,
             Self::Left | Self::Removed => true,
         }
     }
@@ -111,43 +120,89 @@ pub(crate) struct Daemon {
     tasks: TaskTracker,
     stop_services: CancellationToken,
     stop_loop: CancellationToken,
+    streams_thread: ProtocolThread,
+    _gossip_thread: ProtocolThread,
 }
 
 impl Daemon {
     /// Starts all parts of the daemon.
     pub(super) async fn start(
         member: LocalMember,
+        is_new: bool,
         store: Store,
         sockets: Sockets,
         listeners: Listeners,
         config: &Config,
+        progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
         let tls = Tls::with_version(config.wire_version, &member.credentials);
         let tls = tls.map_err(anyhow::Error::from)?;
-        let dialer = Dialer::new(tls.clone(), &Limits::default());
+        let thread = |name| ProtocolThread::start(name).context("cannot start a thread");
+        let (gossip_thread, streams_thread) = (thread("weft-gossip")?, thread("weft-streams")?);
+        let dialer = streams_thread.adopt(|| Dialer::new(tls.clone(), &Limits::default()));
         let tasks = TaskTracker::new();
         let stop_loop = CancellationToken::new();
         let clock = Clock::start();
         let remembered = known_members::remembered(&store)?;
         let known = (member.identity.node, &*remembered);
+        progress.begin("selecting its address");
         let advertised = address::choose(config, sockets.addr, known).await;
 
-        if let Err(error) =
-            known_members::reject_duplicate_id(&dialer, &member, &advertised, &remembered).await
+        // The id of a new node has just been admitted.
+        let others = if is_new { &[][..] } else { &remembered };
+        progress.begin("asking the other members whether its id is in use");
+        let checked = tokio::select! {
+            biased;
+            checked = known_members::reject_duplicate_id(&dialer, &member, &advertised, others) => checked,
+            never = known_members::close_connections(&sockets.tcp) => match never {},
+        };
+        let was_removed = store.removed_nodes()?.contains(&member.identity.node);
+        if let Some(error) = checked
+            .err()
+            .or_else(|| was_removed.then(known_members::removed))
         {
             drivers::clear_if_removed(config, &error, listeners.docker).await;
             return Err(error);
         }
-        let node = node_config((&member, advertised.address), &tls, &store, config).await?;
-        let (handle, _ended) =
-            runtime::start(node, sockets.udp, dialer.clone(), &tasks, stop_loop.clone());
+        let node = node_config(
+            (&member, advertised.address),
+            &tls,
+            &store,
+            config,
+            progress,
+        )
+        .await?;
+        if store.is_copy()? {
+            recovery::recover_only_voter(&store, member.identity.node, Hlc::default())?;
+        }
+        store.mark_as_original()?;
+        let started = gossip_thread.adopt(|| {
+            let udp = UdpSocket::from_std(sockets.udp.into_std()?)?;
+            anyhow::Ok(runtime::start(
+                node,
+                udp,
+                dialer.clone(),
+                &tasks,
+                stop_loop.clone(),
+            ))
+        });
+        let (handle, _ended) = started?;
+        let tcp = streams_thread.adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));
+        let tcp = tcp.map_err(anyhow::Error::from)?;
         known_members::restore(&handle, remembered).await?;
         let streams = RaftStreams::new(handle.clone(), dialer.clone());
         let removed = streams.removed();
-        let (raft, cluster_log) =
-            start_raft(&member, &store, streams, timings(config.profile)).await?;
-        let vtep = Vtep(advertised.address.ip());
-        let overlay = Arc::new(drivers::overlay(config, &store, member.identity.node, vtep).await?);
+        let (raft, cluster_log) = start_raft(
+            &streams_thread,
+            &member,
+            &store,
+            streams,
+            timings(config.profile),
+        )
+        .await?;
+        progress.begin("preparing the data plane");
+        let overlay =
+            Arc::new(drivers::overlay(config, &store, member.identity.node, &advertised).await?);
         let own = config.plugin_dir.as_deref();
         let plugins = drivers::plugins(&HostDefaults::here(), own, config.docker.as_ref());
         let controller = Controller::new(Dependencies {
@@ -165,7 +220,9 @@ impl Daemon {
             lifetimes: lifetimes(config),
             clock,
         });
+        progress.begin("checking its certificate against the time of the other members");
         reject_expired_certificate(&tls, &controller, &raft).await?;
+        progress.begin("restoring its endpoints");
         let checked = controller.attachments.check_sandboxes().await;
         checked.map_err(anyhow::Error::from)?;
         let clients = dns::DnsClients::default();
@@ -179,6 +236,9 @@ impl Daemon {
                 },
                 clients: clients.clone(),
             });
+            controller
+                .services
+                .configure(overlay.shared_dataplane(), dns_ttl(config));
             let restored = controller.endpoints.restore_sandboxes().await;
             restored.map_err(anyhow::Error::from)?;
             stale::start(config, member.identity.node, &store, &handle, &overlay).await?;
@@ -200,8 +260,10 @@ impl Daemon {
             tasks,
             stop_services: CancellationToken::new(),
             stop_loop,
+            streams_thread,
+            _gossip_thread: gossip_thread,
         };
-        daemon.serve_streams(sockets.tcp, tls.clone());
+        daemon.serve_streams(tcp, tls.clone());
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
         daemon.search_members(config, dialer);
@@ -210,9 +272,14 @@ impl Daemon {
     }
 
     fn serve_streams(&mut self, listener: TcpListener, tls: Tls) {
-        let handler = Arc::new(self.controller.clone());
+        let handler = Arc::new(CallDispatcher {
+            handler: Arc::new(self.controller.clone()),
+            main: tokio::runtime::Handle::current(),
+        });
         let streams = streams::serve(listener, tls, handler, self.stop_loop.clone());
-        self.serve("the stream server", streams);
+        let streams = streams.map(|()| "the stream server").boxed();
+        self.services
+            .spawn_on(streams, self.streams_thread.handle());
     }
 
     fn open(&mut self, listeners: Listeners, tls: Tls, clients: dns::DnsClients, config: &Config) {
@@ -232,7 +299,7 @@ impl Daemon {
             let served = server.serve_tls(routes.clone(), handshake, stop.clone());
             self.serve("the control API on TCP", served);
         }
-        let served = http::serve(listeners.control, routes, stop.clone());
+        let served = listeners.control.serve(routes, stop.clone());
         self.serve("the control API", served);
         if let Some(PluginListener {
             unix_server,
@@ -291,6 +358,8 @@ impl Daemon {
             controller: self.controller.clone(),
             handle: self.handle.clone(),
             time_limit: config.membership.neighbour_silence * 3,
+            seeds: config.join.clone(),
+            name: config.advertise_name.clone(),
         };
         let stop = self.stop_services.clone();
         let removal = self.controller.trust.removal.clone();
@@ -328,6 +397,7 @@ impl Daemon {
             .clone()
             .follow_rejections(removed);
         self.spawn(refusals);
+        self.spawn(node_names::follow(self.handle.clone()));
         let overlay = self.overlay.clone();
         self.spawn(async move { overlay.run_repairs().await });
         self.spawn(stale::send_echoes(
@@ -371,29 +441,19 @@ impl Daemon {
 
     /// Waits until the node has restored its own entries from disk.
     pub(crate) async fn until_ready(&self) -> Result<(), DaemonError> {
-        loop {
-            let members = self.controller.members.list().await;
-            let members = members.map_err(anyhow::Error::from)?;
-            let ours = members.iter().find(|view| view.member.ours);
-            if ours.is_some_and(|view| view.name.is_some()) {
-                return Ok(());
-            }
+        let published = || self.handle.record(NODES, self.member.identity.node);
+        while published().await.map_err(anyhow::Error::from)?.is_none() {
             sleep(ASK_EVERY).await;
         }
+        Ok(())
     }
 
-    /// Writes the join token to a file, unless the file exists.
-    pub(crate) async fn offer_token(&self, path: &Path) {
-        if path.exists() {
-            return;
-        }
-        let offered = async {
-            let token = self.controller.trust.joins.token(false).await;
-            founding::write_token(path, &token.map_err(anyhow::Error::from)?)
-        };
-        if let Err(error) = offered.await {
-            tracing::warn!(%error, "cannot write the token file; new nodes need `weft token`");
-        }
+    /// Keeps the current join token in a file.
+    pub(crate) fn offer_token(&self, path: &Path) {
+        self.spawn(token_file::keep_current(
+            self.controller.clone(),
+            path.to_owned(),
+        ));
     }
 
     /// Waits until the node has left or was removed, or a service has failed.
@@ -412,6 +472,7 @@ impl Daemon {
                 tracing::warn!(%former, address = %next, "other nodes reach this host at another address, restarting the daemon with it");
                 Ok(ExitReason::Moved(next))
             }
+            until = self.controller.restores.until_recovery_is_due() => Ok(ExitReason::RolledBack(until)),
             Some(ended) = self.services.join_next() => {
                 let what = ended.unwrap_or("a service");
                 Err(anyhow::anyhow!("{what} stopped unexpectedly; see the log").into())
@@ -432,17 +493,25 @@ impl Daemon {
         match ended {
             ExitReason::Signal | ExitReason::Left => Ok(()),
             ExitReason::Moved(next) => known_members::store_address(&store, node, next),
-            ExitReason::Removed => Err(known_members::removed()),
+            ExitReason::RolledBack(until) => recovery::recover_only_voter(&store, node, until),
+            ExitReason::Removed => {
+                // A cluster that is restored from an earlier backup would accept this node.
+                store.add_removed_nodes(&[node])?;
+                Err(known_members::removed())
+            }
         }
     }
 
     async fn stop_in_order(mut self, ended: ExitReason) {
         if ended.is_permanent() {
             self.leave_engine().await;
+        } else {
+            // An older position only detects fewer rollbacks.
+            let _unstored = timeout(STORED_WITHIN, self.controller.restores.store_received()).await;
         }
         self.stop_services.cancel();
         match ended {
-            ExitReason::Signal | ExitReason::Moved(_) => {}
+            ExitReason::Signal | ExitReason::Moved(_) | ExitReason::RolledBack(_) => {}
             ExitReason::Left => {
                 // The drivers were notified before the data was removed.
                 sleep(LEAVE_GRACE).await;
@@ -523,13 +592,19 @@ async fn node_config(
     tls: &Tls,
     store: &Store,
     config: &Config,
+    progress: &StartProgress,
 ) -> Result<node::NodeConfig, DaemonError> {
     let counted = store.clone();
-    let started = disk_space::wait_for(move || counted.start(clock::wall().0 / 1_000));
+    let started = disk_space::wait_for(progress, move || counted.start(clock::wall().0 / 1_000));
     let (generation, boot) = started.await?;
     let netdb = match config.profile {
         Profile::Lan | Profile::Local => netdb::NetDbConfig::lan(),
         Profile::Wan => netdb::NetDbConfig::wan(),
+    };
+    #[cfg(any(debug_assertions, feature = "mutations"))]
+    let netdb = netdb::NetDbConfig {
+        mutated: super::defects::of_netdb(),
+        ..netdb
     };
     Ok(node::NodeConfig {
         cluster: member.identity.cluster,
@@ -562,6 +637,7 @@ fn timings(profile: Profile) -> RaftTimings {
 }
 
 async fn start_raft(
+    thread: &ProtocolThread,
     member: &LocalMember,
     store: &Store,
     streams: RaftStreams,
@@ -576,5 +652,7 @@ async fn start_raft(
         timings,
         voters: VOTERS,
     };
-    Ok(Raft::start(config).await.map_err(anyhow::Error::from)?)
+    let started = run_on(thread.handle(), Raft::start(config)).await;
+    let started = started.context("the thread of Raft has stopped")?;
+    Ok(started.map_err(anyhow::Error::from)?)
 }

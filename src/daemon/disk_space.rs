@@ -4,26 +4,29 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::{daemon::DaemonError, store::StoreError};
+use crate::{
+    daemon::{DaemonError, control::StartProgress},
+    store::StoreError,
+};
 
 /// Interval between attempts while the disk is full.
 const TRY_EVERY: Duration = Duration::from_secs(1);
 
 /// Retries an operation while the disk is full. The first failure is logged.
 pub(super) async fn wait_for<T: Send + 'static>(
+    progress: &StartProgress,
     work: impl Fn() -> Result<T, StoreError> + Send + Sync + 'static,
 ) -> Result<T, DaemonError> {
     let work = Arc::new(work);
-    let mut is_reported = false;
+    let log = progress.begin("opening its data file");
     loop {
         let once = Arc::clone(&work);
         let done = spawn_blocking(move || once()).await;
         match done.map_err(anyhow::Error::from)? {
             Err(error @ StoreError::Full { .. }) => {
-                if !is_reported {
+                if log.is_new(&error) {
                     tracing::warn!(%error, "the disk is full; the node starts once there is free space");
                 }
-                is_reported = true;
             }
             done => return Ok(done?),
         }
@@ -47,13 +50,14 @@ mod tests {
         disk.set_free_space(Some(0));
         let (place, stored) = (directory.path().to_owned(), store.clone());
 
-        let started = wait_for(move || store.start(7));
+        let progress = StartProgress::default();
+        let started = wait_for(&progress, move || store.start(7));
         let (started, ()) = tokio::join!(started, async {
             sleep(TRY_EVERY * 3 / 2).await;
             assert!(stored.is_full());
             disk.set_free_space(None);
         });
-        let again = wait_for(move || Store::open(&place)).await;
+        let again = wait_for(&progress, move || Store::open(&place)).await;
 
         assert!(started.is_ok(), "{started:?}");
         // The store is still open in this test.

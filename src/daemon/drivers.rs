@@ -12,11 +12,12 @@ use nix::{
 };
 use tokio_util::sync::CancellationToken;
 
+use super::address::Advertised;
 use super::{entry_journal::EntryJournal, listeners::PluginListener};
 use crate::{
     api::http::types::Code,
     config::{Config, DataplaneMode, DockerSockets, HostDefaults},
-    controller::reads_actions,
+    controller::{BENCH_CAPABILITY, reads_actions},
     core::{
         model::{Name, NetworkId, NodeId, Vtep},
         overlay::{Underlay, WireguardKeys},
@@ -27,6 +28,7 @@ use crate::{
     driver::{Encryption, Overlay, Plugins, Registry},
     plugin::{self, Directories, Getter},
     runtime::clock,
+    runtime::host_address::source_towards,
     runtimes::docker::{engine, plugin as docker},
     store::Store,
 };
@@ -39,8 +41,9 @@ pub(super) async fn overlay(
     config: &Config,
     store: &Store,
     node: NodeId,
-    vtep: Vtep,
+    advertised: &Advertised,
 ) -> Result<Overlay, DaemonError> {
+    let vtep = Vtep(advertised.address.ip());
     let kernel = match kernel(config).await? {
         Ok(kernel) => kernel,
         Err(missing) => {
@@ -57,7 +60,12 @@ pub(super) async fn overlay(
     kept.map_err(anyhow::Error::from)?;
     Kernel::disconnect_stale_taps().await;
     let underlay = kernel.underlay(vtep).await.map_err(anyhow::Error::from)?;
-    let underlay = underlay.unwrap_or_else(|| Underlay::assumed(vtep));
+    // Tunnels must not use another source address, and so another network, while this one is missing.
+    let is_own = !advertised.may_be_translated();
+    let underlay = underlay.unwrap_or(Underlay {
+        is_own,
+        ..Underlay::assumed(vtep)
+    });
     let (address, mtu, dataplane) = (vtep.0, underlay.mtu, "kernel");
     tracing::info!(%address, mtu, dataplane, "data plane ready");
     let keys = WireguardKeys::random(&mut clock::entropy());
@@ -72,7 +80,8 @@ pub(super) async fn overlay(
         Err(reason) => Err(reason.to_string()),
     };
     let kernel: Arc<dyn Dataplane> = Arc::new(kernel);
-    Ok(Overlay::new(underlay, kernel).with_encryption(node, encryption))
+    let overlay = Overlay::new(underlay, kernel).with_routes(source_towards);
+    Ok(overlay.with_encryption(node, encryption))
 }
 
 /// Opens the kernel data plane, or returns the missing features. The list is empty if the configuration disables it.
@@ -150,7 +159,7 @@ pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<Name> {
     let had = optional.into_iter().filter(|(_, has)| *has);
     let wire = format!("wire.{}", config.wire_version);
     had.map(|(word, _)| name(word))
-        .chain([name(&wire), reads_actions()])
+        .chain([name(&wire), reads_actions(), name(BENCH_CAPABILITY)])
         .collect()
 }
 
@@ -205,8 +214,10 @@ pub(super) fn plugins(
     } else {
         Directories::rootless(|name| std::env::var_os(name).map(PathBuf::from))
     };
+    let configured = unix_server.map(|docker| docker.engine.clone());
+    let configured = configured.filter(|socket| socket != Path::new(ENGINE));
     plugin::GetterConfig {
-        engine: usable(engine(host)),
+        engine: usable(configured.unwrap_or_else(|| engine(host))),
         directories,
         ignored,
         ..plugin::GetterConfig::default()

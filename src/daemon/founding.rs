@@ -1,6 +1,11 @@
 //! Initialisation of a cluster in a data directory, before any node runs.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{
+    io::{self, Write},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -51,10 +56,7 @@ pub(crate) async fn init_cluster(
     let failed = anyhow::Error::from;
     let ca = Ca::create(cluster).map_err(failed)?;
     let key = NodeKey::generate().map_err(failed)?;
-    let csr = key.csr(node).map_err(failed)?;
-    let cert = ca
-        .sign(&csr, CertifiedName { node, cluster }, (clock::wall(), life))
-        .map_err(failed)?;
+    let credentials = certify(key, &ca, (node, cluster), life)?;
     let token = JoinToken::random(ca.digest(), &mut rng);
     let keyring = Keyring::new(KeyId(0), ClusterKey::random(&mut rng));
     let genesis = Action::Genesis {
@@ -67,19 +69,31 @@ pub(crate) async fn init_cluster(
         name: name.clone(),
     };
     commit_genesis(store, node, genesis, settings).await?;
-    let credentials = key.certified(ca.cert_der, cert).map_err(failed)?;
     let identity = NodeIdentity {
         node,
         name,
         cluster,
-        credentials: credentials.to_bytes(),
+        credentials,
         ring: CommittedKeyring {
             version: 0,
             keys: keyring,
         },
     };
+    store.mark_as_original()?;
     store.set_identity(&identity)?;
     Ok((identity, token))
+}
+
+/// Issues the certificate of this node, and returns its credentials as they are stored.
+pub(super) fn certify(
+    key: NodeKey,
+    ca: &Ca,
+    (node, cluster): (NodeId, ClusterId),
+    life: Duration,
+) -> anyhow::Result<Vec<u8>> {
+    let name = CertifiedName { node, cluster };
+    let cert = ca.sign(&key.csr(node)?, name, (clock::wall(), life))?;
+    Ok(key.certified(ca.cert_der.clone(), cert)?.to_bytes())
 }
 
 /// Commits the genesis and the settings of the cluster, with this node as the only voter.
@@ -143,23 +157,20 @@ pub(crate) fn write_token_or_clear(
 
 /// Writes the token atomically to a file that only its owner can read.
 pub(crate) fn write_token(path: &Path, token: &JoinToken) -> Result<(), DaemonError> {
-    let write = || -> io::Result<()> {
-        use io::Write;
-        use std::os::unix::fs::OpenOptionsExt;
-        let mut fresh = path.as_os_str().to_owned();
-        fresh.push("~");
-        let mut file = fs::File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&fresh)?;
-        writeln!(file, "{token}")?;
-        file.sync_all()?;
-        fs::rename(&fresh, path)
-    };
     let what = |error| anyhow::anyhow!("cannot write the token to {}: {error}", path.display());
-    Ok(write().map_err(what)?)
+    Ok(write_secret(path, format!("{token}\n").as_bytes()).map_err(what)?)
+}
+
+/// Replaces a file atomically with one that only its owner can read.
+pub(crate) fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
+    let directory = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
+    let mut file = tempfile::NamedTempFile::new_in(directory.unwrap_or(Path::new(".")))?;
+    file.write_all(content)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -228,9 +239,9 @@ mod tests {
 
         write_token(&path, &token).unwrap();
 
-        let text = fs::read_to_string(&path).unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(text.parse(), Ok(token));
-        let mode = fs::metadata(&path).unwrap().permissions().mode();
+        let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 }

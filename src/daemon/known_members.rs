@@ -2,13 +2,17 @@
 
 use std::{
     collections::BTreeSet,
+    convert::Infallible,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    net::TcpListener,
+    time::{Instant, sleep, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -90,7 +94,10 @@ pub(super) async fn reject_duplicate_id(
         .iter()
         .map(|state| state.identity)
         .partition(|it| it.node == node);
-    let asked = others.iter().take(ASKED_MAX).map(|other| async {
+    // Nodes that start together ask different members.
+    let (lower, higher): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.node < node);
+    let asked = higher.iter().chain(&lower).take(ASKED_MAX);
+    let asked = asked.map(|other| async {
         let reply = match ask(dialer, other.node, other.addr).await {
             Ok(reply) => reply,
             Err(error) if is_removal_error(&error) => return Err(removed()),
@@ -127,6 +134,12 @@ pub(super) async fn reject_duplicate_id(
     Err(Failure::new(Code::NameTaken, message).into())
 }
 
+/// Closes each new connection. Members that start at the same time ask this node, and would otherwise wait until their time limit.
+pub(super) async fn close_connections(listener: &TcpListener) -> Infallible {
+    while listener.accept().await.is_ok() {}
+    std::future::pending().await
+}
+
 async fn ask(dialer: &Dialer, node: NodeId, addr: SocketAddr) -> Result<Bytes, StreamError> {
     let request = Bytes::from_static(MEMBERS_REQUEST);
     dialer
@@ -158,20 +171,22 @@ impl MemberSearch {
 
     async fn search(&self) -> Result<(), Stopped> {
         let (log, mut asked, mut turn) = (RetryLog::default(), Instant::now(), 0);
+        let mut changed = self.handle.members_changed();
         loop {
             sleep(ASK_EVERY).await;
-            let members = self.handle.members().await?;
-            let alive = members.iter().filter(|member| member.state.is_alive());
-            let alive: BTreeSet<NodeId> = alive.map(|member| member.node).collect();
+            let members = self.handle.live_members().await?.into_iter();
+            let alive: BTreeSet<NodeId> = members.map(|(node, _)| node).collect();
             let is_alone = alive.len() <= 1;
             if !is_alone && asked.elapsed() < ASK_SEEDS_EVERY {
+                // Only a change can leave this node alone.
+                let _periodic = timeout_at(asked + ASK_SEEDS_EVERY, changed.changed()).await;
                 continue;
             }
             asked = Instant::now();
             let seeds = member::resolve(&self.seeds, &log).await;
             let mut addresses: BTreeSet<SocketAddr> = seeds.into_iter().collect();
             if is_alone {
-                addresses.extend(self.remembered(&members, turn));
+                addresses.extend(self.remembered(&self.handle.members().await?, turn));
                 turn += 1;
             }
             addresses.retain(|address| !self.advertised.reaches_this_daemon(*address));

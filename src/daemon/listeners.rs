@@ -6,7 +6,7 @@ use crate::{
         types::{Code, Failure},
     },
     config::{Config, DockerSockets, TlsApi},
-    daemon::{DaemonError, api_tls},
+    daemon::{DaemonError, api_tls, control::ControlServer},
     runtime::{BindError, Sockets},
     runtimes::docker::engine,
 };
@@ -20,7 +20,7 @@ pub(super) struct PluginListener {
 /// Listening sockets that are not served yet.
 pub(super) struct Listeners {
     /// The control API.
-    pub(super) control: UnixServer,
+    pub(super) control: ControlServer,
     /// The control API on TCP.
     pub(super) api: Option<(TcpServer, TlsApi)>,
     /// The metrics server.
@@ -32,9 +32,8 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Opens all sockets. If one fails, the others are closed again.
-    pub(super) async fn open(config: &Config) -> Result<Self, DaemonError> {
-        let control = UnixServer::open(&config.socket).await?;
+    /// Opens the other sockets. If one fails, the others are closed again.
+    pub(super) async fn open(config: &Config, control: ControlServer) -> Result<Self, DaemonError> {
         let docker = match &config.docker {
             Some(docker) => plugin(docker).await?,
             None => None,

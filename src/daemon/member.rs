@@ -22,7 +22,7 @@ use crate::{
         model::NodeId,
         wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
     },
-    daemon::{DaemonError, founding},
+    daemon::{DaemonError, control::StartProgress, founding},
     runtime::{
         RetryLog, clock,
         join::{self, Admission, JoinError, JoinRefusal, JoiningNode},
@@ -54,6 +54,7 @@ impl LocalMember {
         store: &Store,
         listening: SocketAddr,
         may_found: bool,
+        progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
         let identity = match store.identity()? {
             Some(identity) => {
@@ -63,7 +64,10 @@ impl LocalMember {
                     identity,
                 };
                 match token_to_join_again(config, &node)? {
-                    Some(token) => node.join_again(config, store, (listening, token)).await?,
+                    Some(token) => {
+                        progress.begin(joining(config));
+                        node.join_again(config, store, (listening, token)).await?
+                    }
                     None => node.identity,
                 }
             }
@@ -76,7 +80,7 @@ impl LocalMember {
                 identity
             }
             None if config.join.is_empty() => return Err(no_cluster_error(config)),
-            None => join_through(config, store, listening).await?,
+            None => join_through(config, store, listening, progress).await?,
         };
         let credentials = credentials(&identity)?;
         Ok(Self {
@@ -231,7 +235,7 @@ fn parse_token(text: &str) -> Result<JoinToken, DaemonError> {
 }
 
 /// Returns the configured token, or waits for the token file and reads it.
-async fn token(config: &Config) -> Result<JoinToken, DaemonError> {
+async fn token(config: &Config, progress: &StartProgress) -> Result<JoinToken, DaemonError> {
     if let Some(token) = &config.token {
         return parse_token(&token.0);
     }
@@ -240,21 +244,27 @@ async fn token(config: &Config) -> Result<JoinToken, DaemonError> {
             "joining needs a token: pass the one that `weft token` shows on a member with --token or --token-file".to_owned(),
         ));
     };
-    let mut has_logged = false;
+    let log = progress.begin(format!("waiting for the join token in {}", path.display()));
     loop {
-        match read_text(path) {
+        let state = match read_text(path) {
             Ok(text) if !text.trim().is_empty() => return parse_token(&text),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 let what = format!("cannot read the token in {}: {error}", path.display());
                 return Err(anyhow::anyhow!(what).into());
             }
-            Ok(_) | Err(_) => {}
-        }
-        if !std::mem::replace(&mut has_logged, true) {
-            tracing::info!(file = %path.display(), "waiting for the token in this file");
+            Ok(_) => "the file is empty",
+            Err(_) => "the file does not exist",
+        };
+        if log.is_new(state) {
+            tracing::info!(file = %path.display(), state, "waiting for the token in this file");
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+fn joining(config: &Config) -> String {
+    let seeds: Vec<String> = config.join.iter().map(Seed::to_string).collect();
+    format!("joining through {}", seeds.join(", "))
 }
 
 /// Joins through the seeds, and retries until that succeeds or is rejected.
@@ -262,8 +272,9 @@ async fn join_through(
     config: &Config,
     store: &Store,
     listening: SocketAddr,
+    progress: &StartProgress,
 ) -> Result<NodeIdentity, DaemonError> {
-    let token = token(config).await?;
+    let token = token(config, progress).await?;
     let (node, key) = newcomer_id(&config.data_dir)?;
     let newcomer = JoiningNode {
         node,
@@ -273,7 +284,7 @@ async fn join_through(
         replaces: config.replace,
         key,
     };
-    let (log, mut rng) = (RetryLog::default(), clock::entropy());
+    let (log, mut rng) = (progress.begin(joining(config)), clock::entropy());
     let admission = loop {
         let seeds = resolve(&config.join, &log).await;
         let joined = join::join_logged(&seeds, (&newcomer, &token), LOG_EVERY, &mut rng, &log);
@@ -291,6 +302,8 @@ async fn join_through(
         }
     };
     let through = admission.seed;
+    // An interrupted leave may have left decisions of another cluster.
+    store.clear()?;
     let identity = joined_as(store, newcomer, admission)?;
     // The file is only needed to repeat an interrupted join.
     let _ = fs::remove_file(id_file(&config.data_dir));

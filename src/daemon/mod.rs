@@ -2,8 +2,11 @@
 
 mod address;
 mod api_tls;
+mod control;
 #[expect(clippy::module_inception, reason = "the type is the daemon")]
 mod daemon;
+#[cfg(any(debug_assertions, feature = "mutations"))]
+mod defects;
 mod disk_space;
 mod drivers;
 mod entry_journal;
@@ -12,9 +15,13 @@ pub(crate) mod founding;
 mod known_members;
 mod listeners;
 mod member;
+pub(crate) mod node_names;
+pub(crate) mod recovery;
 mod stale;
 #[cfg(test)]
 mod tests;
+mod threads;
+mod token_file;
 
 use std::path::PathBuf;
 
@@ -22,11 +29,16 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
 
 pub use self::error::DaemonError;
+use self::{
+    control::{ControlServer, StartProgress},
+    listeners::Listeners,
+    member::LocalMember,
+};
 pub(crate) use self::{
     daemon::{Daemon, ExitReason},
     drivers::{namespaces, remove_stale_names},
+    threads::may_block,
 };
-use self::{listeners::Listeners, member::LocalMember};
 use crate::{
     config::Config,
     core::model::{ClusterId, Name, NodeId},
@@ -57,18 +69,24 @@ pub(crate) async fn start(
 ) -> Result<(Daemon, bool), DaemonError> {
     raise_open_files_limit();
     let directory = config.data_dir.clone();
-    let store = disk_space::wait_for(move || Store::open(&directory)).await?;
+    let progress = StartProgress::default();
+    // The error of a data directory that is in use has priority.
+    let control = ControlServer::open(&config.socket, &progress).await;
+    let store = disk_space::wait_for(&progress, move || Store::open(&directory)).await?;
     #[cfg(any(debug_assertions, feature = "mutations"))]
     set_test_fault_point(&store);
+    #[cfg(any(debug_assertions, feature = "mutations"))]
+    defects::damage(&store)?;
     if !is_requested && (may_found || !config.join.is_empty()) {
         member::refuse_return(config, &store)?;
     }
     let is_new = store.identity()?.is_none();
     // An occupied port or socket must be detected before any data is written.
-    let listeners = Listeners::open(config).await?;
+    let listeners = Listeners::open(config, control?).await?;
     let sockets = Sockets::bind(config.listen)?;
-    let member = LocalMember::find(config, &store, sockets.addr, may_found).await?;
-    let daemon = Daemon::start(member, store, sockets, listeners, config).await?;
+    let member = LocalMember::find(config, &store, sockets.addr, may_found, &progress).await?;
+    let daemon =
+        Daemon::start(member, is_new, store, sockets, listeners, config, &progress).await?;
     daemon.until_ready().await?;
     Ok((daemon, is_new))
 }

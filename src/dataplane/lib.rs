@@ -19,10 +19,10 @@ use futures_util::future::{self, BoxFuture};
 use serde::{Deserialize, Serialize};
 
 pub use linux::{
-    DnsRedirect, DnsServers, EchoListener, HostRoute, Kernel, Missing, MountChanges, OpenSandbox,
-    RedirectRules, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
-    connect_tcp, connect_udp, echo_packet, host_routes, nft, run_in_namespace,
-    sandboxes_with_processes,
+    BalancerLayout, DnsRedirect, DnsServers, EchoListener, HostLink, HostRoute, HostRules, Kernel,
+    KernelBalancer, LinkEffect, LinkFault, Missing, MountChanges, OpenSandbox, RedirectRules,
+    VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind, connect_tcp, connect_udp,
+    echo_packet, host_routes, nft, route_replies, run_in_namespace, sandboxes_with_processes,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};
@@ -179,6 +179,16 @@ pub trait Dataplane: Send + Sync {
     /// Waits until another program has probably changed the state of a network. Returns the network.
     fn changed(&self) -> BoxFuture<'_, NetworkId> {
         Box::pin(future::pending())
+    }
+
+    /// Waits until the bridge of a network was created, or removed with its namespace. Returns the network.
+    fn changed_bridge(&self) -> BoxFuture<'_, NetworkId> {
+        Box::pin(future::pending())
+    }
+
+    /// Opens the namespace of a network. Returns `None` if this host has no endpoint in it.
+    fn namespace(&self, _network: NetworkId) -> std::io::Result<Option<OpenSandbox>> {
+        Ok(None)
     }
 
     /// Invalidates the cache, because another program may have changed the kernel state without a notification.

@@ -20,6 +20,9 @@ use crate::runtime::{Handle, Stopped, host_address::source_towards};
 
 /// Time for which the interface of one of the host's addresses is cached.
 const CACHED_FOR: Duration = Duration::from_secs(10);
+/// Time for which the route to a sender is cached, and the limit of such senders. At the limit, the cache is emptied.
+const ROUTES_CACHED_FOR: Duration = Duration::from_secs(1);
+const ROUTES_MAX: usize = 1_024;
 /// Minimum time between two updates of the members' addresses, so that a change costs little in a large cluster.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,6 +44,8 @@ pub(super) enum SenderKind {
 pub(super) struct Access {
     allowed: Vec<IpNet>,
     members: watch::Sender<BTreeSet<IpAddr>>,
+    /// For recent senders, the kind that follows from the route to them, and until when that is valid.
+    routes: Mutex<BTreeMap<IpAddr, (Option<SenderKind>, Instant)>>,
     /// For the host's addresses, the kind of container behind their interface, and until when that is valid.
     bridges: Mutex<BTreeMap<IpAddr, (Option<SenderKind>, Instant)>>,
 }
@@ -57,12 +62,8 @@ impl Access {
         if sender.is_loopback() {
             return SenderKind::Machine;
         }
-        let own = source_towards(sender).ok();
-        if own == Some(sender) {
-            return SenderKind::Machine;
-        }
-        if let Some(container) = own.and_then(|own| self.bridge_with(own)) {
-            return container;
+        if let Some(kind) = self.kind_by_route(sender) {
+            return kind;
         }
         let is_allowed = is_local(sender)
             || self.members.borrow().contains(&sender)
@@ -73,12 +74,32 @@ impl Access {
         }
     }
 
+    /// Recognises the host and its containers. Finding the route costs more than the rest of a query.
+    fn kind_by_route(&self, sender: IpAddr) -> Option<SenderKind> {
+        let now = Instant::now();
+        // Each change is a single insert or remove.
+        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((kind, _)) = routes.get(&sender).filter(|(_, until)| *until > now) {
+            return *kind;
+        }
+        let kind = match source_towards(sender) {
+            Ok(own) if own == sender => Some(SenderKind::Machine),
+            Ok(own) => self.bridge_with(own),
+            Err(_no_route) => None,
+        };
+        if routes.len() >= ROUTES_MAX {
+            routes.clear();
+        }
+        routes.insert(sender, (kind, now + ROUTES_CACHED_FOR));
+        kind
+    }
+
     /// Keeps the addresses of the members up to date until the node stops.
     pub(super) async fn follow_members(&self, handle: &Handle) -> Result<(), Stopped> {
         let mut changed = handle.members_changed();
         loop {
-            let members = handle.members().await?.into_iter();
-            let addresses = members.map(|member| member.addr.ip().to_canonical());
+            let members = handle.member_states().await?.into_iter();
+            let addresses = members.map(|member| member.identity.addr.ip().to_canonical());
             self.members.send_replace(addresses.collect());
             sleep(MEMBERS_INTERVAL).await;
             changed.changed().await.or(Err(Stopped))?;

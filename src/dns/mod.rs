@@ -15,6 +15,7 @@ mod access;
 mod answer;
 mod client;
 mod follower;
+mod gateway;
 pub(crate) mod process;
 mod rotation;
 mod run;
@@ -29,6 +30,8 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use answer::{QueryContext, QueryOutcome, TTL, Transport, answer};
 pub use client::{Bridge, DnsClient, DnsClients};
+pub(crate) use follower::{NameChange, NameFollower};
+pub(crate) use gateway::{GatewayDns, resolved};
 pub(crate) use process::protocol::{ProcessConfig, SandboxedPlace};
 pub use rotation::Rotation;
 pub use run::run;

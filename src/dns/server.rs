@@ -33,6 +33,9 @@ pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Maximum number of queries that wait for a resolver or for the engine. Further ones are answered with SERVFAIL.
 pub(super) const WAITING_MAX: usize = 256;
 
+/// Maximum number of datagrams that are read before their answers are sent. A busy client is then woken once for many answers.
+const BATCH_MAX: usize = 32;
+
 /// Maximum time for the next query on a TCP connection, and for sending its answer.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
@@ -187,35 +190,44 @@ impl Server {
 }
 
 async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
-    let mut buffer = [0; QUERY_MAX];
+    let (mut buffer, mut answers) = ([0; QUERY_MAX], Vec::new());
     // Bounded by the semaphore: a task without a permit ends at once.
     let mut waiting = JoinSet::new();
     loop {
-        let received = tokio::select! {
+        let first = tokio::select! {
             received = socket.recv_from(&mut buffer) => received,
             Some(_ended) = waiting.join_next() => continue,
         };
-        let (len, from) = match received {
-            Ok(received) => received,
+        let mut next = match first {
+            Ok(received) => Some(received),
             Err(error) => {
                 tracing::warn!(%error, "cannot receive DNS queries");
                 sleep(ERROR_PAUSE).await;
                 continue;
             }
         };
-        let query = &buffer[..len];
-        match server.answer(query, from.ip(), Transport::Udp) {
-            QueryOutcome::Ignore => {}
-            QueryOutcome::Reply(bytes) => send(socket, &bytes, from).await,
-            outcome @ (QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient) => {
-                let (socket, server, query) = (socket.clone(), server.clone(), query.to_vec());
-                waiting.spawn(async move {
-                    let sender = (from.ip(), Transport::Udp);
-                    if let Some(bytes) = server.complete(&query, outcome, sender).await {
-                        send(&socket, &bytes, from).await;
-                    }
-                });
+        for left in (0..BATCH_MAX).rev() {
+            let Some((len, from)) = next else { break };
+            let query = &buffer[..len];
+            match server.answer(query, from.ip(), Transport::Udp) {
+                QueryOutcome::Ignore => {}
+                QueryOutcome::Reply(bytes) => answers.push((bytes, from)),
+                outcome @ (QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient) => {
+                    let (socket, server, query) = (socket.clone(), server.clone(), query.to_vec());
+                    waiting.spawn(async move {
+                        let sender = (from.ip(), Transport::Udp);
+                        if let Some(bytes) = server.complete(&query, outcome, sender).await {
+                            send(&socket, &bytes, from).await;
+                        }
+                    });
+                }
             }
+            next = (left > 0)
+                .then(|| socket.try_recv_from(&mut buffer).ok())
+                .flatten();
+        }
+        for (answer, to) in answers.drain(..) {
+            send(socket, &answer, to).await;
         }
     }
 }

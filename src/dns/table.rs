@@ -8,7 +8,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::DnsClient;
-use crate::core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord};
+use crate::core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord, ServiceRecord};
+
+/// The domain of all networks. Hosts need it, because the name of a network may be a public top-level domain.
+pub(super) const DOMAIN: &str = ".weft.internal";
 
 /// A name in lower case and its network.
 type NameKey = (String, NetworkId);
@@ -25,6 +28,10 @@ pub struct NameTable {
     aliases: BTreeMap<(EndpointId, AliasKind), Vec<NameKey>>,
     by_name: BTreeMap<NameKey, BTreeSet<EndpointId>>,
     by_address: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
+    /// The addresses of services.
+    services: BTreeMap<NameKey, Vec<IpAddr>>,
+    /// The endpoints that are unhealthy or draining.
+    unready: BTreeSet<EndpointId>,
 }
 
 /// The table of the network database that an alias is from.
@@ -140,6 +147,33 @@ impl NameTable {
         }
     }
 
+    /// Adds or updates services. With `are_all`, removes the others.
+    pub(super) fn put_services(&mut self, records: Vec<ServiceRecord>, are_all: bool) {
+        if are_all {
+            self.services.clear();
+        }
+        for record in records {
+            let key = name_key(record.network, record.name.as_str());
+            self.services.insert(key, record.addresses);
+        }
+    }
+
+    pub(super) fn remove_service(&mut self, network: NetworkId, name: &str) {
+        self.services.remove(&name_key(network, name));
+    }
+
+    /// Adds endpoints that are not ready. With `are_all`, the others are ready.
+    pub(super) fn put_unready(&mut self, endpoints: Vec<EndpointId>, are_all: bool) {
+        if are_all {
+            self.unready.clear();
+        }
+        self.unready.extend(endpoints);
+    }
+
+    pub(super) fn remove_unready(&mut self, endpoint: EndpointId) {
+        self.unready.remove(&endpoint);
+    }
+
     /// Returns whether a network has this name, which is in lower case.
     pub fn has_network(&self, name: &str) -> bool {
         self.by_network_name.contains_key(name)
@@ -152,27 +186,36 @@ impl NameTable {
         found.map(|network| network.id)
     }
 
-    /// Returns the addresses of the endpoints with this name, which is in lower case; `None` if the client sees no such endpoint.
+    /// Returns the addresses of the service or the endpoints with this name, which is in lower case; `None` if the client sees none.
     ///
-    /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots. `tasks.<name>` is the same as `<name>`,
-    /// for programs that were written for Docker Swarm.
+    /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots, and `.weft.internal` may follow.
+    /// `tasks.<name>` has all endpoints with the name, ready or not, as in Docker Swarm.
     pub fn resolve(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
-        self.resolve_exactly(name, client)
-            .or_else(|| self.resolve_exactly(name.strip_prefix("tasks.")?, client))
+        let resolve = |name: &str| {
+            self.resolve_exactly(name, client, false)
+                .or_else(|| self.resolve_exactly(name.strip_prefix("tasks.")?, client, true))
+        };
+        resolve(name).or_else(|| resolve(name.strip_suffix(DOMAIN)?))
     }
 
-    fn resolve_exactly(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
+    fn resolve_exactly(
+        &self,
+        name: &str,
+        client: &DnsClient,
+        wants_all: bool,
+    ) -> Option<Vec<IpAddr>> {
         let mut dots = name.match_indices('.');
         let in_network = dots.find_map(|(dot, _)| {
             let networks = self.by_network_name.get(&name[dot + 1..])?.iter();
-            let found = networks.filter_map(|id| self.find(&name[..dot], client, *id..=*id));
+            let found =
+                networks.filter_map(|id| self.find(&name[..dot], client, *id..=*id, wants_all));
             found.reduce(|all, more| [all, more].concat())
         });
         // For a machine that is in no network, an alias such as `auth.example.com` must not replace the public name.
         if in_network.is_some() || (*client == DnsClient::Other && name.contains('.')) {
             return in_network;
         }
-        self.find(name, client, NetworkId(0)..=NetworkId(u32::MAX))
+        self.find(name, client, NetworkId(0)..=NetworkId(u32::MAX), wants_all)
     }
 
     /// Returns the names `<endpoint>.<network>` with this address; `None` if the client sees no network that it belongs to.
@@ -192,21 +235,39 @@ impl NameTable {
         is_ours.then_some(names)
     }
 
-    /// Returns the addresses of the endpoints with this name in those of the networks that the client sees.
+    /// Returns the addresses with this name in those of the networks that the client sees.
+    ///
+    /// Unless it `wants_all`, a service replaces the endpoints of its network, and an alias leaves out those that are not ready, if
+    /// others are.
     fn find(
         &self,
         name: &str,
         client: &DnsClient,
         networks: std::ops::RangeInclusive<NetworkId>,
+        wants_all: bool,
     ) -> Option<Vec<IpAddr>> {
         let (first, last) = networks.into_inner();
         let keys = (name.to_owned(), first)..=(name.to_owned(), last);
-        let found = self.by_name.range(keys);
-        let found = found.filter(|((_, network), _)| self.visible(*network, client).is_some());
-        let endpoints = found.flat_map(|(_, endpoints)| endpoints);
-        let mut records = endpoints.filter_map(|id| self.endpoints.get(id)).peekable();
-        records.peek()?;
-        Some(records.flat_map(addresses).collect())
+        let is_visible = |(_, network): &NameKey| self.visible(*network, client).is_some();
+        let services = self.services.range(keys.clone());
+        let services = services.filter(|(key, _)| !wants_all && is_visible(key));
+        let mut found: Vec<IpAddr> = services.flat_map(|(_, it)| it).copied().collect();
+        let named = self
+            .by_name
+            .range(keys)
+            .filter(|(key, _)| is_visible(key) && (wants_all || !self.services.contains_key(key)));
+        let endpoints = named.flat_map(|(_, endpoints)| endpoints);
+        let records = endpoints.filter_map(|id| self.endpoints.get(id));
+        if found.is_empty() {
+            records.clone().next()?;
+        }
+        let is_ready = |record: &EndpointRecord| !self.unready.contains(&record.id);
+        let wants_all = wants_all || !records.clone().any(is_ready);
+        let records = records.filter(|record| {
+            wants_all || is_ready(record) || record.name.as_str().eq_ignore_ascii_case(name)
+        });
+        found.extend(records.flat_map(addresses));
+        Some(found)
     }
 
     /// Returns a network if it exists and the client may resolve names in it.
@@ -415,6 +476,23 @@ mod tests {
         }
         let outside = DnsClient::Container([TWO].into());
         assert_eq!(table.resolve("tasks.web", &outside), None);
+    }
+
+    #[test]
+    fn unready_endpoint_keeps_its_own_name_and_leaves_an_alias_that_others_have() {
+        let mut table = table(&[(1, "app")]);
+        for (id, name, address) in [(1, "a", "10.0.1.2/24"), (2, "b", "10.0.1.3/24")] {
+            table.put_endpoint(endpoint(id, 1, name, address));
+            table.put_aliases(AliasKind::Short, aliases(id, 1, "db"));
+        }
+
+        table.put_unready(vec![EndpointId(1)], false);
+
+        assert_eq!(resolved(&table, "db.app.weft.internal"), ["10.0.1.3"]);
+        assert_eq!(resolved(&table, "a"), ["10.0.1.2"]);
+        assert_eq!(resolved(&table, "tasks.db").len(), 2);
+        table.put_unready(vec![EndpointId(2)], false);
+        assert_eq!(resolved(&table, "db").len(), 2);
     }
 
     fn table(networks: &[(u32, &str)]) -> NameTable {

@@ -80,7 +80,7 @@ impl Upstream {
         let mut servers = match &self.servers {
             Servers::Fixed(servers) => servers.clone(),
             Servers::File(path) => {
-                let text = tokio::fs::read_to_string(path).await.unwrap_or_default();
+                let text = weft_resolver::read_or_empty(path).await;
                 ResolvConf::parse(&text).into_servers()
             }
         };
@@ -122,8 +122,9 @@ impl Upstream {
 pub(crate) fn second_resolver(own: IpAddr) -> Option<IpAddr> {
     // The first file has the real servers if systemd-resolved runs.
     let files = ["/run/systemd/resolve/resolv.conf", "/etc/resolv.conf"].into_iter();
-    let texts = files.filter_map(|file| std::fs::read_to_string(file).ok());
-    let servers = texts.flat_map(|text| ResolvConf::parse(&text).into_servers());
+    let texts = files.filter_map(|file| std::fs::read(file).ok());
+    let servers =
+        texts.flat_map(|text| ResolvConf::parse(&String::from_utf8_lossy(&text)).into_servers());
     let mut servers = servers.map(|server| server.ip());
     servers.find(|server| !server.is_loopback() && *server != own)
 }

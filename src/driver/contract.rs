@@ -4,7 +4,7 @@
 //! exist, join or leave again. A restarted node repeats all its calls.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
@@ -340,7 +340,7 @@ pub trait Driver: Send + Sync {
         network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(future::ready(Err(DriverError::Refused {
-            driver: network.driver.to_string(),
+            driver: crate::core::model::driver_name::text(&network.driver).into_owned(),
             reason:
                 "it cannot change the options of a network: upgrade it, or create another network"
                     .to_owned(),
@@ -492,6 +492,11 @@ pub trait Driver: Send + Sync {
         None
     }
 
+    /// Tests the paths to the nodes that have endpoints in the same networks as this one. Returns those that packets do not reach.
+    fn unreachable_nodes(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+        Box::pin(future::ready(BTreeSet::new()))
+    }
+
     /// Returns the state of the driver's encryption on this node; `None` for a driver that has none.
     fn encryption_view(&self) -> BoxFuture<'_, Option<EncryptionView>> {
         Box::pin(future::ready(None))
@@ -558,6 +563,11 @@ pub trait Driver: Send + Sync {
     /// Returns when the plugin's process has ended or was restarted. Runs while a network uses the driver.
     fn watch_over(&self) -> BoxFuture<'_, ()> {
         Box::pin(future::pending())
+    }
+
+    /// Checks the driver's plugin, and returns why it does not work. Called every few seconds while a network uses the driver.
+    fn check_health(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(future::ready(None))
     }
 
     /// Former name of [`Self::move_to_sandbox`]. An implementation may still use it; callers use the new one.

@@ -143,6 +143,11 @@ pub trait IpamDriver: Send + Sync {
 
     /// Checks whether the plugin was restarted, and cancels the token of [`Self::session`] if it was.
     fn look(&self) -> BoxFuture<'_, ()>;
+
+    /// Checks the driver's plugin, and returns why it does not work. Called every few seconds while a network uses the driver.
+    fn check_health(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
 }
 
 /// Requests a pool that does not overlap the prefixes in `taken`.

@@ -5,6 +5,7 @@ use std::{
     fmt, io,
     os::unix::fs::MetadataExt,
     path::PathBuf,
+    pin::Pin,
     time::{Duration, SystemTime},
 };
 
@@ -21,6 +22,7 @@ use weft_resolver::connect;
 
 use super::{
     breaker::Breaker,
+    go_json,
     response::{ReadError, ResponseStream},
     tls::{self, TlsFiles},
 };
@@ -30,6 +32,12 @@ pub(super) const ANSWER_MAX: usize = 4 * 1024 * 1024;
 
 /// The media type of plugin calls, as in Docker.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
+
+/// How long the response to a call is awaited after its deadline.
+const LATE_WITHIN: Duration = Duration::from_mins(10);
+
+/// Ends when a plugin has answered a call that has timed out, or has closed its connection.
+pub type LateResponse = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The address of a plugin.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -244,12 +252,44 @@ impl Client {
         request: &impl Serialize,
         deadline: Duration,
     ) -> Result<T, CallError> {
-        let malformed = |source| CallError::Malformed {
-            address: self.address.clone(),
-            method: method.to_owned(),
-            source,
+        let request = self.plugin_request(method, request)?;
+        let response = self.exchange(request, method, deadline).await?;
+        self.decode(method, response)
+    }
+
+    /// Like [`Self::call`]. After a timeout, the connection stays open for as long as the second result exists.
+    pub async fn call_with_late_response<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        request: &impl Serialize,
+    ) -> (Result<T, CallError>, Option<LateResponse>) {
+        let request = match self.plugin_request(method, request) {
+            Ok(request) => request,
+            Err(error) => return (Err(error), None),
         };
-        let body = serde_json::to_vec(request).map_err(malformed)?;
+        let (client, name) = (self.clone(), method.to_owned());
+        let mut exchange = Box::pin(async move {
+            client
+                .exchange(request, &name, client.deadline + LATE_WITHIN)
+                .await
+        });
+        let Ok(response) = timeout(self.deadline, &mut exchange).await else {
+            self.breaker.record(Instant::now(), true);
+            let late = Box::pin(async { drop(exchange.await) });
+            return (Err(self.timeout_error(method)), Some(late));
+        };
+        (
+            response.and_then(|response| self.decode(method, response)),
+            None,
+        )
+    }
+
+    fn plugin_request(
+        &self,
+        method: &str,
+        request: &impl Serialize,
+    ) -> Result<Request<Full<Bytes>>, CallError> {
+        let body = serde_json::to_vec(request).map_err(|source| self.malformed(method, source))?;
         let body = if body == b"null" {
             Bytes::new()
         } else {
@@ -260,9 +300,16 @@ impl Client {
             .uri(format!("/{method}"))
             .header(header::HOST, "plugin.moby.localhost")
             .header(header::ACCEPT, MEDIA_TYPE)
-            .body(Full::new(body))
-            .expect("method names are constants and valid in a URI");
-        let (status, body) = self.exchange(request, method, deadline).await?;
+            .body(Full::new(body));
+        request.map_err(|error| self.broken(method, &error))
+    }
+
+    fn decode<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        (status, body): (StatusCode, Bytes),
+    ) -> Result<T, CallError> {
+        let malformed = |source| self.malformed(method, source);
         let failed = |message: String| CallError::Failed {
             method: method.to_owned(),
             message,
@@ -286,7 +333,6 @@ impl Client {
         } else {
             serde_json::from_slice(&body).map_err(malformed)?
         };
-        remove_nulls(&mut answer);
         if answer.is_null() {
             answer = Value::Object(serde_json::Map::new());
         }
@@ -294,7 +340,7 @@ impl Client {
         if let Some(message) = error_field(&answer) {
             return Err(failed(message.to_owned()));
         }
-        serde_json::from_value(answer).map_err(malformed)
+        go_json::decode(answer).map_err(malformed)
     }
 
     /// Returns the time limit of a call.
@@ -391,23 +437,13 @@ impl Client {
     }
 }
 
-/// Removes fields with the value `null`. Plugins in Go send it for an empty list, map or pointer, and Go decodes it as empty.
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
-    }
-}
-
 /// Returns the error in a response. Network drivers use the field `Err`, IPAM drivers `Error`.
 fn error_field(answer: &Value) -> Option<&str> {
-    let fields = ["Err", "Error"].iter();
+    let is_error =
+        |name: &str| name.eq_ignore_ascii_case("Err") || name.eq_ignore_ascii_case("Error");
+    let fields = answer.as_object()?.iter();
     fields
-        .filter_map(|key| answer.get(key)?.as_str())
+        .filter_map(|(name, value)| value.as_str().filter(|_| is_error(name)))
         .find(|text| !text.is_empty())
 }
 

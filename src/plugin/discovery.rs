@@ -10,7 +10,7 @@ use std::{
 use serde::Deserialize;
 use tokio::fs;
 
-use super::{client::PluginAddress, tls::TlsFiles};
+use super::{client::PluginAddress, go_json, tls::TlsFiles};
 
 /// Maximum size of a spec file in bytes.
 const SPEC_MAX: u64 = 64 * 1024;
@@ -238,8 +238,9 @@ fn with_port(host: &str, default: u16) -> String {
 }
 
 fn parse_json(path: &Path, text: &str) -> Result<PluginAddress, DiscoveryError> {
-    let spec: JsonSpec =
-        serde_json::from_str(text).map_err(|source| DiscoveryError::Malformed {
+    let spec: JsonSpec = serde_json::from_str(text)
+        .and_then(go_json::decode)
+        .map_err(|source| DiscoveryError::Malformed {
             path: path.to_owned(),
             source,
         })?;

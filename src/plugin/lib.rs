@@ -12,6 +12,7 @@ mod breaker;
 mod client;
 mod discovery;
 mod document;
+mod go_json;
 mod managed;
 mod response;
 mod tls;
@@ -31,7 +32,7 @@ use tokio::{
 use tracing_mutex::stdsync::Mutex;
 
 pub use activations::Activations;
-pub use client::{CallError, Client, PluginAddress, SocketIdentity};
+pub use client::{CallError, Client, LateResponse, PluginAddress, SocketIdentity};
 pub use discovery::{Directories, DiscoveryError};
 pub use document::Lines;
 pub use managed::EngineError;
@@ -382,9 +383,7 @@ impl Getter {
             Ok(address) => address?,
             Err(error) => return Some(broken(name, None, error.to_string())),
         };
-        if let Some(plugin) = self.cached(&name, &address).await {
-            return Some(PluginListed::of(plugin, PluginHealth::Enabled));
-        }
+        // Not from the cache: a plugin that was killed leaves its socket.
         match self.activate(&name, address.clone()).await {
             Ok(plugin) => Some(PluginListed::of(plugin, PluginHealth::Enabled)),
             Err(error) => Some(broken(name, Some(&address), error.to_string())),

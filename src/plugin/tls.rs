@@ -107,9 +107,19 @@ async fn certificates(path: &PathBuf) -> io::Result<Vec<CertificateDer<'static>>
     Ok(certificates)
 }
 
+/// Maximum size of a file with certificates or a key, in bytes.
+const FILE_MAX: u64 = 4 << 20;
+
 async fn read(path: &PathBuf) -> io::Result<Vec<u8>> {
-    let bytes = tokio::fs::read(path).await;
-    bytes.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+    let read = async {
+        let found = tokio::fs::metadata(path).await?;
+        if !found.is_file() || found.len() > FILE_MAX {
+            return Err(io::Error::other("not a regular file, or too large"));
+        }
+        tokio::fs::read(path).await
+    };
+    read.await
+        .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
 }
 
 /// Accepts every certificate, for `InsecureSkipVerify`. The server must still prove that it has the private key.

@@ -26,8 +26,12 @@ impl RaftContext {
             self.confirm().await?
         } else {
             let request = RaftMessage::Confirm;
-            let reply = self.ask(leader, &request, LEADER_DEADLINE).await?;
-            reply.confirmed()?
+            let mut reply = self.ask(leader, &request, LEADER_DEADLINE).await;
+            // If only the link to the leader has failed, the transport now uses another path.
+            if reply.is_none() && self.is_alive(leader) && self.members.borrow().alive.len() > 2 {
+                reply = self.ask(leader, &request, LEADER_DEADLINE).await;
+            }
+            reply?.confirmed()?
         };
         Some(Confirmed {
             leader,

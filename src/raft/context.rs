@@ -85,6 +85,10 @@ impl RaftContext {
         });
     }
 
+    pub(super) fn is_alive(&self, node: NodeId) -> bool {
+        self.members.borrow().alive.contains(&node.0)
+    }
+
     /// Returns whether this node is the only voter.
     pub(super) fn is_only_voter(&self) -> bool {
         let metrics = self.raft.metrics();
@@ -109,10 +113,22 @@ impl RaftContext {
         // Read these first: a borrowed channel is a held lock.
         let is_voter = self.is_voter();
         let membership = self.raft.metrics().borrow().membership_config.clone();
-        let voters: BTreeSet<u64> = {
+        let (leader, voters): (_, BTreeSet<u64>) = {
             let hint = self.hint.lock().unwrap_or_else(PoisonError::into_inner);
-            hint.voters.iter().map(|voter| voter.0).collect()
+            (
+                hint.leader,
+                hint.voters.iter().map(|voter| voter.0).collect(),
+            )
         };
+        // After a recovery from a backup, this node may count voters that the leader does not have.
+        let is_unknown = |leader: &NodeId| membership.voter_ids().all(|voter| voter != leader.0);
+        if is_voter
+            && leader
+                .filter(is_unknown)
+                .is_some_and(|it| self.is_alive(it))
+        {
+            return false;
+        }
         let members = self.members.borrow();
         let is_up = |node: &u64| *node == self.node.0 || members.alive.contains(node);
         if !is_voter {

@@ -54,11 +54,11 @@ pub use autopilot::{VoterReason, VoterReport, VoterRole, VotersReport, VotersWai
 pub use config::{RaftConfig, RaftError, RaftTimings};
 pub use confirm::Confirmed;
 pub use propose::ProposeError;
-pub use recover::{RecoverError, Recovery};
+pub use recover::{RaftBackup, RecoverError, Recovery};
 pub use state_machine::{ClusterLogUpdate, LoadError};
 pub use status::{Leadership, RaftHint, RaftStatus, Role};
 pub use transport::{RaftService, RaftTransport, TransportError};
-pub use wire::decode_any;
+pub use wire::{decode_any, is_query};
 
 use self::{
     client::RaftClientFactory,
@@ -194,6 +194,16 @@ impl Raft {
     /// Reads the applied state. It is meaningful on voters and learners only; a follower may be slightly behind the leader.
     pub fn read<T>(&self, query: impl FnOnce(&Allocator) -> T) -> T {
         query(&self.inner.context.shared.lock().allocator)
+    }
+
+    /// Returns a copy of the applied state.
+    pub fn backup(&self) -> RaftBackup {
+        RaftBackup::of(&self.inner.context.shared.lock())
+    }
+
+    /// Rejects all proposals until the next start, because the state lacks committed decisions.
+    pub fn reject_proposals(&self) {
+        self.inner.proposals.reject_all();
     }
 
     /// Returns the leader that this node knows.

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, PoisonError},
+    sync::{
+        Arc, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -78,6 +81,8 @@ pub(super) struct Proposals {
     rng: Mutex<StdRng>,
     /// The newest version of actions that each node can read, as far as known.
     versions: Mutex<BTreeMap<NodeId, u8>>,
+    /// Whether this node appends no proposal to the log.
+    rejects_all: AtomicBool,
 }
 
 impl Proposals {
@@ -93,7 +98,12 @@ impl Proposals {
             clock,
             rng: Mutex::new(rng),
             versions: Mutex::default(),
+            rejects_all: AtomicBool::new(false),
         }
+    }
+
+    pub(super) fn reject_all(&self) {
+        self.rejects_all.store(true, Ordering::Relaxed);
     }
 
     /// Sets the [version of actions](crate::core::allocator::Action::version) that each node can read.
@@ -271,6 +281,7 @@ impl Proposals {
         if self.context.leads_without_quorum()
             || self.context.disk.is_full()
             || self.transfer.is_active()
+            || self.rejects_all.load(Ordering::Relaxed)
         {
             return ProposeAttempt::NotLeader(None);
         }

@@ -1,10 +1,10 @@
-//! Recovery from a permanent loss of quorum: one node becomes the only voter, with the state in its log.
+//! Recovery from a permanent loss of quorum: one node becomes the only voter, with the state in its log or in a backup.
 //!
 //! Every entry in the log on the node's disk is applied, whether a majority had it or not: any of them may have been
 //! acknowledged. The result is a snapshot with this node as the only voter, and an empty log.
 //!
 //! **Invariant:** term and index of the snapshot are higher than any that the lost voters can have reached. The upper half of a
-//! term counts recoveries; elections only increase the lower half. A former voter that receives the snapshot replaces its state
+//! term increases with each recovery; elections only increase the lower half. A former voter that receives the snapshot replaces its state
 //! with it, and its votes are ignored.
 
 use std::collections::BTreeSet;
@@ -18,18 +18,63 @@ use super::{
 };
 use crate::{
     core::{
-        allocator::Allocator,
+        allocator::{
+            Action, Allocator, NodeAdmission, Proposal, SnapshotError, TokenSecret,
+            recovery_seconds, recovery_skip,
+        },
         model::{Hlc, NodeId},
         wire::codec,
     },
     store::{StorageFault, Store, StoreError},
 };
 
-/// Position of the recovery counter in a term.
+/// Position of the epoch in a term.
 const EPOCH_BITS: u32 = 32;
 
-/// Number of skipped indexes: more than the lost voters can have committed without this node.
+/// Number of skipped indexes if the clock is wrong: more than the lost voters can have committed without this node.
 const INDEX_SKIPPED: u64 = 1 << 32;
+
+/// Seconds of the clock for each epoch, see [`recovery_seconds`]. Terms stay below 2⁵³, so they are exact in JSON.
+const EPOCH_SECONDS: u64 = 3_600;
+
+/// The applied state of a voter or learner.
+#[derive(Debug)]
+pub struct RaftBackup {
+    meta: SnapshotMeta,
+    allocator: Allocator,
+}
+
+impl RaftBackup {
+    pub(super) fn of(state: &AppliedState) -> Self {
+        Self {
+            meta: SnapshotMeta {
+                last_log_id: state.last,
+                last_membership: state.membership.clone(),
+                snapshot_id: String::new(),
+            },
+            allocator: state.allocator.clone(),
+        }
+    }
+
+    /// Returns the state of the allocator.
+    pub fn state(&self) -> &Allocator {
+        &self.allocator
+    }
+
+    /// Returns the position in the log, and the snapshot, in the encodings of the data file.
+    pub fn encode(&self) -> (Vec<u8>, Vec<u8>) {
+        let meta = codec::encode(&WireMeta::from(&self.meta));
+        (meta, self.allocator.snapshot())
+    }
+
+    /// Decodes the result of [`Self::encode`].
+    pub fn decode(meta: &[u8], snapshot: &[u8]) -> Result<Self, SnapshotError> {
+        Ok(Self {
+            meta: codec::decode::<WireMeta>(meta)?.into(),
+            allocator: Allocator::restore(snapshot)?,
+        })
+    }
+}
 
 /// Error of a recovery. No data was written.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +114,10 @@ fn list(nodes: &[NodeId]) -> String {
 pub struct Recovery {
     node: NodeId,
     others: BTreeSet<NodeId>,
+    /// Those of the others that vote.
+    voters: BTreeSet<NodeId>,
+    /// Whether the log has not changed since the last recovery.
+    is_recovered: bool,
     vote_term: u64,
     last: LogId,
     allocator: Allocator,
@@ -83,6 +132,41 @@ impl Recovery {
             let vote = transaction.open_table(STATE)?.get(VOTE)?;
             Ok(vote.map(|bytes| codec::decode(bytes.value())).transpose()?)
         })?;
+        let mut found = Self::of(state, node, vote.map_or(0, |vote| vote.term))?;
+        // Each start of the only voter begins a term.
+        let is_unstarted = vote.is_some_and(|vote| !vote.committed && vote.node == node.0);
+        found.is_recovered = found.is_done() && is_unstarted && epoch(found.vote_term) > 0;
+        Ok(found)
+    }
+
+    /// Uses the backup that the node `former` has made. The node `successor` takes its place and its name: other nodes have newer
+    /// entries of the former one than the backup.
+    pub fn from_backup(
+        backup: RaftBackup,
+        former: NodeId,
+        successor: &NodeAdmission,
+        (at, request): (Hlc, u128),
+    ) -> Result<Self, RecoverError> {
+        let mut state = AppliedState::default();
+        state.allocator = backup.allocator;
+        state.last = backup.meta.last_log_id;
+        state.membership = backup.meta.last_membership;
+        let mut recovery = Self::of(state, former, 0)?;
+        let actions = [
+            Action::RemoveMember { node: former },
+            Action::AdmitNodes(vec![successor.clone()]),
+        ];
+        for (request, action) in (request..).zip(actions) {
+            recovery.apply((at, request), action);
+        }
+        if !recovery.allocator.has_admitted(successor) {
+            return Err(RecoverError::Removed);
+        }
+        recovery.node = successor.node;
+        Ok(recovery)
+    }
+
+    fn of(state: AppliedState, node: NodeId, vote_term: u64) -> Result<Self, RecoverError> {
         let last = state.last.ok_or(RecoverError::NoLog)?;
         let membership = state.membership.membership();
         let nodes: BTreeSet<NodeId> = membership.nodes().map(|(id, _)| NodeId(*id)).collect();
@@ -95,18 +179,49 @@ impl Recovery {
         if !nodes.contains(&node) {
             return Err(RecoverError::NoVoter(nodes.into_iter().collect()));
         }
+        let is_other = |other: &NodeId| *other != node;
         Ok(Self {
             node,
-            others: nodes.into_iter().filter(|other| *other != node).collect(),
-            vote_term: vote.map_or(0, |vote| vote.term),
+            others: nodes.into_iter().filter(is_other).collect(),
+            voters: membership
+                .voter_ids()
+                .map(NodeId)
+                .filter(is_other)
+                .collect(),
+            is_recovered: false,
+            vote_term,
             last,
             allocator: state.allocator,
         })
     }
 
-    /// Returns whether no recovery is necessary: this node is the only voter.
+    /// Returns whether this node is the only voter, and so can make decisions without a recovery.
     pub fn is_done(&self) -> bool {
-        self.others.is_empty()
+        self.voters.is_empty()
+    }
+
+    /// Returns whether the state is the unchanged result of a recovery.
+    pub fn is_recovered(&self) -> bool {
+        self.is_recovered
+    }
+
+    /// Returns the nodes that a recovery removes: the other voters, except those in `keep`.
+    pub fn lost(&self, keep: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        self.voters.difference(keep).copied().collect()
+    }
+
+    /// Replaces the secret of the join token, which may have been revoked in the lost decisions.
+    pub fn replace_token(&mut self, secret: TokenSecret, id: (Hlc, u128)) {
+        self.apply(id, Action::RotateToken { secret });
+    }
+
+    fn apply(&mut self, (at, request): (Hlc, u128), action: Action) {
+        // The callers check the resulting state, or use actions that an initialised state accepts.
+        let _ = self.allocator.apply(&Proposal {
+            at,
+            request,
+            action,
+        });
     }
 
     /// Returns the node that the disk belongs to.
@@ -129,7 +244,7 @@ impl Recovery {
         (self.last.leader_id.term, self.last.index)
     }
 
-    /// Makes this node the only voter, and removes the others from the cluster, except those in `keep`.
+    /// Makes this node the only voter, and removes the other voters from the cluster, except those in `keep`.
     ///
     /// `at` is the timestamp of the removals, `request` their request id. The write is atomic.
     pub fn perform(
@@ -141,12 +256,16 @@ impl Recovery {
         if let Some(foreign) = keep.difference(&self.others).next() {
             return Err(RecoverError::NotVoting(*foreign));
         }
-        let lost: Vec<NodeId> = self.others.difference(keep).copied().collect();
+        log_store::create_tables(store)?;
+        let lost = self.lost(keep);
         self.allocator.recover(at, request, &lost);
-        let term = next_epoch(self.vote_term.max(self.last.leader_id.term));
+        let seconds = u64::from(recovery_seconds(at));
+        let term = self.vote_term.max(self.last.leader_id.term);
+        let term = ((epoch(term) + 1).max(seconds / EPOCH_SECONDS) << EPOCH_BITS) + seconds;
+        let skipped = recovery_skip(self.last.index, at, INDEX_SKIPPED);
         let id = LogId::new(
             openraft::LeaderId::new(term, self.node.0),
-            self.last.index.saturating_add(INDEX_SKIPPED),
+            self.last.index.saturating_add(skipped),
         );
         let us = BTreeSet::from([self.node.0]);
         let membership = openraft::Membership::new(vec![us.clone()], us);
@@ -181,14 +300,9 @@ impl Recovery {
     }
 }
 
-/// Returns the number of recoveries before this term.
+/// Returns a number that increases with each recovery.
 pub(super) fn epoch(term: u64) -> u64 {
     term >> EPOCH_BITS
-}
-
-/// Returns the first term after another recovery.
-fn next_epoch(term: u64) -> u64 {
-    (epoch(term) + 1) << EPOCH_BITS
 }
 
 /// Returns the snapshot with all entries of the log applied.

@@ -49,6 +49,13 @@ pub(super) fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, WireError> {
     }
 }
 
+/// Returns whether a Raft message is a request to the leader that means the same from every member, so that another one may forward it.
+pub fn is_query(message: &[u8]) -> bool {
+    use RaftMessage::{Confirm, ReleaseVote, Voters};
+    const LEN_MAX: usize = 16;
+    message.len() <= LEN_MAX && matches!(decode(message), Ok(Confirm | Voters | ReleaseVote(_)))
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(super) struct WireVote {
     pub(super) term: u64,

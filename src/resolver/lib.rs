@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{fs, net::TcpStream, process::Command, time::timeout};
+use tokio::{fs, io::AsyncReadExt, net::TcpStream, process::Command, time::timeout};
 
 pub use resolv_conf::ResolvConf;
 
@@ -130,8 +130,15 @@ fn is_same_name(one: &str, other: &str) -> bool {
     one.eq_ignore_ascii_case(other)
 }
 
-async fn read_or_empty(path: &str) -> String {
-    String::from_utf8_lossy(&fs::read(path).await.unwrap_or_default()).into_owned()
+/// Reads the beginning of a file of the host's resolver, such as `hosts` or `resolv.conf`. An error gives an empty text.
+pub async fn read_or_empty(path: impl AsRef<std::path::Path>) -> String {
+    /// Lists of blocked hosts have some megabytes.
+    const FILE_MAX: u64 = 64 << 20;
+    let mut bytes = Vec::new();
+    if let Ok(file) = fs::File::open(path).await {
+        let _partial = file.take(FILE_MAX).read_to_end(&mut bytes).await;
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 fn invalid(text: &str, expected: &str) -> io::Error {

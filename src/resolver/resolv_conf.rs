@@ -25,7 +25,7 @@ impl ResolvConf {
             search: None,
             ndots: 1,
         };
-        for line in text.lines() {
+        for line in text.split(['\n', '\r']) {
             let words = line.split_whitespace();
             let mut words = words.take_while(|word| !word.starts_with(['#', ';']));
             match words.next() {

@@ -1,5 +1,8 @@
 //! The event loop: one task owns the node. It reads the UDP socket, the commands and the clock, and sends the node's
 //! output.
+//!
+//! Each turn reads the socket first, then handles the deadlines, then a limited amount of other work. So the answer to a probe waits
+//! for at most one turn, and no member is suspected while its answer is in the socket.
 
 use std::{
     collections::BTreeMap,
@@ -35,10 +38,17 @@ use crate::core::{
 
 /// Capacity of the command queue. When it is full, callers wait.
 const COMMANDS_MAX: usize = 1024;
-/// Maximum number of commands or datagrams to handle before the output is sent, so that changes share datagrams.
+/// Maximum number of commands in one turn. Their changes share datagrams.
 const BATCH: usize = 128;
+/// Maximum number of datagrams in one turn. They are only decrypted, and their membership records handled.
+const DATAGRAMS_MAX: usize = 1024;
+/// Maximum number of records of the network DB in one turn. Each may need the verification of a signature.
+const RECORDS_MAX: usize = 32;
 /// Maximum time that datagrams wait for announced writes. Each receiver then verifies one signature for all of them.
 const DEFER_MAX: Duration = Duration::from_millis(10);
+/// Limit of the time for which an overloaded node lets datagrams collect. Waking up costs it more than a datagram, and so does waking
+/// each reader of the changes. The limit is well below the timeout of a probe.
+const READ_PAUSE_MAX: Duration = Duration::from_millis(40);
 /// Maximum number of concurrent stream requests. Further ones stay in the node's queue.
 const CALLS_MAX: usize = 32;
 /// Timeout of a stream request.
@@ -119,9 +129,15 @@ impl EventLoop {
 
     /// Runs until `stop` is cancelled.
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut buffer = vec![0; READ_MAX];
+        let (mut buffer, mut paused_until) = (vec![0; READ_MAX], None);
+        let mut received_at = tokio::time::Instant::now();
         loop {
             self.flush().await;
+            let is_behind = self.node.backlog() > 0 || !self.commands.is_empty();
+            if is_behind {
+                // Only then does the runtime notice that the socket is readable.
+                tokio::task::yield_now().await;
+            }
             let deadlines = self
                 .node
                 .poll_timeout()
@@ -129,29 +145,48 @@ impl EventLoop {
                 .chain(self.deferred_until);
             let deadline = deadlines.min().map(|at| self.clock.to_tokio(at));
             let sleep = async {
-                match deadline {
+                match deadline.into_iter().chain(paused_until).min() {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
             };
+            let mut command = None;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(command) = self.commands.recv() => self.handle_commands(command),
                 Some(called) = self.calls.join_next(), if !self.calls.is_empty() => {
                     if let Ok((node, answer)) = called {
                         self.answered(node, answer);
                     }
                 }
-                readable = self.socket.readable() => {
-                    if readable.is_ok() {
-                        self.read(&mut buffer);
-                    }
+                Some(first) = self.commands.recv() => command = Some(first),
+                () = std::future::ready(()), if is_behind => {}
+                _readable = self.socket.readable(), if paused_until.is_none() => {}
+                () = sleep => {}
+            }
+            let now = tokio::time::Instant::now();
+            let is_due = deadline.is_some_and(|at| at <= now);
+            if is_due || paused_until.is_none_or(|until| until <= now) {
+                let pause = self.node.netdb().overload_delay().min(READ_PAUSE_MAX);
+                let count = self.read(&mut buffer);
+                // Single datagrams are not delayed.
+                let is_busy = count > 1 || (count == 1 && now < received_at + pause);
+                let is_paused = is_busy && count < DATAGRAMS_MAX && !pause.is_zero();
+                paused_until = is_paused.then(|| now + pause);
+                if count > 0 {
+                    received_at = now;
                 }
-                () = sleep => {
-                    self.node.handle_timeout(self.clock.now());
-                    self.dialer.tls().time().set(&self.node.compare_clocks());
-                }
+            }
+            if is_due {
+                self.node.handle_timeout(self.clock.now());
+                self.dialer.tls().time().set(&self.node.compare_clocks());
+            }
+            if self.node.backlog() > RECORDS_MAX {
+                self.flush().await;
+            }
+            self.node.handle_backlog(self.clock.now(), RECORDS_MAX);
+            if let Some(command) = command.or_else(|| self.commands.try_recv().ok()) {
+                self.handle_commands(command);
             }
         }
     }
@@ -212,14 +247,15 @@ impl EventLoop {
         self.with_reads(WaitingReads::check_all);
     }
 
-    fn read(&mut self, buffer: &mut [u8]) {
-        for _ in 0..BATCH {
+    /// Reads the waiting datagrams, and returns their number.
+    fn read(&mut self, buffer: &mut [u8]) -> usize {
+        for count in 0..DATAGRAMS_MAX {
             match self.socket.try_recv_from(buffer) {
                 Ok((len, from)) => {
                     // Responses must not wait.
                     self.deferred_until = None;
                     let before = self.accepted();
-                    let taken = self.node.handle_datagram(self.clock.now(), &buffer[..len]);
+                    let taken = self.node.receive_datagram(self.clock.now(), &buffer[..len]);
                     if let Err(error) = taken {
                         tracing::trace!(%from, %error, "datagram dropped");
                     }
@@ -227,12 +263,13 @@ impl EventLoop {
                         self.received.fetch_add(1, Ordering::Relaxed);
                     }
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return count,
                 // An earlier datagram reached a closed port, and the kernel reports that here. The failure detector
                 // notices the failed node without it.
                 Err(error) => tracing::trace!(%error, "socket error"),
             }
         }
+        DATAGRAMS_MAX
     }
 
     /// Returns the number of SWIM packets for the current identity of this node. Those for a former address are stale.
@@ -249,6 +286,7 @@ impl EventLoop {
                     tracing::warn!(node = %call.to, %error, "invalid response on a stream, ignored");
                 }
             }
+            Err(StreamError::NotOffered { .. }) => self.node.handle_stream_not_offered(now, call),
             Err(error) => {
                 tracing::debug!(node = %call.to, %error, "stream request failed");
                 self.node.handle_stream_failed(now, call);
@@ -279,7 +317,7 @@ impl EventLoop {
                 true => Service::Datagrams,
                 false => Service::Sync,
             };
-            self.calls.spawn(async move {
+            let called = async move {
                 let request = Bytes::from(call.request);
                 (
                     call.id,
@@ -287,7 +325,9 @@ impl EventLoop {
                         .call(call.id.to, addr, service, request, CALL_TIMEOUT)
                         .await,
                 )
-            });
+            };
+            // Not on this thread: a TLS handshake costs as much as many probes.
+            self.calls.spawn_on(called, self.dialer.runtime());
         }
         let mut members = false;
         let mut changed = false;

@@ -17,7 +17,7 @@ use crate::core::{
     membership::{MemberUpdate, MembershipEvent},
     model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
-    node::{Node, NodeStats, NodeStreamError},
+    node::{Node, NodeStats, NodeStreamError, PropagationDelays},
     watch::{EntryScope, WatchFilter},
     wire::keyring::Keyring,
 };
@@ -116,6 +116,11 @@ impl Handle {
             .await
             .map_err(|_stopped| Stopped)?;
         replied.await.map_err(|_stopped| Stopped)
+    }
+
+    /// Returns the factor by which the overload of this node slows its failure detection down; 1 without overload.
+    pub async fn slowdown(&self) -> Result<u32, Stopped> {
+        self.ask(|node, _| node.membership().slowdown()).await
     }
 
     /// Writes an entry of this node.
@@ -282,6 +287,12 @@ impl Handle {
         Ok(self.ask(|node, now| node.renew_trust(now)).await??)
     }
 
+    /// Sets whether another voter leads, and therefore sends the cluster log to all nodes.
+    pub async fn set_follower(&self, is_follower: bool) -> Result<(), Stopped> {
+        self.ask(move |node, _| node.set_follower(is_follower))
+            .await
+    }
+
     /// Applies entries of the cluster log from Raft; see [`crate::core::netdb::NetDb::handle_cluster_log`].
     pub async fn cluster_log(
         &self,
@@ -361,6 +372,11 @@ impl Handle {
             uptime: now.instant.since_start(),
         })
         .await
+    }
+
+    /// Returns how long the entries of other nodes have taken to arrive.
+    pub async fn propagation_delays(&self) -> Result<PropagationDelays, Stopped> {
+        self.ask(|node, _| node.propagation_delays().clone()).await
     }
 
     /// Returns the current time of the loop's clocks.

@@ -85,6 +85,20 @@ impl Handle {
         Ok(self.members_at().await?.0)
     }
 
+    /// Returns the live members with their addresses, including this node, sorted by id. Much cheaper than [`Self::members`].
+    pub async fn live_members(&self) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
+        self.ask(|node, _| {
+            let states = node.membership().list().into_iter();
+            let alive = states.filter(|member| member.state.is_alive());
+            let mut alive: Vec<_> = alive
+                .map(|member| (member.identity.node, member.identity.addr))
+                .collect();
+            alive.sort_unstable();
+            alive
+        })
+        .await
+    }
+
     /// Returns the state transitions of a member, oldest first, and the number of older ones that were dropped. `None`
     /// if the member is not known.
     pub async fn member_history(

@@ -11,16 +11,31 @@ const REASONS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub struct RetryLog {
     logged: Mutex<BTreeSet<String>>,
+    last: Mutex<Option<String>>,
 }
 
 impl RetryLog {
     /// Returns whether to log this failure: whether it is the first with its text.
     pub fn is_new(&self, failure: impl fmt::Display) -> bool {
+        self.set_last(&failure);
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
         if logged.len() >= REASONS_MAX {
             logged.clear();
         }
         logged.insert(failure.to_string())
+    }
+
+    /// Records a failure that is not logged.
+    pub fn set_last(&self, failure: impl fmt::Display) {
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(failure.to_string());
+    }
+
+    /// Returns the most recent failure.
+    pub fn last(&self) -> Option<String> {
+        self.last
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 

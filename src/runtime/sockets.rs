@@ -5,6 +5,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
@@ -14,6 +15,10 @@ use crate::host_address::is_own;
 const ANY: std::net::IpAddr = std::net::IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 /// Maximum number of TCP connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
+
+/// Size of each buffer of the UDP socket in bytes. The kernel doubles it, and then stores about 1,800 full datagrams: those that arrive
+/// while the daemon waits for a processor, and those that wait for the ARP reply of a failed host.
+const UDP_BUFFER: usize = 2 << 20;
 
 /// Maximum number of attempts to find a port that is free for both protocols.
 const TRIES: usize = 32;
@@ -128,7 +133,15 @@ fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
-    UdpSocket::from_std(open(addr, Type::DGRAM)?.into())
+    let socket = open(addr, Type::DGRAM)?;
+    // Without `CAP_NET_ADMIN`, `net.core.rmem_max` and `wmem_max` limit the sizes.
+    if setsockopt(&socket, sockopt::RcvBufForce, &UDP_BUFFER).is_err() {
+        socket.set_recv_buffer_size(UDP_BUFFER)?;
+    }
+    if setsockopt(&socket, sockopt::SndBufForce, &UDP_BUFFER).is_err() {
+        socket.set_send_buffer_size(UDP_BUFFER)?;
+    }
+    UdpSocket::from_std(socket.into())
 }
 
 fn open(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
@@ -171,6 +184,18 @@ mod tests {
             sockets.udp.local_addr().unwrap(),
             sockets.tcp.local_addr().unwrap()
         );
+    }
+
+    #[tokio::test]
+    async fn udp_buffer_is_as_large_as_the_host_allows() {
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/rmem_max");
+        // The file is missing in some network namespaces. This is the kernel's default.
+        let allowed: usize = allowed.map_or(212_992, |text| text.trim().parse().unwrap());
+
+        let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+
+        let size = socket2::SockRef::from(&sockets.udp).recv_buffer_size();
+        assert!(size.unwrap() >= 2 * allowed.min(UDP_BUFFER));
     }
 
     #[tokio::test]

@@ -1,8 +1,10 @@
 //! Reads, writes and watches [typed tables](crate::core::tables). Invalid entries are logged and ignored.
 
+use std::collections::BTreeMap;
+
 use super::{Handle, PutError, Stopped, Watcher, WatcherEvent};
 use crate::core::{
-    model::{NetworkId, NodeId, TableEntry},
+    model::{Key, NetworkId, NodeId, TableEntry},
     netdb::{EntryChange, EntryChangeKind, EntryView, PutMode, RemovalReason, SyncState},
     tables::{Row, RowError, Table, TableKey, TableRecord},
     watch::RevisedChange,
@@ -40,6 +42,21 @@ impl<K, V> RowEvent<K, V> {
             Self::Removed { .. } | Self::Synced => Vec::new(),
         }
     }
+
+    /// Updates a map that has a value for each row for which `value` returns one.
+    pub fn apply<T>(self, map: &mut BTreeMap<K, T>, value: impl Fn(V) -> Option<T>)
+    where
+        K: Ord,
+    {
+        match &self {
+            Self::Snapshot(_) => map.clear(),
+            Self::Put { row, .. } => drop(map.remove(&row.key)),
+            Self::Removed { key, .. } => drop(map.remove(key)),
+            Self::Synced => {}
+        }
+        let rows = self.into_rows().into_iter();
+        map.extend(rows.filter_map(|row| Some((row.key, value(row.record)?))));
+    }
 }
 
 /// A subscription to the rows of a table.
@@ -73,12 +90,41 @@ impl Handle {
             .map(|row| row.record))
     }
 
+    /// Returns the records of some keys in a table of the cluster scope, without reading the others.
+    pub async fn records<K: TableKey + Ord, V: TableRecord>(
+        &self,
+        table: Table<K, V>,
+        keys: &[K],
+    ) -> Result<BTreeMap<K, V>, Stopped> {
+        let name = table.name();
+        let keys: Vec<_> = keys.iter().map(|key| table.key(key)).collect();
+        let entries = self.ask(move |node, _| {
+            let get = |key: &Key| {
+                node.netdb()
+                    .get(NetworkId::CLUSTER, name.as_str(), key.as_bytes())
+            };
+            keys.iter().filter_map(get).collect::<Vec<_>>()
+        });
+        let rows = read_all(table, &entries.await?).into_iter();
+        Ok(rows.map(|row| (row.key, row.record)).collect())
+    }
+
     /// Creates or replaces an entry of this node.
     pub async fn put_entry(&self, network: NetworkId, entry: TableEntry) -> Result<(), PutError> {
         let TableEntry { table, key, value } = entry;
         self.put(network, (table, key, value), PutMode::Upsert)
             .await
             .map(drop)
+    }
+
+    /// Like [`Self::put_entry`], for an entry that a node writes at its start. Such entries wait up to 10 ms for each other, so that
+    /// the other nodes verify one signature for all of them.
+    pub async fn put_entry_deferred(
+        &self,
+        network: NetworkId,
+        entry: TableEntry,
+    ) -> Result<(), PutError> {
+        self.put_all(network, vec![entry], true).await
     }
 
     /// Subscribes to the rows of a table.

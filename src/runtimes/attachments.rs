@@ -51,7 +51,7 @@ impl Attachments {
         network: String,
         scope: &str,
     ) -> Result<Self, ClientError> {
-        let status = client.status().await?;
+        let status = client.status_after_start().await?;
         let node = status.node;
         Ok(Self {
             client,

@@ -5,3 +5,4 @@ mod attachments;
 pub mod cni;
 pub mod docker;
 pub mod podman;
+pub(crate) mod podman_health;

@@ -8,16 +8,22 @@ use std::{
     io::{self, Read},
     net::IpAddr,
     path::PathBuf,
+    time::Duration,
 };
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep};
 
-use super::attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code};
+use super::{
+    attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code},
+    podman_health::{self, FollowedContainer},
+};
 use crate::{
     api::{
         client::{Client, ClientError},
+        http::services::UpdateEndpoint,
         http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, NameMethod, Network},
         null_as_default,
     },
@@ -36,6 +42,10 @@ const API_VERSION: &str = "1.0.0";
 const NETWORK_OPTION: &str = "weft.network";
 /// Maximum number of names of a container.
 const NAMES_MAX: usize = 63;
+/// How long a container waits for the daemon, its networks and a leader, and the interval of the attempts. At boot, Podman starts each
+/// container only once.
+const STARTED_WITHIN: Duration = Duration::from_secs(45);
+const RETRY_EVERY: Duration = Duration::from_millis(200);
 
 /// A command of the plugin API.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +67,7 @@ impl PodmanCommand {
         match words[..] {
             ["info"] => Some(Self::Info),
             ["create"] => Some(Self::Create),
-            ["setup", netns] => Some(Self::Setup(netns.to_owned())),
+            ["setup", netns] if netns.starts_with('/') => Some(Self::Setup(netns.to_owned())),
             ["teardown", netns] => Some(Self::Teardown(netns.to_owned())),
             _ => None,
         }
@@ -261,11 +271,73 @@ async fn attachments(client: Client, network: &PodmanNetwork) -> Result<Attachme
 async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, PluginError> {
     let container: PodmanContainer = read(input)?;
     let wanted = wanted(&container)?;
-    let attachments = attachments(client, &container.network).await?;
-    let interface = interface(&container);
-    let endpoint = attachments.attach(&interface, netns, &wanted).await?;
-    let resolvers = resolvers(&attachments).await?;
-    Ok(status(&container, &endpoint, &resolvers))
+    let attach = async || {
+        let attachments = attachments(client.clone(), &container.network).await?;
+        let endpoint = attachments
+            .attach(&interface(&container), netns, &wanted)
+            .await?;
+        let resolvers = resolvers(&attachments).await?;
+        follow_health(&attachments, &container, &endpoint).await;
+        Ok(status(&container, &endpoint, &resolvers))
+    };
+    let until = Instant::now() + STARTED_WITHIN;
+    loop {
+        match attach().await {
+            Err(error) if Instant::now() < until && is_starting(&client, &error).await => {
+                sleep(RETRY_EVERY).await;
+            }
+            attached => return Ok(attached?),
+        }
+    }
+}
+
+/// Starts the reports of a container's labels and health. In a network with services, it is unhealthy until the first one.
+///
+/// The container starts also if that fails.
+async fn follow_health(
+    attachments: &Attachments,
+    container: &PodmanContainer,
+    endpoint: &Endpoint,
+) {
+    let (client, network) = (&attachments.client, &attachments.network);
+    let set_health = async |healthy| {
+        let update = UpdateEndpoint {
+            healthy: Some(healthy),
+            ..UpdateEndpoint::default()
+        };
+        client
+            .endpoint_update(network, &endpoint.id.to_string(), &update)
+            .await
+    };
+    if client
+        .services(Some(network))
+        .await
+        .is_ok_and(|all| !all.is_empty())
+    {
+        let _ = set_health(false).await;
+    }
+    let followed = FollowedContainer {
+        socket: client.socket().to_owned(),
+        network: network.clone(),
+        endpoint: endpoint.id,
+        container: container.container_id.clone(),
+    };
+    if podman_health::start(&followed).is_err() {
+        let _ = set_health(true).await;
+    }
+}
+
+/// Returns whether an error is usual while hosts boot.
+async fn is_starting(client: &Client, error: &ClientError) -> bool {
+    if has_code(error, Code::NoSuchNetwork) {
+        let status = client.status().await;
+        return status.is_ok_and(|status| Duration::from_millis(status.uptime_ms) < STARTED_WITHIN);
+    }
+    let codes = [Code::NotReady, Code::NoLeader, Code::Stopped];
+    matches!(
+        error,
+        ClientError::NoDaemon { .. } | ClientError::Broken { .. }
+    ) || codes.into_iter().any(|code| has_code(error, code))
 }
 
 /// Returns the name servers for a container, which replace those of the host. It needs none if the daemon answers inside it.
@@ -435,5 +507,6 @@ mod tests {
         assert_eq!(parse("create"), Some(PodmanCommand::Create));
         assert_eq!(parse("network create app"), None);
         assert_eq!(parse("status"), None);
+        assert_eq!(parse("setup docker"), None);
     }
 }

@@ -9,6 +9,7 @@ use super::{
     link::Links,
     machine::{Machine, SimulationCounters},
     observer::{NoObserver, Observer},
+    processor::{SharedProcessor, SimThread},
     settings::SimulationSettings,
     trace::Trace,
 };
@@ -31,7 +32,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A scheduled event.
 #[derive(Debug)]
-enum SimEvent {
+pub(super) enum SimEvent {
     Datagram {
         to: usize,
         boot: Boot,
@@ -58,6 +59,8 @@ enum SimEvent {
         boot: Boot,
         due: Instant,
     },
+    /// A shared core is free for the next thread.
+    CoreFree(Option<SimThread>),
 }
 
 /// A simulated cluster.
@@ -82,6 +85,8 @@ pub struct Simulation<O = NoObserver> {
     /// Keys for programs that start.
     pub(super) keyring: Keyring,
     cluster: ClusterId,
+    /// `None` while processor time is free.
+    pub(super) processor: Option<SharedProcessor>,
 }
 
 impl Simulation {
@@ -129,6 +134,7 @@ impl<O: Observer> Simulation<O> {
             settings,
             keyring,
             cluster,
+            processor: None,
         }
     }
 
@@ -272,7 +278,7 @@ impl<O: Observer> Simulation<O> {
         Some(done)
     }
 
-    fn schedule(&mut self, at: Instant, event: SimEvent) {
+    pub(super) fn schedule(&mut self, at: Instant, event: SimEvent) {
         self.scheduled += 1;
         self.queue.insert((at, self.scheduled), event);
     }
@@ -314,6 +320,9 @@ impl<O: Observer> Simulation<O> {
             }
         }
         while let Some(event) = node.poll_event() {
+            if matches!(event, NodeEvent::Member(_) | NodeEvent::Changed) {
+                self.charge_change(at);
+            }
             match event {
                 NodeEvent::Member(event) => self.observer.member(at, self.now, &event),
                 NodeEvent::Changed => self.observer.changed(at, self.now, &node),
@@ -409,24 +418,34 @@ impl<O: Observer> Simulation<O> {
             SimEvent::Request { call, .. } => machine_of(call.to),
             SimEvent::Reply { to, .. } => to.0,
             SimEvent::Timer { node, .. } => *node,
+            SimEvent::CoreFree(previous) => return self.run_next_thread(*previous),
         };
         if self.machines[to].paused_until > self.now {
             return self.schedule(self.machines[to].paused_until, event);
         }
+        let SimEvent::Datagram { boot, bytes, to } = event else {
+            return self.submit(to, event);
+        };
+        if boot != self.machines[to].disk.boot {
+            return;
+        }
+        let line = self.machines[to].receives_from;
+        let Some(received) = self.links.arrive(self.now, line, bytes.len()) else {
+            self.counts.overrun += 1;
+            return;
+        };
+        self.machines[to].receives_from = received;
+        let event = SimEvent::Received { to, boot, bytes };
+        match line > self.now {
+            true => self.schedule(line, event),
+            false => self.submit(to, event),
+        }
+    }
+
+    /// Lets the program of a machine handle an input.
+    pub(super) fn execute(&mut self, to: usize, event: SimEvent) {
         let current = self.machines[to].disk.boot;
         match event {
-            SimEvent::Datagram { boot, bytes, to } if boot == current => {
-                let line = self.machines[to].receives_from;
-                let Some(received) = self.links.arrive(self.now, line, bytes.len()) else {
-                    self.counts.overrun += 1;
-                    return;
-                };
-                self.machines[to].receives_from = received;
-                if line > self.now {
-                    return self.schedule(line, SimEvent::Received { to, boot, bytes });
-                }
-                self.receive(to, &bytes);
-            }
             SimEvent::Received { boot, bytes, to } if boot == current => self.receive(to, &bytes),
             SimEvent::Request { from, call, bytes } => self.answer(from, call, &bytes),
             SimEvent::Reply {
@@ -456,7 +475,8 @@ impl<O: Observer> Simulation<O> {
             SimEvent::Datagram { .. }
             | SimEvent::Received { .. }
             | SimEvent::Reply { .. }
-            | SimEvent::Timer { .. } => {}
+            | SimEvent::Timer { .. }
+            | SimEvent::CoreFree(_) => {}
         }
     }
 

@@ -6,7 +6,7 @@
 #[cfg(any(debug_assertions, feature = "mutations"))]
 use std::sync::{
     Arc,
-    atomic::{AtomicU32, Ordering},
+    atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
 #[cfg(any(debug_assertions, feature = "mutations"))]
@@ -28,6 +28,8 @@ pub(super) struct FaultPoint {
     passed: [Arc<AtomicU32>; 2],
     #[cfg(any(debug_assertions, feature = "mutations"))]
     at: Arc<Mutex<Option<(FaultSide, u32)>>>,
+    #[cfg(any(debug_assertions, feature = "mutations"))]
+    keeps_removed_entries: Arc<AtomicBool>,
 }
 
 impl FaultPoint {
@@ -41,6 +43,17 @@ impl FaultPoint {
             .at
             .lock()
             .expect("no thread panics while it holds the lock") = Some((side, write));
+    }
+
+    /// Makes the store ignore removals of entries.
+    #[cfg(any(debug_assertions, feature = "mutations"))]
+    pub(super) fn keep_removed_entries(&self) {
+        self.keeps_removed_entries.store(true, Ordering::SeqCst);
+    }
+
+    #[cfg(any(debug_assertions, feature = "mutations"))]
+    pub(super) fn keeps_removed_entries(&self) -> bool {
+        self.keeps_removed_entries.load(Ordering::SeqCst)
     }
 
     /// Counts a write at this point, and aborts the process if it is the chosen one.

@@ -8,6 +8,7 @@ use weft_core as core;
 
 mod container_engine;
 mod containers;
+mod decisions;
 mod endpoints;
 mod error;
 mod fault_point;
@@ -24,7 +25,11 @@ mod golden;
 #[cfg(test)]
 mod tests;
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use redb::{
     Durability, ReadTransaction, ReadableTable, TableDefinition, TableHandle, WriteTransaction,
@@ -58,6 +63,7 @@ const STARTS: &str = "starts";
 const MEMBERS: &str = "members";
 const LABELS: &str = "labels";
 const LEFT: &str = "left";
+const CREATED: &str = "created";
 
 /// The open data file. Clones share it; it is closed when the last one is dropped.
 #[derive(Clone, Debug)]
@@ -88,6 +94,28 @@ impl Store {
     /// Returns whether a write failed because the disk is full, and there is still no space.
     pub fn is_full(&self) -> bool {
         self.file.is_full()
+    }
+
+    /// Returns whether the file is a copy of the one for which [`Self::mark_as_original`] was called: it has another time of creation.
+    /// A snapshot of a whole disk is not recognised, and neither is a copy on a file system without that time.
+    pub fn is_copy(&self) -> Result<bool, StoreError> {
+        let times = self.meta::<Duration>(CREATED)?.zip(self.created());
+        Ok(times.is_some_and(|(stored, actual)| stored != actual))
+    }
+
+    /// Stores when the file was created, if that has changed.
+    pub fn mark_as_original(&self) -> Result<(), StoreError> {
+        match self.created() {
+            Some(time) if self.meta(CREATED)? != Some(time) => {
+                self.set_meta(CREATED, &codec::encode(&time))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn created(&self) -> Option<Duration> {
+        let created = self.path().metadata().ok()?.created().ok()?;
+        created.duration_since(UNIX_EPOCH).ok()
     }
 
     /// Returns the identity of this node; `None` if it belongs to no cluster.
@@ -148,6 +176,10 @@ impl Store {
         table: &TableName,
         key: &Key,
     ) -> Result<(), StoreError> {
+        #[cfg(any(debug_assertions, feature = "mutations"))]
+        if self.fault_point.keeps_removed_entries() {
+            return Ok(());
+        }
         self.change(|transaction| {
             let address = codec::encode(&(network, table, key));
             transaction
@@ -205,6 +237,7 @@ impl Store {
             meta.remove(IDENTITY)?;
             meta.remove(MEMBERS)?;
             meta.remove(LABELS)?;
+            meta.remove(CREATED)?;
             Ok(())
         });
         self.endpoint_index.invalidate();
@@ -215,6 +248,12 @@ impl Store {
     #[cfg(any(debug_assertions, feature = "mutations"))]
     pub fn abort_at(&self, side: FaultSide, write: u32) {
         self.fault_point.set(side, write);
+    }
+
+    /// Activates a deliberate defect: [`Self::remove_entry`] has no effect from now on.
+    #[cfg(any(debug_assertions, feature = "mutations"))]
+    pub fn keep_removed_entries(&self) {
+        self.fault_point.keep_removed_entries();
     }
 
     /// Runs a write of endpoints or entries, with the fault points around it.
@@ -290,5 +329,6 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(ENTRIES)?;
     intent::create_tables(transaction)?;
     containers::create_table(transaction)?;
+    decisions::create_tables(transaction)?;
     container_engine::create_tables(transaction)
 }

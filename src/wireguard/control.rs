@@ -52,6 +52,9 @@ pub struct DeviceStatus {
     pub key: WireguardPublicKey,
     /// Its UDP port.
     pub port: u16,
+    /// The source address of its handshakes, if the route does not select it.
+    #[serde(default)]
+    pub advertised: Option<IpAddr>,
     /// Its peers.
     pub peers: Vec<PeerStatus>,
 }

@@ -154,6 +154,7 @@ impl PeerTable {
         DeviceStatus {
             key: self.public.to_bytes(),
             port,
+            advertised: self.advertised,
             peers: peers.collect(),
         }
     }

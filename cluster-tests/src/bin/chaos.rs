@@ -1,7 +1,7 @@
-//! Runs a cluster of real daemons under real faults, and checks that all allocations are linearizable.
+//! Changes the hosts of real daemons at random, and checks the cluster after each change.
 //!
 //! ```console
-//! # cargo run -p cluster-tests --bin chaos -- --minutes 60
+//! # cargo run -p cluster-tests --bin chaos -- --hosts --minutes 60
 //! ```
 //!
 //! Needs root, for network namespaces. `cluster_tests::chaos` documents the checks.
@@ -12,11 +12,11 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Parser;
 use cluster_tests::{
-    chaos::{HostOperation, HostPlan, Limit, Plan, Report, run, run_on_hosts},
+    chaos::{HostOperation, HostPlan, run_on_hosts},
     cluster::{build_daemon, interrupted},
 };
 
-/// Runs a cluster of real daemons under faults, and checks that allocation was linearizable
+/// Changes the hosts of real daemons, and checks the cluster. For faults of nodes and links, use `weft chaos`
 ///
 /// Exits 1 on a violation, or if the cluster does not recover in time after a fault.
 #[derive(Parser)]
@@ -24,32 +24,17 @@ struct Args {
     /// Duration of the run, in minutes
     #[arg(long, default_value_t = 60)]
     minutes: u64,
-    /// End after this number of client calls instead of a time
-    #[arg(long, requires = "episodes", conflicts_with = "minutes")]
-    calls: Option<u64>,
-    /// End after this number of fault episodes instead of a time
-    #[arg(long, requires = "calls")]
-    episodes: Option<u64>,
-    /// Maximum duration of a fault, in seconds
-    #[arg(long, default_value_t = 20.0)]
-    longest: f64,
     /// Seed of the random decisions
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Number of nodes; three of them are voters
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=7))]
     nodes: u8,
-    /// Print the report as JSON
-    #[arg(long)]
-    json: bool,
-    /// Write every call and its result to this file, as one JSON object per line
-    #[arg(long)]
-    history: Option<PathBuf>,
-    /// Change the hosts instead, without clients: addresses, interfaces, firewalls, clocks, power failures, daemons that are away
-    #[arg(long, conflicts_with_all = ["calls", "longest", "history"])]
+    /// Change the hosts: addresses, interfaces, MTUs, links, firewalls, clocks, power failures, daemons that are away, restores
+    #[arg(long, required = true)]
     hosts: bool,
-    /// With --hosts: run only these types of operations
-    #[arg(long, requires = "hosts", value_delimiter = ',')]
+    /// Run only these types of operations
+    #[arg(long, value_delimiter = ',')]
     only: Vec<HostOperation>,
     /// The daemon to test; built with the profile of this program if not given
     #[arg(long)]
@@ -76,75 +61,18 @@ async fn execute(args: Args) -> anyhow::Result<ExitCode> {
         Some(program) => program,
         None => build_daemon().await?,
     };
-    if args.hosts {
-        let plan = HostPlan {
-            program,
-            hosts: args.nodes,
-            seed: args.seed,
-            time: Duration::from_secs(60 * args.minutes),
-            count: usize::MAX,
-            only: args.only,
-        };
-        return change_hosts(&plan).await;
-    }
-    let limit = match (args.calls, args.episodes) {
-        (Some(calls), Some(episodes)) => Limit::Count { calls, episodes },
-        _ => Limit::Time(Duration::from_secs(60 * args.minutes)),
-    };
-    let plan = Plan {
+    let plan = HostPlan {
         program,
-        nodes: args.nodes,
+        hosts: args.nodes,
         seed: args.seed,
-        limit,
-        longest: Duration::from_secs_f64(args.longest),
-        history: args.history,
+        time: Duration::from_secs(60 * args.minutes),
+        count: usize::MAX,
+        only: args.only,
     };
-    let report = run(&plan).await?;
-    match args.json {
-        true => println!("{}", serde_json::to_string_pretty(&report)?),
-        false => show(&report),
-    }
-    Ok(match report.violations.is_empty() {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
-    })
-}
-
-async fn change_hosts(plan: &HostPlan) -> anyhow::Result<ExitCode> {
-    let report = run_on_hosts(plan).await?;
+    let report = run_on_hosts(&plan).await?;
     println!("{}", serde_json::to_string_pretty(&report)?);
     Ok(match report.violation {
         None => ExitCode::SUCCESS,
         Some(_) => ExitCode::FAILURE,
     })
-}
-
-fn show(report: &Report) {
-    println!(
-        "seed {}, {} nodes, {:.0} s, {} episodes",
-        report.seed, report.nodes, report.seconds, report.episodes
-    );
-    println!("\n| call | outcome | times |\n|---|---|---:|");
-    for (call, outcomes) in &report.calls {
-        for (outcome, times) in outcomes {
-            println!("| {call} | {outcome} | {times} |");
-        }
-    }
-    println!("\n| fault | times |\n|---|---:|");
-    for (fault, times) in &report.faults {
-        println!("| {fault} | {times} |");
-    }
-    let (median, most) = report.whole_ms;
-    println!("\nrecovery after the end of a fault: median {median} ms, maximum {most} ms");
-    println!(
-        "{} names, VNIs, subnets and addresses were checked",
-        report.locks
-    );
-    for violation in &report.violations {
-        println!("VIOLATION: {violation}");
-    }
-    println!("{} violations", report.violations.len());
-    if let Some(logs) = &report.logs {
-        println!("logs of the nodes: {}", logs.display());
-    }
 }

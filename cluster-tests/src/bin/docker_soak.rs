@@ -27,6 +27,9 @@ struct Args {
     /// Number of hosts
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=40))]
     hosts: u8,
+    /// Also run containers of Podman on every second host; set WEFT_ENGINE_ROOT to the output of `.ci/engines trixie`
+    #[arg(long)]
+    podman: bool,
     /// Seed of the operations
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -56,6 +59,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         program,
         previous: args.previous.map(|path| path.canonicalize()).transpose()?,
         hosts: args.hosts,
+        has_podman: args.podman,
         seed: args.seed,
         duration: Duration::from_secs_f64(60.0 * args.minutes),
         skipped: BTreeSet::from_iter(args.skip),

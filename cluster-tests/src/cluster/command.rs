@@ -95,19 +95,21 @@ impl CommandOutput {
             self.line,
             self.stdout
         );
+        // On a busy machine, each command may have to wait.
+        let lines: Vec<&str> = self
+            .stderr
+            .lines()
+            .skip_while(|line| line.starts_with("waiting for "))
+            .collect();
+        ensure!(lines.len() == 1, "expected one error line: {}", shown());
         ensure!(
-            self.stderr.lines().count() == 1,
-            "expected one error line: {}",
-            shown()
-        );
-        ensure!(
-            self.stderr.starts_with("weft: "),
+            lines[0].starts_with("weft: "),
             "the error does not start with \"weft: \": {}",
             shown()
         );
         for part in parts {
             ensure!(
-                self.stderr.contains(part),
+                lines[0].contains(part),
                 "the error does not contain {part:?}: {}",
                 shown()
             );

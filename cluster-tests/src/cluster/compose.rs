@@ -2,12 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 use tokio::{
@@ -25,10 +24,6 @@ use super::{
 
 /// The services of the compose file.
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
-/// The path of the binary in the build context of the image.
-const STATIC: &str = "target/x86_64-unknown-linux-gnu/release/weft";
-/// First line of the image stage that uses the local binary and no base image.
-const STAGE: &str = "FROM scratch AS local\n";
 
 /// Docker on this machine.
 #[derive(Debug, Clone)]
@@ -59,13 +54,9 @@ impl Docker {
         if let Ok(image) = std::env::var("WEFT_TEST_IMAGE") {
             return docker(&["tag", &image, tag]).await.map(drop);
         }
-        let context = dynamic_context(program).await?;
-        let context = context
-            .path()
-            .to_str()
-            .context("the path is not valid UTF-8")?;
-        docker(&["build", "--quiet", "--target=local", "--tag", tag, context]).await?;
-        Ok(())
+        let mut build = Command::new(program);
+        build.args(["compose", "image", "--tag", tag]);
+        run(build.into(), b"").await?.done().map(drop)
     }
 }
 
@@ -100,12 +91,6 @@ impl Compose {
         let image = format!("{project}:latest");
         docker.build(Path::new(program), &image).await?;
         let place = tempfile::tempdir()?;
-        let services: Vec<String> = NODES
-            .iter()
-            .map(|node| format!("  {node}: {{ image: {image} }}\n"))
-            .collect();
-        let text = format!("services:\n{}", services.concat());
-        fs::write(place.path().join("image.yml"), text)?;
         let mut cluster = Self {
             docker,
             project,
@@ -261,6 +246,20 @@ impl Compose {
         Ok(())
     }
 
+    /// Sets the number of copies of the service `node`, and returns their containers.
+    pub async fn scale(&self, copies: usize) -> anyhow::Result<Vec<String>> {
+        let scale = format!("--scale=node={copies}");
+        self.compose(&["up", "--detach", "--no-build", &scale])
+            .await?;
+        let ids = self.compose(&["ps", "--quiet", "node"]).await?;
+        Ok(ids.split_whitespace().map(str::to_owned).collect())
+    }
+
+    /// Returns the name of the project.
+    pub fn project(&self) -> &str {
+        &self.project
+    }
+
     /// Recreates all containers, as after an upgrade of the image. The volumes remain.
     pub async fn recreate(&mut self) -> anyhow::Result<()> {
         self.compose(&["down", "--timeout=10"]).await?;
@@ -301,8 +300,7 @@ impl Compose {
             .args(&self.docker.compose[1..])
             .args(["--project-name", &self.project, "--file"])
             .arg(root().join("docker-compose.yml"))
-            .arg("--file")
-            .arg(self.place.path().join("image.yml"))
+            .env("WEFT_IMAGE", &self.image)
             .args(args);
         command
     }
@@ -366,33 +364,4 @@ async fn docker(args: &[&str]) -> anyhow::Result<String> {
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-/// Creates a build context for the image, with the libraries of a dynamically linked program.
-async fn dynamic_context(program: &Path) -> anyhow::Result<TempDir> {
-    let context = tempfile::tempdir()?;
-    let place = |path: &str| {
-        let to = context.path().join(path);
-        fs::create_dir_all(to.parent().context("no directory")?)?;
-        anyhow::Ok(to)
-    };
-    fs::copy(program, place(STATIC)?)?;
-    let mut ldd = Command::new("ldd");
-    ldd.arg(program);
-    let needed = run(ldd.into(), b"").await?;
-    // Output of `ldd`: `libm.so.6 => /lib/libm.so.6 (0x…)`, `/lib64/ld-linux-x86-64.so.2 (0x…)`. Entries without a path
-    // belong to the kernel.
-    let words = needed.done()?.split_whitespace();
-    for library in words.filter(|word| word.starts_with('/')) {
-        let to = place(&format!("libraries/{library}"))?;
-        fs::copy(library, to).with_context(|| format!("cannot copy {library}"))?;
-    }
-    let recipe = fs::read_to_string(root().join("Dockerfile"))?;
-    ensure!(
-        recipe.contains(STAGE),
-        "the Dockerfile has no stage `local`"
-    );
-    let recipe = recipe.replace(STAGE, &format!("{STAGE}COPY libraries/ /\n"));
-    fs::write(context.path().join("Dockerfile"), recipe)?;
-    Ok(context)
 }

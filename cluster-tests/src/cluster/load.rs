@@ -164,6 +164,23 @@ impl LoadEndpoint {
         let what = || format!("{} cannot reach {}", self.label, other.label);
         opened.map(drop).with_context(what)
     }
+
+    /// Sends some TCP segments of full size in both directions.
+    pub async fn transfer(&self, other: &Self) -> anyhow::Result<()> {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        const LIMIT: Duration = Duration::from_secs(3);
+        let transferred = async {
+            let [mut near, mut far] = Connection::open(self, other, LIMIT).await?.tcp;
+            let mut bytes = [0; 8_000];
+            near.write_all(&bytes).await?;
+            far.write_all(&bytes).await?;
+            timeout(LIMIT, near.read_exact(&mut bytes)).await??;
+            timeout(LIMIT, far.read_exact(&mut bytes)).await??;
+            anyhow::Ok(())
+        };
+        let what = || format!("{} cannot exchange data with {}", self.label, other.label);
+        transferred.await.with_context(what)
+    }
 }
 
 /// Both ends of a TCP connection and of a UDP flow.

@@ -294,6 +294,11 @@ impl Node {
         self.run_with(args, b"").await
     }
 
+    /// Runs a `weft` command with arguments that are separated by spaces.
+    pub async fn run_line(&self, line: &str) -> anyhow::Result<CommandOutput> {
+        self.run(&line.split(' ').collect::<Vec<_>>()).await
+    }
+
     /// Runs a `weft` command with this node and the given standard input.
     pub async fn run_with(&self, args: &[&str], input: &[u8]) -> anyhow::Result<CommandOutput> {
         let mut command = self.weft();

@@ -29,7 +29,7 @@ use super::{
 
 /// Number of voters in a cluster with enough nodes.
 const VOTERS: usize = 3;
-/// Maximum number of nodes. Each has a spare address to move to.
+/// Maximum number of nodes with an address of their own, and a spare one to move to. Further nodes on loopback share addresses.
 const NODES_MAX: usize = 7;
 /// The table with the peers of the overlay driver.
 const PEERS: &str = "overlay_peers";
@@ -238,11 +238,11 @@ impl Cluster {
     /// Adds a node without starting it, and returns its index.
     pub fn add(&mut self) -> anyhow::Result<usize> {
         let at = self.nodes.len();
-        ensure!(at < NODES_MAX, "too many nodes");
+        ensure!(at < NODES_MAX || self.underlay.is_none(), "too many nodes");
         let number = at + 1;
         let address = match &self.underlay {
             Some(underlay) => underlay.address(at),
-            None => self.address(number).into(),
+            None => self.address(at % NODES_MAX + 1).into(),
         };
         let profile = match self.profile {
             Profile::Lan => "lan",

@@ -71,6 +71,11 @@ impl Sandbox {
         self.endpoint.reach(&other.endpoint).await
     }
 
+    /// Succeeds if packets of full size pass in both directions.
+    pub async fn transfer(&self, other: &Self) -> anyhow::Result<()> {
+        self.endpoint.transfer(&other.endpoint).await
+    }
+
     /// Adds a connection between both endpoints, and their queries for each other.
     pub async fn add_load(&self, other: &Self, load: &mut Load) -> anyhow::Result<()> {
         load.connect(&self.endpoint, &other.endpoint).await?;

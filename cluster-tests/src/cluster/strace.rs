@@ -56,12 +56,34 @@ impl Strace {
         Self::start(node, &["--string-limit=0"]).await
     }
 
+    /// Blocks threads of a node in their next system call, as a kernel lock does. `is_selected` selects them by name.
+    pub async fn blocking_threads(
+        node: &Node,
+        is_selected: fn(&str) -> bool,
+    ) -> anyhow::Result<Self> {
+        let threads = threads(node, is_selected)?;
+        Self::attach(&threads, &["--inject=all:delay_enter=600s"]).await
+    }
+
+    /// Records the system calls of threads, with the paths and protocols of their descriptors. `is_selected` selects them by name.
+    pub async fn recording_threads(
+        node: &Node,
+        is_selected: fn(&str) -> bool,
+    ) -> anyhow::Result<Self> {
+        let threads = threads(node, is_selected)?;
+        Self::attach(&threads, &["--string-limit=0", "--decode-fds=all"]).await
+    }
+
     async fn start(node: &Node, arguments: &[&str]) -> anyhow::Result<Self> {
         let pid = node.pid().context("the node does not run")?.to_string();
+        Self::attach(&pid, &[&["--follow-forks"], arguments].concat()).await
+    }
+
+    async fn attach(ids: &str, arguments: &[&str]) -> anyhow::Result<Self> {
         let output = NamedTempFile::new()?;
         let mut strace = Command::new("strace");
         strace
-            .args(["--follow-forks", "--quiet=all", "--attach", &pid])
+            .args(["--quiet=all", "--attach", ids])
             .args(arguments)
             .arg("--output")
             .arg(output.path())
@@ -75,13 +97,8 @@ impl Strace {
     }
 
     /// Ends it. The system calls work again.
-    pub async fn end(mut self) -> anyhow::Result<SystemCalls> {
-        if let Some(pid) = self.strace.id() {
-            kill(Pid::from_raw(pid.try_into()?), Signal::SIGTERM)?;
-        }
-        timeout(END_WITHIN, self.strace.wait()).await??;
-        let output = fs::read(self.output.path())?;
-        let output = String::from_utf8_lossy(&output);
+    pub async fn end(self) -> anyhow::Result<SystemCalls> {
+        let output = self.into_output().await?;
         let calls = output.lines().filter(|line| !line.contains("resumed>"));
         let read = output.lines().filter_map(bytes_read);
         Ok(SystemCalls {
@@ -89,6 +106,32 @@ impl Strace {
             read: read.sum(),
         })
     }
+
+    /// As [`Self::end`], and returns one line for each system call.
+    pub async fn into_output(mut self) -> anyhow::Result<String> {
+        if let Some(pid) = self.strace.id() {
+            kill(Pid::from_raw(pid.try_into()?), Signal::SIGTERM)?;
+        }
+        timeout(END_WITHIN, self.strace.wait()).await??;
+        let output = fs::read(self.output.path())?;
+        Ok(String::from_utf8_lossy(&output).into_owned())
+    }
+}
+
+/// Returns the ids of some threads of a node, separated by commas.
+fn threads(node: &Node, is_selected: fn(&str) -> bool) -> anyhow::Result<String> {
+    let pid = node.pid().context("the node does not run")?;
+    let mut ids = Vec::new();
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let thread = thread?;
+        // The thread may have ended.
+        let name = fs::read_to_string(thread.path().join("comm"));
+        if name.is_ok_and(|name| is_selected(name.trim())) {
+            ids.push(thread.file_name().to_string_lossy().into_owned());
+        }
+    }
+    ensure!(!ids.is_empty(), "the node has no such thread");
+    Ok(ids.join(","))
 }
 
 /// Returns the result of a system call that reads. If another thread has interrupted its line, this is in a second line.

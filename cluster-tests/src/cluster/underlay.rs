@@ -18,9 +18,6 @@ use nix::{
 };
 use tokio::net::UdpSocket;
 
-/// Number of bridges. Only hosts on the same bridge can reach each other; initially all are on the first.
-const ISLANDS: usize = 3;
-
 /// Number of namespaces that this process has created.
 static MADE: AtomicU32 = AtomicU32::new(0);
 
@@ -97,11 +94,8 @@ impl Underlay {
     fn join(count: u8, is_v6: bool) -> anyhow::Result<Self> {
         ensure!(geteuid().is_root(), "network namespaces need root");
         let bridge = Namespace::create()?;
-        for island in 0..ISLANDS {
-            let name = format!("br{island}");
-            bridge.ip(&["link", "add", &name, "type", "bridge"])?;
-            bridge.ip(&["link", "set", &name, "up"])?;
-        }
+        bridge.ip(&["link", "add", "br0", "type", "bridge"])?;
+        bridge.ip(&["link", "set", "br0", "up"])?;
         let mut hosts = Vec::new();
         for number in 0..count {
             let host = Namespace::create()?;
@@ -124,13 +118,6 @@ impl Underlay {
             bridge,
             is_v6,
         })
-    }
-
-    /// Connects a host to another bridge, where it reaches only the hosts on the same one.
-    pub fn place(&self, host: usize, island: usize) -> anyhow::Result<()> {
-        let (port, bridge) = (format!("p{host}"), format!("br{island}"));
-        self.bridge.ip(&["link", "set", &port, "master", &bridge])?;
-        Ok(())
     }
 
     /// Disconnects a host's network cable or connects it again; its interface detects the change.

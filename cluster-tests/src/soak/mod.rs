@@ -24,8 +24,10 @@ mod names;
 mod observe;
 mod operation;
 mod perform;
+mod podman;
 mod probe;
 mod rules;
+mod services;
 
 use std::{
     collections::BTreeSet,
@@ -63,9 +65,11 @@ pub struct Plan {
     pub previous: Option<PathBuf>,
     /// Number of hosts.
     pub hosts: u8,
+    /// Whether every second host also runs containers of Podman.
+    pub has_podman: bool,
     /// Seed of the operations.
     pub seed: u64,
-    /// Time after which no further operation begins.
+    /// Time after which no further random operation begins.
     pub duration: Duration,
     /// Rules that are not checked.
     pub skipped: BTreeSet<Rule>,
@@ -91,10 +95,13 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
     engines.start_weft().await?;
     prepare(&engines, plan.previous.is_some()).await?;
     let mut model = Model::new(plan.hosts.into());
+    if plan.previous.is_none() {
+        model.service = Some(services::create(&engines).await?);
+    }
     let mut rng = StdRng::seed_from_u64(plan.seed);
     let mut report = Report::default();
     let mut first = first_operations(plan).into_iter();
-    while begun.elapsed() < plan.duration && report.violations.is_empty() {
+    while (first.len() > 0 || begun.elapsed() < plan.duration) && report.violations.is_empty() {
         let mut skipped = plan.skipped.clone();
         if plan.previous.is_some() && first.len() > 1 {
             skipped.extend(NAME_RULES);
@@ -115,16 +122,18 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Returns the operations that do not depend on the seed: a container on each host, and the upgrade.
+/// Returns the operations that do not depend on the seed: containers on each host, and the upgrade.
 fn first_operations(plan: &Plan) -> Vec<Operation> {
     let hosts = 0..usize::from(plan.hosts);
     let agents = hosts.clone().map(Container::agent).map(Operation::Run);
+    let podman = hosts.clone().skip(1).step_by(2).filter(|_| plan.has_podman);
+    let podman = podman.map(|host| Operation::InstallPodman { host });
     let upgrades = hosts.filter(|_| plan.previous.is_some());
     let upgrades = upgrades.map(|host| Operation::Upgrade {
         host,
         program: plan.program.clone(),
     });
-    agents.chain(upgrades).collect()
+    podman.chain(agents).chain(upgrades).collect()
 }
 
 /// Executes an operation, under load if it affects only daemons, and returns the violated rules.
@@ -230,12 +239,17 @@ struct CheckResult {
 
 /// Checks all rules once.
 async fn check(engines: &Engines, model: &Model) -> anyhow::Result<CheckResult> {
-    let hosts = observe(engines).await?;
+    let hosts = observe(engines, model).await?;
     let comparison = Comparison::new(model, &hosts);
+    let (blocked, running) = (comparison.blocked(), comparison.running());
+    let mut violations = comparison.finish().await?;
+    if let Some(service) = model.service {
+        violations.extend(services::check(engines, service, &running).await?);
+    }
     Ok(CheckResult {
-        blocked: comparison.blocked(),
-        running: comparison.running(),
-        violations: comparison.finish().await?,
+        violations,
+        blocked,
+        running,
     })
 }
 

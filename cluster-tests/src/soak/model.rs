@@ -19,6 +19,8 @@ pub(super) const NETWORKS: [(&str, &str); 3] = [
 ];
 /// The encrypted one of them.
 pub(super) const ENCRYPTED: &str = "secure";
+/// The alias of all containers in that network, and the name of their service.
+pub(super) const BALANCED: &str = "pool";
 /// The Compose project. It has the same name and the same file on all hosts.
 pub(super) const PROJECT: &str = "shop";
 /// The Weft network that its file declares.
@@ -47,7 +49,7 @@ impl Attachment {
         Self {
             network,
             address: None,
-            alias: None,
+            alias: (network == ENCRYPTED).then_some(BALANCED),
         }
     }
 
@@ -67,6 +69,8 @@ pub(super) struct Container {
     pub(super) is_running: bool,
     /// Whether Compose manages it.
     pub(super) is_composed: bool,
+    /// Whether Podman runs it. It has only its Weft network, and no name server for other names.
+    pub(super) is_of_podman: bool,
 }
 
 impl Container {
@@ -79,6 +83,7 @@ impl Container {
             is_restarted: true,
             is_running: true,
             is_composed: false,
+            is_of_podman: false,
         }
     }
 
@@ -112,6 +117,8 @@ pub(super) struct Model {
     pub(super) containers: Vec<Container>,
     /// The running containers at the last successful check.
     pub(super) last_running: Vec<RunningContainer>,
+    /// The address of the service. There is none in a run with an older version.
+    pub(super) service: Option<Ipv4Addr>,
 }
 
 impl Model {
@@ -121,12 +128,19 @@ impl Model {
             hosts,
             containers: (0..hosts).map(Container::outside).collect(),
             last_running: Vec::new(),
+            service: None,
         }
     }
 
     pub(super) fn find(&self, host: usize, name: &str) -> Option<&Container> {
         let mut containers = self.containers.iter();
         containers.find(|it| it.host == host && it.name == name)
+    }
+
+    pub(super) fn has_podman(&self, host: usize) -> bool {
+        self.containers
+            .iter()
+            .any(|it| it.host == host && it.is_of_podman)
     }
 
     /// Records that a container could not be started.
@@ -177,6 +191,9 @@ impl Model {
             } => self.change(*host, name, |container| {
                 container.networks.retain(|it| it.network != *network);
             }),
+            Operation::InstallPodman { host } => {
+                self.containers.extend(super::podman::containers(*host));
+            }
             Operation::ComposeUp { host } => self.containers.extend(composed(*host)),
             Operation::ComposeDown { host } => {
                 let is_removed = |it: &Container| it.host == *host && it.is_composed;
@@ -189,6 +206,7 @@ impl Model {
                 }
             }
             Operation::Restart { .. }
+            | Operation::RestartPodmanService { .. }
             | Operation::Jobs { .. }
             | Operation::DaemonsAway { .. }
             | Operation::Upgrade { .. }
@@ -228,6 +246,7 @@ fn composed(host: usize) -> impl Iterator<Item = Container> {
             is_restarted: true,
             is_running: true,
             is_composed: true,
+            is_of_podman: false,
         })
     };
     SERVICES.into_iter().flat_map(containers)

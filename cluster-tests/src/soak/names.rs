@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    model::{Attachment, BRIDGE, Container, RunningContainer},
+    model::{Attachment, BALANCED, BRIDGE, Container, RunningContainer},
     rules::{Rule, Violation, label},
 };
 use crate::cluster::{Answers, PublicDns};
@@ -107,9 +107,20 @@ pub(super) fn all_names(running: &[RunningContainer]) -> BTreeSet<String> {
     names
 }
 
+/// Returns the names of the containers in one network.
+pub(super) fn names_in(running: &[RunningContainer], network: &str) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for RunningContainer { container, .. } in running {
+        let attachments = container.networks.iter().filter(|it| it.network == network);
+        names.extend(attachments.flat_map(|attachment| names_of(container, attachment)));
+    }
+    names
+}
+
 /// Returns the names of a container in a network, with and without the name of the network.
 fn names_of(container: &Container, attachment: &Attachment) -> BTreeSet<String> {
-    let names = [Some(container.name.as_str()), attachment.alias];
+    let alias = attachment.alias.filter(|alias| *alias != BALANCED);
+    let names = [Some(container.name.as_str()), alias];
     let names: Vec<&str> = names.into_iter().flatten().collect();
     let qualified = names.iter().filter(|_| attachment.is_weft());
     let qualified = qualified.map(|name| format!("{name}.{}", attachment.network));

@@ -7,15 +7,16 @@ use std::{
 
 use anyhow::Context;
 use serde::Deserialize;
-use weft::api::http::types::EndpointState;
+use weft::{api::http::types::EndpointState, core::services::hosts::is_host};
 
+use super::model::{ENCRYPTED, Model};
 use crate::cluster::{EngineHost, Engines, inside};
 
 /// The state of one host.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeenHost {
     pub(super) containers: Vec<SeenContainer>,
-    /// The endpoints of the complete cluster, as this host lists them: name, node and network.
+    /// The endpoints of the complete cluster, as this host lists them, except those of hosts: name, node and network.
     pub(super) endpoints: Vec<(String, String, String)>,
     /// The number of endpoint interfaces in the namespace of each network.
     pub(super) interfaces: BTreeMap<String, usize>,
@@ -78,22 +79,30 @@ struct NetworkSetting {
 }
 
 /// Returns the state of all hosts.
-pub(super) async fn observe(engines: &Engines) -> anyhow::Result<Vec<SeenHost>> {
+pub(super) async fn observe(engines: &Engines, model: &Model) -> anyhow::Result<Vec<SeenHost>> {
     let mut seen = Vec::new();
-    for host in engines.hosts() {
-        let one = observe_host(host).await;
+    for (at, host) in engines.hosts().iter().enumerate() {
+        let one = observe_host(host, model.has_podman(at)).await;
         seen.push(one.with_context(|| format!("cannot read the state of {}", host.name()))?);
     }
     Ok(seen)
 }
 
-async fn observe_host(host: &EngineHost) -> anyhow::Result<SeenHost> {
+async fn observe_host(host: &EngineHost, has_podman: bool) -> anyhow::Result<SeenHost> {
     let mut seen = SeenHost {
         containers: containers(host).await?,
         ..SeenHost::default()
     };
+    if has_podman {
+        let inspected = host
+            .podman("podman container inspect $(podman ps --all --quiet)", "")
+            .await?;
+        let inspected: Vec<InspectedContainer> = serde_json::from_str(&inspected)?;
+        seen.containers
+            .extend(inspected.into_iter().map(SeenContainer::from));
+    }
     for endpoint in host.client().endpoints(None).await? {
-        if endpoint.state == EndpointState::Joined {
+        if endpoint.state == EndpointState::Joined && !is_host(endpoint.node, endpoint.id) {
             let node = endpoint.node_name.context("a node has no name")?;
             let network = endpoint.network_name.context("a network has no name")?;
             let name = endpoint.name.to_string();
@@ -112,6 +121,8 @@ async fn observe_host(host: &EngineHost) -> anyhow::Result<SeenHost> {
     }
     let links = host.command(&["ip", "-o", "link"]).await?;
     seen.stray = endpoint_links(links.done()?);
+    seen.stray
+        .retain(|name| !name.starts_with(&format!("weft-{ENCRYPTED}@")));
     seen.held = host.client().ipam().await?.iter().map(|it| it.held).sum();
     Ok(seen)
 }
@@ -123,20 +134,26 @@ pub(super) async fn containers(host: &EngineHost) -> anyhow::Result<Vec<SeenCont
     let mut containers = Vec::new();
     for ListedObject { id } in listed {
         let found: InspectedContainer = engine.get(&format!("/containers/{id}/json")).await?;
+        containers.push(found.into());
+    }
+    Ok(containers)
+}
+
+impl From<InspectedContainer> for SeenContainer {
+    fn from(found: InspectedContainer) -> Self {
         let networks = found.network_settings.networks.into_iter();
         let address = |(network, setting): (String, NetworkSetting)| {
             Some((network, setting.address.parse().ok()?))
         };
         let is_running = found.state.status == "running";
-        containers.push(SeenContainer {
+        Self {
             name: found.name.trim_start_matches('/').to_owned(),
             hostname: found.config.hostname,
             pid: is_running.then_some(found.state.pid),
             state: format!("{} {}", found.state.status, found.state.error),
             addresses: networks.filter_map(address).collect(),
-        });
+        }
     }
-    Ok(containers)
 }
 
 /// Returns the names of the links that belong to endpoints, from the output of `ip -o link`.

@@ -121,6 +121,13 @@ pub(super) enum Operation {
     ComposeDown {
         host: usize,
     },
+    /// Starts the containers of Podman for the first time.
+    InstallPodman {
+        host: usize,
+    },
+    RestartPodmanService {
+        host: usize,
+    },
     /// Runs several short-lived containers at the same time in the small network.
     Jobs {
         host: usize,
@@ -192,6 +199,9 @@ impl Operation {
                         false => Self::ComposeUp { host },
                     },
                 )
+            }
+            OperationKind::Jobs if is_killed && model.has_podman(host) => {
+                Some(Self::RestartPodmanService { host })
             }
             OperationKind::Jobs => Some(Self::Jobs { host, count: JOBS }),
             OperationKind::RestartEngine => Some(Self::RestartEngine { host, is_killed }),
@@ -284,6 +294,7 @@ fn run(model: &Model, host: usize, rng: &mut StdRng) -> Option<Operation> {
         is_restarted,
         is_running: true,
         is_composed: false,
+        is_of_podman: false,
     }))
 }
 
@@ -308,7 +319,7 @@ fn free_address(model: &Model, rng: &mut StdRng) -> Option<Ipv4Addr> {
 fn of_user(model: &Model) -> impl Iterator<Item = &Container> {
     let is_permanent = |it: &Container| [OUTSIDE, AGENT].contains(&it.name.as_str());
     let containers = model.containers.iter();
-    containers.filter(move |it| !it.is_composed && !is_permanent(it))
+    containers.filter(move |it| !it.is_composed && !it.is_of_podman && !is_permanent(it))
 }
 
 /// Returns a name that no container of the host has.
@@ -394,6 +405,10 @@ impl fmt::Display for Operation {
                 name,
                 network,
             } => write!(f, "h{}: disconnect {name} from {network}", host + 1),
+            Self::InstallPodman { host } => write!(f, "h{}: start Podman's containers", host + 1),
+            Self::RestartPodmanService { host } => {
+                write!(f, "h{}: replace Podman's service", host + 1)
+            }
             Self::ComposeUp { host } => write!(f, "h{}: docker-compose up", host + 1),
             Self::ComposeDown { host } => write!(f, "h{}: docker-compose down", host + 1),
             Self::Jobs { host, count } => {

@@ -14,6 +14,7 @@ use super::{
         Attachment, BRIDGE, Container, ENCRYPTED, LAN, Model, NETWORKS, OUTSIDE, PROJECT, SERVICES,
     },
     operation::{HostBoot, Operation},
+    podman,
 };
 use crate::cluster::{EngineHost, Engines, IMAGE, Observation, run, until};
 
@@ -119,6 +120,10 @@ pub(super) async fn perform(
             name,
             network,
         } => docker(*host, &["network", "disconnect", network, name]).await,
+        Operation::InstallPodman { host } => podman::install(&engines.hosts()[*host], *host).await,
+        Operation::RestartPodmanService { host } => {
+            podman::restart_service(&engines.hosts()[*host], *host).await
+        }
         Operation::ComposeUp { host } => compose(&engines.hosts()[*host], "up --detach").await,
         Operation::ComposeDown { host } => compose(&engines.hosts()[*host], "down").await,
         Operation::Jobs { host, count } => run_jobs(&engines.hosts()[*host], model, *count).await,
@@ -149,7 +154,7 @@ pub(super) async fn perform(
             host.start_weft(&[])?;
             host.until_up().await
         }
-        Operation::Reboot(boots) => reboot(engines, boots).await,
+        Operation::Reboot(boots) => reboot(engines, model, boots).await,
         Operation::ReloadFirewall { host } => {
             let reload = ["sh", "-c", RELOAD_FIREWALL];
             let reloaded = engines.hosts()[*host].command(&reload).await?;
@@ -264,7 +269,7 @@ async fn run_jobs(host: &EngineHost, model: &Model, count: usize) -> anyhow::Res
     Ok(())
 }
 
-async fn reboot(engines: &mut Engines, boots: &[HostBoot]) -> anyhow::Result<()> {
+async fn reboot(engines: &mut Engines, model: &Model, boots: &[HostBoot]) -> anyhow::Result<()> {
     for boot in boots {
         engines.reboot(boot.host).await?;
     }
@@ -280,6 +285,9 @@ async fn reboot(engines: &mut Engines, boots: &[HostBoot]) -> anyhow::Result<()>
         match is_daemon {
             true => engines.host(host).start_weft(&[])?,
             false => engines.host(host).start_engine()?,
+        }
+        if !is_daemon && model.has_podman(host) {
+            podman::start_in_background(&engines.hosts()[host], host).await?;
         }
     }
     for boot in boots {

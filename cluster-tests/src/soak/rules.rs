@@ -10,8 +10,8 @@ use clap::ValueEnum;
 
 use super::{
     first_queries,
-    model::{BRIDGE, Container, Model, RunningContainer},
-    names::{KnownContainers, all_names},
+    model::{BRIDGE, Container, ENCRYPTED, Model, RunningContainer},
+    names::{KnownContainers, all_names, names_in},
     observe::{SeenContainer, SeenHost},
     probe::{Requests, Responses, probe_all},
 };
@@ -44,6 +44,8 @@ pub enum Rule {
     PublicNames,
     /// Containers of a network reach each other
     Reachability,
+    /// A service and its published port lead to running containers, and hosts reach the containers of their network
+    Services,
     /// Containers outside a network cannot reach it
     Isolation,
     /// Each endpoint, interface, namespace and address belongs to a running container
@@ -220,7 +222,13 @@ impl<'a> Comparison<'a> {
             for (_, _, network) in endpoints.iter().filter(|(_, of, _)| *of == node) {
                 *interfaces.entry(network.clone()).or_default() += 1;
             }
-            let held: usize = interfaces.values().sum();
+            // Only Docker holds addresses. Each container of Podman has one network.
+            let containers = self.running.iter().map(|it| &it.container);
+            let of_podman = containers.filter(|it| it.host == at && it.is_of_podman);
+            let held = interfaces.values().sum::<usize>() - of_podman.count();
+            if self.model.service.is_some() {
+                *interfaces.entry(ENCRYPTED.to_owned()).or_default() += 1;
+            }
             let is_clear = host.interfaces == interfaces
                 && host.stray.is_empty()
                 && usize::try_from(host.held) == Ok(held);
@@ -275,7 +283,11 @@ impl<'a> Comparison<'a> {
             optional: self.running.iter().chain(before).collect(),
         };
         let mut faults = Vec::new();
-        for RunningContainer { container, seen } in self.running.iter().filter(|it| !is_old(it)) {
+        for RunningContainer { container, seen } in self
+            .running
+            .iter()
+            .filter(|it| !is_old(it) && !it.container.is_of_podman)
+        {
             match first_queries::answers(seen.pid.unwrap_or_default()) {
                 Ok(mut answers) => {
                     // The engine had connected such a container to its own networks, before the start failed.
@@ -331,7 +343,10 @@ pub(super) fn queries(client: &RunningContainer, running: &[RunningContainer]) -
     Requests {
         pid: client.seen.pid.unwrap_or_default(),
         resolver: SocketAddr::from((resolver, DNS_PORT)),
-        names: all_names(running),
+        names: match client.container.is_of_podman {
+            true => names_in(running, client.container.networks[0].network),
+            false => all_names(running),
+        },
         pages: BTreeMap::new(),
     }
 }

@@ -1,12 +1,18 @@
 //! Traffic between endpoints: daemons on separate hosts (network namespaces), endpoints in sandboxes, real packets.
 
 mod away;
+mod blocked;
 mod changes;
 mod conntrack;
 mod encryption;
 mod families;
+mod hosts;
 mod names;
 mod plugins;
+mod published;
+mod servers;
+mod services;
+mod underlays;
 mod update;
 mod upgrade;
 mod userspace_wireguard;

@@ -60,6 +60,36 @@ async fn source_follows_the_address_that_the_peer_uses() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn source_changes_when_the_node_moves_to_another_address() -> anyhow::Result<()> {
+    let mut cluster = start(Underlay::create(2)?, 2).await?;
+    let (here, there) = connect(&cluster, &["--encrypted"]).await?;
+    let underlay = cluster.underlay()?;
+    add_address(underlay, 1, "192.0.2.102")?;
+    let first = underlay.address(1);
+    let drop = format!(
+        "nft add table inet t
+        nft add chain inet t in '{{ type filter hook input priority 0; }}'
+        nft add rule inet t in udp dport 9339 ip daddr {first} drop"
+    );
+    cluster[1].stop().await?;
+    // The host keeps the former address, but it no longer leads to it.
+    shell(cluster.underlay()?.host(1), &drop)?;
+    let port = cluster[1].address().port();
+
+    cluster[1].listen_at(([192, 0, 2, 102], port).into());
+    cluster[1].start()?;
+
+    cluster[1].until_ready().await?;
+    let sent = "nft add table inet t
+        nft add chain inet t in '{ type filter hook input priority 0; }'
+        nft add rule inet t in udp dport 9339 ip saddr != 192.0.2.102 drop";
+    shell(cluster.underlay()?.host(0), sent)?;
+    until_connected(&there, &here).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
 async fn ipv6_datagram_with_a_checksum_of_zero_arrives() -> anyhow::Result<()> {
     let cluster = start(Underlay::create(2)?, 2).await?;

@@ -1,14 +1,11 @@
 //! A host with Podman and a host with Docker in one network. Needs the root file system of `.ci/engines`, which has both.
 
-use std::fs;
+use std::time::Duration;
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Engines, IMAGE};
+use cluster_tests::cluster::{Engines, IMAGE, Observation, until};
 
-use super::{WEFT, until_driver};
-
-/// Prepares Podman on a host whose directory is the first argument, and runs a container that contacts the second one by name.
-const SCRIPT: &str = include_str!("podman.sh");
+use super::{WEFT, services::until_ready, until_driver};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and Podman"]
@@ -31,12 +28,79 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
         .docker(&[&options[..], &command].concat())
         .await?
         .done()?;
-    let root = podman.directory().join("web/bin");
-    fs::create_dir_all(&root)?;
-    fs::copy("/bin/busybox", root.join("busybox"))?;
+    podman.install_podman().await?;
+    let script = "podman network create --driver weft app >/dev/null
+        podman run --rm --network app box wget -q -O - http://web./";
 
-    let page = podman.shell(SCRIPT, &[("PROGRAM", WEFT)]).await?;
+    let page = podman.podman(script, "").await?;
 
     ensure!(page == "hello from web\n", "{page}");
+    labels_and_health_define_a_service(&engines).await?;
+    containers_start_after_a_power_failure_before_the_daemon(&mut engines).await?;
+    endpoint_is_removed_after_a_missed_teardown(&mut engines).await?;
     engines.end()
+}
+
+async fn labels_and_health_define_a_service(engines: &Engines) -> anyhow::Result<()> {
+    let (other, host) = (&engines.hosts()[0], &engines.hosts()[1]);
+    // Without systemd, Podman runs a check only on request.
+    let run = "podman run --detach --network app --name api1 --label weft.service=api \\
+        --health-cmd 'cat /ready' --health-retries 1 box sleep 900";
+
+    host.podman(run, "").await?;
+
+    until_ready(other, 0).await?;
+    for (change, ready) in [("touch", 1), ("rm", 0)] {
+        let check = format!(
+            "podman exec api1 busybox {change} /ready; podman healthcheck run api1 || true"
+        );
+        host.podman(&check, "").await?;
+        until_ready(other, ready).await?;
+    }
+    host.podman("podman rm --force --time 0 api1", "").await?;
+    Ok(())
+}
+
+async fn containers_start_after_a_power_failure_before_the_daemon(
+    engines: &mut Engines,
+) -> anyhow::Result<()> {
+    // As Quadlet starts a service: with a new id at each boot.
+    let service =
+        "podman run --detach --rm --replace --network app:ip=10.0.0.50 --name db box sleep 900";
+    let others = "podman run --detach --restart always --network app --name kept box sleep 900
+        podman run --detach --rm --network app --name job box sleep 900";
+    engines.hosts()[1]
+        .podman(&format!("{service}\n{others}"), "")
+        .await?;
+
+    engines.reboot(1).await?;
+    let boot =
+        format!("({service}; podman start --all --filter restart-policy=always) >boot.log 2>&1 &");
+    engines.hosts()[1].podman(&boot, "").await?;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    engines.host(1).start_weft(&[])?;
+
+    until_endpoints(engines, &["db joined", "kept joined", "web joined"]).await
+}
+
+async fn endpoint_is_removed_after_a_missed_teardown(engines: &mut Engines) -> anyhow::Result<()> {
+    let without_daemon = "WEFT_SOCKET=/nowhere podman rm --force --time 0 db || true";
+
+    engines.hosts()[1].podman(without_daemon, "").await?;
+
+    until_endpoints(engines, &["kept joined", "web joined"]).await
+}
+
+async fn until_endpoints(engines: &Engines, expected: &[&str]) -> anyhow::Result<()> {
+    until("the host with Podman has these endpoints", async || {
+        let endpoints = engines.hosts()[1].client().endpoints(Some("app")).await?;
+        let actual: Vec<String> = endpoints
+            .iter()
+            .map(|it| format!("{} {}", it.name, it.state.as_str()))
+            .collect();
+        Ok(Observation::when(actual == expected, || {
+            format!("{actual:?}")
+        }))
+    })
+    .await
 }

@@ -19,6 +19,7 @@ async fn containers_work_after_everyday_operations() -> anyhow::Result<()> {
         program: WEFT.into(),
         previous: None,
         hosts: 3,
+        has_podman: false,
         seed: SEED,
         duration: DURATION,
         skipped: BTreeSet::new(),

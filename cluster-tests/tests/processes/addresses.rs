@@ -1,7 +1,10 @@
 //! Address allocation without a leader, and the addresses of a permanently lost node.
 
+use std::collections::BTreeSet;
+
 use anyhow::Context;
 use cluster_tests::cluster::{Cluster, Observation, Profile, until};
+use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
 use weft::{api::http::types::Endpoint, core::model::NodeId};
 
@@ -77,7 +80,7 @@ async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -
     cluster[alone].until_ready().await?;
     cluster[alone].run(&create).await?.refused(
         6,
-        &["cannot allocate an address in network app: this node was restarted and needs a leader to confirm its address leases; existing endpoints keep their addresses"],
+        &["cannot allocate an address in network app: this node needs a leader to confirm its address leases; existing endpoints keep their addresses"],
     )?;
 
     for at in &others {
@@ -86,6 +89,54 @@ async fn isolated_node_allocates_leased_addresses_and_rejects_other_requests() -
     cluster.until_leader().await?;
     cluster[alone].run(&create).await?.done()?;
     cluster[alone].run(&fixed).await?.done()?;
+    cluster.end().await
+}
+
+/// A subnet has 16 blocks, so the other nodes need addresses from these.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; .ci/run runs it"]
+async fn more_nodes_than_blocks_get_an_address_at_once_while_one_does_not_answer()
+-> anyhow::Result<()> {
+    const NODES: usize = 22;
+    // The frozen node counts as alive, like one that is overloaded.
+    let settings = [("WEFT_MEMBERSHIP", "suspect-for=5m")];
+    let cluster = Cluster::start_with_env(WEFT, NODES, &settings).await?;
+    let create = ["network", "create", "app", "--subnet", "10.9.0.0/26"];
+    cluster[0].run(&create).await?.done()?;
+    let all = cluster.running();
+    cluster
+        .until_on(&all, "the node has the network", async |node| {
+            let applied = node
+                .run(&["table", "put", "app", "notes", node.name(), "here"])
+                .await?;
+            Ok(Observation::when(applied.code == Some(0), || {
+                format!("{applied:?}")
+            }))
+        })
+        .await?;
+    let voters = cluster[cluster.until_leader().await?]
+        .client()
+        .status()
+        .await?
+        .raft
+        .voters;
+    let mut frozen = NODES - 1;
+    while voters.contains(&cluster[frozen].id().await?) {
+        frozen -= 1;
+    }
+    cluster[frozen].signal(Signal::SIGSTOP)?;
+
+    let others = cluster.others(frozen);
+    let created = others.iter().map(async |at| {
+        cluster
+            .create_endpoint(*at, "app", &format!("web{at}"))
+            .await
+    });
+    let created = try_join_all(created).await;
+    cluster[frozen].signal(Signal::SIGCONT)?;
+
+    let addresses: BTreeSet<_> = created?.iter().map(|endpoint| endpoint.address).collect();
+    assert_eq!(addresses.len(), others.len());
     cluster.end().await
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::cluster::{Cluster, Observation, OnDisk, until};
+use cluster_tests::cluster::{Cluster, Observation, OnDisk, Strace, until};
 use serde_json::Value;
 use tokio::time::sleep;
 use weft::{api::http::types::CreateNetwork, core::model::Name};
@@ -86,18 +86,26 @@ async fn node_whose_log_is_on_the_full_disk_continues_and_restarts() -> anyhow::
     cluster.end().await
 }
 
+/// On a full disk, the write of the small member list may still find free pages in the data file. So the syncs fail instead.
 #[tokio::test]
-#[ignore = "needs root"]
-async fn member_that_joined_while_the_disk_was_full_is_stored_later() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_on_disks(WEFT, 3, (OnDisk::Data, DISK)).await?;
-    cluster.until_leader().await?;
-    cluster[2].fill_disk()?;
-    until_disk_full(&cluster, 2, 0).await?;
+#[ignore = "needs root and strace"]
+async fn member_that_joined_while_the_disk_failed_is_stored_later() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    let syncs = Strace::failing_syncs(&cluster[2]).await?;
     cluster.join().await?;
-    cluster.until_members(4).await?;
     let newest = cluster[3].id().await?;
+    until("the write of the member list fails", async || {
+        let logged = cluster[2].logged();
+        // The log has the id until the name is known.
+        let names = ["n4".to_owned(), newest.to_string()];
+        let is_up = |name| logged.contains(&format!("member is up node={name}"));
+        let is_known = names.iter().any(is_up);
+        let has_failed = is_known && logged.contains("cannot store the member list");
+        Ok(Observation::when(has_failed, || logged))
+    })
+    .await?;
 
-    cluster[2].free_disk()?;
+    syncs.end().await?;
     sleep(MEMBERS_RETRIED_WITHIN).await;
     for at in [2, 0, 1, 3] {
         cluster[at].kill().await?;
@@ -105,7 +113,6 @@ async fn member_that_joined_while_the_disk_was_full_is_stored_later() -> anyhow:
     cluster[2].start()?;
     cluster[2].until_ready().await?;
 
-    assert!(cluster[2].logged().contains("cannot store the member list"));
     let members = cluster[2].client().members().await?;
     let is_known = members.iter().any(|member| member.node == newest);
     assert!(is_known, "{members:?}");

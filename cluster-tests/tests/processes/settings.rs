@@ -1,8 +1,9 @@
-//! The precedence of settings.
+//! The precedence of settings, and settings for nodes that come and go.
 
 use std::fs;
 
-use cluster_tests::cluster::{Cluster, Profile, run};
+use cluster_tests::cluster::{Cluster, Observation, Profile, run, until};
+use nix::sys::signal::Signal;
 
 use crate::WEFT;
 
@@ -85,5 +86,45 @@ async fn subnets_are_allocated_from_the_configured_default_pools() -> anyhow::Re
     let network = cluster.create_network(at, "app").await?;
 
     assert_eq!(network.subnets[0].prefix.to_string(), "10.99.0.0/26");
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn node_leaves_on_sigterm_and_joins_again_with_the_replaced_token() -> anyhow::Result<()> {
+    let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
+    let (first, scaled) = (cluster.add()?, cluster.add()?);
+    let file = cluster.place().join("token");
+    for node in [first, scaled] {
+        cluster[node].set("WEFT_TOKEN_FILE", &file.to_string_lossy());
+    }
+    cluster.init_at(first).await?;
+    let seed = cluster[first].address().to_string();
+    let start = async |cluster: &mut Cluster| {
+        let mut up = cluster[scaled].up();
+        // Without the option, a node that has left does not join again under a service manager.
+        up.args(["--join", &seed, "--leave-on-terminate"])
+            .env("NOTIFY_SOCKET", file.with_file_name("notify"));
+        cluster[scaled].start_as(up)?;
+        let id = cluster[scaled].until_ready().await?.node;
+        cluster.until_members(2).await?;
+        anyhow::Ok(id)
+    };
+    let id = start(&mut cluster).await?;
+
+    cluster[scaled].signal(Signal::SIGINT)?;
+    cluster[scaled].until_ended().await?;
+    assert_eq!(start(&mut cluster).await?, id);
+
+    cluster[scaled].stop().await?;
+    let token = cluster[first].client().token_rotate().await?.token;
+    until("the file has the new token", async || {
+        let is_new = fs::read_to_string(&file)?.trim() == token;
+        Ok(Observation::when(is_new, || {
+            "it has another one".to_owned()
+        }))
+    })
+    .await?;
+    assert_ne!(start(&mut cluster).await?, id);
+    cluster[scaled].stop().await?;
     cluster.end().await
 }

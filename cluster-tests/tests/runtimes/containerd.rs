@@ -48,6 +48,8 @@ async fn containerd_container_reaches_other_hosts_and_the_outside() -> anyhow::R
         "uplink0    inet 172.30.",
         "listed shop ",
         "page of shop",
+        "CNI plugin bridge of the uplink",
+        "rules left: 0",
         "internal: 0 uplinks",
         &format!("there is {there}"),
     ] {

@@ -40,13 +40,17 @@ ctr --address "$at/containerd.sock" run --rm --cni --rootfs "$at/web" web /bin/b
 address='IP=10.0.0.80;'
 call() {
     python3 -c '
-import json, sys
+import json, os, sys
 network = json.load(sys.stdin)
 ports = [{"HostPort": 8080, "ContainerPort": 80, "Protocol": "tcp", "HostIP": "0.0.0.0"}]
 plugin = network.pop("plugins")[0]
-print(json.dumps(network | plugin | {"runtimeConfig": {"portMappings": ports}}))' </etc/cni/net.d/10-weft-app.conflist |
+if os.path.exists(sys.argv[1]):
+    plugin["prevResult"] = json.load(open(sys.argv[1]))
+print(json.dumps(network | plugin | {"runtimeConfig": {"portMappings": ports}}))' "$at/result" </etc/cni/net.d/10-weft-app.conflist |
         CNI_COMMAND=$1 CNI_NETNS=$2 CNI_CONTAINERID=default-$(printf %064d 1) CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin \
-            CNI_ARGS="IgnoreUnknown=1;${address}NERDCTL_CNI_DHCP_HOSTNAME=shop" /opt/cni/bin/weft >/dev/null
+            CNI_ARGS="IgnoreUnknown=1;${address}NERDCTL_CNI_DHCP_HOSTNAME=shop" /opt/cni/bin/weft >"$at/answer" ||
+        { cat "$at/answer"; return 1; }
+    case $1 in ADD) mv "$at/answer" "$at/result" ;; DEL) rm -f "$at/result" ;; esac
 }
 echo "page of shop" >"$at/web/index.html"
 unshare --net busybox httpd -f -h "$at/web" &
@@ -57,7 +61,11 @@ call DEL ""
 call ADD /proc/$server/ns/net
 "$weft" endpoint ls app | grep '^shop .* 10.0.0.80/' | sed 's/^/listed /'
 busybox wget -Y off -q -O - http://172.30.0.1:8080/
+call CHECK /proc/$server/ns/net
+nsenter --target $server --net ip address flush dev uplink0
+call CHECK /proc/$server/ns/net || echo "check failed"
 call DEL ""
+echo "rules left: $(iptables -S | grep -c ' 172\.30\.' || true)"
 
 # An internal network has no uplink. The former one is left, because its detachment had no namespace.
 nsenter --target $server --net ip link del uplink0

@@ -41,8 +41,11 @@ async fn scrape_has_all_metrics_of_the_dashboard_the_alerts_and_the_docs() -> an
     for name in [DASHBOARD, ALERTS, PAGE].into_iter().flat_map(metric_names) {
         // These metrics exist for each WireGuard peer. The tests of encrypted networks check them.
         let needs_peer = name.starts_with("weft_wireguard_") && !name.ends_with("_info");
+        // This one exists for each plugin. The tests of faulty plugins check it.
+        let needs_plugin = name == "weft_plugin_up";
+        let name = name.trim_end_matches("_bucket");
         ensure!(
-            needs_peer || scrape.contains(&format!("# TYPE {name} ")),
+            needs_peer || needs_plugin || scrape.contains(&format!("# TYPE {name} ")),
             "no {name}"
         );
     }

@@ -7,7 +7,7 @@ use hyper::Method;
 use super::{Client, ClientError, NO_BODY, uri::with_wait};
 use crate::api::http::{
     authority::{Authority, RotateAuthority},
-    cluster::{Freshness, Voters},
+    cluster::{ClusterBackup, Freshness, Voters},
     pools::{PoolInUse, SetPools},
 };
 
@@ -18,6 +18,11 @@ impl Client {
     /// Requests the voters, with the reason for each role.
     pub async fn voters(&self) -> Result<Voters, ClientError> {
         self.get("/v1/cluster/voters").await
+    }
+
+    /// Requests the state of the cluster, for `weft cluster restore`.
+    pub async fn backup(&self) -> Result<ClusterBackup, ClientError> {
+        self.get("/v1/cluster/backup").await
     }
 
     /// Waits up to `wait` until the node has applied all changes that are committed now. Later reads include them.

@@ -1,9 +1,12 @@
 //! Client of the control API, over its Unix socket. The command line and the tests use it.
 
+mod bench;
 mod cluster;
 mod members;
+mod services;
 mod trust;
 mod uri;
+mod waiting;
 mod watch;
 
 use std::{
@@ -16,7 +19,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{net::UnixStream, time::timeout};
+use tokio::net::UnixStream;
 
 pub use watch::WatchStream;
 
@@ -25,7 +28,7 @@ use self::uri::{
     with_wait,
 };
 use super::http::types::{
-    Applied, Blob, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
+    Applied, Blob, Code, CreateEndpoint, CreateNetwork, Driver, Endpoint, EndpointDetail, Entry,
     ErrorBody, Failure, JoinQuery, Leave, Left, LeftEndpoint, ListedNetwork, Network,
     NetworkDetail, PluginInfo, PutEntry, PutMode, RotateToken, Status, Table, Token, UpdateNetwork,
     UpdatedNetwork, WatchQuery,
@@ -35,6 +38,8 @@ use crate::plugin::ResponseStream;
 
 /// Maximum length of a response, in bytes.
 const ANSWER_MAX: usize = 256 * 1024 * 1024;
+/// Maximum length of a URI, in bytes: more than the longest key.
+const URI_MAX: usize = 16 * 1024;
 /// Default timeout of a call: longer than the election of a leader.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum time for a leave, which can include several elections.
@@ -103,6 +108,9 @@ impl std::fmt::Display for DisplaySeconds {
 pub struct Client {
     socket: PathBuf,
     deadline: Duration,
+    /// Whether the caller has chosen the timeout. The default one is extended while the daemon answers other requests.
+    is_deadline_fixed: bool,
+    wait_notice: Option<fn(&str)>,
 }
 
 impl Client {
@@ -111,12 +119,15 @@ impl Client {
         Self {
             socket: socket.into(),
             deadline: DEADLINE,
+            is_deadline_fixed: false,
+            wait_notice: None,
         }
     }
 
     /// Sets the timeout of each call.
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
+        self.is_deadline_fixed = true;
         self
     }
 
@@ -128,6 +139,22 @@ impl Client {
     /// Requests the status of the node.
     pub async fn status(&self) -> Result<Status, ClientError> {
         self.get("/v1/status").await
+    }
+
+    /// Like [`Self::status`], but waits for a daemon that is starting, as all other requests do.
+    pub(crate) async fn status_after_start(&self) -> Result<Status, ClientError> {
+        match self.status().await {
+            Err(ClientError::Refused(failure)) if failure.code == Code::NotReady => {
+                self.networks().await?;
+                self.status().await
+            }
+            status => status,
+        }
+    }
+
+    /// Like [`Self::status`], after the node has asked the leader and probed its tunnels.
+    pub async fn checked_status(&self) -> Result<Status, ClientError> {
+        self.get("/v1/status?check=true").await
     }
 
     /// Requests all networks.
@@ -378,11 +405,11 @@ impl Client {
     }
 
     async fn follow<E: DeserializeOwned>(&self, uri: &str) -> Result<WatchStream<E>, ClientError> {
-        let opened = self.open(request(Method::GET, uri, NO_BODY));
-        let response = self.with_timeout(opened).await?;
+        let opened = self.open(request(Method::GET, uri, NO_BODY)?);
+        let response = self.with_timeout("the daemon", opened).await?;
         if !response.status().is_success() {
             let status = response.status();
-            let body = self.with_timeout(self.read(response)).await?;
+            let body = self.with_timeout("the daemon", self.read(response)).await?;
             return Err(self.error_from_response(status, &body));
         }
         Ok(WatchStream::new(&self.socket, response))
@@ -416,7 +443,7 @@ impl Client {
     /// Requests the metrics in the text format of Prometheus.
     pub async fn metrics(&self) -> Result<String, ClientError> {
         let text = self
-            .exchange(request(Method::GET, "/v1/metrics", NO_BODY))
+            .exchange(request(Method::GET, "/v1/metrics", NO_BODY)?)
             .await?;
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
@@ -429,7 +456,10 @@ impl Client {
 
     /// Returns a client whose timeout is longer by the time that the daemon may wait.
     fn with_longer_deadline(&self, wait: Duration) -> Self {
-        self.clone().with_deadline(self.deadline + wait)
+        Self {
+            deadline: self.deadline + wait,
+            ..self.clone()
+        }
     }
 
     async fn get<T: DeserializeOwned>(&self, uri: &str) -> Result<T, ClientError> {
@@ -442,7 +472,7 @@ impl Client {
         uri: &str,
         body: Option<&impl Serialize>,
     ) -> Result<T, ClientError> {
-        let answer = self.exchange(request(method, uri, body)).await?;
+        let answer = self.exchange(request(method, uri, body)?).await?;
         serde_json::from_slice(&answer).map_err(|error| self.unexpected_response(&error))
     }
 
@@ -452,36 +482,23 @@ impl Client {
         uri: &str,
         body: Option<&impl Serialize>,
     ) -> Result<(), ClientError> {
-        self.exchange(request(method, uri, body)).await?;
+        self.exchange(request(method, uri, body)?).await?;
         Ok(())
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
-        let answered = async {
-            let response = self.open(request).await?;
-            let status = response.status();
-            let body = self.read(response).await?;
-            if status.is_success() {
-                Ok(body)
-            } else {
-                Err(self.error_from_response(status, &body))
-            }
-        };
-        self.with_timeout(answered).await
+        let usual = waiting::usual_wait(request.method(), &request.uri().to_string());
+        self.with_timeout(usual, self.round_trip(request)).await
     }
 
-    async fn with_timeout<T>(
-        &self,
-        call: impl Future<Output = Result<T, ClientError>>,
-    ) -> Result<T, ClientError> {
-        timeout(self.deadline, call)
-            .await
-            .unwrap_or_else(|_elapsed| {
-                Err(ClientError::TimedOut {
-                    socket: self.socket.clone(),
-                    after: self.deadline,
-                })
-            })
+    async fn round_trip(&self, request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
+        let response = self.open(request).await?;
+        let status = response.status();
+        let body = self.read(response).await?;
+        match status.is_success() {
+            true => Ok(body),
+            false => Err(self.error_from_response(status, &body)),
+        }
     }
 
     async fn open(&self, request: Request<Full<Bytes>>) -> Result<ResponseStream, ClientError> {
@@ -536,7 +553,21 @@ fn connection_error(
 /// An empty body.
 const NO_BODY: Option<&()> = None;
 
-fn request(method: Method, uri: &str, body: Option<&impl Serialize>) -> Request<Full<Bytes>> {
+fn request(
+    method: Method,
+    uri: &str,
+    body: Option<&impl Serialize>,
+) -> Result<Request<Full<Bytes>>, Failure> {
+    if uri.len() > URI_MAX {
+        return Err(Failure::new(
+            Code::TooLarge,
+            "a name, key or path is too long",
+        ));
+    }
+    let path = uri.split('?').next().unwrap_or_default();
+    if path.split('/').skip(1).any(str::is_empty) {
+        return Err(Failure::new(Code::Invalid, "a name must not be empty"));
+    }
     let body = body.map(|body| {
         serde_json::to_vec(body).expect("these types have string keys and no failing fields")
     });
@@ -546,5 +577,5 @@ fn request(method: Method, uri: &str, body: Option<&impl Serialize>) -> Request<
         .header("host", "weft")
         .header("content-type", "application/json")
         .body(Full::new(body.unwrap_or_default().into()))
-        .expect("every part of the uri is escaped")
+        .map_err(|error| Failure::new(Code::BadRequest, error.to_string()))
 }

@@ -30,6 +30,12 @@ pub(super) fn endpoint_uri(network: &str, endpoint: &str, rest: &str) -> String 
     uri
 }
 
+pub(super) fn service_uri(network: &str, service: &str) -> String {
+    let mut uri = network_uri(network, "/services/");
+    escape(service, &mut uri);
+    uri
+}
+
 pub(super) fn member_uri(member: &str) -> String {
     let mut uri = String::from("/v1/members/");
     escape(member, &mut uri);

@@ -1,4 +1,4 @@
-//! `/v1/cluster/voters` and `/v1/cluster/confirm`: Raft voters and linearizable reads.
+//! `/v1/cluster`: Raft voters, linearizable reads, and backups.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    error::Failure, extract::QueryString, route_table::Routes, routes::limit, types::WaitQuery,
+    blob::Blob, error::Failure, extract::QueryString, route_table::Routes, routes::limit,
+    types::WaitQuery,
 };
 use crate::{
     controller::{self, Controller, VoterReason, VoterReport, VotersReport, VotersWait},
@@ -32,6 +33,17 @@ pub struct Voters {
     pub waits: VoterWait,
     /// All members, and removed nodes that still vote.
     pub nodes: Vec<Voter>,
+}
+
+/// `GET /v1/cluster/backup`: the state of the cluster. It contains the CA's private key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterBackup {
+    /// Number of members.
+    pub members: usize,
+    /// Number of networks.
+    pub networks: usize,
+    /// The content of the file for `weft cluster restore`.
+    pub file: Blob,
 }
 
 /// A condition, and the node that it concerns.
@@ -152,6 +164,17 @@ pub(super) fn routes() -> Routes {
     Routes::default()
         .get("/cluster/voters", voters, "Get voters")
         .post("/cluster/confirm", confirm, "Confirm cluster state")
+        .get("/cluster/backup", backup, "Get backup")
+}
+
+async fn backup(State(controller): State<Controller>) -> Result<Json<ClusterBackup>, Failure> {
+    let backup = controller.restores.backup().await?;
+    let state = backup.raft.state();
+    Ok(Json(ClusterBackup {
+        members: state.members().len(),
+        networks: state.networks().len(),
+        file: Blob(backup.encode().into()),
+    }))
 }
 
 async fn confirm(

@@ -68,7 +68,7 @@ pub enum KernelObjectKind {
     Fdb,
     /// Neighbour entry.
     Neighbour,
-    /// nftables set with the VTEPs from which a tunnel accepts packets.
+    /// Objects of nftables: the VTEPs from which a tunnel accepts packets, and the rules of services and of the host.
     Guard,
 }
 
@@ -107,15 +107,25 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn all(State(controller): State<Controller>) -> Result<Json<Vec<NetworkDataplane>>, Failure> {
-    let views = controller.drivers.dataplane(None).await?;
-    Ok(Json(views.into_iter().map(show).collect()))
+    compare(&controller, None).await
 }
 
 async fn one(
     State(controller): State<Controller>,
     PathParams(network): PathParams<String>,
 ) -> Result<Json<Vec<NetworkDataplane>>, Failure> {
-    let views = controller.drivers.dataplane(Some(&network)).await?;
+    compare(&controller, Some(&network)).await
+}
+
+async fn compare(
+    controller: &Controller,
+    network: Option<&str>,
+) -> Result<Json<Vec<NetworkDataplane>>, Failure> {
+    let mut views = controller.drivers.dataplane(network).await?;
+    for (network, view) in &mut views {
+        view.compared
+            .extend(controller.services.compare(network.id).await);
+    }
     Ok(Json(views.into_iter().map(show).collect()))
 }
 

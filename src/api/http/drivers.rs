@@ -57,6 +57,8 @@ pub struct EndpointDetail {
     #[serde(flatten)]
     pub endpoint: Endpoint,
     /// The driver of its network.
+    #[serde(with = "crate::core::model::driver_name")]
+    #[schemars(with = "String")]
     pub driver: Name,
     /// Its table entries on this node.
     pub entries: Vec<ExplainedEntry>,

@@ -13,7 +13,7 @@ use super::{
     views,
 };
 use crate::{
-    controller::{EndpointRequest, SandboxRequest},
+    controller::{DrainedEndpoint, EndpointRequest, SandboxRequest, UpdateEndpoint},
     driver::SandboxPlace,
 };
 
@@ -30,6 +30,8 @@ pub(super) fn routes() -> Routes {
         .get(all, network_endpoints, "List endpoints")
         .post(all, endpoint_create, "Create endpoint")
         .get(&one, endpoint_inspect, "Inspect endpoint")
+        .patch(&one, endpoint_update, "Update endpoint")
+        .post(&format!("{one}/drain"), endpoint_drain, "Drain endpoint")
         .delete(&one, endpoint_remove, "Remove endpoint")
         .post(&format!("{one}/join"), endpoint_join, "Join endpoint")
         .post(&format!("{one}/leave"), endpoint_leave, "Leave endpoint")
@@ -152,6 +154,32 @@ async fn endpoint_leave(
     };
     let Json(endpoint) = api.show_endpoint(left).await?;
     Ok(Json(LeftEndpoint { endpoint, applied }))
+}
+
+async fn endpoint_update(
+    State(api): State<Api>,
+    PathParams((network, endpoint)): PathParams<(String, String)>,
+    Body(requested): Body<UpdateEndpoint>,
+) -> JsonResult<Endpoint> {
+    let updated = api
+        .controller
+        .endpoints
+        .update(&network, &endpoint, requested);
+    api.show_endpoint(updated.await?).await
+}
+
+async fn endpoint_drain(
+    State(api): State<Api>,
+    PathParams((network, endpoint)): PathParams<(String, String)>,
+    QueryString(query): QueryString<WaitQuery>,
+) -> JsonResult<DrainedEndpoint> {
+    let limit = limit(query)?.unwrap_or_default();
+    Ok(Json(
+        api.controller
+            .services
+            .drain(&network, &endpoint, limit)
+            .await?,
+    ))
 }
 
 async fn endpoint_remove(

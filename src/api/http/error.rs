@@ -8,7 +8,7 @@ use axum::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::core::model::NodeId;
+use crate::core::model::{NodeId, printable};
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $code:ident = $word:literal, $status:ident, $exit:ident;)*) => {
@@ -89,6 +89,8 @@ codes! {
     NoSuchEndpoint = "no_such_endpoint", NOT_FOUND, NotFound;
     /// There is no such entry.
     NoSuchEntry = "no_such_entry", NOT_FOUND, NotFound;
+    /// There is no such service.
+    NoSuchService = "no_such_service", NOT_FOUND, NotFound;
     /// There is no such driver.
     NoSuchDriver = "no_such_driver", NOT_FOUND, NotFound;
     /// There is no such member.
@@ -105,6 +107,10 @@ codes! {
     EndpointExists = "endpoint_exists", CONFLICT, Conflict;
     /// The endpoint is not in a state that allows it.
     EndpointState = "endpoint_state", CONFLICT, Conflict;
+    /// A service of that name exists.
+    ServiceExists = "service_exists", CONFLICT, Conflict;
+    /// A node cannot apply the change, for example because a port is in use there.
+    NotInEffect = "not_in_effect", CONFLICT, Conflict;
     /// The key exists.
     EntryExists = "entry_exists", CONFLICT, Conflict;
     /// Another node wrote the entry.
@@ -166,7 +172,7 @@ impl Failure {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
-            message: message.into(),
+            message: printable(&message.into()),
             owner: None,
         }
     }

@@ -2,7 +2,7 @@
 
 use super::error::{Code, Failure};
 use crate::{
-    controller::ControllerError,
+    controller::{ControllerError, ServiceError},
     core::{allocator::AllocatorError, ipam::PoolError, model::NodeId},
     dataplane::DataplaneError,
     driver::{DriverError, IpamError, RegistryError},
@@ -70,7 +70,19 @@ fn code(error: &ControllerError) -> Code {
         ControllerError::DiskFull(_) => Code::DiskFull,
         ControllerError::Store(_) | ControllerError::Broken(_) => Code::Failed,
         ControllerError::Named { error, .. } => code(error),
+        ControllerError::Service(error) => service_code(error),
         ControllerError::Stopped => Code::Stopped,
+    }
+}
+
+fn service_code(error: &ServiceError) -> Code {
+    match error {
+        ServiceError::NotFound { .. } => Code::NoSuchService,
+        ServiceError::Exists { .. } => Code::ServiceExists,
+        ServiceError::Ports(_) | ServiceError::Unsupported { .. } => Code::Invalid,
+        ServiceError::PortInUse { .. } | ServiceError::Overlap { .. } => Code::InUse,
+        ServiceError::Kernel { .. } | ServiceError::NotInEffect { .. } => Code::NotInEffect,
+        ServiceError::Membership(_) => Code::EndpointState,
     }
 }
 

@@ -68,12 +68,16 @@ impl From<QueryRejection> for Failure {
 
 impl From<PathRejection> for Failure {
     fn from(rejection: PathRejection) -> Self {
-        Self::new(Code::BadRequest, rejection.body_text())
+        // Users of the command line have typed no URL.
+        Self::new(
+            Code::BadRequest,
+            rejection.body_text().replace("Invalid URL: ", ""),
+        )
     }
 }
 
 /// Adds error responses in JSON for unknown routes and methods.
-pub(super) fn with_fallbacks(routes: Router) -> Router {
+pub(crate) fn with_fallbacks(routes: Router) -> Router {
     routes
         .method_not_allowed_fallback(no_such_method)
         .fallback(no_such_route)

@@ -26,6 +26,7 @@ const HELP: &[(&str, &str)] = &[
     ("networks_sync", "Networks by the sync state of their entries."),
     ("ipam_addresses", "Addresses of a subnet: capacity, leased and in use."),
     ("ipam_low", "1 if 80 % or more of the subnet is in use."),
+    ("plugin_up", "1 if a plugin that a network uses works on this node."),
     ("wireguard_info", "The implementation of WireGuard on this node; always 1."),
     ("wireguard_handshake_age_seconds", "Time since the last handshake with a peer; infinite if there was none."),
     ("wireguard_sent_bytes_total", "Bytes sent to a WireGuard peer."),

@@ -3,6 +3,8 @@
 //! Modules count in plain structs, and no metric is registered globally. Each scrape writes the values of `GET /v1/status` to its
 //! own recorder.
 
+use std::collections::BTreeMap;
+
 use metrics::{Label, counter, gauge, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
@@ -13,6 +15,7 @@ use super::{
     metric_help,
     types::Status,
 };
+use crate::core::model::{Name, driver_name};
 
 /// Counters of release 0.1.0, and their names with the unit at the end. Both are exported.
 const RENAMED: [(&str, &str); 3] = [
@@ -22,12 +25,20 @@ const RENAMED: [(&str, &str); 3] = [
 ];
 
 /// Returns the response to a scrape.
-pub(super) fn render(status: &Status, pools: &[Pool]) -> String {
+pub(super) fn render(
+    status: &Status,
+    pools: &[Pool],
+    plugins: &BTreeMap<Name, Option<String>>,
+) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     with_local_recorder(&recorder, || {
         metric_help::describe();
         record(status);
         ipam::record(pools);
+        for (plugin, fault) in plugins {
+            let plugin = driver_name::text(plugin).into_owned();
+            gauge!("weft_plugin_up", "plugin" => plugin).set(f64::from(u8::from(fault.is_none())));
+        }
         status.encryption.iter().for_each(encryption::record);
     });
     recorder.handle().render()
@@ -153,7 +164,7 @@ mod tests {
             ]),
         };
 
-        let text = render(&status, &[low_pool()]);
+        let text = render(&status, &[low_pool()], &BTreeMap::new());
 
         for line in [
             "weft_ready 1",

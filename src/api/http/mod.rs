@@ -3,6 +3,7 @@
 //! **Invariant:** connections, body lengths, watches, and the time for which a client may leave a response unread are limited.
 
 pub mod authority;
+pub mod bench;
 mod blob;
 mod body;
 pub mod cluster;
@@ -14,6 +15,7 @@ mod endpoints;
 mod error;
 mod error_codes;
 pub(super) mod extract;
+mod health;
 pub mod ipam;
 pub mod members;
 mod metric_help;
@@ -22,9 +24,11 @@ mod openapi;
 pub mod pools;
 mod problems;
 mod progress;
+mod propagation_metric;
 mod responses;
 mod route_table;
 mod routes;
+pub mod services;
 pub mod sse;
 mod stream;
 mod tcp_server;
@@ -36,6 +40,7 @@ mod views;
 
 pub use blob::Base64Error;
 pub use error::Exit;
+pub(crate) use extract::with_fallbacks;
 pub use routes::{metrics_routes, routes};
 pub(crate) use tcp_server::TcpServer;
 pub(crate) use unix_server::serve_without_fallbacks;

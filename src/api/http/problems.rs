@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use crate::{
     controller::NamedMember,
     core::{
+        membership::MemberStatus,
         model::{Name, NodeId},
         node::{ClockComparison, NodeStats},
     },
@@ -42,6 +43,28 @@ pub(super) fn of(
         problems.push("this node and another one reject each other's connections, because a certificate has expired for one of them: compare the clocks of the hosts, and correct the wrong one".to_owned());
     }
     problems
+}
+
+/// Returns the problem if members have addresses of the other family: no tunnel leads to them. A member that is down counts only on
+/// a node that is alone, because it may be down for this reason.
+pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<String> {
+    let others = || {
+        members
+            .iter()
+            .map(|view| &view.member)
+            .filter(|member| !member.ours)
+    };
+    let is_alone = !others().any(|member| member.state.is_alive());
+    let counts =
+        |state: MemberStatus| state.is_alive() || (is_alone && state == MemberStatus::Down);
+    let foreign =
+        others().filter(|member| member.addr.is_ipv4() != own.is_ipv4() && counts(member.state));
+    let nodes: Vec<NodeId> = foreign.map(|member| member.node).collect();
+    let (ours, theirs) = if own.is_ipv4() { (4, 6) } else { (6, 4) };
+    (!nodes.is_empty()).then(|| format!(
+        "this node uses IPv{ours}, and {} IPv{theirs}, so their containers cannot reach each other: give all hosts an address of one family, and select it with --advertise",
+        BorrowedNodeNames::of(members).list(&nodes)
+    ))
 }
 
 /// Returns the warning for the members with stale entries, if there are any.

@@ -30,6 +30,17 @@ pub struct WaitQuery {
     pub wait_ms: Option<u64>,
 }
 
+/// `POST /v1/networks/{network}/applied`: the result of the wait, with the number of nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AppliedOn {
+    /// The result.
+    #[serde(flatten)]
+    pub applied: Applied,
+    /// Number of other live members that have applied the changes. Missing before release 0.3.0.
+    #[serde(default)]
+    pub confirmed: Option<usize>,
+}
+
 /// `POST …/endpoints/{endpoint}/leave`: the endpoint, and the result of the wait if one was requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeftEndpoint {

@@ -16,6 +16,7 @@ use super::{
     cluster, drivers as show,
     error::{Code, Failure},
     extract::{Body, PathParams, QueryString},
+    health,
     ipam::Pool,
     metrics,
     responses::{Created, Events, Exposition},
@@ -23,15 +24,18 @@ use super::{
     stream,
     transitions::{self, MemberEvent, MemberWatchQuery},
     types::{
-        Applied, Blob, CreateNetwork, Driver, Endpoint, Entry, KeyQuery, Leave, Left,
+        AppliedOn, Blob, CreateNetwork, Driver, Endpoint, Entry, KeyQuery, Leave, Left,
         ListedNetwork, Network, NetworkDetail, PluginInfo, PutEntry, RotateToken, Status, Table,
         Token, UpdateNetwork, UpdatedNetwork, WaitQuery, WatchEvent, WatchQuery,
     },
     views::{self, NameIndex},
 };
 use crate::{
-    controller::{Controller, EndpointView},
-    core::model::{Key, LimitError, Name, TableEntry, TableName, Value},
+    controller::{Controller, DataplaneReadiness, EndpointView},
+    core::{
+        model::{Key, LimitError, TableEntry, TableName, Value, driver_name},
+        services::hosts::HOSTS_OPTION,
+    },
     runtime::streams::Tls,
 };
 
@@ -65,17 +69,18 @@ pub fn routes(
     table().into_router().with_state(api)
 }
 
-/// Returns the only route of the metrics server, `GET /metrics`.
+/// Returns the routes of the metrics server: `GET /metrics`, and the documents for service discovery.
 pub fn metrics_routes(controller: Controller, tls: Tls) -> Router {
     let api = Api::new(controller, tls, None, CancellationToken::new());
-    Router::new()
+    super::services::discovery_routes()
+        .into_router()
         .route("/metrics", get(measure))
         .with_state(api)
 }
 
 pub(super) fn table() -> Routes {
     Routes::default()
-        .get("/status", status, "Get status")
+        .get("/status", health::status, "Get status")
         .get("/drivers", drivers, "List drivers")
         .get("/drivers/{driver}", driver_inspect, "Inspect driver")
         .get("/plugins", plugins, "List plugins")
@@ -87,7 +92,7 @@ pub(super) fn table() -> Routes {
         .post("/token", token_rotate, "Rotate token")
         .post("/leave", leave, "Leave cluster")
         .get("/metrics", measure, "Get metrics")
-        .get("/healthz", healthz, "Check health")
+        .get("/healthz", health::healthz, "Check health")
         .get("/openapi.json", openapi, "Get OpenAPI document")
         .get("/networks", networks, "List networks")
         .post("/networks", network_create, "Create network")
@@ -110,12 +115,14 @@ pub(super) fn table() -> Routes {
         .put(ENTRY, entry_put, "Put entry")
         .delete(ENTRY, entry_remove, "Remove entry")
         .merge(super::endpoints::routes())
+        .merge(super::services::routes())
         .merge(super::trust::routes())
         .merge(cluster::routes())
         .merge(super::authority::routes())
         .merge(super::members::routes())
         .merge(super::dataplane::routes())
         .merge(super::pools::routes())
+        .merge(super::bench::routes())
 }
 
 impl FromRef<Api> for Controller {
@@ -160,7 +167,7 @@ impl Api {
         Ok(Json(views::endpoint(view, &names)))
     }
 
-    async fn show_status(&self) -> Result<Status, Failure> {
+    pub(super) async fn show_status(&self) -> Result<Status, Failure> {
         let view = self.controller.status().await?;
         let members = self.controller.members.list().await?;
         let mut status = views::status(view, &members, &self.tls.stats())?;
@@ -168,15 +175,20 @@ impl Api {
         status.names = self.controller.sandbox_dns.status(self.dns);
         let problem = status.names.as_ref().and_then(|names| names.problem());
         status.problems.extend(problem);
+        if status
+            .dataplane
+            .as_ref()
+            .is_some_and(|it| it.state != DataplaneReadiness::Disabled)
+        {
+            status
+                .problems
+                .extend(super::problems::other_family(status.address, &members));
+        }
         let wait = self.controller.members.voters_wait();
         status.raft.waits =
             wait.map(|wait| cluster::waits(wait, &NameIndex::of(&members, &[]).nodes));
         Ok(status)
     }
-}
-
-async fn status(State(api): State<Api>) -> JsonResult<Status> {
-    Ok(Json(api.show_status().await?))
 }
 
 async fn networks(State(api): State<Api>) -> JsonResult<Vec<ListedNetwork>> {
@@ -187,7 +199,11 @@ async fn network_create(
     State(api): State<Api>,
     Body(requested): Body<CreateNetwork>,
 ) -> Result<Created<Network>, Failure> {
-    Ok(Created(api.controller.networks.create(requested).await?))
+    let network = api.controller.networks.create(requested).await?;
+    if network.options.contains_key(HOSTS_OPTION) {
+        api.controller.services.until_hosts_follow(&network).await?;
+    }
+    Ok(Created(network))
 }
 
 async fn network_inspect(
@@ -211,9 +227,13 @@ async fn applied(
     State(api): State<Api>,
     PathParams(network): PathParams<String>,
     QueryString(query): QueryString<WaitQuery>,
-) -> JsonResult<Applied> {
+) -> JsonResult<AppliedOn> {
     let limit = limit(query)?.unwrap_or(WAIT.0);
-    Ok(Json(api.controller.context.applied(&network, limit).await?))
+    let context = &api.controller.context;
+    let applied = context.applied(&network, limit).await?;
+    let others = context.other_members(applied.network).await?.len();
+    let confirmed = Some(others.saturating_sub(applied.lacking.len()));
+    Ok(Json(AppliedOn { applied, confirmed }))
 }
 
 /// Returns the requested waiting time, or `None` without `wait_ms`.
@@ -232,9 +252,16 @@ async fn network_update(
     PathParams(network): PathParams<String>,
     Body(requested): Body<UpdateNetwork>,
 ) -> JsonResult<UpdatedNetwork> {
-    Ok(Json(
-        api.controller.networks.update(&network, requested).await?,
-    ))
+    let mut changed = requested.options.keys().chain(&requested.remove_options);
+    let changes_hosts = changed.any(|name| name == HOSTS_OPTION);
+    let updated = api.controller.networks.update(&network, requested).await?;
+    if changes_hosts {
+        api.controller
+            .services
+            .until_hosts_follow(&updated.network)
+            .await?;
+    }
+    Ok(Json(updated))
 }
 
 async fn network_encrypt(
@@ -258,8 +285,10 @@ async fn drivers(State(api): State<Api>) -> JsonResult<Vec<Driver>> {
 
 async fn driver_inspect(
     State(api): State<Api>,
-    PathParams(driver): PathParams<Name>,
+    PathParams(driver): PathParams<String>,
 ) -> JsonResult<Vec<Driver>> {
+    let driver = driver_name::parse(&driver)
+        .map_err(|error| Failure::new(Code::BadRequest, error.to_string()))?;
     Ok(Json(api.controller.drivers.inspect(&driver).await?))
 }
 
@@ -273,7 +302,8 @@ async fn plugin_inspect(
     PathParams(plugin): PathParams<String>,
 ) -> JsonResult<PluginInfo> {
     let mut plugins = api.controller.drivers.plugins().await?.into_iter();
-    let found = plugins.find(|found| found.name == plugin);
+    let with_tag = format!("{plugin}:latest");
+    let found = plugins.find(|found| found.name == plugin || found.name == with_tag);
     let found = found.ok_or_else(|| {
         let message = format!("this host has no plugin {plugin}");
         Failure::new(Code::NoSuchPlugin, message)
@@ -423,7 +453,14 @@ async fn leave(State(api): State<Api>, Body(requested): Body<Leave>) -> JsonResu
     let status = api.show_status().await?;
     let others = (status.members.alive + status.members.suspect).saturating_sub(1);
     if !requested.force && others == 0 {
-        let message = "this is the last live member, so the cluster would no longer exist: to leave anyway, use --force";
+        let message = match status.members.down {
+            0 => {
+                "this is the last live member, so the cluster would no longer exist: to leave anyway, use --force"
+            }
+            _ => {
+                "this is the last live member that this node knows; the others are down or unreachable, and would not learn of it: retry later, or use --force and then `weft node rm` on another node"
+            }
+        };
         return Err(Failure::new(Code::LastMember, message));
     }
     // The release of the vote waits for a leader.
@@ -455,21 +492,17 @@ async fn addresses(State(api): State<Api>) -> JsonResult<Vec<Pool>> {
 
 async fn measure(State(api): State<Api>) -> Result<Exposition, Failure> {
     let pools = api.controller.networks.ipam().await?;
-    let text = metrics::render(&api.show_status().await?, &pools);
-    Ok(Exposition(text))
+    let text = metrics::render(
+        &api.show_status().await?,
+        &pools,
+        &api.controller.drivers.plugin_faults(),
+    );
+    let delays = api.controller.context.propagation_delays().await?;
+    Ok(Exposition(
+        text + &super::propagation_metric::render(&delays),
+    ))
 }
 
 async fn openapi() -> Json<serde_json::Value> {
     Json(table().document())
-}
-
-async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure> {
-    let status = api.show_status().await?;
-    if !status.ready {
-        return Err(Failure::new(Code::NotReady, "the node is starting"));
-    }
-    if status.leader.is_none() {
-        return Err(Failure::new(Code::NoLeader, "the cluster has no leader"));
-    }
-    Ok(NoContent)
 }

@@ -21,8 +21,8 @@ pub use super::drivers::{EndpointDetail, ExplainedEntry, PluginInfo, PluginState
 pub use super::error::{Code, ErrorBody, Failure};
 pub use super::members::{Member, MemberCounts, MemberState};
 pub use super::progress::{
-    Applied, LaggingMember, LeftEndpoint, ListedNetwork, LogPosition, SyncCounts, SyncState,
-    WaitQuery,
+    Applied, AppliedOn, LaggingMember, LeftEndpoint, ListedNetwork, LogPosition, SyncCounts,
+    SyncState, WaitQuery,
 };
 pub use super::trust::Certificate;
 pub use crate::{

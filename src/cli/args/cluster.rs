@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum ClusterCommand {
@@ -37,32 +37,65 @@ Examples:
         #[arg(long)]
         now: bool,
     },
+    /// Write the state of the cluster to a file, while the daemon runs
+    #[command(after_help = "\
+Run it on a voter, or on either host of a cluster of two. The file has the networks, members, leases and keys, and the private key \
+of the CA: store it as a secret. Make a new backup after `weft cluster rotate-ca`.
+
+Examples:
+  weft cluster backup /root/weft.backup")]
+    Backup {
+        /// The file; it is replaced if it exists
+        file: PathBuf,
+    },
+    /// Create the only voter from a backup, after the data of all voters was lost
+    #[command(after_help = "\
+Run it on any host, with an empty data directory, and then start the daemon. The new node replaces the one that made the backup, \
+and has its name. The other voters of the backup are removed from the cluster, unless --keep names them. All other nodes stay \
+members, also those that joined later, and report what the backup lacks. Networks that were created later are lost. If a voter \
+still has its data, use `weft cluster recover` there instead. Without --yes the command only prints what it would do.
+
+Examples:
+  weft cluster restore /root/weft.backup
+  weft cluster restore /root/weft.backup --yes")]
+    Restore {
+        /// The file that `weft cluster backup` wrote
+        file: PathBuf,
+        #[command(flatten)]
+        recovery: RecoveryArgs,
+    },
     /// Recover from permanent loss of quorum: make this node the only voter
     #[command(after_help = "\
 Run it while no daemon uses the data directory, on a voter or a node that has the Raft log. Everything committed on this node is \
-kept: networks, leases, keys, tokens, members. The other voters are removed from the cluster, unless --keep names them; a removed \
-voter that starts again with its old data reports this and exits. Changes that only the lost voters had committed are lost. \
-Without --yes the command only prints what it would do, and the last log index of this node: of several survivors choose the one \
-with the highest. docs/operations.md describes the complete procedure.
+kept: networks, leases, members. The join token is replaced. The other voters are removed from the cluster, unless --keep names \
+them; a removed voter that starts again with its old data reports this and exits. Networks that only the lost voters had committed \
+are lost. Without --yes the command only prints what it would do, and the last log index of this node: of several survivors choose \
+the one with the highest. docs/operations.md describes the complete procedure.
 
 Examples:
   weft cluster recover --data-dir /var/lib/weft
   weft cluster recover --yes
   weft cluster recover --keep n2 --yes      n2 survives too, and receives the log from this node")]
-    Recover {
-        /// Data directory of the node [default: /var/lib/weft; if you are not root, ~/.local/state/weft]
-        #[arg(
-            long,
-            env = "WEFT_DATA_DIR",
-            hide_env_values = true,
-            value_name = "DIR"
-        )]
-        data_dir: Option<PathBuf>,
-        /// A surviving voter, by name or id, that stays a member (repeatable)
-        #[arg(long, value_name = "NODE")]
-        keep: Vec<String>,
-        /// Apply the changes; without it they are only printed
-        #[arg(long)]
-        yes: bool,
-    },
+    Recover(RecoveryArgs),
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct RecoveryArgs {
+    /// Data directory of the node [default: /var/lib/weft; if you are not root, ~/.local/state/weft]
+    #[arg(
+        long,
+        env = "WEFT_DATA_DIR",
+        hide_env_values = true,
+        value_name = "DIR"
+    )]
+    pub(in crate::cli) data_dir: Option<PathBuf>,
+    /// Read the data directory from this TOML file [default: /etc/weft.toml]
+    #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
+    pub(in crate::cli) config: Option<PathBuf>,
+    /// A surviving voter, by name or id, that stays a member (repeatable)
+    #[arg(long, value_name = "NODE")]
+    pub(in crate::cli) keep: Vec<String>,
+    /// Apply the changes; without it they are only printed
+    #[arg(long)]
+    pub(in crate::cli) yes: bool,
 }

@@ -1,14 +1,19 @@
 //! Command-line arguments and their `--help` texts.
 
+mod bench;
+mod chaos;
 mod cluster;
 mod cni;
+mod compose;
 mod debug;
 mod docker;
 mod driver;
 mod network;
+mod service;
 mod sim;
 mod table;
 mod trust;
+pub(super) mod usage;
 mod wait;
 
 use std::{num::NonZeroU16, path::PathBuf, str::FromStr};
@@ -21,12 +26,18 @@ use clap::{
     },
 };
 
-pub(super) use cluster::ClusterCommand;
+pub(super) use bench::{BenchCommand, BenchReportArgs, SimulateArgs};
+pub(super) use chaos::ChaosArgs;
+pub(super) use cluster::{ClusterCommand, RecoveryArgs};
 pub(super) use cni::CniCommand;
+pub(super) use compose::ComposeCommand;
 pub(super) use debug::DebugCommand;
 pub(super) use docker::DockerCommand;
 pub(super) use driver::{DriverCommand, PluginCommand};
-pub(super) use network::{EndpointCommand, EndpointName, IpamCommand, NetworkCommand, SandboxArgs};
+pub(super) use network::{
+    EndpointCommand, EndpointName, EndpointNames, IpamCommand, NetworkCommand, SandboxArgs,
+};
+pub(super) use service::{HostCommand, ServiceCommand, ServiceNames};
 pub(super) use sim::SimArgs;
 pub(super) use table::{TableCommand, TableKey};
 pub(super) use trust::{KeysCommand, NodeCommand};
@@ -35,9 +46,9 @@ pub(super) use wait::WaitArgs;
 use crate::{
     api::http::pools::DefaultPool,
     config::{
-        Advertise, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen, DnsTtl,
-        DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat, Profile,
-        Resolver, SecretSetting, Seed, WireVersion, WireguardMode,
+        AdvertiseSetting, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen,
+        DnsTtl, DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat,
+        Profile, Resolver, SecretSetting, Seed, WireVersion, WireguardMode,
     },
     core::{
         membership::TunableOverride,
@@ -63,7 +74,9 @@ Examples:
   weft network create app                     create a network
   weft endpoint create app web --join         attach an endpoint to it, on this node
   weft table watch app overlay_peers          follow the entries of a table
+  weft bench convergence                      measure how fast entries reach all nodes
   weft sim --nodes 1000 --loss 5              simulate a larger cluster, in virtual time
+  weft chaos --nodes 5                        kill, pause and partition real nodes, and check the results
 
 Exit codes:
   0  success
@@ -98,7 +111,7 @@ pub(super) struct Args {
 /// Options of every command.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct GlobalArgs {
-    /// Socket of the control API [default: /run/weft/weft.sock; if you are not root, $XDG_RUNTIME_DIR/weft/weft.sock]
+    /// Socket of the control API [default: `socket` in /etc/weft.toml, or /run/weft/weft.sock; for the daemon of another user than root, $XDG_RUNTIME_DIR/weft/weft.sock]
     #[arg(
         long,
         global = true,
@@ -194,9 +207,15 @@ Examples:
     /// Create, list, inspect and remove networks
     #[command(subcommand, arg_required_else_help = true)]
     Network(NetworkCommand),
-    /// Create, join, leave, inspect, remove and list endpoints
+    /// Create, join, drain, leave, inspect, remove and list endpoints
     #[command(subcommand, arg_required_else_help = true)]
     Endpoint(EndpointCommand),
+    /// Create, list, inspect and remove services: load-balanced addresses and published ports
+    #[command(subcommand, arg_required_else_help = true)]
+    Service(ServiceCommand),
+    /// Join this host to a network, or remove it
+    #[command(subcommand, arg_required_else_help = true)]
+    Host(HostCommand),
     /// List and inspect the drivers of this node
     #[command(subcommand, arg_required_else_help = true)]
     Driver(DriverCommand),
@@ -247,6 +266,9 @@ Examples:
         /// The shell
         shell: clap_complete::Shell,
     },
+    /// Measure how fast changes reach all nodes of this cluster
+    #[command(subcommand, arg_required_else_help = true)]
+    Bench(BenchCommand),
     /// Simulate a cluster: latency and cost of propagating changes to all nodes
     #[command(after_help = sim::EXAMPLES)]
     Sim(SimArgs),
@@ -268,6 +290,12 @@ Examples:
         #[arg(long)]
         keep: bool,
     },
+    /// Build the image, and start a cluster of containers on this machine
+    #[command(subcommand, arg_required_else_help = true)]
+    Compose(ComposeCommand),
+    /// Inject faults into a cluster on this machine, and check that it stays correct
+    #[command(after_help = chaos::EXAMPLES)]
+    Chaos(ChaosArgs),
 }
 
 /// Options that `weft init` and `weft up` share.
@@ -292,7 +320,7 @@ pub(super) struct PlaceArgs {
         value_name = "FILE"
     )]
     pub(super) token_file: Option<PathBuf>,
-    /// Read settings from a TOML file
+    /// Read settings from a TOML file [default: /etc/weft.toml, for root and unless --data-dir names another directory]
     #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
 }
@@ -320,6 +348,10 @@ pub(super) struct UpArgs {
     /// Join under the name of a node that is down, and remove that node: for a host that was installed again
     #[arg(long, env = "WEFT_REPLACE", hide_env_values = true, value_parser = FalseyValueParser::new())]
     pub(super) replace: bool,
+    /// Leave the cluster on SIGTERM, and join as a new node at the next start: for nodes that are scaled up and down. SIGINT only
+    /// stops the node
+    #[arg(long, conflicts_with = "init")]
+    pub(super) leave_on_terminate: bool,
     /// Join token, as `weft token` shows it on a member
     #[arg(long, env = "WEFT_TOKEN", hide_env_values = true, value_parser = secret, conflicts_with = "token_file")]
     pub(super) token: Option<SecretSetting>,
@@ -337,15 +369,15 @@ pub(super) struct UpArgs {
     /// Add a label to this node (repeatable). See `weft node label`
     #[arg(long, env = "WEFT_LABEL", hide_env_values = true, value_name = "KEY=VALUE", value_delimiter = ',', action = ArgAction::Append, value_parser = trimmed::<Label>)]
     pub(super) label: Vec<Label>,
-    /// Address at which other nodes reach this node, if it differs from --listen
+    /// Address at which other nodes reach this node, if it differs from --listen. The node follows the address of a name
     #[arg(
         long,
         env = "WEFT_ADVERTISE",
         hide_env_values = true,
-        value_name = "IP[:PORT]",
-        value_parser = trimmed::<Advertise>
+        value_name = "HOST[:PORT]",
+        value_parser = trimmed::<AdvertiseSetting>
     )]
-    pub(super) advertise: Option<Advertise>,
+    pub(super) advertise: Option<AdvertiseSetting>,
     /// Address of a DNS server for the host, and for containers that the daemon cannot enter; UDP and TCP [default: off]
     #[arg(long, env = "WEFT_DNS", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<DnsListen>)]
     pub(super) dns: Option<DnsListen>,
@@ -537,7 +569,8 @@ impl UpArgs {
         Layer {
             listen: self.listen,
             label: Some(self.label).filter(|label| !label.is_empty()),
-            advertise: self.advertise,
+            advertise: None,
+            advertise_setting: self.advertise,
             join: Some(self.join).filter(|join| !join.is_empty()),
             replace: Some(self.replace).filter(|replace| *replace),
             token: self.token,

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use super::wait::{WaitArgs, span};
 use crate::{
     api::http::pools::DefaultPool,
-    core::model::{Name, Prefix},
+    core::model::{Name, Prefix, driver_name},
 };
 
 #[derive(Debug, Subcommand)]
@@ -22,14 +22,15 @@ Examples:
   weft network create app --ipv6
   weft network create app --encrypted
   weft network create app --internal
+  weft network create app --hosts all --container-labels prometheus.
   weft network create lab --driver null
   weft network create app --driver wire -o color=blue
   weft network create app --ipam-driver pools --ipam-opt site=7")]
     Create {
         /// Name of the network, unique in the cluster
         name: Name,
-        /// Network driver
-        #[arg(long, short, default_value = "overlay")]
+        /// Network driver: overlay, null, or a plugin as `weft plugin ls` shows it
+        #[arg(long, short, default_value = "overlay", value_parser = driver_name::parse)]
         driver: Name,
         /// Subnet (repeatable) [default: one from the cluster's pool]
         #[arg(long = "subnet", value_name = "PREFIX", value_parser = prefix)]
@@ -52,11 +53,17 @@ Examples:
         /// Give containers no route to other networks
         #[arg(long)]
         internal: bool,
+        /// Let hosts join the network: all, or those with this node label
+        #[arg(long, value_name = "all|KEY=VALUE")]
+        hosts: Option<String>,
+        /// Replicate the labels of containers with this prefix, for Prometheus and Traefik (repeatable)
+        #[arg(long = "container-labels", value_name = "PREFIX")]
+        label_prefixes: Vec<String>,
         /// Option for the driver (repeatable)
-        #[arg(long = "option", short, value_name = "NAME=VALUE", value_parser = pair)]
+        #[arg(long = "option", visible_alias = "opt", short, value_name = "NAME=VALUE", value_parser = pair)]
         options: Vec<(String, String)>,
         /// Plugin that allocates subnets and addresses; null: no addresses [default: the leader allocates them]
-        #[arg(long, value_name = "NAME")]
+        #[arg(long, value_name = "NAME", value_parser = driver_name::parse)]
         ipam_driver: Option<Name>,
         /// Option for the IPAM driver (repeatable)
         #[arg(long = "ipam-opt", value_name = "NAME=VALUE", value_parser = pair, requires = "ipam_driver")]
@@ -77,6 +84,9 @@ Examples:
         /// Linearizable read through the leader
         #[arg(long)]
         confirmed: bool,
+        /// Print only the ids
+        #[arg(long, short)]
+        quiet: bool,
     },
     /// Show a network, its endpoints and its state on this node
     #[command(after_help = "\
@@ -84,8 +94,9 @@ Examples:
   weft network inspect app
   weft network inspect app --wait --timeout 30s     for scripts: exits 6 unless it is ready and synced by then")]
     Inspect {
-        /// Name or id of the network
-        network: String,
+        /// Names or ids of the networks
+        #[arg(required = true, value_name = "NETWORK")]
+        networks: Vec<String>,
         /// Wait until the network is set up and synced on this node; exit 6 on a timeout
         #[arg(long)]
         wait: bool,
@@ -120,7 +131,7 @@ Examples:
         /// Name or id of the network
         network: String,
         /// Set an option of the driver (repeatable)
-        #[arg(long = "option", short, value_name = "NAME=VALUE", value_parser = pair)]
+        #[arg(long = "option", visible_alias = "opt", short, value_name = "NAME=VALUE", value_parser = pair)]
         options: Vec<(String, String)>,
         /// Remove an option, so that its default applies (repeatable)
         #[arg(long = "remove-option", value_name = "NAME")]
@@ -136,12 +147,14 @@ Examples:
         /// Name or id of the network
         network: String,
     },
-    /// Remove a network that has no endpoints
+    /// Remove a network and its services; only hosts may have endpoints in it
+    #[command(aliases = ["remove", "delete"])]
     Rm {
-        /// Name or id of the network
-        network: String,
+        /// Names or ids of the networks
+        #[arg(required = true, value_name = "NETWORK")]
+        networks: Vec<String>,
     },
-    /// Remove all networks that have no endpoints on any node
+    /// Remove all networks that have no endpoints on any node, and no services
     #[command(after_help = "\
 A stopped container has no endpoint, so its network is removed, too. All members must be up, because the endpoints of the others \
 are not visible.
@@ -212,7 +225,7 @@ Examples:
         /// Name of the endpoint
         name: Name,
         /// IP address; repeat it for a network with IPv4 and IPv6 [default: a free address of each]
-        #[arg(long, value_name = "IP")]
+        #[arg(long, visible_aliases = ["ip", "ip6"], value_name = "IP")]
         address: Vec<IpAddr>,
         /// Join the network immediately
         #[arg(long)]
@@ -248,26 +261,54 @@ Examples:
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Stop new connections of services to a container of this node; open ones continue
+    #[command(
+        override_usage = "weft endpoint drain [OPTIONS] [NETWORK] <ENDPOINT>",
+        after_help = "\
+Without a network, it applies to all networks of the container. It ends when the container stops.
+
+Examples:
+  weft endpoint drain web-1 --wait && docker rm -f web-1
+  weft endpoint drain app web-1 --undo"
+    )]
+    Drain {
+        /// Optionally the network, then the name or id of the endpoint
+        #[arg(required = true, num_args = 1..=2, value_name = "NAME")]
+        names: Vec<String>,
+        /// Wait until it has no open TCP connections; exit 6 on a timeout
+        #[arg(long)]
+        wait: bool,
+        /// Maximum waiting time: 500ms, 10s, 2m
+        #[arg(long, value_name = "TIME", default_value = "60s", value_parser = span, requires = "wait")]
+        timeout: Duration,
+        /// Let it get new connections again
+        #[arg(long, conflicts_with = "wait")]
+        undo: bool,
+    },
     /// Show an endpoint, its table entries with owner and meaning, and the members that may not have them yet
     #[command(after_help = "\
 Examples:
   weft endpoint inspect app web
   weft --json endpoint inspect app web")]
-    Inspect(EndpointName),
+    Inspect(EndpointNames),
     /// Remove an endpoint of this node; it leaves its network first
-    Rm(EndpointName),
+    #[command(aliases = ["remove", "delete"])]
+    Rm(EndpointNames),
     /// List the endpoints of one network, or of all, on all nodes
     #[command(visible_alias = "list")]
     Ls {
         /// Name or id of the network
         network: Option<String>,
+        /// Print only the ids
+        #[arg(long, short)]
+        quiet: bool,
     },
 }
 
 /// Options for the interface of an endpoint.
 #[derive(Debug, Clone, clap::Args)]
 pub(in crate::cli) struct SandboxArgs {
-    /// Network namespace to move the interface to [default: the interface stays in the host namespace for the caller to move]
+    /// Network namespace to move the interface to: a path, or a name of `ip netns` [default: the interface stays in the host namespace for the caller to move]
     #[arg(long, value_name = "PATH")]
     pub(in crate::cli) netns: Option<PathBuf>,
     /// Name of the interface there [default: the first free of eth0, eth1 …]
@@ -284,6 +325,15 @@ pub(in crate::cli) struct EndpointName {
     pub(in crate::cli) network: String,
     /// Name or id of the endpoint
     pub(in crate::cli) endpoint: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct EndpointNames {
+    /// Name or id of the network
+    pub(in crate::cli) network: String,
+    /// Names or ids of the endpoints
+    #[arg(required = true, value_name = "ENDPOINT")]
+    pub(in crate::cli) endpoints: Vec<String>,
 }
 
 fn prefix(text: &str) -> Result<Prefix, String> {
@@ -303,6 +353,9 @@ fn auxiliary(text: &str) -> Result<IpAddr, String> {
 fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        None if text == "json" => Err("expected NAME=VALUE; to print JSON: --json".to_owned()),
+        // As in `docker network create --opt encrypted`.
+        None if !text.is_empty() => Ok((text.to_owned(), String::new())),
         Some(_) | None => Err("expected NAME=VALUE".to_owned()),
     }
 }

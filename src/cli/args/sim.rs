@@ -51,8 +51,8 @@ pub(in crate::cli) struct SimArgs {
 }
 
 /// Parses the packet loss.
-fn percent(text: &str) -> Result<f64, String> {
-    let parsed = text.parse().ok();
+pub(super) fn percent(text: &str) -> Result<f64, String> {
+    let parsed = text.trim_end_matches('%').parse().ok();
     let parsed = parsed.filter(|percent| (0.0..=90.0).contains(percent));
     parsed.ok_or_else(|| "expected a number from 0 to 90".to_owned())
 }
@@ -74,8 +74,10 @@ fn delay(text: &str) -> Result<Range<Duration>, String> {
     let parsed = text
         .split_once('-')
         .and_then(|(min, max)| Some((millis(min)?, millis(max)?)));
-    let parsed = parsed.filter(|(min, max)| min < max);
-    let (min, max) = parsed.ok_or("expected two numbers of milliseconds, for example 0.2-1")?;
+    // The simulator needs a range.
+    let fixed = || millis(text).map(|millis| (millis, millis + 0.001));
+    let parsed = parsed.or_else(fixed).filter(|(min, max)| min < max);
+    let (min, max) = parsed.ok_or("expected milliseconds, for example 5 or 0.2-1")?;
     let duration = |millis: f64| Duration::from_secs_f64(millis / 1000.0);
     Ok(duration(min)..duration(max))
 }
@@ -88,14 +90,15 @@ mod tests {
     fn delay_is_a_range_of_milliseconds() {
         let micros = Duration::from_micros;
         assert_eq!(delay("0.2-1"), Ok(micros(200)..micros(1000)));
-        for text in ["", "1", "1-", "2-1", "1-1", "-1-2", "1-x", "0-99999"] {
+        assert_eq!(delay("5").unwrap().start, micros(5000));
+        for text in ["", "1-", "2-1", "1-1", "-1-2", "1-x", "0-99999"] {
             assert!(delay(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn loss_and_rate_have_limits() {
-        assert_eq!(percent("5"), Ok(5.0));
+        assert_eq!((percent("5"), percent("5%")), (Ok(5.0), Ok(5.0)));
         assert!(percent("91").is_err() && percent("NaN").is_err());
         assert_eq!(rate("0.5"), Ok(0.5));
         assert!(rate("0").is_err() && rate("inf").is_err());

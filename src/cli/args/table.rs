@@ -42,6 +42,7 @@ Examples:
         wait: WaitArgs,
     },
     /// Remove an entry of this node
+    #[command(aliases = ["remove", "delete"])]
     Rm {
         #[command(flatten)]
         at: TableKey,

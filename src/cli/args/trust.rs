@@ -27,7 +27,17 @@ Examples:
 pub(in crate::cli) enum NodeCommand {
     /// List the nodes of the cluster, the same as `weft members`
     #[command(visible_alias = "list")]
-    Ls,
+    Ls {
+        /// Print only the ids
+        #[arg(long, short)]
+        quiet: bool,
+    },
+    /// Show nodes with their history, the same as `weft debug member`
+    Inspect {
+        /// Names or ids of the nodes; `self` is this one
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
     /// Show, set and remove labels of this node
     #[command(after_help = "\
 `weft members` shows the labels of all nodes. The leader spreads the voters over the nodes' `zone` labels. A label that is set \
@@ -52,9 +62,11 @@ Examples:
   weft node rm n3
   weft node rm 4c43ea8839f18ff9
   weft node rm n3 --keep-token     the host is lost, and its disk cannot be read by others")]
+    #[command(aliases = ["remove", "delete"])]
     Rm {
-        /// Name or id of the node
-        node: String,
+        /// Names or ids of the nodes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
         /// Do not replace the join token
         #[arg(long)]
         keep_token: bool,

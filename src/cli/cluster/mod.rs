@@ -1,6 +1,7 @@
-//! `weft cluster`: voters, certificate authority, and recovery from permanent loss of quorum.
+//! `weft cluster`: voters, certificate authority, backups, and recovery from permanent loss of quorum.
 
 mod authority;
+mod backup;
 mod recover;
 mod voters;
 
@@ -18,10 +19,10 @@ pub(super) async fn run(
         ClusterCommand::Voters => voters::run(client, output).await,
         ClusterCommand::Authority => authority::show(client, output).await,
         ClusterCommand::RotateCa { now } => authority::rotate(client, output, now).await,
-        ClusterCommand::Recover {
-            data_dir,
-            keep,
-            yes,
-        } => recover::run(data_dir, &keep, yes, output).await,
+        ClusterCommand::Backup { file } => backup::run(client, output, &file).await,
+        ClusterCommand::Restore { file, recovery } => {
+            recover::restore(&file, recovery, output).await
+        }
+        ClusterCommand::Recover(recovery) => recover::run(recovery, output).await,
     }
 }

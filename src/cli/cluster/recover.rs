@@ -1,21 +1,25 @@
-//! `weft cluster recover`: recovers from permanent loss of quorum, on the data directory of a stopped node.
+//! `weft cluster recover` and `weft cluster restore`: both make the node in a data directory the only voter, while no daemon runs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::Path,
+    time::Duration,
 };
 
-use rand::RngExt;
 use serde::Serialize;
 
+use super::backup;
 use crate::{
     api::http::types::{Code, Failure},
-    cli::{error::CliError, output::Output},
+    cli::{args::RecoveryArgs, error::CliError, output::Output, status::show_duration},
     config::{Config, HostDefaults, Layer},
-    core::model::{Hlc, Name, NodeId},
+    core::{
+        model::{Hlc, Name, NodeId},
+        wire::codec,
+    },
+    daemon::{founding, recovery},
     raft::{RecoverError, Recovery},
     runtime::clock,
-    store::Store,
 };
 
 /// Result of a recovery, or of its preview.
@@ -31,7 +35,7 @@ struct RecoveryReport {
     leases: usize,
     /// Nodes that are, or would be, removed from the cluster.
     removed: Vec<OtherVoter>,
-    /// Other voters that stay members and receive the log again.
+    /// Other voters and learners that stay members and receive the log again.
     kept: Vec<OtherVoter>,
     /// Whether the cluster needs a recovery.
     needed: bool,
@@ -45,32 +49,77 @@ struct OtherVoter {
     name: Option<Name>,
 }
 
-pub(super) async fn run(
-    data_dir: Option<PathBuf>,
-    keep: &[String],
-    yes: bool,
-    output: Output,
-) -> Result<(), CliError> {
-    let layer = Layer {
-        data_dir,
-        ..Layer::default()
-    };
-    let config = Config::resolve(layer, &HostDefaults::here())?;
+pub(super) async fn run(args: RecoveryArgs, output: Output) -> Result<(), CliError> {
+    let config = config(&args)?;
     if !config.data_dir.is_dir() {
         return Err(no_log_error(&config));
     }
-    let store = crate::daemon::founding::open(&config.data_dir).await?;
+    let store = founding::open(&config.data_dir).await?;
     let Some(identity) = store.identity()? else {
         return Err(no_log_error(&config));
     };
     let found = Recovery::inspect(&store, identity.node).map_err(refused)?;
-    let keep = find_kept_voters(&found, keep)?;
+    let keep = find_kept_voters(&found, &args.keep)?;
     let mut answer = describe(&found, identity.name, &keep);
-    if !found.is_done() && yes {
-        perform(found, &store, &keep)?;
-        answer.done = true;
+    // The data of the only voter may be from a backup.
+    if args.yes && (!found.is_recovered() || store.is_copy()?) {
+        recovery::recover(found, &store, &keep, Hlc::default()).map_err(refused)?;
+        (answer.needed, answer.done) = (true, true);
     }
     output.answer(&answer, show)?;
+    confirmed(&answer)
+}
+
+pub(super) async fn restore(
+    file: &Path,
+    args: RecoveryArgs,
+    output: Output,
+) -> Result<(), CliError> {
+    let config = config(&args)?;
+    let unusable = |error| CliError::Usage(format!("cannot restore {}: {error:#}", file.display()));
+    let backup = backup::read(file).map_err(unusable)?;
+    let age = Duration::from_millis(clock::wall().0.saturating_sub(backup.header.made.0));
+    let life = founding::certificate_lifetime(&config);
+    let (found, identity, members) = recovery::successor(backup, life).map_err(unusable)?;
+    let keep = find_kept_voters(&found, &args.keep)?;
+    let store = founding::open(&config.data_dir).await?;
+    if let Some(existing) = store.identity()? {
+        let message = format!(
+            "{} has the data of node {}: use `weft cluster recover` if that is newer than the backup, or move the directory away",
+            config.data_dir.display(),
+            existing.name
+        );
+        return Err(Failure::new(Code::Founded, message).into());
+    }
+    let mut answer = describe(&found, identity.name.clone(), &keep);
+    (answer.needed, answer.done) = (true, args.yes);
+    if args.yes {
+        // The identity is written last, so an interrupted restore can be repeated.
+        store.clear()?;
+        recovery::recover(found, &store, &keep, Hlc::default()).map_err(refused)?;
+        store.set_members(&codec::encode(&members))?;
+        store.set_identity(&identity)?;
+    }
+    let age = show_duration(age);
+    output.answer(&answer, |answer| {
+        format!("the backup is {age} old\n{}", show(answer))
+    })?;
+    confirmed(&answer)
+}
+
+fn config(args: &RecoveryArgs) -> Result<Config, CliError> {
+    let layer = Layer {
+        data_dir: args.data_dir.clone(),
+        ..Layer::default()
+    };
+    let host = HostDefaults::here();
+    Ok(Config::resolve(
+        layer.with_file(args.config.as_deref(), &host)?,
+        &host,
+    )?)
+}
+
+fn confirmed(answer: &RecoveryReport) -> Result<(), CliError> {
     if answer.needed && !answer.done {
         let message = "no changes were made; if the other voters are permanently lost, run it again with --yes";
         return Err(CliError::Usage(message.to_owned()));
@@ -121,9 +170,10 @@ fn describe(found: &Recovery, name: Name, keep: &BTreeSet<NodeId>) -> RecoveryRe
         .iter()
         .map(|(node, member)| (*node, member.name.clone()))
         .collect();
+    let lost = found.lost(keep);
     let of = |kept: bool| -> Vec<OtherVoter> {
         let others = found.others().iter().copied();
-        let such = others.filter(|node| keep.contains(node) == kept);
+        let such = others.filter(|node| lost.contains(node) != kept);
         let other = |node| OtherVoter {
             node,
             name: names.get(&node).cloned(),
@@ -145,13 +195,6 @@ fn describe(found: &Recovery, name: Name, keep: &BTreeSet<NodeId>) -> RecoveryRe
     }
 }
 
-fn perform(found: Recovery, store: &Store, keep: &BTreeSet<NodeId>) -> Result<(), CliError> {
-    let at = Hlc::default().tick(clock::wall());
-    let request = clock::entropy().random::<u128>();
-    found.perform(store, keep, (at, request)).map_err(refused)?;
-    Ok(())
-}
-
 fn show(recovered: &RecoveryReport) -> String {
     let RecoveryReport { name, node, .. } = recovered;
     if !recovered.needed {
@@ -163,7 +206,7 @@ fn show(recovered: &RecoveryReport) -> String {
     );
     if recovered.done {
         return format!(
-            "{name} ({node}) is now the only voter; {has}\nremoved from the cluster: {}\n{}\nstart it with `weft up`; other nodes become voters automatically",
+            "{name} ({node}) is now the only voter; {has}\nremoved from the cluster: {}\n{}\nstart it with `weft up`; other nodes become voters automatically, and `weft token` shows the new join token",
             names(&recovered.removed),
             show_kept_voters(&recovered.kept)
         );

@@ -44,7 +44,10 @@ fn show(voters: &Voters) -> String {
             voter.node.to_string(),
             role(voter.role).to_owned(),
             show_millis(voter.role_for_ms),
-            format!("{state} {}", show_millis(voter.state_for_ms)),
+            match voter.state_for_ms {
+                None => state.to_owned(),
+                since => format!("{state} {}", show_millis(since)),
+            },
             voter
                 .behind
                 .map_or("-".to_owned(), |entries| entries.to_string()),

@@ -7,12 +7,11 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::{
     StepError,
-    nodes::StartMode,
     poll::Polling,
     scenario::{CHANGE_TIMEOUT, NETWORK, RAFT_TIMEOUT, START_TIMEOUT, Scenario, call},
     traffic::{self, Pinger},
 };
-use crate::{api::http::types::JoinQuery, dataplane::VirtualHost};
+use crate::{api::http::types::JoinQuery, cli::local::StartMode, dataplane::VirtualHost};
 
 /// Time between two pings while a new leader is elected.
 const PING_INTERVAL: Duration = Duration::from_millis(10);

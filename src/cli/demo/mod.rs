@@ -4,12 +4,10 @@
 //! its files, also after an error or a signal.
 
 mod containers;
-mod isolation;
-mod nodes;
 mod poll;
 mod report;
 mod scenario;
-mod traffic;
+pub(super) mod traffic;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -18,11 +16,10 @@ use tokio::{
     time::timeout,
 };
 
-pub(super) use isolation::isolate;
-
-use self::{nodes::DemoCluster, report::DemoReport, scenario::Scenario};
+use self::{report::DemoReport, scenario::Scenario};
 use super::{
     error::CliError,
+    local::{LocalCluster, LocalError},
     output::{self, Output},
 };
 use crate::api::http::Exit;
@@ -41,14 +38,9 @@ pub(super) enum StepError {
         /// The last state.
         last: String,
     },
-    /// A node exited without a request to do so.
-    #[error("node {node} exited unexpectedly: {status}")]
-    Exited {
-        /// Its name.
-        node: String,
-        /// Its exit status.
-        status: String,
-    },
+    /// The process of a node failed.
+    #[error(transparent)]
+    Node(#[from] LocalError),
     /// A request to a node failed.
     #[error("{request}: {source}")]
     Request {
@@ -67,7 +59,7 @@ pub(super) enum StepError {
     },
 }
 
-/// Runs the demo with `program` as the nodes. `isolated` is the result of [`isolate`].
+/// Runs the demo with `program` as the nodes. `isolated` is the result of [`super::local::isolate`].
 pub(super) async fn run(
     output: Output,
     count: u8,
@@ -79,7 +71,7 @@ pub(super) async fn run(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut report = DemoReport::new(output);
     report.title(count)?;
-    let mut nodes = DemoCluster::new(program, usize::from(count), keep)?;
+    let mut nodes = LocalCluster::new(program, usize::from(count), "local", keep)?;
     let connected = match isolated {
         Ok(()) => nodes.connect().await.map_err(|error| format!("{error:#}")),
         Err(reason) => Err(reason),
@@ -126,7 +118,7 @@ pub(super) async fn run(
 
 async fn fail(
     report: &mut DemoReport,
-    nodes: &mut DemoCluster,
+    nodes: &mut LocalCluster,
     reason: &str,
 ) -> Result<(), CliError> {
     if nodes.keeps_running() {

@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::{StepError, nodes::DemoCluster};
+use super::StepError;
 use crate::{
     api::client::{Client, ClientError},
+    cli::local::LocalCluster,
     core::model::EndpointId,
 };
 
@@ -76,7 +77,7 @@ impl Polling {
 
 /// Polls these nodes until each reports the expected state. Returns the time at which each did.
 pub(super) async fn until<F, A>(
-    nodes: &mut DemoCluster,
+    nodes: &mut LocalCluster,
     indices: &[usize],
     polling: Polling,
     observe: F,
@@ -110,10 +111,10 @@ where
     }
 }
 
-async fn until_exit(nodes: &mut DemoCluster) -> StepError {
+async fn until_exit(nodes: &mut LocalCluster) -> StepError {
     loop {
         if let Err(exited) = nodes.check() {
-            return exited;
+            return exited.into();
         }
         sleep(PROCESS_CHECK_INTERVAL).await;
     }

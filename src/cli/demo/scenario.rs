@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use super::{
     StepError,
-    nodes::{DemoCluster, StartMode},
     poll::{self, ExpectedEntries, Polling, expect},
     report::DemoReport,
 };
@@ -20,6 +19,7 @@ use crate::{
             },
         },
     },
+    cli::local::{LocalCluster, StartMode},
     core::model::{EndpointId, Name, NodeId},
 };
 
@@ -39,14 +39,14 @@ pub(super) const NETWORK: &str = "app";
 
 /// Runs the steps.
 pub(super) struct Scenario<'a> {
-    pub(super) nodes: &'a mut DemoCluster,
+    pub(super) nodes: &'a mut LocalCluster,
     pub(super) report: &'a mut DemoReport,
     indices: BTreeMap<NodeId, usize>,
 }
 
 impl<'a> Scenario<'a> {
     /// Creates a scenario for these nodes, none of which runs yet.
-    pub(super) fn new(nodes: &'a mut DemoCluster, report: &'a mut DemoReport) -> Self {
+    pub(super) fn new(nodes: &'a mut LocalCluster, report: &'a mut DemoReport) -> Self {
         Self {
             nodes,
             report,

@@ -1,10 +1,6 @@
 //! Traffic of containers: ICMP echo requests, DNS queries and HTTP requests from their network namespaces.
 
-use std::{
-    io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    time::Duration,
-};
+use std::{io, net::Ipv4Addr, time::Duration};
 
 use axum::{Router, routing::get};
 use hickory_proto::{
@@ -19,23 +15,24 @@ use tokio::{
     time::timeout,
 };
 
-use crate::dataplane::VirtualHost;
+use crate::{cli::local::DNS, dataplane::VirtualHost};
 
-/// Where each node answers DNS queries, in its own network namespace.
-pub(super) const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 53);
 /// The port of the HTTP server.
 const HTTP: u16 = 80;
 /// Time limit for the response to one request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends ICMP echo requests from a container to one address.
-pub(super) struct Pinger {
+pub(in crate::cli) struct Pinger {
     socket: UdpSocket,
     sequence: u16,
 }
 
 impl Pinger {
-    pub(super) async fn open(container: &VirtualHost, target: Ipv4Addr) -> io::Result<Self> {
+    pub(in crate::cli) async fn open(
+        container: &VirtualHost,
+        target: Ipv4Addr,
+    ) -> io::Result<Self> {
         let open = move || {
             let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
             let icmp = SockProtocol::Icmp;
@@ -52,7 +49,7 @@ impl Pinger {
     }
 
     /// Sends a request and waits for the reply.
-    pub(super) async fn ping(&mut self) -> io::Result<()> {
+    pub(in crate::cli) async fn ping(&mut self) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         self.socket.send(&echo_request(self.sequence)).await?;
         let reply = async {

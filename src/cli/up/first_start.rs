@@ -32,14 +32,17 @@ pub(super) async fn describe(client: Client, output: Output, is_founder: bool) {
         status = client.status().await;
     }
     let firewall = firewall(Path::new("/"));
-    let described = status.map(|status| text(&status, firewall, is_founder));
+    let firewall = firewall.map(|firewall| ("firewall", firewall.to_owned()));
+    let vmware = vmware(Path::new("/sys/class/net")).map(|hint| ("vmware", hint));
+    let hints = firewall.into_iter().chain(vmware).collect();
+    let described = status.map(|status| text(&status, hints, is_founder));
     // The same information is in `weft status`, so an error is no fault of the node.
     if let Ok(text) = described {
         let _ = output.print_line(&text);
     }
 }
 
-fn text(status: &Status, firewall: Option<&str>, is_founder: bool) -> String {
+fn text(status: &Status, hints: Vec<(&str, String)>, is_founder: bool) -> String {
     let mut lines = vec![("address", status.address.to_string())];
     if let Some(dataplane) = &status.dataplane {
         lines.push(("dataplane", show_dataplane(dataplane)));
@@ -53,7 +56,7 @@ fn text(status: &Status, firewall: Option<&str>, is_founder: bool) -> String {
         show_docker,
     );
     lines.push(("docker", docker));
-    lines.extend(firewall.map(|firewall| ("firewall", firewall.to_owned())));
+    lines.extend(hints);
     let next = match is_founder {
         true => format!(
             "`weft token` shows the token for other hosts; there: weft up --join {} --token TOKEN",
@@ -79,6 +82,23 @@ fn firewall(root: &Path) -> Option<&'static str> {
     root.join("run/firewalld.pid").exists().then_some(
         "firewalld is active: firewall-cmd --permanent --add-port={9338/tcp,9338/udp,9339/udp,4789/udp} && firewall-cmd --reload",
     )
+}
+
+/// Returns a hint if an interface has the driver of VMware. Its offload can corrupt VXLAN packets, and the probes do not use it.
+fn vmware(interfaces: &Path) -> Option<String> {
+    let is_vmxnet3 = |interface: &fs::DirEntry| {
+        fs::read_link(interface.path().join("device/driver"))
+            .is_ok_and(|driver| driver.ends_with("vmxnet3"))
+    };
+    let interface = fs::read_dir(interfaces)
+        .ok()?
+        .flatten()
+        .find(is_vmxnet3)?
+        .file_name();
+    let interface = interface.display();
+    Some(format!(
+        "{interface} uses vmxnet3; if ping works between containers but TCP hangs: ethtool -K {interface} tx-checksum-ip-generic off"
+    ))
 }
 
 #[cfg(test)]

@@ -1,10 +1,20 @@
 //! The daemon's log, on standard error.
 
-use tracing_subscriber::{EnvFilter, fmt};
+use std::fmt::Debug;
 
+use tracing::field::Field;
+use tracing_subscriber::{
+    EnvFilter,
+    field::MakeExt,
+    fmt::{self, format::Writer},
+};
+
+use super::log_writer::{LogFlush, LogWriter};
 use crate::{
     cli::error::CliError,
     config::{Config, LogFormat},
+    core::model::printable,
+    daemon::node_names,
 };
 
 /// The level of all modules that `--log` does not name, and filters for dependencies: openraft logs an error for every unreachable
@@ -13,8 +23,8 @@ const DEFAULT: &str = "info,openraft=off,foca=warn";
 /// The levels, as messages list them.
 const LEVELS: &str = "off, error, warn, info, debug, trace";
 
-/// Starts the log.
-pub(super) fn start(config: &Config) -> Result<(), CliError> {
+/// Starts the log. Drop the result before the program ends.
+pub(super) fn start(config: &Config) -> Result<LogFlush, CliError> {
     let (directives, unknown) = directives(&config.log);
     let filter = EnvFilter::try_new(directives).map_err(|error| {
         let log = &config.log;
@@ -22,9 +32,11 @@ pub(super) fn start(config: &Config) -> Result<(), CliError> {
             "--log {log}: {error}; expected a level ({LEVELS}) or TARGET=LEVEL"
         ))
     })?;
-    let to_stderr = fmt()
+    let writer = LogWriter::start()?;
+    let flush = LogFlush(writer.clone());
+    let to_stderr = fmt::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(move || writer.clone())
         // Otherwise a failed write is reported on standard error, which panics if standard error cannot be written.
         .log_internal_errors(false);
     let started = match config.log_format {
@@ -35,6 +47,7 @@ pub(super) fn start(config: &Config) -> Result<(), CliError> {
                     && std::env::var_os("NO_COLOR").is_none(),
             )
             .with_target(false)
+            .fmt_fields(fmt::format::debug_fn(write_field).delimited(" "))
             .try_init(),
     };
     started.map_err(|error| anyhow::anyhow!("cannot start the log: {error}"))?;
@@ -43,7 +56,17 @@ pub(super) fn start(config: &Config) -> Result<(), CliError> {
             "--log {word}: not a level ({LEVELS}), so it selects the module of that name"
         );
     }
-    Ok(())
+    Ok(flush)
+}
+
+/// Writes a field of the text format as a part of one line, with names instead of the ids of nodes. The field `id` is the exception.
+fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> std::fmt::Result {
+    let text = printable(&format!("{value:?}"));
+    match field.name() {
+        "message" => line.write_str(&node_names::replace_ids(&text)),
+        "id" => write!(line, "id={text}"),
+        name => write!(line, "{name}={}", node_names::replace_ids(&text)),
+    }
 }
 
 /// Returns the directives for a value of `--log`, and a word that was probably meant as a level.

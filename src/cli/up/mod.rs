@@ -1,8 +1,11 @@
 //! `weft up`: runs this node until it is stopped or has left its cluster.
 
 mod first_start;
+mod leave;
 mod log;
+mod log_writer;
 mod notify;
+mod watchdog;
 
 use std::{os::unix::process::CommandExt, process::Command};
 
@@ -11,7 +14,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use self::notify::SystemdNotifier;
+use self::{notify::SystemdNotifier, watchdog::Watchdog};
 use super::{
     args::{GlobalArgs, UpArgs},
     daemon_process::Supervisor,
@@ -20,19 +23,18 @@ use super::{
 };
 use crate::{
     api::client::Client,
-    config::{Config, HostDefaults, Layer},
+    config::{Config, HostDefaults},
     daemon::{self, ExitReason, StartedNode},
 };
 
 pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
-    let file = match &args.place.config {
-        Some(path) => Layer::from_file(path)?,
-        None => Layer::default(),
-    };
+    let (file, host) = (args.place.config.clone(), HostDefaults::here());
     let may_found = args.init;
-    let is_requested = (may_found || !args.join.is_empty()) && Supervisor::find().is_none();
-    let config = Config::resolve(args.layer(global).over(file), &HostDefaults::here())?;
-    log::start(&config)?;
+    let leaves = args.leave_on_terminate;
+    let is_requested =
+        leaves || ((may_found || !args.join.is_empty()) && Supervisor::find().is_none());
+    let config = Config::resolve(args.layer(global).with_file(file.as_deref(), &host)?, &host)?;
+    let log = log::start(&config)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let stopped = async move {
@@ -45,6 +47,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let mut tasks = JoinSet::new();
     tasks.spawn(ignore_hangups(signal(SignalKind::hangup())?));
     let notify = SystemdNotifier::from_environment();
+    let watchdog = Watchdog::start()?;
 
     let start = daemon::start(&config, may_found, is_requested);
     let (mut daemon, is_new) = tokio::select! {
@@ -56,24 +59,29 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     };
     print_up(output, &daemon.up());
     notify.ready("this node is up");
+    watchdog.check(daemon.up().socket);
     if is_new {
         let client = Client::new(config.socket.clone());
         tasks.spawn(first_start::describe(client, output, may_found));
     }
     if let Some(path) = config.token_file.as_deref().filter(|_| may_found) {
-        daemon.offer_token(path).await;
+        daemon.offer_token(path);
     }
 
     let ended = tokio::select! {
         ended = daemon.until_ended() => ended,
         why = &mut stopped => {
             tracing::info!(signal = why, "stopping");
-            Ok(ExitReason::Signal)
+            match leaves && why == "SIGTERM" {
+                true => leave::leave(&mut daemon, &Client::new(config.socket.clone())).await,
+                false => Ok(ExitReason::Signal),
+            }
         }
     };
-    if let Ok(ended @ ExitReason::Moved(_)) = ended {
-        notify.status("restarting with the new address of this host");
+    if let Ok(ended @ (ExitReason::Moved(_) | ExitReason::RolledBack(_))) = ended {
+        notify.status("restarting; the log has the reason");
         daemon.stop(ended).await?;
+        drop(log);
         return Err(reexec());
     }
     notify.stopping();

@@ -44,6 +44,11 @@ impl SystemdNotifier {
         self.send_or_log(&format!("STATUS={status}\n"));
     }
 
+    /// Resets the timer of the watchdog.
+    pub(super) fn feed_watchdog(&self) {
+        self.send_or_log("WATCHDOG=1\n");
+    }
+
     fn send_or_log(&self, message: &str) {
         if let Err(error) = self.send(message) {
             tracing::warn!(%error, "cannot notify systemd");

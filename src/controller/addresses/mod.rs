@@ -4,6 +4,7 @@
 
 mod reports;
 pub(super) mod transfers;
+mod unleased;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

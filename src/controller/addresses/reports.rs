@@ -6,46 +6,88 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use crate::{
-    controller::{
-        AddressLeases, ControllerError,
-        context::{
-            pending_removals::{FIRST_RETRY, LAST_RETRY},
-            propose,
-        },
-    },
+    controller::{AddressLeases, ControllerError, context::propose, ipam::NetworkIpam},
     core::{
-        allocator::Action,
-        model::{Hlc, NetworkId, Prefix},
-        tables::{CLAIMS, Row},
+        allocator::{Action, AllocatorError, TransferReply, WantedAddress},
+        model::{Hlc, NetworkId, NetworkRecord, Prefix},
+        tables::BLOCKS,
     },
-    runtime::{Backoff, Stopped},
 };
 
 impl AddressLeases {
-    /// Reports the addresses of this node whenever the cluster log requests it.
-    pub(crate) async fn follow_claims(self) -> Result<(), Stopped> {
-        let mut watcher = self.handle.watch_table(CLAIMS);
-        loop {
-            let rows = watcher.next().await?.into_rows();
-            let own = rows.into_iter().find(|row| row.key == self.context.node());
-            let Some(Row { record: asked, .. }) = own else {
-                continue;
-            };
-            let mut backoff = Backoff::new((FIRST_RETRY, LAST_RETRY));
-            while let Err(error) = self.report_own_leases(asked).await {
-                if matches!(error, ControllerError::Stopped) {
-                    return Err(Stopped);
-                }
-                tracing::warn!(%error, "cannot report this node's addresses to the leader, retrying");
-                backoff.wait().await;
+    /// Stops assigning addresses from the leases that this node knows, until the leader has confirmed them.
+    pub(crate) async fn distrust_leases(&self) {
+        for network in self.locks.networks() {
+            if let Some(mut leases) = self.locks.lock_known(network).await {
+                leases.invalidate();
             }
-            tracing::info!(
-                "the cluster was recovered: reported this node's addresses to the leader"
-            );
         }
     }
 
-    async fn report_own_leases(&self, recovered: Hlc) -> Result<(), ControllerError> {
+    /// Leases the used addresses of a network that the leader has not leased to this node. Returns those that another node uses, or
+    /// may use. The cluster log of this node must be up to date.
+    pub(crate) async fn lease_used(
+        &self,
+        network: &NetworkRecord,
+    ) -> Result<Vec<IpAddr>, ControllerError> {
+        if NetworkIpam::of(network).is_some() || network.subnets.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (network, node) = (network.id, self.context.node());
+        // Their leases may be lost, and they are assigned without a leader.
+        let forgotten = self
+            .store
+            .access(move |store| store.forget_former(network, None));
+        forgotten.await?;
+        let mut own = self.handle.rows(BLOCKS).await?;
+        own.retain(|row| (row.record.network, row.record.node) == (network, node));
+        let is_leased =
+            |address: &IpAddr| own.iter().any(|row| row.record.prefix.0.contains(address));
+        let used: BTreeSet<IpAddr> = self.used_addresses(network).await?.into_iter().collect();
+        let mut conflicts = Vec::new();
+        for address in used.into_iter().filter(|address| !is_leased(address)) {
+            if !self.lease_again(network, address).await? {
+                conflicts.push(address);
+            }
+        }
+        self.locks.lock(network).await.invalidate();
+        Ok(conflicts)
+    }
+
+    /// Returns whether this node has the lease of the address afterwards.
+    async fn lease_again(
+        &self,
+        network: NetworkId,
+        address: IpAddr,
+    ) -> Result<bool, ControllerError> {
+        let lease = Action::LeaseAddress {
+            network,
+            node: self.context.node(),
+            address,
+        };
+        match propose(&self.raft, lease).await {
+            Ok(_) => Ok(true),
+            Err(ControllerError::Refused(
+                refused @ AllocatorError::AddressLeased { holder, .. },
+            )) => {
+                let wanted = WantedAddress::Specific(address);
+                match self.request_address(network, holder, wanted).await {
+                    Ok(TransferReply::Transferred(_)) => Ok(true),
+                    Ok(TransferReply::InUse) | Err(_) => Ok(false),
+                    Ok(TransferReply::Retry | TransferReply::NotFound { .. }) => {
+                        Err(ControllerError::Refused(refused))
+                    }
+                }
+            }
+            Err(ControllerError::Refused(
+                AllocatorError::AddressReserved(_) | AllocatorError::BadAddress { .. },
+            )) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reports the blocks and addresses of this node to the leader, which has requested them at the time `recovered`.
+    pub(crate) async fn report_own_leases(&self, recovered: Hlc) -> Result<(), ControllerError> {
         let owned = self.owned_prefixes().await?;
         let node = self.context.node();
         let claim = Action::ReportLeases {

@@ -8,6 +8,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, future::Future, net::IpAddr, time::Duration};
 
 use bincode::{Decode, Encode};
+use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -17,19 +18,24 @@ use crate::{
     },
     core::{
         allocator::{
-            AddressSearch, AllocatorError, LeaseRequest, SearchStep, Transfer, TransferReply,
-            WantedAddress,
+            AddressSearch, AllocatorError, LeaseClient, LeaseRequest, SearchStep, Transfer,
+            TransferReply, WantedAddress,
         },
         ipam::AddressBlock,
         model::{BlockRecord, Family, NetworkId, NetworkRecord, NodeId},
         tables::BLOCKS,
         wire::codec,
     },
-    runtime::streams::{Service, StreamError},
+    runtime::{
+        clock,
+        streams::{Service, StreamError},
+    },
 };
 
-/// Time limit for the search for a free address.
+/// Time limit for the search for a free address. It begins again when the cluster log advances, up to the second limit: other searches
+/// then move leases, and their holders cannot answer yet.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
+const CROWDED_SEARCH_MAX: Duration = Duration::from_secs(120);
 /// Time limit for the answer of one node.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How long a request of another node waits for an operation in the same network.
@@ -58,6 +64,7 @@ impl AddressLeases {
         F: Future<Output = Result<T, ControllerError>>,
     {
         let begun = self.context.now();
+        let (mut position, mut advanced_at) = (None, begun);
         loop {
             let error = match attempt().await {
                 Ok(done) => return Ok(done),
@@ -66,11 +73,28 @@ impl AddressLeases {
             let ControllerError::Refused(reason) = cause(&error) else {
                 return Err(error);
             };
-            let is_late = self.context.now().saturating_duration_since(begun) >= SEARCH_MAX;
+            let (now, newest) = (
+                self.context.now(),
+                self.handle.cluster_log_position().await?,
+            );
+            if position
+                .replace(newest)
+                .is_some_and(|known| known != newest)
+            {
+                advanced_at = now;
+            }
             let may_repeat = if let AllocatorError::NoFreeAddress(_) = reason {
-                !is_late && self.find_exhausted(network).await?
+                if now >= begun + CROWDED_SEARCH_MAX {
+                    let text = format!(
+                        "found no free address of network {} within {CROWDED_SEARCH_MAX:?}, while other nodes searched too: try again, or use a larger subnet",
+                        network.name
+                    );
+                    let error = Box::new(error);
+                    return Err(ControllerError::Named { text, error });
+                }
+                now < advanced_at + SEARCH_MAX && self.find_exhausted(network).await?
             } else if let AllocatorError::AddressLeased { address, holder } = reason {
-                self.request_leased(network, *address, *holder, is_late)
+                self.request_leased(network, *address, *holder, now >= begun + SEARCH_MAX)
                     .await?;
                 true
             } else {
@@ -168,9 +192,15 @@ impl AddressLeases {
     ) -> Result<bool, ControllerError> {
         let released = self.locks.lock(network.id).await.oldest_release(family);
         let released = released.map(|since| self.context.now().saturating_duration_since(since));
-        let nodes = self.nodes_with_leases(network, family).await?;
-        let mut search = AddressSearch::new(family, nodes, released);
+        let mut search = AddressSearch::new(family, [], released);
         loop {
+            if search.seeks_idle_address()
+                && !search.update_nodes(self.nodes_with_leases(network, family).await?)
+            {
+                // This node may not have received the newest leases yet.
+                self.context.confirm(APPLIED_WITHIN).await?;
+                search.update_nodes(self.nodes_with_leases(network, family).await?);
+            }
             match search.step() {
                 SearchStep::Ask(node, wanted) => {
                     match self.request_address(network.id, node, wanted).await {
@@ -220,7 +250,8 @@ impl AddressLeases {
         }
     }
 
-    /// Returns the other live nodes that have leased addresses of a family, the one with the most free addresses first.
+    /// Returns the other live nodes that have leased addresses of a family, those with the most free addresses first. Nodes with
+    /// a similar number are in random order, so that concurrent searches ask different ones.
     ///
     /// Nodes without free addresses are included, because this node may not have received the removal of an endpoint yet.
     async fn nodes_with_leases(
@@ -247,27 +278,26 @@ impl AddressLeases {
                 *free = free.saturating_sub(addresses.count() as u128);
             }
         }
-        let members = handle.members().await?.into_iter();
-        let alive =
-            members.filter(|member| member.state.is_alive() && member.node != self.context.node());
+        let members = handle.live_members().await?.into_iter();
+        let alive = members.filter(|(node, _)| *node != self.context.node());
         let mut nodes: Vec<(u128, NodeId)> = alive
-            .filter_map(|member| Some((*free.get(&member.node)?, member.node)))
+            .filter_map(|(node, _)| Some((*free.get(&node)?, node)))
             .collect();
-        nodes.sort_unstable_by_key(|(free, _)| Reverse(*free));
+        nodes.shuffle(&mut clock::entropy());
+        nodes.sort_by_key(|(free, _)| Reverse(free.checked_ilog2()));
         Ok(nodes.into_iter().map(|(_, node)| node).collect())
     }
 
     /// Requests an address from another node. Returns the reason if the node cannot transfer any.
-    async fn request_address(
+    pub(super) async fn request_address(
         &self,
         network: NetworkId,
         node: NodeId,
         wanted: WantedAddress,
     ) -> Result<TransferReply, String> {
-        let members = self.handle.members().await;
+        let members = self.handle.live_members().await;
         let members = members.map_err(|stopped| stopped.to_string())?;
-        let mut alive = members.iter().filter(|member| member.state.is_alive());
-        let Some(member) = alive.find(|member| member.node == node) else {
+        let Some((_, addr)) = members.into_iter().find(|(live, _)| *live == node) else {
             return Err("it is down: start it, or remove it with `weft node rm`".to_owned());
         };
         if let Err(older) = self.members.check_versions(TRANSFER_VERSION).await {
@@ -275,7 +305,7 @@ impl AddressLeases {
         }
         let query = TrustRequest::TransferAddress(AddressQuery { network, wanted });
         let (dialer, query) = (&self.dialer, codec::encode(&query).into());
-        let call = dialer.call(node, member.addr, Service::Keys, query, ANSWER_WITHIN);
+        let call = dialer.call(node, addr, Service::Keys, query, ANSWER_WITHIN);
         let reply = match call.await {
             Ok(answer) => codec::decode(&answer).map_err(|error| error.to_string())?,
             Err(
@@ -304,18 +334,25 @@ impl AddressLeases {
             return Ok(TransferReply::Retry);
         }
         let applied = self.context.now();
-        if !self
-            .context
-            .barrier(network, APPLIED_WITHIN)
-            .await?
-            .lacking
-            .is_empty()
-        {
-            return Ok(TransferReply::Retry);
-        }
-        let Ok(mut leases) = timeout(LOCK_WITHIN, self.locks.lock(network)).await else {
+        let lock = || timeout(LOCK_WITHIN, self.locks.lock(network));
+        let Ok(mut leases) = lock().await else {
             return Ok(TransferReply::Retry);
         };
+        // The barrier involves every node of the network.
+        if leases.may_have_released() {
+            drop(leases);
+            let confirmed = self.context.barrier(network, APPLIED_WITHIN).await?;
+            if !confirmed.lacking.is_empty() {
+                return Ok(TransferReply::Retry);
+            }
+            let Ok(again) = lock().await else {
+                return Ok(TransferReply::Retry);
+            };
+            leases = again;
+        }
+        if leases.is_about_to_allocate(self.context.now()) {
+            return Ok(TransferReply::Retry);
+        }
         let requested = LeaseRequest::Transfer(Transfer {
             to,
             wanted,
@@ -325,6 +362,9 @@ impl AddressLeases {
             Ok(Some(address)) => {
                 tracing::debug!(network = %record.name, %address, node = %to, "address transferred to another node");
                 Ok(TransferReply::Transferred(address))
+            }
+            Ok(None) if self.is_receiving_lease(network, &leases).await? => {
+                Ok(TransferReply::Retry)
             }
             Ok(None) => {
                 let family = match wanted {
@@ -348,6 +388,27 @@ impl AddressLeases {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns whether the leader has recorded a lease of this node that it has not added yet.
+    async fn is_receiving_lease(
+        &self,
+        network: NetworkId,
+        leases: &LeaseClient,
+    ) -> Result<bool, ControllerError> {
+        let mut blocks = self
+            .handle
+            .rows(BLOCKS)
+            .await?
+            .into_iter()
+            .map(|row| row.record);
+        Ok(blocks.any(|block| {
+            let is_own = block.network == network && block.node == self.context.node();
+            is_own
+                && !leases
+                    .blocks()
+                    .any(|known| block.prefix.0.contains(&known.0))
+        }))
     }
 }
 

@@ -7,6 +7,7 @@ mod tasks;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -94,12 +95,31 @@ impl NetworkAttachments {
         record: watch::Receiver<NetworkRecord>,
         removed: CancellationToken,
     ) {
-        let network = record.borrow().clone();
+        loop {
+            self.serve_until_removed(record.clone(), &removed).await;
+            if removed.is_cancelled() {
+                return;
+            }
+        }
+    }
+
+    /// A network also counts as removed when another one has its id, after a restore from a backup.
+    async fn serve_until_removed(
+        &self,
+        record: watch::Receiver<NetworkRecord>,
+        removed: &CancellationToken,
+    ) {
+        let (network, mut changes) = (record.borrow().clone(), record.clone());
         let id = network.id;
         let mut used = AcquiredDrivers::default();
+        let replaced = changes
+            .wait_for(|new| !new.is_same(&network))
+            .map(|changed| changed.is_ok());
         tokio::select! {
-            () = self.serve(record, &mut used) => {}
+            biased;
             () = removed.cancelled() => {}
+            true = replaced => {}
+            () = self.serve(record, &mut used) => {}
         }
         self.context.set_setup(id, Setup::Removing);
         // Steps that end are boxed: otherwise the task of each network keeps their memory.
@@ -163,6 +183,7 @@ impl NetworkAttachments {
             let sandboxes = async {
                 tokio::select! {
                     () = self.leave_with_sandboxes(&*ready.driver, network) => {}
+                    () = Box::pin(self.endpoints.expire_abandoned(network)) => {}
                     () = ready.session.cancelled() => {}
                 }
             };
@@ -214,6 +235,7 @@ impl NetworkAttachments {
         network: &NetworkRecord,
         is_update: bool,
     ) -> Result<ReadyDriver, ControllerError> {
+        self.bind(network).await?;
         self.handle.attach(network.id).await?;
         let driver = self
             .registry
@@ -391,9 +413,7 @@ impl NetworkAttachments {
     /// affect the others.
     async fn tear_down(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
         let leases = self.locks.lock(network.id).await;
-        for endpoint in self.store.own_endpoints(network.id).await? {
-            self.publisher.unpublish(endpoint).await?;
-        }
+        self.withdraw_endpoints(network.id).await?;
         self.forget_entries(network.id).await?;
         let driver = self.endpoints.installed_driver(network).await?;
         let mut failed = None;
@@ -429,13 +449,7 @@ impl NetworkAttachments {
         if let Some(driver) = &driver {
             ignore_refusal(driver.delete_network(network.id).await)?;
         }
-        let id = network.id;
-        self.store
-            .access(move |store| {
-                store.remove_network_intent(NetworkIntent::Encrypt, id)?;
-                store.remove_network_intent(NetworkIntent::SetUp, id)
-            })
-            .await?;
+        self.unbind(network.id).await?;
         self.allocators.free_allocation(network.id).await?;
         self.detach(network.id).await?;
         drop(leases);
@@ -486,12 +500,11 @@ impl NetworkAttachments {
         loop {
             // Changes after this line wake the loop again.
             changed.mark_unchanged();
-            let members = self.handle.members().await?;
-            let there = members.iter().filter(|member| member.state.is_alive());
-            let nodes: Vec<NodePlace> = there
-                .map(|member| NodePlace {
-                    address: member.addr.ip(),
-                    is_self: member.ours,
+            let members = self.handle.live_members().await?.into_iter();
+            let nodes: Vec<NodePlace> = members
+                .map(|(node, address)| NodePlace {
+                    address: address.ip(),
+                    is_self: node == self.context.node(),
                 })
                 .collect();
             if let Err(error) = driver.nodes(&nodes).await {

@@ -1,13 +1,16 @@
-//! Cleanup of endpoints in networks that were removed while this node was not running.
+//! Cleanup of endpoints in networks that were removed while this node was not running, or that a restored state lacks.
 
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
 use crate::{
     controller::{ControllerError, NetworkAttachments, error::ignore_refusal},
-    core::model::{EndpointId, NetworkId},
+    core::{
+        model::{EndpointId, NetworkId, NetworkRecord},
+        services::hosts,
+    },
     driver::RegistryError,
     runtime::Stopped,
-    store::NetworkIntent,
+    store::{NetworkIntent, Store},
 };
 
 /// Interval of the check. It is long enough for existing networks to be synced before.
@@ -43,6 +46,7 @@ impl NetworkAttachments {
             let set_up = store.network_intents(NetworkIntent::SetUp)?.into_iter();
             let allocated = store.network_intents(NetworkIntent::Allocate)?.into_iter();
             let asked = set_up.chain(allocated).map(|(network, _)| network);
+            let asked = asked.chain(store.bound_networks()?.into_iter().map(|it| it.id));
             let addresses = store.address_intents()?.into_iter();
             let asked = asked.chain(addresses.map(|address| address.network));
             let of_endpoints = endpoints.map(|endpoint| endpoint.record).chain(intended);
@@ -58,6 +62,76 @@ impl NetworkAttachments {
             if self.was_removed(network).await {
                 self.forget_network(network).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// If the id of a network meant another one before, deletes that one from this node. Binds the endpoints of earlier releases.
+    pub(super) async fn bind(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
+        let (id, record) = (network.id, network.clone());
+        match self
+            .store
+            .access(move |store| store.bound_network(id))
+            .await?
+        {
+            Some(bound) if bound.is_same(network) => return Ok(()),
+            Some(_other) => self.forget_network(id).await?,
+            None => {}
+        }
+        if self.store.own_endpoints(id).await?.is_empty() {
+            return Ok(());
+        }
+        self.store
+            .access(move |store| store.bind_network(&record))
+            .await
+    }
+
+    /// Withdraws the endpoints of bound networks that the cluster does not have. Returns the other networks. The cluster log of this
+    /// node must be up to date.
+    pub(crate) async fn withdraw_lost_networks(
+        &self,
+    ) -> Result<Vec<NetworkRecord>, ControllerError> {
+        let bound = self.store.access(Store::bound_networks).await?;
+        let mut networks = self.context.network_list().await?;
+        for lost in bound {
+            if networks.iter().any(|network| network.is_same(&lost)) {
+                continue;
+            }
+            networks.retain(|network| network.id != lost.id);
+            let (id, _lock) = (lost.id, self.locks.lock(lost.id).await);
+            // The network with the same id may have been set up meanwhile.
+            if self
+                .store
+                .access(move |store| store.bound_network(id))
+                .await?
+                == Some(lost)
+            {
+                self.withdraw_endpoints(id).await?;
+            }
+        }
+        Ok(networks)
+    }
+
+    /// Withdraws the endpoints of a network that no longer exists. The caller has its lock.
+    pub(super) async fn withdraw_endpoints(
+        &self,
+        network: NetworkId,
+    ) -> Result<(), ControllerError> {
+        let mut count = 0;
+        for endpoint in self.store.own_endpoints(network).await? {
+            let is_host = hosts::is_host(self.context.node(), endpoint.record.id);
+            count += usize::from(endpoint.joined && !is_host);
+            self.publisher.unpublish(endpoint).await?;
+        }
+        if count > 0 {
+            let bound = self
+                .store
+                .access(move |store| store.bound_network(network))
+                .await?;
+            let name = bound.map_or_else(|| network.to_string(), |it| it.name.to_string());
+            self.context.report_disconnected(format!(
+                "network {name} was removed, or was created after the backup from which the cluster was restored; disconnected endpoints of this node: {count}; create it again, and restart its containers"
+            ));
         }
         Ok(())
     }
@@ -162,15 +236,25 @@ impl NetworkAttachments {
         Ok(())
     }
 
+    pub(super) async fn unbind(&self, network: NetworkId) -> Result<(), ControllerError> {
+        self.store
+            .access(move |store| {
+                store.remove_network_intent(NetworkIntent::Encrypt, network)?;
+                store.remove_network_intent(NetworkIntent::SetUp, network)?;
+                store.unbind_network(network)
+            })
+            .await
+    }
+
     async fn forget_network(&self, network: NetworkId) -> Result<(), ControllerError> {
         let _lock = self.locks.lock(network).await;
         let mut intended = self.store.access(|store| store.endpoint_intents()).await?;
         intended.retain(|endpoint| endpoint.network == network);
         let all = self.known_to_drivers(network).await?;
+        self.withdraw_endpoints(network).await?;
         for endpoint in self.store.own_endpoints(network).await? {
             tracing::info!(endpoint = %endpoint.record.name, %network, "endpoint deleted with its network");
-            let stored = self.publisher.unpublish(endpoint).await?;
-            let id = stored.record.id;
+            let id = endpoint.record.id;
             self.store
                 .access(move |store| store.remove_endpoint(id))
                 .await?;
@@ -188,6 +272,7 @@ impl NetworkAttachments {
                 self.ipam.remove_intent(asked).await?;
             }
         }
+        self.unbind(network).await?;
         self.detach(network).await
     }
 }

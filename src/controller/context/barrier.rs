@@ -10,6 +10,7 @@ use crate::{
     core::{
         model::{Generation, Name, NetworkId, NodeId},
         netdb::BarrierResult,
+        node::PropagationDelays,
     },
 };
 
@@ -111,7 +112,16 @@ impl Context {
         })
     }
 
-    async fn other_members(&self, network: NetworkId) -> Result<Vec<NodeId>, ControllerError> {
+    /// Returns how long the entries of other nodes have taken to arrive.
+    pub(crate) async fn propagation_delays(&self) -> Result<PropagationDelays, ControllerError> {
+        Ok(self.handle.propagation_delays().await?)
+    }
+
+    /// Returns the other live nodes that are attached to a network.
+    pub(crate) async fn other_members(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<NodeId>, ControllerError> {
         let mut members = self.handle.attached(network).await?;
         members.retain(|member| *member != self.node);
         Ok(members)

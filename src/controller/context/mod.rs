@@ -7,7 +7,12 @@ pub(super) mod lookups;
 pub(super) mod network_locks;
 pub(super) mod pending_removals;
 
-use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    future::Future,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use rand::{SeedableRng, rngs::StdRng};
@@ -34,6 +39,9 @@ use crate::{
 /// How long other operations wait for the setup of a network.
 const SETUP_DEADLINE: Duration = Duration::from_secs(5);
 
+/// For how long the status shows that endpoints were disconnected, and the number of such messages. Older ones are dropped.
+const DISCONNECTED_SHOWN: (Duration, usize) = (Duration::from_hours(24), 10);
+
 /// What the services share. It can be restored from the disk and the database.
 #[derive(Clone)]
 pub struct Context {
@@ -48,6 +56,8 @@ pub struct Context {
     setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
     /// A cache of the ids of networks by name. An entry may be stale.
     network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
+    /// Endpoints that this node has disconnected without a request: when, and why.
+    disconnected: watch::Sender<VecDeque<(Instant, String)>>,
     /// The running operations.
     tasks: TaskTracker,
 }
@@ -65,6 +75,7 @@ impl Context {
             removals,
             setups: watch::Sender::default(),
             network_ids: watch::Sender::default(),
+            disconnected: watch::Sender::default(),
             tasks: TaskTracker::new(),
         }
     }
@@ -94,6 +105,23 @@ impl Context {
         self.setups.send_modify(|setups| {
             setups.insert(network, setup);
         });
+    }
+
+    /// Logs that endpoints were disconnected without a request, and shows it in the status.
+    pub(super) fn report_disconnected(&self, text: String) {
+        tracing::warn!("{text}");
+        self.disconnected.send_modify(|all| {
+            all.truncate(DISCONNECTED_SHOWN.1 - 1);
+            all.push_front((self.now(), text));
+        });
+    }
+
+    pub(super) fn disconnected(&self) -> Vec<String> {
+        let (all, now) = (self.disconnected.borrow(), self.now());
+        let recent = all
+            .iter()
+            .filter(|(at, _)| now < *at + DISCONNECTED_SHOWN.0);
+        recent.map(|(_, text)| text.clone()).collect()
     }
 
     /// Follows the setup state of each network on this node.

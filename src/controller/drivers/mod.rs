@@ -1,17 +1,22 @@
 //! Details for diagnosis: drivers, plugins and the data plane.
 
+mod health;
 mod underlays;
 mod warnings;
 
-use std::{ops::ControlFlow, sync::Arc, vec};
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, vec};
+
+use tokio::sync::watch;
 
 use super::{
     Context, ControllerError, Dependencies, DriverInfo, DriverKind, Networks, ipam::NetworkIpam,
+    members::faults::FaultTable,
 };
 use crate::{
     core::model::{Name, NetworkRecord},
     driver::{
-        DEFAULT_IPAM, DataplaneView, NULL_IPAM, PluginListed, Registry, RegistryError, Scope,
+        DEFAULT_IPAM, DataplaneView, NULL_IPAM, PluginHealth, PluginListed, Registry,
+        RegistryError, Scope,
     },
     runtime::Handle,
 };
@@ -23,6 +28,9 @@ pub struct DriverReports {
     handle: Handle,
     registry: Arc<Registry>,
     networks: Arc<Networks>,
+    /// The plugins in use, each with the reason if it does not work.
+    plugin_faults: watch::Sender<BTreeMap<Name, Option<String>>>,
+    faults: Arc<FaultTable>,
 }
 
 impl DriverReports {
@@ -32,6 +40,8 @@ impl DriverReports {
             handle: parts.handle.clone(),
             registry: parts.registry.clone(),
             networks: Arc::new(networks.clone()),
+            plugin_faults: watch::Sender::default(),
+            faults: Arc::default(),
         }
     }
 
@@ -92,6 +102,10 @@ impl DriverReports {
             });
             ControlFlow::Continue(())
         });
+        let faults = self.plugin_faults();
+        for view in views.iter_mut().filter(|view| !view.built_in) {
+            view.problem = faults.get(&view.name).cloned().flatten();
+        }
         Ok(views)
     }
 
@@ -122,7 +136,16 @@ impl DriverReports {
 
     /// Lists the plugins of this host, in use or not.
     pub async fn plugins(&self) -> Result<Vec<PluginListed>, ControllerError> {
-        Ok(self.registry.plugins().await?)
+        let mut plugins = self.registry.plugins().await?;
+        for driver in self.list().await? {
+            let is_its = |plugin: &&mut PluginListed| {
+                plugin.address == driver.address && plugin.state == PluginHealth::Enabled
+            };
+            if let Some((plugin, problem)) = plugins.iter_mut().find(is_its).zip(driver.problem) {
+                plugin.state = PluginHealth::Broken(problem);
+            }
+        }
+        Ok(plugins)
     }
 
     /// Compares the desired with the actual kernel state, for one network or for all networks with drivers that support it.
@@ -154,6 +177,7 @@ fn driver_info(name: &Name, kind: DriverKind, address: Option<String>) -> Driver
         built_in: address.is_none(),
         address,
         alive: true,
+        problem: None,
         data_scope: None,
         connectivity_scope: None,
         needs: Vec::new(),

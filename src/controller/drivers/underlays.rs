@@ -32,7 +32,10 @@ impl DriverReports {
         if let Some(encryption) = overlay.encryption() {
             let entry = WIREGUARD.entry(&self.context.node(), &encryption.own_record().borrow());
             // `publish_keys` retries after an error.
-            let _ = self.handle.put_entry(NetworkId::CLUSTER, entry).await;
+            let _ = self
+                .handle
+                .put_entry_deferred(NetworkId::CLUSTER, entry)
+                .await;
         }
     }
 
@@ -73,7 +76,11 @@ impl DriverReports {
     ) -> Result<Infallible, Stopped> {
         loop {
             let entry = table.entry(&self.context.node(), &record(&source.borrow_and_update()));
-            match self.handle.put_entry(NetworkId::CLUSTER, entry).await {
+            match self
+                .handle
+                .put_entry_deferred(NetworkId::CLUSTER, entry)
+                .await
+            {
                 Ok(()) => source.changed().await.map_err(|_gone| Stopped)?,
                 Err(PutError::Stopped(stopped)) => return Err(stopped),
                 Err(PutError::Write(error)) => {

@@ -57,7 +57,7 @@ impl DriverReports {
         let networks = self.context.network_list().await?.into_iter();
         let names = WarningNames {
             own: self.context.own_name().clone(),
-            nodes: self.context.node_names().await?,
+            nodes: self.context.admitted_names().await?,
             networks: networks.map(|network| (network.id, network.name)).collect(),
         };
         texts.extend(warnings.iter().map(|warning| names.describe(warning)));

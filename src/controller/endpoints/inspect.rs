@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::{Instant, timeout_at};
+
 use super::{Endpoints, publish::entry_keys};
 use crate::{
     controller::{ControllerError, EndpointDetailView, EntryDetail},
@@ -12,6 +14,8 @@ use crate::{
 
 /// Maximum number of table entries that a driver is asked to decode.
 const EXPLAINED_MAX: usize = 64;
+/// Time limit for all of them. Later entries are shown without their meaning.
+const EXPLAINED_WITHIN: Duration = Duration::from_secs(2);
 
 impl Endpoints {
     /// Returns an endpoint and its table entries. For a local endpoint, also the nodes that may not have applied these entries.
@@ -41,11 +45,21 @@ impl Endpoints {
             Some(_) => Some(self.context.barrier(network.id, Duration::ZERO).await?),
             None => None,
         };
-        let driver = self.driver(&network).await.ok();
+        let driver = self.registry.driver(&network.driver);
+        let until = Instant::now() + EXPLAINED_WITHIN;
         let mut entries = Vec::new();
         for entry in self.handle.list(network.id, None).await? {
             let explained = match &driver {
-                Some(driver) if entries.len() < EXPLAINED_MAX => explain(&**driver, &entry).await,
+                Some(driver)
+                    if entry.owner == view.node
+                        && entries.len() < EXPLAINED_MAX
+                        && Instant::now() < until =>
+                {
+                    timeout_at(until, explain(&**driver, &entry))
+                        .await
+                        .ok()
+                        .flatten()
+                }
                 Some(_) | None => None,
             };
             let is_its = match &stored {

@@ -1,9 +1,12 @@
 //! Endpoints: created, joined, left and removed on their node; visible on all nodes after the join.
 
+mod abandoned;
 pub(super) mod engine;
+pub(super) mod host_guard;
 mod inspect;
 mod missing_addresses;
 pub(super) mod names;
+pub(super) mod properties;
 pub(super) mod publish;
 pub(super) mod sandboxes;
 mod taps;
@@ -14,13 +17,16 @@ use super::{
     AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, SandboxRequest,
     context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
-    endpoints::{names::with_aliases, publish::is_names_table, sandboxes::remember_sandbox},
+    endpoints::{host_guard::HostGuard, names::with_aliases, sandboxes::remember_sandbox},
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
+    networks::mtu,
 };
 use crate::{
     core::{
         allocator::LeaseClient,
         model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
+        services::hosts,
+        tables::describes_endpoints,
     },
     dataplane::DnsServers,
     dns::SandboxDns,
@@ -41,6 +47,7 @@ pub struct Endpoints {
     ipam: Arc<IpamDrivers>,
     addresses: Arc<AddressLeases>,
     sandbox_dns: SandboxDns,
+    host_guard: HostGuard,
     lost: sandboxes::LostSandboxes,
 }
 
@@ -53,6 +60,7 @@ impl Endpoints {
         ipam: &IpamDrivers,
         addresses: &AddressLeases,
         sandbox_dns: &SandboxDns,
+        host_guard: &HostGuard,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -64,6 +72,7 @@ impl Endpoints {
             ipam: Arc::new(ipam.clone()),
             addresses: Arc::new(addresses.clone()),
             sandbox_dns: sandbox_dns.clone(),
+            host_guard: host_guard.clone(),
             lost: sandboxes::LostSandboxes::default(),
         }
     }
@@ -93,6 +102,10 @@ impl Endpoints {
         request: EndpointRequest,
     ) -> Result<EndpointView, ControllerError> {
         let network = self.context.ready_network(network).await?;
+        // The plugins of container runtimes choose the id.
+        if request.id.is_some() {
+            self.make_room_for(&network, &request).await?;
+        }
         let attempt = || {
             let (this, of, request) = (self.clone(), network.clone(), request.clone());
             self.context
@@ -252,6 +265,10 @@ impl Endpoints {
             record, entries, ..
         } = endpoint;
         let driver = self.driver(network).await?;
+        let bound = network.clone();
+        self.store
+            .access(move |store| store.bind_network(&bound))
+            .await?;
         let outlives_daemon = driver.outlives_daemon();
         if outlives_daemon {
             // The driver outlives this daemon. The intent lets the next daemon delete the endpoint if this one dies now.
@@ -368,7 +385,17 @@ impl Endpoints {
             joined.gateways.clear();
         }
         let path = sandbox.path.display();
-        match driver.move_to_sandbox(&now.record, &joined, &sandbox).await {
+        let moved = async {
+            let is_member = hosts::is_host(self.context.node(), now.record.id);
+            let _guarded = self
+                .host_guard
+                .protect(&sandbox, &joined, is_member)
+                .await?;
+            Ok(driver
+                .move_to_sandbox(&now.record, &joined, &sandbox)
+                .await?)
+        };
+        match moved.await {
             Ok(name) => {
                 if before.joined {
                     self.release_tap(before.record.id).await?;
@@ -388,7 +415,7 @@ impl Endpoints {
                     let left = self.publisher.unpublish(now).await?;
                     driver.leave(network.id, left.record.id).await?;
                 }
-                Err(error.into())
+                Err(error)
             }
         }
     }
@@ -399,6 +426,10 @@ impl Endpoints {
         driver: &dyn Driver,
         before: StoredEndpoint,
     ) -> Result<(StoredEndpoint, Joined), ControllerError> {
+        if !before.joined && before.record.addresses().any(|it| it.0.addr().is_ipv6()) {
+            let network = self.context.network_by_id(before.record.network).await?;
+            mtu::check_join(&self.context, &self.handle, &network).await?;
+        }
         let joined = driver.join(&before.record).await?;
         if !joined.gateways.is_empty()
             && let Err(failure) = driver.connect_outside(&before.record).await
@@ -500,6 +531,15 @@ impl Endpoints {
         endpoint: &str,
     ) -> Result<(), ControllerError> {
         let mut leases = self.locks.lock(network.id).await;
+        self.remove_locked(&mut leases, network, endpoint).await
+    }
+
+    async fn remove_locked(
+        &self,
+        leases: &mut LeaseClient,
+        network: &NetworkRecord,
+        endpoint: &str,
+    ) -> Result<(), ControllerError> {
         let stored = self.own_endpoint(network, endpoint).await?;
         let stored = self.publisher.unpublish(stored).await?;
         let driver = self.installed_driver(network).await?;
@@ -520,8 +560,7 @@ impl Endpoints {
         }
         self.erase(driver.as_deref(), network, &stored.record)
             .await?;
-        self.release_addresses(&mut leases, network, leaving)
-            .await?;
+        self.release_addresses(leases, network, leaving).await?;
         tracing::info!(network = %network.name, endpoint = %stored.record.name, "endpoint removed");
         Ok(())
     }
@@ -638,10 +677,12 @@ fn published(driver: &dyn Driver, joined: &Joined) -> Vec<TableEntry> {
     }
 }
 
-/// Returns the entries with the endpoint's names. They do not belong to its driver, and survive a join.
+/// Returns the entries with the endpoint's names and properties. They do not belong to its driver, and survive a join.
 fn names_of(stored: &StoredEndpoint) -> impl Iterator<Item = TableEntry> {
     let names = stored.entries.iter();
-    names.filter(|entry| is_names_table(&entry.table)).cloned()
+    names
+        .filter(|entry| describes_endpoints(&entry.table))
+        .cloned()
 }
 
 /// Deletes an endpoint from a driver. Returns whether it succeeded.

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    controller::{ControllerError, Endpoints, endpoints::publish::is_names_table},
+    controller::{ControllerError, Endpoints, endpoints::properties},
     core::{
         model::{
             DnsName, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
         },
-        tables::{DNS_NAMES, NAMES},
+        services::labels::SERVICE,
+        tables::{CONTAINER_LABELS, DNS_NAMES, NAMES},
     },
     store::StoredEndpoint,
 };
@@ -129,8 +130,15 @@ fn with_names(
     now
 }
 
-/// Replaces the aliases of an endpoint. Its name is no alias.
+/// Adds the alias that follows from new labels.
+pub(super) fn refresh_aliases(endpoint: &mut StoredEndpoint) {
+    put_aliases(endpoint, aliases(endpoint));
+}
+
+/// Replaces the aliases of an endpoint. Its name is no alias, and the service in its labels always is one.
 fn put_aliases(endpoint: &mut StoredEndpoint, mut all: Vec<DnsName>) {
+    let labels = properties::record(endpoint, CONTAINER_LABELS).unwrap_or_default();
+    all.extend(labels.get(SERVICE).and_then(|it| DnsName::new(it).ok()));
     all.retain(|name| name.as_str() != endpoint.record.name.as_str());
     all.sort();
     all.dedup();
@@ -138,7 +146,7 @@ fn put_aliases(endpoint: &mut StoredEndpoint, mut all: Vec<DnsName>) {
         all.into_iter().partition(|name| short(name).is_some());
     let id = endpoint.record.id;
     let entries = &mut endpoint.entries;
-    entries.retain(|entry| !is_names_table(&entry.table));
+    entries.retain(|entry| !NAMES.is(&entry.table) && !DNS_NAMES.is(&entry.table));
 
     if !short.is_empty() {
         let names = short.iter().filter_map(self::short).collect();

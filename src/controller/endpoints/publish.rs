@@ -21,8 +21,8 @@ use crate::{
         endpoints::missing_addresses,
     },
     core::{
-        model::{EndpointId, EndpointRecord, TableEntry, TableName},
-        tables::{DNS_NAMES, ENDPOINTS, NAMES, has_reserved_prefix},
+        model::{EndpointId, EndpointRecord, TableEntry},
+        tables::{ENDPOINTS, READINESS, describes_endpoints, has_reserved_prefix},
     },
     dns::SandboxDns,
     runtime::{Backoff, Handle, Stopped},
@@ -174,7 +174,7 @@ impl EntryPublisher {
         self.remove_all(stale.collect()).await;
     }
 
-    /// Writes an endpoint with new names. If they are rejected, it keeps the previous ones.
+    /// Writes an endpoint with new names or properties. If they are rejected, it keeps the previous ones.
     pub(super) async fn publish_names(
         &self,
         before: &StoredEndpoint,
@@ -244,11 +244,11 @@ impl EntryPublisher {
     }
 }
 
-/// Returns the same endpoint in the state before the join. It keeps its names.
+/// Returns the same endpoint in the state before the join. It keeps its names and labels.
 pub(crate) fn created(mut endpoint: StoredEndpoint) -> StoredEndpoint {
     endpoint
         .entries
-        .retain(|entry| is_names_table(&entry.table));
+        .retain(|entry| describes_endpoints(&entry.table) && !READINESS.is(&entry.table));
     StoredEndpoint {
         joined: false,
         ..endpoint
@@ -280,15 +280,12 @@ pub(crate) fn entry_keys(endpoint: &StoredEndpoint) -> Vec<Place> {
 }
 
 fn check_tables(endpoint: &StoredEndpoint) -> Result<(), ControllerError> {
-    let reserved =
-        |entry: &&TableEntry| ENDPOINTS.is(&entry.table) || has_reserved_prefix(&entry.table);
+    let reserved = |entry: &&TableEntry| {
+        ENDPOINTS.is(&entry.table)
+            || (has_reserved_prefix(&entry.table) && !describes_endpoints(&entry.table))
+    };
     match endpoint.entries.iter().find(reserved) {
         Some(entry) => Err(ControllerError::ReservedTable(entry.table.to_string())),
         None => Ok(()),
     }
-}
-
-/// Returns whether a table has names of endpoints.
-pub(crate) fn is_names_table(table: &TableName) -> bool {
-    NAMES.is(table) || DNS_NAMES.is(table)
 }

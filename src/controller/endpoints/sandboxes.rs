@@ -1,7 +1,8 @@
 //! The sandboxes of endpoints: their paths are stored, and they get a DNS server.
 //!
 //! A sandbox may disappear while this daemon is stopped: the host was rebooted, or the container ended.
-//! Its endpoint stays on disk, with its address, until its engine or CNI runtime removes it. It is not published again: clients
+//! Its endpoint stays on disk, with its address, until its engine or CNI runtime removes it, or it is
+//! [abandoned](super::abandoned). It is not published again: clients
 //! of a name that resolves to a stopped container would run into a timeout.
 
 use std::{
@@ -57,11 +58,12 @@ impl Endpoints {
         loop {
             let (this, record) = (self.clone(), network.clone());
             let left = self.context.run_to_completion(async move {
-                let _lock = this.locks.lock(record.id).await;
+                let lock = this.locks.lock(record.id).await;
                 if this.lost.lock().contains(&endpoint) {
                     this.leave_locked(&record, &endpoint.to_string()).await?;
                 }
-                Ok(())
+                drop(lock);
+                this.remove_if_abandoned(&record, endpoint).await
             });
             match left.await {
                 Ok(()) | Err(ControllerError::NoSuchEndpoint { .. } | ControllerError::Stopped) => {
@@ -181,9 +183,14 @@ pub(super) async fn is_without_sandbox(
     store
         .access(move |store| {
             let sandbox = store.sandbox(id)?;
-            Ok(sandbox.map_or(!joined, |sandbox| is_gone(&sandbox, &host_boot())))
+            Ok(sandbox.map_or(!joined, |sandbox| is_sandbox_gone(&sandbox)))
         })
         .await
+}
+
+/// Returns whether a sandbox does not exist in this boot of the host.
+pub(super) fn is_sandbox_gone(sandbox: &StoredSandbox) -> bool {
+    is_gone(sandbox, &host_boot())
 }
 
 fn host_boot() -> String {

@@ -1,9 +1,11 @@
 //! Errors of the controller's operations.
 
 pub(super) mod allocator;
+mod service;
 
 use std::{fmt, net::IpAddr};
 
+pub use self::service::ServiceError;
 use crate::{
     core::{
         allocator::AllocatorError,
@@ -174,7 +176,7 @@ pub enum ControllerError {
     },
     /// After a start, a node needs a leader to confirm its address leases.
     #[error(
-        "cannot allocate an address in network {0}: this node was restarted and needs a leader to confirm its address leases; existing endpoints keep their addresses"
+        "cannot allocate an address in network {0}: this node needs a leader to confirm its address leases; existing endpoints keep their addresses"
     )]
     LeasesUnknown(Name),
     /// Another request changed the datagram keys at the same time. Retry.
@@ -223,6 +225,9 @@ pub enum ControllerError {
         /// The error.
         error: Box<Self>,
     },
+    /// An operation on a service or a host has failed; the text states what to change.
+    #[error(transparent)]
+    Service(#[from] ServiceError),
     /// The daemon is stopping.
     #[error("the daemon is stopping")]
     Stopped,

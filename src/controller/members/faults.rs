@@ -30,7 +30,7 @@ impl FaultTable {
     }
 
     /// Replaces the faults that the task `source` reported before.
-    pub(super) fn report(&self, source: &'static str, found: Faults) {
+    pub(crate) fn report(&self, source: &'static str, found: Faults) {
         let before = self.replace(source, found.clone());
         for text in found
             .texts()

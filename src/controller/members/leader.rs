@@ -58,7 +58,9 @@ impl MemberDirectory {
         let mut announced = None;
         loop {
             let Leadership { leader, term } = *leadership.borrow_and_update();
-            let record = (leader == Some(self.context.node())).then(|| LeaderRecord {
+            let leads = leader == Some(self.context.node());
+            self.handle.set_follower(leader.is_some() && !leads).await?;
+            let record = leads.then(|| LeaderRecord {
                 term,
                 voters: raft.status().voters,
             });
@@ -75,7 +77,7 @@ impl MemberDirectory {
                 false => FIRST_RETRY,
             };
             tokio::select! {
-                () = next_tick(pause) => {}
+                () = next_tick(pause), if leads || announced.is_some() => {}
                 changed = leadership.changed() => if changed.is_err() {
                     return Ok(());
                 },

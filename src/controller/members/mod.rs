@@ -18,6 +18,7 @@ use crate::{
     core::{
         membership::TransitionCause,
         model::{Labels, Name, NodeId},
+        tables::{MEMBERS, NODES},
     },
     raft::Raft,
     runtime::{self, Handle, MembershipView, Stopped},
@@ -213,7 +214,18 @@ impl MemberDirectory {
         &self,
         transitions: Vec<runtime::TransitionView>,
     ) -> Result<Vec<NamedTransition>, ControllerError> {
-        let names = self.member_names().await?;
+        let nodes = transitions.iter().flat_map(|view| {
+            let node = view.transition.identity.node;
+            self.reporter(view).into_iter().chain([node])
+        });
+        let mut nodes: Vec<NodeId> = nodes.collect();
+        let published = self.handle.records(NODES, &nodes).await?.into_iter();
+        let mut names: BTreeMap<_, _> = published.map(|(node, it)| (node, it.name)).collect();
+        nodes.retain(|node| !names.contains_key(node));
+        if !nodes.is_empty() {
+            let admitted = self.handle.records(MEMBERS, &nodes).await?.into_iter();
+            names.extend(admitted.map(|(node, it)| (node, it.name)));
+        }
         let named = transitions.into_iter();
         Ok(named.map(|view| self.with_name(view, &names)).collect())
     }
@@ -223,9 +235,19 @@ impl MemberDirectory {
         view: runtime::TransitionView,
         names: &BTreeMap<NodeId, Name>,
     ) -> NamedTransition {
-        let node = view.transition.identity.node;
-        let by = match view.transition.cause {
-            TransitionCause::SelfReport => Some(node),
+        let (node, by) = (view.transition.identity.node, self.reporter(&view));
+        NamedTransition {
+            view,
+            name: names.get(&node).cloned(),
+            by,
+            by_name: by.and_then(|by| names.get(&by).cloned()),
+        }
+    }
+
+    /// Returns the node that reported or detected a change.
+    fn reporter(&self, view: &runtime::TransitionView) -> Option<NodeId> {
+        match view.transition.cause {
+            TransitionCause::SelfReport => Some(view.transition.identity.node),
             TransitionCause::Update(by) => Some(by),
             TransitionCause::DownClaim(by) | TransitionCause::PeerReport(by) => by,
             TransitionCause::ProbeFailed { .. } | TransitionCause::NotRefuted => {
@@ -235,12 +257,6 @@ impl MemberDirectory {
             | TransitionCause::MemberList
             | TransitionCause::Removed
             | TransitionCause::Expired => None,
-        };
-        NamedTransition {
-            view,
-            name: names.get(&node).cloned(),
-            by,
-            by_name: by.and_then(|by| names.get(&by).cloned()),
         }
     }
 }

@@ -22,11 +22,12 @@ use crate::{
     core::{membership::MemberUpdate, model::NodeId, wire::codec},
     runtime::{
         Handle, Stopped,
+        clock::next_tick,
         streams::{CallRejection, Caller, Dialer, Service, StreamError, Tls},
     },
 };
 
-/// Time limit of the connection that checks the address of a node.
+/// Time limit of the connection that checks the address of a node. Overload extends it.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(1_500);
 /// Time limit for the answer of a member that checks this node's address.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
@@ -223,7 +224,8 @@ impl PeerReachability {
     }
 
     async fn answers_at(&self, node: NodeId, addr: SocketAddr) -> bool {
-        let there = self.tls.node_at(addr, CONNECTED_WITHIN).await;
+        let slowdown = self.handle.slowdown().await.unwrap_or(1);
+        let there = self.tls.node_at(addr, CONNECTED_WITHIN * slowdown).await;
         there.is_ok_and(|there| there == node)
     }
 
@@ -231,9 +233,12 @@ impl PeerReachability {
     pub(crate) async fn report_unreachable_callers(self) -> Result<(), Stopped> {
         let mut silent: BTreeSet<NodeId> = BTreeSet::new();
         loop {
-            tokio::time::sleep(CHECK_EVERY).await;
+            next_tick(CHECK_EVERY).await;
             let callers = self.callers.recent();
-            let members = self.handle.members().await?;
+            let members = match callers.is_empty() {
+                true => Vec::new(),
+                false => self.handle.members().await?,
+            };
             let suspicious = members.iter().filter_map(|member| {
                 let call = callers.get(&member.node)?;
                 let is_elsewhere = call.source != member.addr.ip() && member.health.direct == 0;

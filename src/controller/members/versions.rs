@@ -1,13 +1,14 @@
 //! The versions of Raft actions that the members can read, and the report of the members to Raft.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use super::MemberDirectory;
 use crate::{
     controller::ControllerError,
     core::{
         allocator::ACTIONS_VERSION,
-        model::{Labels, Name, NodeId},
+        model::{Name, NodeId},
+        tables::{CAPABILITIES, LABELS},
     },
     runtime::{Stopped, clock::next_tick},
 };
@@ -36,7 +37,7 @@ pub(super) fn release(published: &str, capabilities: &[Name]) -> String {
 }
 
 /// Returns the newest version of actions that a node can decode. Nodes without this capability support version 3.
-fn actions_version(capabilities: &[Name]) -> u8 {
+pub(crate) fn actions_version(capabilities: &[Name]) -> u8 {
     let mut names = capabilities.iter();
     let version = names.find_map(|name| name.as_str().strip_prefix(READS_ACTIONS)?.parse().ok());
     version.unwrap_or(3)
@@ -63,37 +64,49 @@ impl MemberDirectory {
     /// Sends Raft the live members, with their zones and versions.
     pub(crate) async fn report_members(self) -> Result<(), Stopped> {
         let mut changed = self.handle.members_changed();
-        let mut revision = self.handle.revision();
-        revision.mark_changed();
-        let (mut labels, mut published, mut versions) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        changed.mark_changed();
+        let mut labels = self.handle.watch_table(LABELS);
+        let mut capabilities = self.handle.watch_table(CAPABILITIES);
+        let (mut zones, mut published) = (BTreeMap::new(), BTreeMap::new());
+        let (mut alive, mut versions) = (Vec::new(), BTreeMap::new());
+        let mut tick = pin!(next_tick(MEMBERS_EVERY));
+        let mut leadership = self.raft.leadership();
         loop {
-            let members = self.handle.members().await?;
-            let alive = members.iter().filter(|member| member.state.is_alive());
-            let alive: Vec<NodeId> = alive.map(|member| member.node).collect();
+            // Most nodes of a large cluster have never received the Raft log, and need only the live members.
+            let has_log = leadership.borrow_and_update().term > 0;
+            tokio::select! {
+                biased;
+                () = &mut tick, if has_log => tick.set(next_tick(MEMBERS_EVERY)),
+                Ok(()) = leadership.changed(), if !has_log => continue,
+                event = labels.next() => {
+                    event?.apply(&mut zones, |it| Some(it.labels.get(ZONE)?.to_owned()));
+                    continue;
+                }
+                event = capabilities.next() => {
+                    event?.apply(&mut published, |it| Some(actions_version(&it.capabilities)));
+                    // Until its version is known, a voter counts as the oldest: a leader that has just started would reject requests.
+                    let is_new = |it| published.get(it).is_some_and(|new| versions.get(it) != Some(new));
+                    if !self.raft.status().voters.iter().any(is_new) {
+                        continue;
+                    }
+                }
+                seen = changed.changed() => {
+                    seen.map_err(|_closed| Stopped)?;
+                    let members = self.handle.live_members().await?.into_iter();
+                    alive = members.map(|(node, _)| node).collect();
+                }
+            }
             // Use the admitted members: a leader that has just started has not discovered the others yet.
             let raft = &self.raft;
             let all: Vec<NodeId> = raft.read(|state| state.members().keys().copied().collect());
-            // Listing a table reads all keys of the cluster scope.
-            if revision.borrow_and_update().has_changed() {
-                labels = self.node_labels().await.unwrap_or_default();
-                published = self.actions_versions().await.unwrap_or_default();
-            }
-            let zone =
-                |(node, labels): (&NodeId, &Labels)| Some((*node, labels.get(ZONE)?.to_owned()));
-            let zones: BTreeMap<NodeId, String> = labels.iter().filter_map(zone).collect();
             raft.set_members(&alive, &all, &zones);
             // A voter that is down may return with the program that it had before.
             versions.extend(&published);
-            versions.retain(|node, _| all.contains(node));
+            versions.retain(|node, _| all.binary_search(node).is_ok());
             for voter in raft.status().voters {
                 versions.entry(voter).or_insert(OLDEST_ACTIONS);
             }
             raft.set_versions(versions.clone());
-            tokio::select! {
-                () = next_tick(MEMBERS_EVERY) => {}
-                seen = changed.changed() => seen.map_err(|_closed| Stopped)?,
-            }
         }
     }
 }

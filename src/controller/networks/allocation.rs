@@ -20,7 +20,7 @@ use crate::{
     },
     core::{
         allocator::Action,
-        model::{Name, NetworkId, NetworkRecord},
+        model::{Name, NetworkId, NetworkRecord, driver_name},
     },
     driver::{DriverError, NetworkAllocator, Registry, RegistryError},
     raft::Raft,
@@ -32,6 +32,8 @@ const STAGE: &str = "weft.allocation";
 const STAGE_PENDING: &str = "wanted";
 const STAGE_ALLOCATED: &str = "made";
 const REASON: &str = "weft.allocation.reason";
+/// Why a network is pending until its allocator has answered.
+pub(crate) const WAITING: &str = "waiting for the allocator of its driver";
 
 /// Time limit for an allocation before the creation of the network fails. Longer than the limit of an allocator call.
 const ALLOCATED_WITHIN: Duration = Duration::from_secs(20);
@@ -118,7 +120,7 @@ impl NetworkAllocators {
             }
         };
         let late = || {
-            let driver = &network.driver;
+            let driver = driver_name::text(&network.driver);
             let reason = format!(
                 "no answer of driver {driver} to AllocateNetwork on the leader's node within {ALLOCATED_WITHIN:?}"
             );
@@ -135,7 +137,7 @@ impl NetworkAllocators {
         changed: CancellationToken,
     ) {
         let reason = reason(&network).cloned();
-        let reason = reason.or_else(|| Some("waiting for the allocator of its driver".to_owned()));
+        let reason = reason.or_else(|| Some(WAITING.to_owned()));
         self.context
             .set_setup(network.id, Setup::Pending { reason });
         let mut backoff = Backoff::new(RETRY);
@@ -234,7 +236,7 @@ impl NetworkAllocators {
         if reason(network).is_some() {
             return;
         }
-        let mut text = error.to_string();
+        let mut text = format!("on the leader {}: {error}", self.context.own_name());
         let end = text.floor_char_boundary(REASON_MAX);
         text.truncate(end);
         let mut options = network.options.clone();

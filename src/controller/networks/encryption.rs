@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use crate::{
     controller::{
-        ControllerError, CreateNetwork, Networks,
+        ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
         context::{local_store::LocalStore, propose},
         status::OVERLAY,
     },
     core::{
         allocator::Action,
-        model::{Name, NetworkRecord},
-        overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted},
-        tables::{ENCRYPTION, WIREGUARD},
+        model::{Name, NetworkId, NetworkRecord, NodeId, PeerRecord},
+        overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted, wireguard_node},
+        tables::{ENCRYPTION, NODES, OVERLAY_PEERS, Row, WIREGUARD},
     },
     driver::{DriverError, EncryptionView, Registry},
     runtime::Stopped,
@@ -71,12 +71,70 @@ impl Networks {
         if is_encrypted(&record.options) {
             return Ok(record);
         }
-        self.check_can_encrypt(&record).await?;
-        let was = record.options.clone();
+        let before = record.clone();
         set_encrypted(&mut record.options);
+        self.check_update(&before, &record).await?;
+        let was = before.options;
         let (id, options) = (record.id, record.options.clone());
         propose(&self.raft, Action::ReplaceOptions { id, was, options }).await?;
         Ok(record)
+    }
+
+    /// Waits until every node encrypts the network. The error names those that have not confirmed it.
+    pub(super) async fn until_encrypted(
+        &self,
+        record: NetworkRecord,
+    ) -> Result<NetworkRecord, ControllerError> {
+        let UpdatedNetwork {
+            network,
+            outdated,
+            down,
+        } = self.ask_nodes(record).await?;
+        let down = down.into_iter().map(|name| OutdatedNode {
+            name,
+            reason: "it is down".to_owned(),
+        });
+        let unconfirmed: Vec<_> = outdated.into_iter().chain(down).collect();
+        let Some(first) = unconfirmed.first() else {
+            return Ok(network);
+        };
+        let nodes: Vec<_> = unconfirmed
+            .iter()
+            .map(|it| format!("{} ({})", it.name, it.reason))
+            .collect();
+        Err(ControllerError::Named {
+            text: format!(
+                "the encryption of network {} is turned on, but these nodes have not confirmed it, and may still send plain text: {}; start them or remove them with `weft node rm`, and repeat this command",
+                network.name,
+                nodes.join(", ")
+            ),
+            error: Box::new(ControllerError::CannotEncrypt {
+                network: network.name,
+                node: first.name.clone(),
+                reason: "has not confirmed the encryption",
+            }),
+        })
+    }
+
+    /// Waits until all endpoints of a node have a tunnel through WireGuard. This is the confirmation of release 0.2.0.
+    pub(super) async fn until_tunnels_encrypted(
+        &self,
+        node: NodeId,
+        network: NetworkId,
+    ) -> Result<(), Stopped> {
+        let mut changes = self.handle.revision();
+        loop {
+            changes.mark_unchanged();
+            let peers = self.handle.rows(OVERLAY_PEERS.of(network)).await?;
+            let is_plain = |row: &Row<_, PeerRecord>| {
+                row.owner == node && wireguard_node(row.record.vtep).is_none()
+            };
+            // The entries of a node that is down are hidden.
+            if !peers.iter().any(is_plain) && self.handle.record(NODES, node).await?.is_some() {
+                return Ok(());
+            }
+            changes.changed().await.map_err(|_closed| Stopped)?;
+        }
     }
 
     /// Returns an error if a node would continue to send plain text, or lose its connectivity.

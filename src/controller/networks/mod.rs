@@ -3,7 +3,9 @@
 pub(super) mod allocation;
 pub(super) mod default_pools;
 pub(super) mod encryption;
-mod routes;
+pub(super) mod mtu;
+mod plugins;
+pub(super) mod routes;
 pub(super) mod update;
 pub(super) mod usage;
 
@@ -15,15 +17,21 @@ use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
     ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
     context::{local_store::LocalStore, propose},
+    endpoints::host_guard::HostGuard,
     ipam::{NetworkIpam, check_options},
+    status::OVERLAY,
 };
 use crate::{
     core::{
         allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
         ipam::check_range,
-        model::{Name, NetworkId, NetworkRecord, Prefix, is_internal},
+        model::{Labels, Name, NetworkId, NetworkRecord, Prefix, is_internal},
         netdb::SyncState,
         overlay::is_encrypted,
+        services::{
+            hosts::{self, HOSTS_OPTION},
+            labels::LABELS_OPTION,
+        },
     },
     driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope},
     raft::Raft,
@@ -34,6 +42,8 @@ use crate::{
 const SETUP_WAIT: Duration = Duration::from_secs(2);
 /// The version of actions of the first release with internal networks. Older nodes would give their containers a default route.
 const INTERNAL_SINCE: u8 = 7;
+/// The same for the options of hosts and labels, which older nodes would ignore.
+const HOSTS_SINCE: u8 = 8;
 /// Maximum number of endpoints that the error for a network in use names.
 const NAMED_MAX: usize = 8;
 
@@ -49,6 +59,7 @@ pub struct Networks {
     members: Arc<MemberDirectory>,
     ipam: Arc<IpamDrivers>,
     allocators: Arc<NetworkAllocators>,
+    host_guard: HostGuard,
     /// Subnets of networks that overlap a route of this host.
     route_overlaps: watch::Sender<Vec<String>>,
     /// Notified when the routes of this host may have changed.
@@ -66,6 +77,7 @@ impl Networks {
         members: &MemberDirectory,
         ipam: &IpamDrivers,
         allocators: &NetworkAllocators,
+        host_guard: &HostGuard,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -77,6 +89,7 @@ impl Networks {
             members: Arc::new(members.clone()),
             ipam: Arc::new(ipam.clone()),
             allocators: Arc::new(allocators.clone()),
+            host_guard: host_guard.clone(),
             route_overlaps: watch::Sender::default(),
             routes_changed: Arc::default(),
             engine_problems: watch::Sender::default(),
@@ -101,6 +114,31 @@ impl Networks {
         {
             return Err(self.context.with_names(older).await);
         }
+        self.check_host_options(&request.driver, &request.options)
+            .await
+    }
+
+    /// Checks the options for hosts and labels.
+    async fn check_host_options(
+        &self,
+        driver: &Name,
+        options: &Options,
+    ) -> Result<(), ControllerError> {
+        if let Some(value) = options.get(HOSTS_OPTION)
+            && (driver.as_str() != OVERLAY
+                || hosts::is_selected(options, &Labels::default()).is_err())
+        {
+            return Err(ControllerError::Driver(DriverError::Option {
+                option: HOSTS_OPTION.to_owned(),
+                value: value.clone(),
+                expected: "expected all, or a label of nodes such as zone=a, for a network with the driver overlay",
+            }));
+        }
+        if (options.contains_key(HOSTS_OPTION) || options.contains_key(LABELS_OPTION))
+            && let Err(older) = self.members.check_versions(HOSTS_SINCE).await
+        {
+            return Err(self.context.with_names(older).await);
+        }
         Ok(())
     }
 
@@ -109,10 +147,20 @@ impl Networks {
         &self,
         mut request: CreateNetwork,
     ) -> Result<NetworkRecord, ControllerError> {
+        self.replace_plugin_ids(&mut request).await?;
         self.check(&request).await?;
         let registry = &self.registry;
         let driver = registry.get(&request.driver, self.context.now()).await?;
         self.apply_default_encryption(&mut request).await?;
+        if request.driver.as_str() == OVERLAY {
+            let mut prefixes = request.subnets.iter().filter_map(|subnet| subnet.prefix);
+            let demand = mtu::MtuDemand {
+                name: &request.name,
+                options: &request.options,
+                has_ipv6: request.ipv6 || prefixes.any(|prefix| prefix.0.addr().is_ipv6()),
+            };
+            demand.check_all(&self.context, &self.handle).await?;
+        }
         let allocator = registry
             .get_allocator(&request.driver, self.context.now())
             .await?;
@@ -139,6 +187,7 @@ impl Networks {
             allocation::mark_awaiting_allocator(&mut request.options);
         }
         let name = request.name.clone();
+        let has_named_subnet = request.subnets.iter().any(|subnet| subnet.prefix.is_some());
         let spec = spec(request, allocation, avoid);
         let action = match driver.capability().data_scope {
             Scope::Global => Action::AllocateNetwork(spec),
@@ -162,40 +211,49 @@ impl Networks {
                 "unexpected answer of the leader to the creation of a network",
             ));
         };
-        let record = match allocation::awaits_allocator(&record) {
-            true => self.allocated_or_gone(record, ipam.as_ref()).await?,
-            false => record,
-        };
-        self.context
-            .until(record.id, SETUP_WAIT, |setup| setup == Some(&Setup::Ready))
-            .await;
+        let id = record.id;
+        let created = self.until_set_up(record, driver.address().is_some()).await;
+        if created.is_err() {
+            self.remove_failed(id, ipam.as_ref()).await;
+        } else if has_named_subnet {
+            self.find_route_overlaps().await;
+        }
+        created
+    }
+
+    /// Waits for the allocator and the driver of a new network.
+    async fn until_set_up(
+        &self,
+        mut record: NetworkRecord,
+        has_plugin: bool,
+    ) -> Result<NetworkRecord, ControllerError> {
+        if allocation::awaits_allocator(&record) {
+            record = self.allocators.until_allocated(record).await?;
+        }
+        if has_plugin {
+            self.until_accepted(&record).await?;
+        } else {
+            let is_ready = |setup: Option<&Setup>| setup == Some(&Setup::Ready);
+            self.context.until(record.id, SETUP_WAIT, is_ready).await;
+        }
         Ok(record)
     }
 
-    /// Turns on the encryption of a network. Succeeds if it is already encrypted.
+    /// Turns on the encryption of a network, unless it is on, and waits until every node has confirmed it.
     pub async fn encrypt(&self, network: &str) -> Result<NetworkRecord, ControllerError> {
-        self.turn_on_encryption(self.context.network(network).await?)
-            .await
+        let record = self.context.network(network).await?;
+        let record = self.turn_on_encryption(record).await?;
+        self.until_encrypted(record).await
     }
 
-    /// Waits for the network's allocator. If it fails, removes the network.
-    async fn allocated_or_gone(
-        &self,
-        record: NetworkRecord,
-        ipam: Option<&NetworkIpam>,
-    ) -> Result<NetworkRecord, ControllerError> {
-        let id = record.id;
-        let failure = match self.allocators.until_allocated(record).await {
-            Ok(record) => return Ok(record),
-            Err(failure) => failure,
-        };
+    /// Removes a new network after its allocator or its driver has failed.
+    async fn remove_failed(&self, id: NetworkId, ipam: Option<&NetworkIpam>) {
         match propose(&self.raft, Action::RemoveNetwork { id }).await {
             Ok(_) | Err(ControllerError::NoSuchNetwork(_)) => self.return_pools_of(ipam).await,
             Err(error) => {
-                tracing::warn!(network = %id, %error, "cannot remove a network after its allocation failed: the allocation is retried");
+                tracing::warn!(network = %id, %error, "cannot remove a network after its driver failed: the driver is called again");
             }
         }
-        Err(failure)
     }
 
     async fn return_pools_of(&self, ipam: Option<&NetworkIpam>) {
@@ -264,10 +322,12 @@ impl Networks {
         })
     }
 
-    /// Removes a network without endpoints through the leader, and waits briefly until this node has removed it.
+    /// Removes a network with its services through the leader, and waits briefly until this node has removed it. Only hosts may have
+    /// endpoints in it.
     pub async fn remove(&self, network: &str) -> Result<(), ControllerError> {
         let record = self.context.network(network).await?;
-        let endpoints = self.context.endpoints_of(record.id).await?;
+        let mut endpoints = self.context.endpoints_of(record.id).await?;
+        endpoints.retain(|it| !hosts::is_host(it.node, it.record.id));
         if !endpoints.is_empty() {
             return Err(ControllerError::NetworkInUse {
                 network: record.name,

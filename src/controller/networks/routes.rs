@@ -14,7 +14,7 @@ use ipnet::{IpNet, Ipv4Net};
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    controller::Networks,
+    controller::{Networks, endpoints::host_guard::HostGuard},
     core::{
         allocator::AVOIDED_PREFIXES_MAX,
         ipam::AddressSpace,
@@ -43,23 +43,23 @@ impl Networks {
     pub(crate) async fn publish_routes(self) -> Result<(), Stopped> {
         let mut ticks = tokio::time::interval(READ_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut announced = None;
+        let (mut announced, mut guarded) = (None, self.host_guard.interfaces.subscribe());
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = self.routes_changed.notified() => {}
+                Ok(()) = guarded.changed() => {}
             }
-            let routes = specific_routes().await;
-            if let Ok(networks) = self.context.network_list().await {
-                let found = overlaps(&routes, &networks);
-                self.route_overlaps.send_replace(found);
-            }
-            let routed = prefixes(&routes);
+            let routed = prefixes(&self.find_route_overlaps().await);
             if announced.as_ref() == Some(&routed) {
                 continue;
             }
             let entry = ROUTES.entry(&self.context.node(), &routed);
-            match self.handle.put_entry(NetworkId::CLUSTER, entry).await {
+            match self
+                .handle
+                .put_entry_deferred(NetworkId::CLUSTER, entry)
+                .await
+            {
                 Ok(()) => announced = Some(routed),
                 Err(PutError::Stopped(stopped)) => return Err(stopped),
                 Err(PutError::Write(error)) => {
@@ -67,6 +67,17 @@ impl Networks {
                 }
             }
         }
+    }
+
+    /// Compares the routes of this host with the networks, and returns the routes.
+    pub(super) async fn find_route_overlaps(&self) -> Vec<HostRoute> {
+        let mut routes = specific_routes().await;
+        routes.retain(|route| !is_guarded(route, &self.host_guard));
+        if let Ok(networks) = self.context.network_list().await {
+            self.route_overlaps
+                .send_replace(overlaps(&routes, &networks));
+        }
+        routes
     }
 
     /// Publishes the routes at once, for example because the container engine has created a bridge.
@@ -107,8 +118,34 @@ async fn specific_routes() -> Vec<HostRoute> {
         Vec::new()
     });
     let mut routes = routes;
-    routes.retain(|route| !is_special(route.destination) && !is_general(route));
+    routes.retain(is_specific);
     routes
+}
+
+fn is_specific(route: &HostRoute) -> bool {
+    !is_special(route.destination) && !is_general(route) && !is_of_endpoint(route)
+}
+
+/// Returns a subnet of a network and the destination of a route that the host would lose by joining it.
+pub(crate) fn overlapping_route(
+    network: &NetworkRecord,
+    routes: &[HostRoute],
+    guard: &HostGuard,
+) -> Option<(Prefix, Prefix)> {
+    let foreign = routes
+        .iter()
+        .filter(|it| is_specific(it) && !is_guarded(it, guard));
+    foreign.map(|route| route.destination).find_map(|route| {
+        let mut subnets = network.subnets.iter().map(|subnet| subnet.prefix);
+        let subnet = subnets.find(|it| it.0.contains(&route.0) || route.0.contains(&it.0))?;
+        Some((subnet, route))
+    })
+}
+
+/// Returns whether the route belongs to an endpoint in the host's namespace with a name that a user has chosen.
+fn is_guarded(route: &HostRoute, guard: &HostGuard) -> bool {
+    let interface = route.interface.as_ref();
+    interface.is_some_and(|name| guard.interfaces.borrow().contains(name))
 }
 
 /// Returns the destinations without those that are part of another one.
@@ -123,6 +160,18 @@ fn prefixes(routes: &[HostRoute]) -> Vec<Prefix> {
         all.truncate(PUBLISHED_MAX);
     }
     all
+}
+
+/// Returns whether the route belongs to the interface of an endpoint that has joined the namespace of the host.
+fn is_of_endpoint(route: &HostRoute) -> bool {
+    let id = route
+        .interface
+        .as_ref()
+        .and_then(|name| name.strip_prefix("weft"));
+    id.is_some_and(|id| match id.strip_prefix('-') {
+        Some(network) => !network.starts_with("uplink") && !network.starts_with("wg"),
+        None => id.len() == 11 && id.bytes().all(|digit| digit.is_ascii_hexdigit()),
+    })
 }
 
 fn is_special(prefix: Prefix) -> bool {
@@ -208,6 +257,18 @@ mod tests {
         for specific in ["10.20.0.0/16", "11.0.0.0/8", "100.64.0.0/10", "fd00:1::/48"] {
             assert!(!is_general(&route(specific, false)), "{specific}");
         }
+    }
+
+    #[test]
+    fn route_of_an_endpoint_in_the_host_namespace_is_recognised() {
+        let over = |name: &str| HostRoute {
+            interface: Some(name.to_owned()),
+            ..route("10.0.0.0/24", true)
+        };
+
+        assert!(is_of_endpoint(&over("weftc24b78495ff")));
+        assert!(!is_of_endpoint(&over("weft0")));
+        assert!(!is_of_endpoint(&over("eth0")));
     }
 
     #[test]

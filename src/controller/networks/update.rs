@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Networks;
 use crate::{
@@ -23,7 +23,10 @@ use crate::{
         wire::codec,
     },
     driver::{DataplaneHealth, DriverError, Options},
-    runtime::{MemberView, streams::Service},
+    runtime::{
+        MemberView,
+        streams::{Service, StreamError},
+    },
 };
 
 /// How long this node waits for the committed state of the network.
@@ -152,7 +155,7 @@ impl Networks {
         Ok(after)
     }
 
-    async fn check_update(
+    pub(super) async fn check_update(
         &self,
         before: &NetworkRecord,
         after: &NetworkRecord,
@@ -168,6 +171,7 @@ impl Networks {
             .get(&network.driver, self.context.now())
             .await?;
         driver.check_update(&network, &options).await?;
+        self.check_host_options(&network.driver, &options).await?;
         let allocator = self
             .registry
             .get_allocator(&network.driver, self.context.now());
@@ -180,7 +184,10 @@ impl Networks {
         Ok(())
     }
 
-    async fn ask_nodes(&self, network: NetworkRecord) -> Result<UpdatedNetwork, ControllerError> {
+    pub(super) async fn ask_nodes(
+        &self,
+        network: NetworkRecord,
+    ) -> Result<UpdatedNetwork, ControllerError> {
         let query = &OptionsQuery {
             network: network.id,
             driver: network.driver.clone(),
@@ -221,7 +228,21 @@ impl Networks {
         let call = self
             .dialer
             .call(member.node, member.addr, Service::Keys, request, left);
-        let answer = call.await.map_err(|error| error.to_string())?;
+        let answer = match call.await {
+            // Release 0.2.0 does not know the request. The encryption is the only change that it follows.
+            Err(StreamError::Refused(_)) if is_encrypted(&query.options) => {
+                let encrypted = timeout_at(
+                    deadline,
+                    self.until_tunnels_encrypted(member.node, query.network),
+                );
+                let late = |_elapsed| "its endpoints still have plain tunnels".to_owned();
+                return encrypted
+                    .await
+                    .map_err(late)?
+                    .map_err(|stopped| stopped.to_string());
+            }
+            answer => answer.map_err(|error| error.to_string())?,
+        };
         codec::decode(&answer).map_err(|error| error.to_string())?
     }
 

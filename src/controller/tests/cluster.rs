@@ -33,7 +33,7 @@ use crate::{
         streams::{self, Dialer, Limits, Tls},
         trust::{Ca, CertifiedName, Credentials, NodeKey, VALID_FOR},
     },
-    store::{NodeIdentity, Store},
+    store::{NodeIdentity, Store, StoreError},
 };
 
 /// Time limit for expected events.
@@ -228,7 +228,16 @@ impl TestCluster {
     /// Starts a node with a data directory. An earlier node with this directory must have stopped.
     pub(super) async fn start(&self, number: u64, disk: &tempfile::TempDir, spy: Spy) -> Node {
         let id = NodeId(number);
-        let store = Store::open(disk.path()).unwrap();
+        // A blocking access of the earlier node can end after its task.
+        let mut opened = Store::open(disk.path());
+        for _ in 0..1_000 {
+            if !matches!(opened, Err(StoreError::InUse { .. })) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            opened = Store::open(disk.path());
+        }
+        let store = opened.unwrap();
         let (generation, boot) = store.start(clock::wall().0 / 1000).unwrap();
         let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let tls = self.tls(id);

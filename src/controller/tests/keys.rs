@@ -53,7 +53,11 @@ impl Handler for Attacker {
             | TrustRequest::Certify(_)
             | TrustRequest::Trust(_)
             | TrustRequest::RotateCa { .. }
+            | TrustRequest::Effect(_)
             | TrustRequest::NetworkOptions(_)
+            | TrustRequest::Bench(_)
+            | TrustRequest::Compare(..)
+            | TrustRequest::Relay(_)
             | TrustRequest::TransferAddress(_) => panic!("unexpected request"),
         };
         Box::pin(async { Ok(answer.into()) })

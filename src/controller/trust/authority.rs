@@ -42,7 +42,7 @@ use crate::{
             codec,
         },
     },
-    raft::Raft,
+    raft::{Leadership, Raft},
     runtime::{
         Handle, Stopped, clock,
         streams::Tls,
@@ -280,6 +280,11 @@ impl AuthorityRotation {
             let Some(agreed) = under_way else {
                 change = None;
                 self.pending_members.send_replace(BTreeSet::new());
+                let leads = |it: &Leadership| it.leader == Some(self.context.node());
+                let mut leadership = self.raft.leadership();
+                if leadership.wait_for(leads).await.is_err() {
+                    return Ok(());
+                }
                 clock::next_tick(CHECK_INTERVAL).await;
                 continue;
             };

@@ -1,4 +1,5 @@
-//! Certificates of the nodes. Each node renews its own before it expires; the leader signs.
+//! Certificates of the nodes. Each node renews its own before it expires. The leader signs, or another voter if the node
+//! does not reach the leader.
 //!
 //! The request is sent over the node's own stream, so the current certificate authenticates the next one. It is signed with the
 //! private key of the join, which never leaves the node. The new certificate is stored on disk before it is used, so there is a
@@ -23,8 +24,9 @@ use crate::{
         trust::requests::TrustRequest,
     },
     core::{
-        allocator::Action,
+        allocator::{Action, Allocator},
         model::{NodeId, Now, UnixMillis},
+        tables::LEADER,
         wire::{
             codec,
             renewal::{CertificateStatus, Renewal, RenewalAction, Validity},
@@ -218,21 +220,33 @@ impl Certificates {
 
     async fn ask_to_certify(&self, csr_der: Vec<u8>) -> Result<IssuedCertificate, RenewError> {
         let leader = self.raft.leader().ok_or(RenewError::NoLeader)?;
-        let answer = if leader == self.context.node() {
-            self.certify_member(leader, &csr_der).await
-        } else {
-            let address = self.handle.address(leader).await;
-            let address = address.map_err(ControllerError::from)?;
-            let peer = (leader, address.ok_or(RenewError::NoLeader)?);
-            let answer = self.trust.ask(peer, &TrustRequest::Certify(csr_der)).await;
-            let answer = answer.ok_or(RenewError::NoLeader)?;
-            codec::decode(&answer).map_err(|error| RenewError::Refused(error.to_string()))?
-        };
-        match answer {
+        let mut answer = self.ask_to_sign(leader, &csr_der).await;
+        if answer.is_none() {
+            // Only the link to the leader may have failed.
+            let record = self.handle.record(LEADER, leader).await;
+            let record = record.map_err(ControllerError::from)?.unwrap_or_default();
+            let mut others = record.voters.into_iter().filter(|voter| *voter != leader);
+            while let (None | Some(CertifyReply::NotLeader), Some(voter)) = (&answer, others.next())
+            {
+                answer = self.ask_to_sign(voter, &csr_der).await;
+            }
+        }
+        match answer.ok_or(RenewError::NoLeader)? {
             CertifyReply::Certified(certified) => Ok(certified),
             CertifyReply::NotLeader => Err(RenewError::NoLeader),
             CertifyReply::Refused(why) => Err(RenewError::Refused(why)),
         }
+    }
+
+    /// Returns `None` if the voter does not answer.
+    async fn ask_to_sign(&self, voter: NodeId, csr_der: &[u8]) -> Option<CertifyReply> {
+        if voter == self.context.node() {
+            return Some(self.certify_member(voter, csr_der).await);
+        }
+        let peer = (voter, self.handle.address(voter).await.ok()??);
+        let request = TrustRequest::Certify(csr_der.to_vec());
+        let answer = codec::decode(&self.trust.ask(peer, &request).await?);
+        Some(answer.unwrap_or_else(|error| CertifyReply::Refused(error.to_string())))
     }
 
     /// Checks a certificate, stores it, then uses it.
@@ -257,7 +271,8 @@ impl Certificates {
 
     /// Answers a member's request for a new certificate.
     pub(crate) async fn certify_member(&self, from: NodeId, csr_der: &[u8]) -> CertifyReply {
-        if self.raft.leader() != Some(self.context.node()) {
+        let is_leader = self.raft.leader() == Some(self.context.node());
+        if !is_leader && !self.is_up_to_date().await {
             return CertifyReply::NotLeader;
         }
         let key = match key_digest(csr_der) {
@@ -286,6 +301,13 @@ impl Certificates {
                 CertifyReply::NotLeader
             }
         }
+    }
+
+    /// Returns whether this node is a voter that has applied all committed changes.
+    async fn is_up_to_date(&self) -> bool {
+        let applied = || self.raft.read(Allocator::last_entry_seq);
+        self.holds_authority()
+            && (self.raft.confirmed().await).is_some_and(|it| applied() >= it.last_entry_seq)
     }
 
     /// The authority that signs, as this node has applied it; `None` if the node is no voter.

@@ -10,11 +10,14 @@ use std::{
 use bincode::Decode;
 use bytes::Bytes;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     controller::{
         Context, ControllerError, Dependencies,
         context::local_store::LocalStore,
+        is_removal_error,
+        relay::Relay,
         trust::requests::{TrustRequest, VoterReply},
     },
     core::{
@@ -23,7 +26,7 @@ use crate::{
     },
     runtime::{
         Handle, Stopped,
-        streams::{Dialer, Service, StreamError, Tls},
+        streams::{Service, StreamError, Tls},
         trust::Credentials,
     },
     store::NodeIdentity,
@@ -38,12 +41,14 @@ pub(crate) struct TrustClient {
     context: Context,
     handle: Handle,
     tls: Tls,
-    dialer: Dialer,
+    relay: Relay,
     store: LocalStore,
     /// Only one change of the credentials or the keyring at a time.
     adopting: Arc<tokio::sync::Mutex<()>>,
     /// Whether the authority that signed the certificate of this node was replaced.
     superseded: watch::Sender<bool>,
+    /// Cancelled when this node learns that it is no longer a member.
+    own_removal: CancellationToken,
 }
 
 impl TrustClient {
@@ -52,11 +57,17 @@ impl TrustClient {
             context: context.clone(),
             handle: parts.handle.clone(),
             tls: parts.tls.clone(),
-            dialer: parts.dialer.clone(),
+            relay: Relay::new(&parts.handle, &parts.dialer),
             store: LocalStore::new(&parts.store),
             adopting: Arc::default(),
             superseded: watch::Sender::default(),
+            own_removal: CancellationToken::new(),
         }
+    }
+
+    /// Returns a token that is also cancelled when a member rejects a request because this node was removed.
+    pub(super) fn own_removal(&self) -> CancellationToken {
+        self.own_removal.clone()
     }
 
     /// Excludes other changes of the credentials and the keyring.
@@ -132,13 +143,18 @@ impl TrustClient {
         peer: (NodeId, SocketAddr),
         request: &TrustRequest,
     ) -> Option<Bytes> {
+        // Nodes before release 0.3.0 reject a comparison.
+        let is_optional = matches!(request, TrustRequest::Compare(..));
         let request = codec::encode(request).into();
-        let call = self
-            .dialer
-            .call(peer.0, peer.1, Service::Keys, request, ANSWER_WITHIN);
+        let call = self.relay.call(peer, Service::Keys, request, ANSWER_WITHIN);
         match call.await {
             Ok(answer) => Some(answer),
-            Err(error @ StreamError::Refused(_)) => {
+            // The entry about the removal may not have reached this node, and members no longer send to it.
+            Err(error) if is_removal_error(&error) => {
+                self.own_removal.cancel();
+                None
+            }
+            Err(error @ StreamError::Refused(_)) if !is_optional => {
                 tracing::warn!(node = %peer.0, %error, "the node rejected a request for keys or certificates");
                 None
             }
@@ -150,7 +166,7 @@ impl TrustClient {
     }
 
     /// Sends a request for a voter to the node at an address, or to the leader that it names.
-    pub(super) async fn ask_voter<T: Decode<()>>(
+    pub(crate) async fn ask_voter<T: Decode<()>>(
         &self,
         mut peer: (NodeId, SocketAddr),
         request: &TrustRequest,

@@ -140,7 +140,7 @@ impl JoinService {
         };
         self.admissions.admit(newcomer).await.map_err(refusal)?;
         let joined = self.certify(&request).await?;
-        tracing::info!(node = %request.node, name = %request.name, address = %request.listen, "node admitted to the cluster");
+        tracing::info!(node = %request.node, id = %request.node, name = %request.name, address = %request.listen, "node admitted to the cluster");
         Ok(joined)
     }
 

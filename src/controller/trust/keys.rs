@@ -23,7 +23,7 @@ use crate::{
         trust::requests::{TrustRequest, VoterReply},
     },
     core::{
-        allocator::{Action, ActionResult, AllocatorError},
+        allocator::{Action, ActionResult, Allocator, AllocatorError},
         model::{Name, NodeId},
         netdb,
         tables::KEYS,
@@ -408,8 +408,7 @@ impl DatagramKeys {
                 .refused
                 .get(&netdb::RejectReason::NotCaSigned);
             let unknown = status.stats.rejections.unknown_key + not_ca_signed.unwrap_or(&0);
-            let members = self.handle.members().await?;
-            let is_alone = status.alive <= 1 && members.len() > 1;
+            let is_alone = status.alive <= 1 && self.handle.member_states().await?.len() > 1;
             if unknown == std::mem::replace(&mut seen, unknown) && !is_alone {
                 pause = MISSING_KEY_CHECK_INTERVAL;
                 continue;
@@ -420,6 +419,7 @@ impl DatagramKeys {
                 MISSING_KEY_INTERVAL
             };
             pause = (pause * 2).min(interval);
+            let members = self.handle.members().await?;
             let others = members.iter().filter(|member| !member.ours);
             let mut others: Vec<_> = others.map(|member| (member.node, member.addr)).collect();
             let first = usize::try_from(clock::seed() % others.len().max(1) as u64).unwrap_or(0);
@@ -449,10 +449,20 @@ impl DatagramKeys {
                 let added = state.rotated().map_or(since, |at| at.wall());
                 Some((state.ring()?, added))
             });
-            if agreed.is_none_or(|(ring, added)| !is_due(&ring, added, clock::wall(), life)) {
-                continue;
-            }
-            if let Err(error) = self.rotate_now(KeyRotationGoal::Rotate).await {
+            // A recovery may have brought back keys that were retired.
+            let are_old = |state: &Allocator| {
+                state
+                    .recovered()
+                    .is_some_and(|at| Some(at) >= state.rotated())
+            };
+            let goal = match agreed {
+                Some(_) if self.raft.read(are_old) => KeyRotationGoal::Replace,
+                Some((ring, added)) if is_due(&ring, added, clock::wall(), life) => {
+                    KeyRotationGoal::Rotate
+                }
+                Some(_) | None => continue,
+            };
+            if let Err(error) = self.rotate_now(goal).await {
                 tracing::warn!(%error, "key rotation failed, retrying");
             }
         }

@@ -2,7 +2,7 @@
 
 pub(super) mod authority;
 pub(super) mod certificate;
-mod client;
+pub(super) mod client;
 mod join_batches;
 pub(super) mod joins;
 pub(super) mod keys;
@@ -27,6 +27,7 @@ pub struct TrustServices {
     pub removal: NodeRemoval,
     /// Joining nodes.
     pub joins: JoinService,
+    pub(super) client: TrustClient,
 }
 
 impl TrustServices {
@@ -35,7 +36,7 @@ impl TrustServices {
         let certificates = Certificates::new(parts, context, &trust);
         let authorities = AuthorityRotation::new(parts, context, &trust, &certificates);
         let keys = DatagramKeys::new(parts, context, &trust, &certificates, &authorities);
-        let removal = NodeRemoval::new(parts, context, &authorities, &keys);
+        let removal = NodeRemoval::new(parts, context, &authorities, &keys, trust.own_removal());
         let joins = JoinService::new(parts, context, &certificates, &authorities, &removal);
         Self {
             certificates,
@@ -43,6 +44,7 @@ impl TrustServices {
             keys,
             removal,
             joins,
+            client: trust,
         }
     }
 }

@@ -17,16 +17,17 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     controller::{
         AuthorityRotation, Context, ControllerError, DatagramKeys, Dependencies, KeyRotationReport,
-        context::propose,
+        context::{local_store::LocalStore, propose},
     },
     core::{
-        allocator::Action,
+        allocator::{Action, NodeAdmission},
         model::{Name, NodeId},
         tables::REMOVED,
         wire::key_rotation::KeyRotationGoal,
     },
     raft::Raft,
     runtime::{Backoff, Handle, Stopped},
+    store::Store,
 };
 
 /// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.
@@ -52,6 +53,7 @@ pub struct NodeRemoval {
     context: Context,
     handle: Handle,
     raft: Raft,
+    store: LocalStore,
     authorities: Arc<AuthorityRotation>,
     keys: Arc<DatagramKeys>,
     /// Nodes that the cluster has removed, as far as this node knows.
@@ -70,17 +72,19 @@ impl NodeRemoval {
         context: &Context,
         authorities: &AuthorityRotation,
         keys: &DatagramKeys,
+        own_removal: CancellationToken,
     ) -> Self {
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
+            store: LocalStore::new(&parts.store),
             authorities: Arc::new(authorities.clone()),
             keys: Arc::new(keys.clone()),
             removed: watch::Sender::default(),
             leave_attempt: Arc::default(),
             leaving: CancellationToken::new(),
-            own_removal: CancellationToken::new(),
+            own_removal,
         }
     }
 
@@ -186,14 +190,63 @@ impl NodeRemoval {
         self.removed.borrow().contains(&node)
     }
 
-    /// Follows removals in the cluster log. If another node has removed this one, the daemon stops.
+    /// Follows removals in the cluster log, and stores them: a backup may lack them. If another node has removed this one, the daemon
+    /// stops.
     pub(crate) async fn follow_removed(self) -> Result<(), Stopped> {
+        let stored = self.store.access(Store::removed_nodes).await;
+        let mut stored = stored.unwrap_or_default();
+        for node in &stored {
+            self.exclude_node(*node).await?;
+        }
         let mut watcher = self.handle.watch_table(REMOVED);
         loop {
+            let mut new = Vec::new();
             for row in watcher.next().await?.into_rows() {
                 self.exclude_node(row.key).await?;
+                // The daemon stores its own removal when it stops.
+                new.extend(
+                    (row.key != self.context.node() && stored.insert(row.key)).then_some(row.key),
+                );
+            }
+            if new.is_empty() {
+                continue;
+            }
+            let written = self
+                .store
+                .access(move |store| store.add_removed_nodes(&new));
+            if let Err(error) = written.await {
+                tracing::warn!(%error, "cannot store the removal of a node; it is stored after the next start");
             }
         }
+    }
+
+    /// Repeats the removals that this node knows and the cluster has lost in a recovery.
+    pub(crate) async fn repeat_removals(&self) -> Result<(), ControllerError> {
+        let mut lost = self.store.access(Store::removed_nodes).await?;
+        for row in self.handle.rows(REMOVED).await? {
+            lost.remove(&row.key);
+        }
+        let mut has_removed = false;
+        for node in lost {
+            // Only a member can be removed. The action skips a node that is one.
+            let name = Name::new(&node.to_string()).expect("hexadecimal digits are a name");
+            let key = [0; 32];
+            let admission = NodeAdmission { node, name, key };
+            propose(&self.raft, Action::AdmitNodes(vec![admission])).await?;
+            match propose(&self.raft, Action::RemoveMember { node }).await {
+                Ok(_) => has_removed = true,
+                // Another member has repeated the removal.
+                Err(ControllerError::Refused(_)) => continue,
+                Err(error) => return Err(error),
+            }
+            tracing::info!(%node, "removed a node again: the recovered state lacked its removal");
+        }
+        if has_removed {
+            // The node may have requested them since the recovery.
+            self.authorities.rotate_token().await?;
+            self.keys.rotate_now(KeyRotationGoal::Replace).await?;
+        }
+        Ok(())
     }
 
     /// Handles a rejection by another node because of this node's removal. A node that was offline may learn of it only in this

@@ -5,8 +5,11 @@ use std::net::SocketAddr;
 use bincode::{Decode, Encode};
 
 use crate::{
-    controller::{addresses::transfers::AddressQuery, networks::update::OptionsQuery},
-    core::model::NodeId,
+    controller::{
+        addresses::transfers::AddressQuery, bench::BenchRequest, networks::update::OptionsQuery,
+        relay::RelayedRequest, services::EffectQuery,
+    },
+    core::{allocator::ReceivedLog, model::NodeId},
 };
 
 /// Request of a member to another one.
@@ -32,6 +35,15 @@ pub(crate) enum TrustRequest {
     TransferAddress(AddressQuery),
     /// Asks whether options of a network are in effect on the member. The answer is a `Result<(), String>`.
     NetworkOptions(OptionsQuery),
+    /// A step of a benchmark. The answer is a [`BenchReply`](crate::controller::bench::BenchReply).
+    Bench(BenchRequest),
+    /// Asks the leader to compare its state with what this node has received. The answer is a [`VoterReply`] with a
+    /// [`StateComparison`](crate::core::allocator::StateComparison).
+    Compare(NodeId, ReceivedLog),
+    /// Asks the member to forward a request. The answer is that of its recipient.
+    Relay(RelayedRequest),
+    /// Asks whether a change of services or hosts is in effect on the member. The answer is a `Result<(), String>`.
+    Effect(EffectQuery),
 }
 
 /// Answer to [`TrustRequest::Ring`] and [`TrustRequest::Authorities`]. Only voters have this data, and they

@@ -4,7 +4,11 @@
 //! that was released first, on any node. Nodes that are down keep their leases, because they use their addresses when they boot
 //! without a leader.
 
-use std::{collections::VecDeque, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::IpAddr,
+    time::Duration,
+};
 
 use bincode::{Decode, Encode};
 
@@ -56,6 +60,7 @@ pub struct AddressSearch {
     family: Family,
     /// Nodes that have not been asked for an idle address yet.
     remaining: VecDeque<NodeId>,
+    asked: BTreeSet<NodeId>,
     has_asked_leader: bool,
     /// Time since the oldest release on each node; `None` is this node.
     released: Vec<(Duration, Option<NodeId>)>,
@@ -74,15 +79,30 @@ impl AddressSearch {
         Self {
             family,
             remaining: nodes.into_iter().collect(),
+            asked: BTreeSet::new(),
             has_asked_leader: false,
             released: own.map(|age| (age, None)).into_iter().collect(),
             is_incomplete: false,
         }
     }
 
+    /// Replaces the nodes that may have free addresses: other searches move leases meanwhile. Returns whether one of them has not been
+    /// asked yet.
+    pub fn update_nodes(&mut self, nodes: impl IntoIterator<Item = NodeId>) -> bool {
+        let nodes = nodes.into_iter();
+        self.remaining = nodes.filter(|node| !self.asked.contains(node)).collect();
+        !self.remaining.is_empty()
+    }
+
+    /// Returns whether the search still asks nodes for addresses that are past their cool-down.
+    pub fn seeks_idle_address(&self) -> bool {
+        !self.has_asked_leader
+    }
+
     /// Returns the next step. The search ends when a step succeeds.
     pub fn step(&mut self) -> SearchStep {
         if let Some(node) = self.remaining.pop_front() {
+            self.asked.insert(node);
             return SearchStep::Ask(node, WantedAddress::Idle(self.family));
         }
         self.released.sort_unstable();
@@ -118,6 +138,18 @@ impl AddressSearch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_that_got_a_lease_during_the_search_is_asked_and_none_twice() {
+        let wanted = WantedAddress::Idle(Family::V4);
+        let mut search = AddressSearch::new(Family::V4, [NodeId(2)], None);
+        assert_eq!(search.step(), SearchStep::Ask(NodeId(2), wanted));
+
+        assert!(search.update_nodes([NodeId(2), NodeId(3)]));
+
+        assert_eq!(search.step(), SearchStep::Ask(NodeId(3), wanted));
+        assert!(!search.update_nodes([NodeId(2), NodeId(3)]));
+    }
 
     #[test]
     fn address_that_was_released_first_is_used_when_no_node_has_an_idle_one() {

@@ -9,7 +9,9 @@ use super::{
 };
 use crate::{
     ipam::{AddressSpace, COOL_DOWN, PoolError, Quarantine, checked, is_usable},
-    model::{BlockRecord, Hlc, Key, NetworkId, NetworkRecord, NodeId, Prefix, Subnet, UnixMillis},
+    model::{
+        BlockRecord, Family, Hlc, Key, NetworkId, NetworkRecord, NodeId, Prefix, Subnet, UnixMillis,
+    },
     tables::BLOCKS,
 };
 
@@ -460,6 +462,79 @@ impl LeaseTable {
                 };
                 self.lease(log, &record);
             }
+        }
+    }
+
+    /// Reserves one address of each family: the requested one, or else the first that is free. On an error, reserves none.
+    pub(super) fn reserve_free(
+        &mut self,
+        log: &mut LogWriter<'_>,
+        network: &NetworkRecord,
+        requested: &[IpAddr],
+    ) -> Result<Vec<IpAddr>, AllocatorError> {
+        let target = LeaseTarget {
+            network: network.id,
+            node: NodeId::CLUSTER,
+            subnets: &network.subnets,
+        };
+        let mut records = Vec::new();
+        for family in network.families() {
+            let mut requested = requested.iter().copied();
+            let address = match requested.find(|it| Family::of(*it) == family) {
+                Some(address) => address,
+                None => self.first_free(log.at, network, family)?,
+            };
+            let record = self.block_for(log.at, target, address)?;
+            let blocks = self.blocks.get(&network.id);
+            if blocks.is_some_and(|blocks| blocks.holders.contains_key(&record.prefix)) {
+                return Err(AllocatorError::AddressReserved(address));
+            }
+            records.push(record);
+        }
+        for record in &records {
+            self.lease(log, record);
+        }
+        Ok(records.iter().map(|it| it.prefix.0.addr()).collect())
+    }
+
+    /// The search begins at the start of the subnet, so that reserved addresses are adjacent, and divide few blocks.
+    fn first_free(
+        &mut self,
+        at: Hlc,
+        network: &NetworkRecord,
+        family: Family,
+    ) -> Result<IpAddr, AllocatorError> {
+        self.check_reports(at, network.id)?;
+        let blocks = self.blocks.entry(network.id).or_default();
+        blocks.quarantine.end_cool_downs(at.wall());
+        let mut obstacles = blocks.quarantine.prefixes();
+        let subnets = network.subnets.iter();
+        let found = subnets
+            .filter(|subnet| Family::of(subnet.gateway) == family)
+            .find_map(|subnet| {
+                let range = blocks.allocation_range(subnet).0;
+                blocks.find_from(
+                    subnet,
+                    range.network(),
+                    range.max_prefix_len(),
+                    &mut obstacles,
+                )
+            });
+        let found = found.map(|single| single.0.addr());
+        found.ok_or(AllocatorError::NoFreeAddress(network.id))
+    }
+
+    /// Releases the result of [`Self::reserve_free`].
+    pub(super) fn release_reserved(
+        &mut self,
+        log: &mut LogWriter<'_>,
+        network: NetworkId,
+        addresses: &[IpAddr],
+    ) {
+        for address in addresses {
+            let single = Prefix((*address).into());
+            // The address is reserved as long as its service exists.
+            let _ = self.return_block(log, network, NodeId::CLUSTER, single, None);
         }
     }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 use bincode::{Decode, Encode};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-use super::NetworkSpec;
+use super::{NetworkSpec, ServiceChange};
 use crate::{
     ipam::{COOL_DOWN, DefaultPools, PoolError},
     model::{
@@ -243,10 +243,12 @@ pub enum Action {
         /// The new options.
         options: BTreeMap<String, String>,
     },
+    /// Creates, changes or removes a service.
+    ChangeService(ServiceChange),
 }
 
 /// The newest [version of actions](Action::version).
-pub const ACTIONS_VERSION: u8 = 7;
+pub const ACTIONS_VERSION: u8 = 8;
 
 impl Action {
     /// Returns the version of actions that a voter needs to decode this one. Versions up to 3 are not distinguished.
@@ -287,12 +289,16 @@ impl Action {
             Self::LeaseIdleBlock { .. } | Self::SplitLease { .. } => 5,
             Self::EncryptByDefault => 6,
             Self::UpdateNetwork { .. } => 7,
+            Self::ChangeService(_) => 8,
         }
     }
 
     /// Returns whether all members need the [version](Self::version) of this action, not only the voters.
     pub fn concerns_all_members(&self) -> bool {
-        matches!(self, Self::UpdateNetwork { .. })
+        matches!(
+            self,
+            Self::UpdateNetwork { .. } | Self::ChangeService(ServiceChange { spec: Some(_), .. })
+        )
     }
 
     /// Returns the most similar action of an earlier version, for a cluster with voters that cannot decode this one.

@@ -13,6 +13,9 @@ use crate::{
     model::{Family, Instant, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
 };
 
+/// For how long the result of a search is kept for the request that started it.
+const RESERVED_FOR: Duration = Duration::from_secs(2);
+
 /// A request to the lease client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LeaseRequest {
@@ -104,6 +107,10 @@ pub struct LeaseClient {
     exhausted: Option<Family>,
     /// The address that is being transferred to another node, while the leader's answer is pending.
     transferring: Option<IpAddr>,
+    /// Whether an endpoint may have had one of the free addresses.
+    has_released: bool,
+    /// When a search last obtained a lease, if no address was allocated since.
+    received_at: Option<Instant>,
 }
 
 impl LeaseClient {
@@ -246,6 +253,7 @@ impl LeaseClient {
     ) -> LeaseStep {
         match answer {
             LeaseReply::Applied(ActionResult::Leases { blocks, .. }) => {
+                self.has_released |= !self.is_confirmed && !blocks.is_empty();
                 // An earlier run of the program may have released some addresses recently, or a lost answer may have leased a
                 // requested address.
                 for (prefix, number) in blocks {
@@ -267,6 +275,7 @@ impl LeaseClient {
                 let prefix = block.prefix;
                 if let LeaseRequest::IdleBlock(..) | LeaseRequest::Adopt(_) = request {
                     self.pool.forget_return(prefix);
+                    self.received_at = Some(now);
                 }
                 self.adopt(
                     network,
@@ -326,6 +335,16 @@ impl LeaseClient {
         self.exhausted
     }
 
+    /// Returns whether an endpoint may have had one of the free addresses. Otherwise a transfer need not wait for the other nodes.
+    pub fn may_have_released(&self) -> bool {
+        self.has_released || !self.is_confirmed
+    }
+
+    /// Returns whether a search has just obtained a lease, and has not allocated its address yet. Another search must not take it.
+    pub fn is_about_to_allocate(&self, now: Instant) -> bool {
+        self.received_at.is_some_and(|at| now < at + RESERVED_FOR)
+    }
+
     /// Returns the time of the oldest release among the addresses in cool-down.
     pub fn oldest_release(&self, family: Family) -> Option<Instant> {
         self.pool.oldest_release(family).map(|(since, _)| since)
@@ -333,6 +352,7 @@ impl LeaseClient {
 
     fn taken(&mut self, address: IpAddr, cut_short: bool) -> LeaseStep {
         self.may_cut_short = false;
+        self.received_at = None;
         self.pending_returns.remove(&address);
         LeaseStep::Allocated { address, cut_short }
     }
@@ -359,6 +379,7 @@ impl LeaseClient {
     /// node has received the removal.
     pub fn release(&mut self, address: IpAddr, now: Instant) {
         self.pool.release(address, now);
+        self.has_released = true;
         if self.pool.single(address).is_some() {
             self.removals += 1;
             self.pending_returns.insert(address, self.removals);
@@ -436,6 +457,26 @@ mod tests {
         };
         assert_eq!((given, to), (Prefix(released.into()), OTHER));
         assert!(kept.iter().any(|part| part.0.contains(&used)), "{kept:?}");
+    }
+
+    #[test]
+    fn transfer_waits_for_other_nodes_only_after_a_release_or_a_restart() {
+        let (mut client, mut restarted) = (client(), LeaseClient::default());
+        let used = allocate(&mut client, 0);
+        let unused = client.may_have_released();
+        let unconfirmed = restarted.may_have_released();
+
+        client.release(used, at(1));
+        let leases = ActionResult::Leases {
+            network: NetworkId(1),
+            node: NODE,
+            blocks: client.blocks().map(|block| (block, 1)).collect(),
+        };
+        let answer = (LeaseRequest::Confirm, LeaseReply::Applied(leases));
+        restarted.handle_answer((&network(), NODE), answer, &[], at(2));
+
+        assert!(!unused && unconfirmed);
+        assert!(client.may_have_released() && restarted.may_have_released());
     }
 
     #[test]

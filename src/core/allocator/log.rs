@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::ReceivedLog;
 use crate::{
     model::{Hlc, Key, OwnedLogEntry, TableEntry, TableName, Value},
     tables::{Table, TableKey},
@@ -105,6 +106,15 @@ impl ClusterLog {
         for ((table, key), (_, written, value)) in live {
             self.write(written, table, key, Some(value));
         }
+    }
+
+    /// Returns whether this log begins with the entries that a node has received. After a rollback it is shorter, or has used the
+    /// same numbers for later entries.
+    pub(super) fn continues(&self, received: ReceivedLog) -> bool {
+        let is_later = |(seq, written, _): &(u64, Hlc, Value)| {
+            *seq <= received.position && *written > received.until
+        };
+        received.position <= self.last && !self.live.values().any(is_later)
     }
 
     /// Returns the log entries since the last call.

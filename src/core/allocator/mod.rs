@@ -18,6 +18,7 @@ mod overlay;
 mod pools;
 mod recover;
 mod reply;
+mod service;
 mod snapshot;
 mod vni;
 
@@ -41,7 +42,9 @@ pub use network::SUBNETS_MAX;
 pub use network_spec::{AVOIDED_PREFIXES_MAX, NetworkSpec, RESERVED_ADDRESSES_MAX, SubnetSpec};
 pub use overlay::vxlanid_option;
 pub use pools::site_of;
+pub use recover::{ReceivedLog, StateComparison, recovery_seconds, recovery_skip};
 pub use reply::REPLIES_MAX;
+pub use service::ServiceChange;
 pub use snapshot::{SNAPSHOT_OLDEST, SNAPSHOT_VERSION, SnapshotError};
 pub use vni::VNI_FIRST;
 
@@ -52,6 +55,7 @@ use self::{
     member::MemberRegistry,
     network::NetworkRegistry,
     reply::StoredReplies,
+    service::ServiceRegistry,
 };
 use super::{
     ipam::DefaultPools,
@@ -77,6 +81,7 @@ pub struct Allocator {
     members: MemberRegistry,
     networks: NetworkRegistry,
     leases: LeaseTable,
+    services: ServiceRegistry,
     replies: StoredReplies,
     log: ClusterLog,
 }
@@ -112,6 +117,7 @@ impl Allocator {
             Action::EncryptByDefault => Ok(network::encrypt_by_default(log)),
             Action::RemoveNetwork { id } => {
                 self.networks.remove(*at, *id)?;
+                self.services.remove_network(log, *id);
                 self.leases.remove_network(log, *id);
                 network::publish_removal(log, *id);
                 Ok(ActionResult::Done)
@@ -119,6 +125,10 @@ impl Allocator {
             Action::ReplaceOptions { id, was, options }
             | Action::UpdateNetwork { id, was, options } => {
                 self.networks.replace_options(log, *id, was, options)
+            }
+            Action::ChangeService(change) => {
+                let network = self.networks.get(change.network)?;
+                self.services.change(log, &mut self.leases, network, change)
             }
             Action::RemoveMember { node } => {
                 self.members.remove(log, *node)?;

@@ -1,6 +1,9 @@
-//! Recovery of the allocator from one voter's state after a permanent loss of quorum.
+//! Recovery of the allocator from a state that may lack decisions: that of a surviving voter, or a backup.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    ops::{Mul, Sub},
+};
 
 use bincode::{Decode, Encode};
 
@@ -14,7 +17,7 @@ use crate::{
     tables::{BLOCKS, CLAIMS},
 };
 
-/// Number of skipped network ids and VNIs: the lost voters may have allocated some that this state does not contain, and nodes
+/// Number of skipped network ids and VNIs without a usable clock: the lost voters may have allocated some that this state does not contain, and nodes
 /// may still use them.
 const NUMBERS_SKIPPED: u32 = 1_000;
 
@@ -24,6 +27,60 @@ const ENTRIES_SKIPPED: u64 = 1 << 32;
 /// Number of skipped versions of the keyring and the CA set: nodes may have newer versions from the lost voters, and two
 /// different keyrings with one version could not be distinguished.
 const VERSIONS_SKIPPED: u64 = 1_000_000;
+
+/// Numbers for each second of the clock: more than a cluster uses. The network database accepts numbers up to 2⁴⁸.
+const NUMBERS_PER_SECOND: u64 = 1 << 14;
+
+/// Recoveries choose VNIs below this number, so that half of them remain for later networks.
+const RECOVERED_VNIS: u32 = 1 << 23;
+
+/// How far a node has received the cluster log. It proves to a leader that its state was rolled back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct ReceivedLog {
+    /// The number up to which the node has all entries.
+    pub position: u64,
+    /// None of these entries was written after this time.
+    pub until: Hlc,
+}
+
+/// The result of comparing the allocator's state with what a node knows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum StateComparison {
+    /// The state has all decisions that the node knows.
+    Complete,
+    /// The state lacks decisions that the node has received, and was not recovered since.
+    RolledBack,
+    /// After a recovery, the state lacks the leases or the membership of the node.
+    ReportDue,
+    /// After a recovery, the state lacks the leases of this other node.
+    WaitsFor(NodeId),
+}
+
+/// Returns the time of a recovery as the base of its numbers, in seconds since 1970. Two recoveries from one backup cannot know of
+/// each other, so only the clock separates their numbers.
+pub fn recovery_seconds(at: Hlc) -> u32 {
+    let latest = u32::MAX - (1 << 28);
+    u32::try_from(at.wall().0 / 1_000).map_or(latest, |seconds| seconds.min(latest))
+}
+
+/// Returns by how much a recovery increases a counter of log entries or versions.
+pub fn recovery_skip(counter: u64, at: Hlc, otherwise: u64) -> u64 {
+    let now = u64::from(recovery_seconds(at)) * NUMBERS_PER_SECOND;
+    skip_to(now, counter, otherwise)
+}
+
+/// Returns the distance from a counter to the number of the current time. So the latest recovery has the highest numbers, whichever
+/// backup it uses, as long as the counter grows more slowly than that number. If the clock is too early for that, returns `otherwise`.
+fn skip_to<N: Ord + Copy + From<u8> + Sub<Output = N> + Mul<Output = N>>(
+    now: N,
+    counter: N,
+    otherwise: N,
+) -> N {
+    match now > counter.max(otherwise * N::from(128)) {
+        true => now - counter,
+        false => otherwise,
+    }
+}
 
 /// Members that have not reported their leases after a recovery.
 ///
@@ -53,20 +110,23 @@ impl Allocator {
         let last_network = self.networks.last;
         // A repeated request could otherwise get a lease that was deleted.
         self.replies = StoredReplies::default();
-        self.networks.last = last_network.saturating_add(NUMBERS_SKIPPED);
-        self.networks.vnis.last = self
-            .networks
-            .vnis
-            .last
-            .max(VNI_FIRST - 1)
-            .saturating_add(NUMBERS_SKIPPED)
-            .min(Vni::MAX.get());
-        self.log.renumber(ENTRIES_SKIPPED);
+        let seconds = recovery_seconds(at);
+        let skipped = skip_to(seconds, last_network, NUMBERS_SKIPPED);
+        self.networks.last = last_network.saturating_add(skipped);
+        let last_vni = self.networks.vnis.last.max(VNI_FIRST - 1);
+        let skipped = skip_to(seconds % RECOVERED_VNIS, last_vni, NUMBERS_SKIPPED);
+        self.networks.vnis.last = last_vni.saturating_add(skipped).min(Vni::MAX.get());
+        self.log
+            .renumber(recovery_skip(self.log.last(), at, ENTRIES_SKIPPED));
         let log = &mut self.log.at(at);
-        self.trust.renumber_ring(log, VERSIONS_SKIPPED);
+        let skipped = |version| recovery_skip(version, at, VERSIONS_SKIPPED);
+        self.trust
+            .renumber_ring(log, skipped(self.trust.ring_version));
         // A snapshot contains the version of the keyring only if this time is set.
         self.trust.rotated.get_or_insert(at);
-        self.trust.renumber_authorities(log, VERSIONS_SKIPPED);
+        let authorities = self.trust.committed_authorities();
+        let version = authorities.map_or(0, |authorities| authorities.version);
+        self.trust.renumber_authorities(log, skipped(version));
         for (request, node) in (request..).zip(lost) {
             let node = *node;
             let action = Action::RemoveMember { node };
@@ -85,6 +145,34 @@ impl Allocator {
             self.leases.missing_reports.silent.insert(*node, None);
             log.put(CLAIMS.entry(node, &at));
         }
+    }
+
+    /// Returns the time of the last recovery.
+    pub fn recovered(&self) -> Option<Hlc> {
+        Some(self.leases.missing_reports.recovered).filter(|at| *at != Hlc::default())
+    }
+
+    /// Compares this state with what a node has received. Only meaningful if the state has all committed commands.
+    pub fn compare(&self, node: NodeId, received: ReceivedLog, now: Hlc) -> StateComparison {
+        let reports = &self.leases.missing_reports;
+        if !self.log.continues(received) {
+            StateComparison::RolledBack
+        } else if !self.members.members.contains_key(&node) || reports.silent.contains_key(&node) {
+            StateComparison::ReportDue
+        } else {
+            let missing = reports.missing(now);
+            missing.map_or(StateComparison::Complete, StateComparison::WaitsFor)
+        }
+    }
+}
+
+impl MissingReports {
+    /// Returns a node that may use addresses that it has not reported.
+    fn missing(&self, now: Hlc) -> Option<NodeId> {
+        let waits = |(_, removed): &(&NodeId, &Option<UnixMillis>)| {
+            removed.is_none_or(|since| !ipam::cool_down_ended(since, now.wall()))
+        };
+        self.silent.iter().find(waits).map(|(node, _)| *node)
     }
 }
 
@@ -167,12 +255,8 @@ impl LeaseTable {
         if network.0 > self.missing_reports.last_network {
             return Ok(());
         }
-        let mut silent = self.missing_reports.silent.iter();
-        let waits = |removed: &Option<UnixMillis>| {
-            removed.is_none_or(|since| !ipam::cool_down_ended(since, at.wall()))
-        };
-        match silent.find(|(_, removed)| waits(removed)) {
-            Some((node, _)) => Err(AllocatorError::LeasesNotReported(*node)),
+        match self.missing_reports.missing(at) {
+            Some(node) => Err(AllocatorError::LeasesNotReported(node)),
             None => Ok(()),
         }
     }

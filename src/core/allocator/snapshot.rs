@@ -8,6 +8,7 @@ use bincode::{Decode, Encode};
 use super::{
     Allocator, AllocatorError, MemberRecord, block::Blocks, ca_rotation::CaRotation,
     keys::ClusterCredentials, log::ClusterLog, recover::MissingReports, reply::StoredReply,
+    service::ServiceRegistry,
 };
 use crate::{
     ipam::DefaultPools,
@@ -376,6 +377,7 @@ impl SnapshotDecoder {
         if !self.ended {
             return Err(SnapshotError::Cut);
         }
+        self.state.services = ServiceRegistry::restore(&self.log_entries);
         self.state.log = ClusterLog::restore(self.last_entry_seq, self.floor, self.log_entries);
         Ok(self.state)
     }

@@ -29,7 +29,9 @@ pub struct Overlap {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PrefixSearchError {
     /// No pool can provide a prefix of this length.
-    #[error("no pool can be divided into prefixes of length {0}")]
+    #[error(
+        "no address pool has a subnet of length /{0}: choose another length, or name a subnet such as 10.7.0.0/16"
+    )]
     BadLength(u8),
     /// Every prefix of this length is in use.
     #[error("there is no free prefix of length {0}")]

@@ -53,7 +53,9 @@ pub enum PoolError {
         pool: Prefix,
     },
     /// No pool can provide a subnet of this length.
-    #[error("no pool can be divided into prefixes of length {0}")]
+    #[error(
+        "no address pool has a subnet of length /{0}: choose another length, or name a subnet such as 10.7.0.0/16"
+    )]
     BadLength(u8),
     /// Every pool is in use. No longer used.
     #[error("there is no free prefix of length {0}: specify a prefix, or configure more pools")]

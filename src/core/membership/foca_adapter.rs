@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 
 use super::{
     Identity, MemberUpdate, MembershipConfig,
-    packet::{PREAMBLE_LEN, Packet, PacketCodec},
+    packet::{ACK_HASH_LEN, PREAMBLE_LEN, Packet, PacketCodec},
 };
 use crate::{model::Instant, wire::record::BODY_MAX};
 
@@ -198,7 +198,8 @@ fn foca_config(config: &MembershipConfig, nodes: usize) -> foca::Config {
         suspect_to_down_after: config.suspect_for,
         // `Swim::remove_departed` removes members, because it also limits their number.
         remove_down_after: None,
-        max_packet_size: at_least_one(PREAMBLE_LEN + BODY_MAX),
+        // An ack gets its hash after foca has filled it.
+        max_packet_size: at_least_one(PREAMBLE_LEN + BODY_MAX - ACK_HASH_LEN),
         notify_down_members: true,
         periodic_announce: Some(PeriodicParams {
             frequency: config.announce_every,

@@ -22,6 +22,8 @@
 //! - **Leaves and address changes** are accepted only from the member itself, on a stream (see `direct_confirmation`).
 //! - **Partitioned nodes:** a node that receives no packets, or that was declared down, assumes that it was
 //!   partitioned. It does not gossip which members it marked down, and their next packet marks them alive again.
+//! - **Overload:** a node with late timers extends its probes and suspicions, and a member that was slow to
+//!   refute gets more time (see `overload`).
 //! - **Rejoin:** a member that was declared down and still sends packets is notified. It returns with a higher rejoin
 //!   count.
 //! - **Member list repair:** an ack carries a hash of the members that its sender sees. A node whose own hash stays
@@ -45,6 +47,7 @@ mod local_pause;
 mod neighbours;
 mod outbox;
 mod output;
+mod overload;
 mod packet;
 mod probe;
 mod probe_stats;

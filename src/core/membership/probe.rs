@@ -121,6 +121,11 @@ impl CurrentProbe {
         }
     }
 
+    /// Returns whether an ack is missing.
+    pub(super) fn is_pending(&self) -> bool {
+        self.awaited.is_some()
+    }
+
     /// Returns the number of the probe if the ack of this member is pending.
     pub(super) fn awaited(&self, of: Identity) -> Option<u8> {
         let awaited = self.awaited.filter(|(member, _)| *member == of);

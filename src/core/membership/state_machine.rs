@@ -243,6 +243,11 @@ impl Membership {
         self.swim.is_lossy()
     }
 
+    /// Returns the factor by which the overload of this node slows its failure detection down; 1 without overload.
+    pub fn slowdown(&self) -> u32 {
+        self.swim.slowdown()
+    }
+
     /// Returns the probe statistics of a member.
     pub fn health(&self, node: NodeId) -> MemberHealth {
         self.swim.health(node)

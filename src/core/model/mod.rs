@@ -2,15 +2,18 @@
 //!
 //! Input is parsed into these types where it enters the program; their values are always valid.
 
+pub mod driver_name;
 mod id;
 mod internal;
 mod label;
 mod mutation;
 mod name;
 mod net;
+mod printable;
 mod record;
 mod revisions;
 mod schema;
+mod service;
 mod stable_hash;
 mod time;
 
@@ -20,12 +23,17 @@ pub use label::{Label, LabelChange, LabelError, Labels};
 pub use mutation::{Mutated, Mutation};
 pub use name::{DnsName, Key, LimitError, Name, TableName, Value};
 pub use net::{Family, Mac, MacError, Prefix, Vni, Vtep};
+pub use printable::{controls_terminal, printable};
 pub use record::{
     BlockRecord, CapabilitiesRecord, DnsNamesRecord, EndpointRecord, LabelsRecord, LeaderRecord,
     MemberRecord, NamesRecord, NetworkRecord, NodeRecord, OwnedLogEntry, PeerRecord, Subnet,
     TableEntry,
 };
 pub(crate) use revisions::RevisedEvents;
+pub use service::{
+    ContainerLabels, HostRecord, PORTS_MAX, Port, PortError, PortMapping, PortProtocol,
+    ReadinessRecord, ServiceRecord, ServiceSpec,
+};
 pub(crate) use stable_hash::{mix, place};
 pub use time::{Hlc, Instant, Now, UnixMillis};
 

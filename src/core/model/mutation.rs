@@ -37,6 +37,8 @@ pub enum Mutation {
     KeepSilentNeighbours,
     /// A digest contains its last item twice, which is malformed.
     DuplicateDigestItem,
+    /// Failure detection keeps its speed while this node or a member is overloaded.
+    IgnoreOverload,
 }
 
 #[expect(non_upper_case_globals, reason = "they stand for variants")]

@@ -35,6 +35,8 @@ pub struct NetworkRecord {
     /// The name of the network.
     pub name: Name,
     /// The driver, for example `overlay` or `null`.
+    #[serde(with = "super::driver_name")]
+    #[schemars(with = "String")]
     pub driver: Name,
     /// Options, passed to the driver unchanged.
     pub options: BTreeMap<String, String>,
@@ -87,6 +89,24 @@ pub struct DnsNamesRecord {
 }
 
 impl NetworkRecord {
+    /// Returns whether both records describe one network, whatever its options are. The id alone is not enough: a state that was
+    /// rolled back can assign it again.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let Self {
+            id,
+            name,
+            driver,
+            options: _,
+            subnets,
+        } = self;
+        (id, name, driver, subnets) == (&other.id, &other.name, &other.driver, &other.subnets)
+    }
+
+    /// Returns whether it has an IPv6 subnet.
+    pub fn has_ipv6(&self) -> bool {
+        self.families().any(|family| family == Family::V6)
+    }
+
     /// Returns the address families of its subnets. An endpoint has one address of each.
     pub fn families(&self) -> impl Iterator<Item = Family> {
         let has = |family: &Family| {

@@ -4,7 +4,10 @@ use std::borrow::Cow;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 
-use super::{ClusterId, DnsName, EndpointId, LabelChange, Mac, Name, NodeId, Prefix, TableName};
+use super::{
+    ClusterId, DnsName, EndpointId, LabelChange, Mac, Name, NodeId, Port, PortMapping, Prefix,
+    TableName,
+};
 
 const NAME: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$";
 
@@ -31,5 +34,7 @@ strings! {
     DnsName: "A DNS name of at most 253 characters.", r"^[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*$";
     Mac: "A MAC address.", "^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}$";
     Prefix: "An IPv4 or IPv6 address with a prefix length.", "^[0-9a-fA-F.:]+/[0-9]{1,3}$";
+    Port: "A port and its protocol, TCP by default.", "^([0-9]{1,5}(/(tcp|udp))?|(tcp|udp)/[0-9]{1,5})$";
+    PortMapping: "`PORT[:TARGET][/PROTOCOL]`: the port for clients, and that of the backends.", "^[0-9]{1,5}(:[0-9]{1,5})?(/(tcp|udp))?$";
     LabelChange: "`KEY=VALUE` sets a label, `KEY-` removes it.", "^[A-Za-z0-9_./-]{1,63}(-|=[A-Za-z0-9_./:+@-]{0,63})$";
 }

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use crate::model::Mutated;
 
-/// The nodes to which a new log entry is pushed immediately in a network of more than 64 nodes, by its owner and by
+/// The nodes to which a new log entry is pushed immediately in a network of more than 256 nodes, by its owner and by
 /// each node that receives it for the first time. In a smaller network the owner pushes to all nodes; this scheme
 /// applies only to log entries that arrive from other nodes.
 ///
 /// The total is limited to [`super::PUSHES_MAX`]. Measured in virtual time with 20 seeds of seven changes each; p50 / max in
-/// milliseconds, then bytes sent per node, by `tables change --nodes 100,1000 --loss 0,30 --seeds 20 --brief --scheme
+/// milliseconds, then bytes sent per node, by `tables change --nodes 1000 --loss 0,30 --seeds 20 --brief --scheme
 /// …`:
 ///
-/// | near + random | 100 nodes, 0 % | 100, 30 % | 1,000, 0 % | 1,000, 30 % |
-/// |---|---|---|---|---|
-/// | **1 + 2** | 3.2 / 4.2, 850 | 18 / 42, 1756 | 4.5 / 5.3, 773 | 32 / 58, 1440 |
-/// | 0 + 4 | 10 / 12, 948 | 26 / 43, 1860 | 12 / 21, 980 | 36 / 60, 1527 |
-/// | 2 + 0 | 13 / 15, 809 | 27 / 47, 1763 | 43 / 132, 718 | 58 / 76, 1171 |
-/// | 1 + 1 | 4.3 / 6.1, 680 | 25 / 46, 1621 | 6.7 / 8.1, 596 | 38 / 58, 1301 |
-/// | 1 + 3 | 2.6 / 3.5, 1006 | 14 / 38, 1932 | 3.7 / 4.6, 945 | 28 / 48, 1569 |
+/// | near + random | 1,000, 0 % | 1,000, 30 % |
+/// |---|---|---|
+/// | **1 + 2** | 4.5 / 5.3, 773 | 32 / 58, 1440 |
+/// | 0 + 4 | 12 / 21, 980 | 36 / 60, 1527 |
+/// | 2 + 0 | 43 / 132, 718 | 58 / 76, 1171 |
+/// | 1 + 1 | 6.7 / 8.1, 596 | 38 / 58, 1301 |
+/// | 1 + 3 | 3.7 / 4.6, 945 | 28 / 48, 1569 |
 ///
 /// Without ring neighbours some nodes are missed and wait for an announcement. Without random nodes a log entry
 /// travels along the ring step by step.

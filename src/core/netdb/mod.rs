@@ -65,6 +65,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use self::{
@@ -193,6 +194,7 @@ pub struct NetDb {
     sync: AntiEntropy,
     gaps: Gaps,
     barriers: Barriers,
+    is_follower: bool,
 }
 
 impl NetDb {
@@ -214,6 +216,7 @@ impl NetDb {
             sync: AntiEntropy::new(Arc::clone(&config), now.instant),
             gaps: Gaps::default(),
             barriers: Barriers::default(),
+            is_follower: false,
             config,
         };
         let (sync, mut parts) = db.sync_parts();
@@ -470,6 +473,16 @@ impl NetDb {
             self.barriers.poll_timeout(),
         ];
         timeouts.into_iter().flatten().min()
+    }
+
+    /// Records that a timer of the node for `deadline` has expired now. Late timers show overload.
+    pub(crate) fn record_wake(&mut self, now: Instant, deadline: Instant) {
+        self.gossip.record_wake(now, deadline);
+    }
+
+    /// Returns how long this node waits for a processor; zero unless it is overloaded.
+    pub fn overload_delay(&self) -> Duration {
+        self.gossip.delay()
     }
 
     /// Runs all expired timers.

@@ -118,7 +118,7 @@ impl NetDb {
     /// Schedules a pull for the missing log entries up to `up_to`, because `from` has them.
     fn record_gap(&mut self, now: Instant, from: NodeId, log: LogId, up_to: u64) {
         if up_to > self.store.position(&log).0 {
-            let at = now + self.config.pull_after;
+            let at = now + self.config.pull_after + self.gossip.delay();
             self.gaps.record(at, from, log, up_to);
         }
     }

@@ -2,6 +2,9 @@
 //!
 //! Such entries win every conflict until the time that they show, and release 0.1.0 rejects them until then, together
 //! with the log that contains them.
+//!
+//! An attachment has no conflicts, and writing it again replaces the log of its network: other nodes miss the entries for a moment.
+//! So attachments are written again only for nodes of release 0.1.0.
 
 use super::{ATTACH_TABLE, LogId, NetDb, READY_TABLE, WriteError, attach_keys::attached_network};
 use crate::model::{NetworkId, Now};
@@ -13,6 +16,18 @@ impl NetDb {
         self.store.clock.offset = offset;
     }
 
+    /// Sets whether a member may reject timestamps in the future.
+    pub fn set_peers_reject_future(&mut self, rejects: bool) {
+        let clock = &mut self.store.clock;
+        if rejects {
+            clock.newest_own = clock
+                .newest_own
+                .max(clock.tolerated.take().unwrap_or_default());
+        } else {
+            clock.tolerated.get_or_insert_default();
+        }
+    }
+
     /// Writes this node's entries again if some of them have timestamps in the future.
     pub(super) fn republish_future_entries(&mut self, now: Now) {
         let wall = self.store.clock.corrected(now.wall);
@@ -20,6 +35,9 @@ impl NetDb {
             return;
         }
         let newest = std::mem::take(&mut self.store.clock.newest_own);
+        if let Some(tolerated) = &mut self.store.clock.tolerated {
+            *tolerated = newest.max(*tolerated);
+        }
         let mut written = 0;
         // The cluster scope is the first network. It contains the attachments, and they identify the other logs.
         for network in self.store.networks() {
@@ -46,6 +64,9 @@ impl NetDb {
         let wall = self.store.clock.corrected(now.wall);
         let mut entries = self.store.entries(&log);
         entries.retain(|entry| entry.written.is_too_far_ahead(wall));
+        if self.store.clock.tolerated.is_some() {
+            entries.retain(|entry| entry.table.as_str() != ATTACH_TABLE);
+        }
         for entry in &entries {
             let (table, key, value) = (&entry.table, &entry.key, &entry.value);
             let network = attached_network(key.as_bytes(), log.owner);

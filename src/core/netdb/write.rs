@@ -208,8 +208,12 @@ impl NetDb {
         self.write(now, scope, &table, &key, Some(&value)).map(drop)
     }
 
-    /// Applies entries of the cluster log from Raft. Every voter writes the same entries, and the first one to apply
-    /// them sends them to other nodes.
+    /// Sets whether another voter leads. That one then sends the cluster log, and this node only announces it.
+    pub(crate) fn set_follower(&mut self, is_follower: bool) {
+        self.is_follower = is_follower;
+    }
+
+    /// Applies entries of the cluster log from Raft. Every voter writes the same entries.
     ///
     /// `through` is the last event that Raft has applied; earlier log entries that are not in `entries` have been
     /// superseded. If this node is below `floor`, as after a restart, `entries` must contain all existing log entries.
@@ -246,8 +250,9 @@ impl NetDb {
             floor,
             kept: (known.0 < floor).then_some(&kept),
         };
+        let from = self.is_follower.then_some(NodeId::CLUSTER);
         match self.store.apply_update(log, &next) {
-            Ok(()) => self.store.forward(None, log, &next),
+            Ok(()) => self.store.forward(from, log, &next),
             Err(reason) => self.store.rejections.count(reason),
         }
         self.push_new_entries(now.instant);

@@ -72,7 +72,7 @@ impl Node {
         }
         if member.state.is_alive() {
             // It may have been asked because a ping was not acknowledged.
-            self.udp_paths.start_check(now, from);
+            self.udp_paths.start_check(now, asked, from);
         }
         if !self.is_outdated(asked, &member) {
             self.membership.handle_stream_pong(now, member);

@@ -8,9 +8,11 @@
 //!
 //! The same state machine runs under tokio in production and, in thousands of instances, in the simulator.
 
+mod backlog;
 mod clock_offsets;
 mod io;
 mod member_list;
+mod propagation;
 #[cfg(test)]
 mod replay_tests;
 mod sending;
@@ -23,9 +25,13 @@ use std::collections::VecDeque;
 pub use clock_offsets::ClockComparison;
 pub use io::{DatagramError, NodeConfig, NodeEvent, NodeStats, NodeStreamError, Transmit};
 pub use member_list::decode_member_list;
+pub use propagation::PropagationDelays;
 pub use udp_paths::BlockedUdp;
 
-use self::{clock_offsets::ClockOffsets, member_list::MemberListRequests, udp_paths::UdpPaths};
+use self::{
+    backlog::Backlog, clock_offsets::ClockOffsets, member_list::MemberListRequests,
+    udp_paths::UdpPaths,
+};
 use super::{
     membership::{Identity, MemberStatus, MemberUpdate, Membership, MembershipEvent},
     model::{Boot, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
@@ -39,7 +45,7 @@ use super::{
         envelope::{OpenedDatagram, Opener, Sealer},
         keyring::Keyring,
         record::{RecordKind, records},
-        versions::PeerVersions,
+        versions::{ACCEPTS_FUTURE_SINCE, PeerVersions},
     },
 };
 
@@ -69,12 +75,15 @@ pub struct Node {
     netdb: NetDb,
     stale: StaleEntries,
     history: ChangeHistory,
+    backlog: Backlog,
+    delays: PropagationDelays,
     ready: VecDeque<Transmit>,
     events: VecDeque<NodeEvent>,
     calls: VecDeque<StreamCall>,
     /// Records of [`Self::send_record`], not yet sent.
     custom_records: VecDeque<(NodeId, RecordKind, Vec<u8>)>,
     member_lists: MemberListRequests,
+    oversized_records: u64,
     stats: NodeStats,
 }
 
@@ -112,11 +121,14 @@ impl Node {
             netdb: NetDb::new(netdb, (node, generation), signer, netdb_seed, now),
             stale: StaleEntries::new(node),
             history: ChangeHistory::of_boot(boot),
+            backlog: Backlog::default(),
+            delays: PropagationDelays::default(),
             ready: VecDeque::new(),
             events: VecDeque::new(),
             calls: VecDeque::new(),
             custom_records: VecDeque::new(),
             member_lists: MemberListRequests::new(now.instant),
+            oversized_records: 0,
             stats: NodeStats::default(),
         }
     }
@@ -138,6 +150,14 @@ impl Node {
 
     /// Handles a datagram that was received over UDP.
     pub fn handle_datagram(&mut self, now: Now, datagram: &[u8]) -> Result<(), DatagramError> {
+        let received = self.receive_datagram(now, datagram);
+        self.handle_backlog(now, usize::MAX);
+        received
+    }
+
+    /// As [`Self::handle_datagram`], but only queues the records of the network DB for [`Self::handle_backlog`]. So probes are answered
+    /// before signatures are verified.
+    pub fn receive_datagram(&mut self, now: Now, datagram: &[u8]) -> Result<(), DatagramError> {
         let opened = self.opener.open(datagram)?;
         self.udp_paths.record_datagram(now.instant, opened.from);
         self.handle_opened(now, &opened)
@@ -200,11 +220,7 @@ impl Node {
             | RecordKind::PULL
             | RecordKind::DIGEST
             | RecordKind::PROGRESS_QUERY
-            | RecordKind::PROGRESS_REPORT => {
-                if let Err(refusal) = self.netdb.handle_record(now, from, kind, body) {
-                    tracing::trace!(%from, ?refusal, "invalid network DB record, rejected");
-                }
-            }
+            | RecordKind::PROGRESS_REPORT => self.backlog.push(from, kind, body),
             RecordKind::CLOCK => {
                 if let Some(answer) = self.clocks.handle_record(now, from, body) {
                     self.send_record(from, RecordKind::CLOCK, answer);
@@ -287,14 +303,25 @@ impl Node {
 
     /// Handles a [`StreamCall`] that failed or timed out.
     pub fn handle_stream_failed(&mut self, now: Now, call: CallId) {
-        if call.is_datagrams() && self.udp_paths.handle_failed(now.instant, call.to) {
-            self.netdb.sync_with(now.instant, call.to);
+        if call.is_datagrams() {
+            self.udp_paths.handle_failed(now.instant, call.to);
         }
         self.netdb.handle_stream_failed(now.instant, call);
     }
 
+    /// Handles a [`StreamCall`] that the release of the other node does not offer.
+    pub fn handle_stream_not_offered(&mut self, now: Now, call: CallId) {
+        if call.is_datagrams() && self.udp_paths.handle_not_offered(call.to) {
+            self.netdb.sync_with(now.instant, call.to);
+        }
+        self.handle_stream_failed(now, call);
+    }
+
     /// Performs all actions whose deadline has expired.
     pub fn handle_timeout(&mut self, now: Now) {
+        if let Some(deadline) = self.poll_timeout().filter(|at| *at <= now.instant) {
+            self.netdb.record_wake(now.instant, deadline);
+        }
         if self.clocks.handle_time(now) {
             self.update_clock_offset();
         }
@@ -384,6 +411,7 @@ impl Node {
                 // address.
                 MembershipEvent::Up(node) | MembershipEvent::Moved(node, _) => {
                     self.udp_paths.handle_rejoin(node);
+                    self.delays.ignore_existing(now.wall);
                     up.push((node, self.boot_of(node)));
                 }
                 MembershipEvent::Down(node) => {
@@ -469,6 +497,7 @@ impl Node {
     /// Attaches this node to a network.
     pub fn attach(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
         let attached = self.netdb.attach(now, network);
+        self.delays.ignore_existing(now.wall);
         self.process_outputs(now);
         attached
     }
@@ -500,6 +529,11 @@ impl Node {
         let renewed = self.netdb.renew_trust(now);
         self.process_outputs(now);
         renewed
+    }
+
+    /// Sets whether another voter leads, and therefore sends the cluster log to all nodes.
+    pub fn set_follower(&mut self, is_follower: bool) {
+        self.netdb.set_follower(is_follower);
     }
 
     /// Applies entries of the cluster log that Raft has committed; see [`NetDb::handle_cluster_log`].
@@ -562,6 +596,14 @@ impl Node {
     fn update_clock_offset(&mut self) {
         let correction = self.clocks.compare().correction();
         self.netdb.set_clock_offset(correction);
+        let rejects = self.versions.has_peer_before(ACCEPTS_FUTURE_SINCE);
+        self.netdb.set_peers_reject_future(rejects);
+        self.delays.set_correction(correction);
+    }
+
+    /// Returns how long the entries of other nodes have taken to arrive.
+    pub fn propagation_delays(&self) -> &PropagationDelays {
+        &self.delays
     }
 
     /// Returns the counters.

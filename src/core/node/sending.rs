@@ -18,6 +18,11 @@ impl Node {
         self.ready.pop_front()
     }
 
+    /// Returns the number of records that were dropped because they do not fit into a datagram. Each one is a defect.
+    pub fn oversized_records(&self) -> u64 {
+        self.oversized_records
+    }
+
     fn build_datagrams(&mut self) {
         let mut batches: BTreeMap<(NodeId, SocketAddr), Batch> = BTreeMap::new();
         while let Some((to, kind, body)) = self.custom_records.pop_front() {
@@ -95,6 +100,7 @@ impl Node {
         if let Some(batch) = batches.get_mut(&(to, addr))
             && let Err(error) = batch.push(kind, body)
         {
+            self.oversized_records += 1;
             tracing::warn!(%error, ?kind, "record too large for a datagram, dropped");
         }
     }

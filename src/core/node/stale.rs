@@ -47,6 +47,7 @@ impl Node {
         let before = self.history.revision();
         self.record_stale_changes();
         while let Some(change) = self.netdb.poll_change() {
+            self.delays.record(now.wall, &change);
             let is_stale = self.stale.handle_change(now.instant, &change);
             self.record_stale_changes();
             let only = is_stale.then_some(EntryScope::Visible);

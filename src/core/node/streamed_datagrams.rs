@@ -61,13 +61,14 @@ impl Node {
     ) -> Result<Vec<u8>, NodeStreamError> {
         let datagrams: Vec<Vec<u8>> =
             codec::decode(datagrams).map_err(NodeStreamError::Datagrams)?;
-        self.udp_paths.record_streamed(from);
+        self.udp_paths.record_streamed(now.instant, from);
         for datagram in datagrams {
             // As over UDP, rejected datagrams are counted and skipped.
             if let Ok(opened) = self.opener.open(&datagram)
                 && opened.from == from
             {
                 let _rejected = self.handle_opened(now, &opened);
+                self.handle_backlog(now, usize::MAX);
             }
         }
         Ok(vec![DATAGRAMS])
@@ -95,7 +96,7 @@ impl Node {
                     .handle_answer(now, from, last.map(Duration::from_millis));
             }
             Some(_) | None => {
-                let _is_silent = self.udp_paths.handle_failed(now, from);
+                self.udp_paths.handle_failed(now, from);
                 return Err(NodeStreamError::Unknown);
             }
         }

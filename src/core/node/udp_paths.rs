@@ -3,6 +3,7 @@
 //! A member that answers on a stream although it did not acknowledge a ping may be such a member. This node then sends it
 //! a few datagrams, and asks it on a stream when it last received one from here. So each direction is checked separately,
 //! and the check does not depend on the path back. While UDP is blocked, the check is repeated with increasing delays.
+//! Datagrams that are only late must not count as blocked, so a path is blocked after two checks without an arrival.
 //! A member that is down here but continues to send datagrams is checked, too.
 //!
 //! Release 0.1.0 does not offer these requests. Its nodes get all datagrams over UDP, and this node requests the entries
@@ -59,7 +60,9 @@ pub(super) enum CheckStep {
 #[derive(Debug)]
 struct UdpPath {
     is_blocked: bool,
-    /// Start of the current check, and number of datagrams since.
+    /// Whether the current check repeats a failed one.
+    is_repeated: bool,
+    /// Start of the current check, and number of its datagrams.
     started: Instant,
     sent: u8,
     /// Time of the next step; `None` while an answer is pending.
@@ -91,8 +94,17 @@ impl UdpPaths {
         }
     }
 
-    /// Records that datagrams of a member do not arrive over UDP.
-    pub(super) fn record_streamed(&mut self, from: NodeId) {
+    /// Records that a member has sent datagrams on a stream. A node of release 0.2.0 also does that if its datagrams are only late.
+    pub(super) fn record_streamed(&mut self, now: Instant, from: NodeId) {
+        if self
+            .last_received(now, from)
+            .is_none_or(|last| last > PING_BEFORE)
+        {
+            self.record_blocked_from(from);
+        }
+    }
+
+    fn record_blocked_from(&mut self, from: NodeId) {
         if self.blocked_from.len() < PEERS_MAX && self.blocked_from.insert(from) {
             tracing::warn!(
                 node = %from,
@@ -107,15 +119,15 @@ impl UdpPaths {
         Some(now.saturating_duration_since(*at))
     }
 
-    /// Starts a check of a member, unless it was checked recently.
-    pub(super) fn start_check(&mut self, now: Instant, node: NodeId) {
-        self.schedule_check(now, node);
+    /// Starts a check of a member that was pinged on a stream at `pinged`, unless it was checked recently.
+    pub(super) fn start_check(&mut self, now: Instant, pinged: Instant, node: NodeId) {
+        self.schedule_check(now, pinged, node);
     }
 
     /// Handles a datagram of a member that is down here. Starts a check soon, unless the member rejoins: this node's datagrams may not
     /// reach it, so that it does not know that it is down.
     pub(super) fn handle_datagram_of_down_member(&mut self, now: Instant, node: NodeId) {
-        self.schedule_check(now + REJOIN_WITHIN, node);
+        self.schedule_check(now + REJOIN_WITHIN, now + REJOIN_WITHIN, node);
     }
 
     /// Cancels a check that has not started, because the member is alive again.
@@ -126,11 +138,12 @@ impl UdpPaths {
         }
     }
 
-    fn schedule_check(&mut self, at: Instant, node: NodeId) {
+    fn schedule_check(&mut self, at: Instant, started: Instant, node: NodeId) {
         if self.paths.len() < PEERS_MAX {
             self.paths.entry(node).or_insert(UdpPath {
                 is_blocked: false,
-                started: at,
+                is_repeated: false,
+                started,
                 sent: 0,
                 next: Some(at),
                 again: BLOCKED_AGAIN,
@@ -153,7 +166,7 @@ impl UdpPaths {
             .retain(|_, path| !is_due(path) || path.is_blocked || path.sent <= CHECK_DATAGRAMS);
         let (&node, path) = self.paths.iter_mut().find(|(_, path)| is_due(path))?;
         if path.sent > CHECK_DATAGRAMS {
-            (path.started, path.sent) = (now, 0);
+            (path.started, path.sent, path.is_repeated) = (now, 0, false);
         }
         path.sent += 1;
         if path.sent > CHECK_DATAGRAMS {
@@ -172,6 +185,13 @@ impl UdpPaths {
         // The answer is a little older than `now`, so the datagram arrived at this time or earlier.
         let is_lost = last
             .is_none_or(|last| now.since_start().saturating_sub(last) < path.started.since_start());
+        if is_lost && !path.is_blocked && !path.is_repeated {
+            // The slower the member answers on streams, the longer its datagrams may wait.
+            let took = now.saturating_duration_since(path.started);
+            (path.is_repeated, path.sent) = (true, 0);
+            path.next = Some(now + took.min(CHECK_AGAIN));
+            return;
+        }
         if path.is_blocked != is_lost {
             if is_lost {
                 tracing::warn!(
@@ -192,22 +212,25 @@ impl UdpPaths {
         }
     }
 
-    /// Handles a failed request: the member is down, TCP is blocked too, or its release does not offer the request. It
-    /// gets datagrams over UDP again. Returns whether none arrive from it either, although it was pinged and answers on
-    /// streams.
-    pub(super) fn handle_failed(&mut self, now: Instant, node: NodeId) -> bool {
-        let Some(path) = self.paths.get_mut(&node) else {
-            return false;
-        };
-        path.is_blocked = false;
-        path.is_sending = false;
-        path.queue.clear();
-        path.sent = CHECK_DATAGRAMS + 1;
-        path.next = Some(now + CHECK_AGAIN);
+    /// Handles a failed request: the member is down or slow, or TCP is blocked too. It gets datagrams over UDP again.
+    pub(super) fn handle_failed(&mut self, now: Instant, node: NodeId) {
+        if let Some(path) = self.paths.get_mut(&node) {
+            path.is_blocked = false;
+            path.is_sending = false;
+            path.queue.clear();
+            path.sent = CHECK_DATAGRAMS + 1;
+            path.next = Some(now + CHECK_AGAIN);
+        }
+    }
+
+    /// Handles the answer of a member with a release that lacks these requests. Returns whether no datagrams arrive from it, although
+    /// it was pinged and answers on streams.
+    pub(super) fn handle_not_offered(&mut self, node: NodeId) -> bool {
         let last = self.received.get(&node);
-        let is_silent = last.is_none_or(|last| *last + PING_BEFORE < path.started);
+        let is_silent = |path: &UdpPath| last.is_none_or(|last| *last + PING_BEFORE < path.started);
+        let is_silent = self.paths.get(&node).is_some_and(is_silent);
         if is_silent {
-            self.record_streamed(node);
+            self.record_blocked_from(node);
         }
         is_silent
     }
@@ -252,5 +275,82 @@ impl UdpPaths {
             to: to.map(|(node, _)| *node).collect(),
             from: self.blocked_from.iter().copied().collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeId = NodeId(2);
+
+    #[test]
+    fn datagrams_that_arrive_after_the_first_question_are_not_blocked() {
+        let mut paths = checked();
+
+        let asked = until_question(&mut paths);
+        paths.handle_answer(asked, PEER, None);
+        let first = paths.blocked();
+        let asked = until_question(&mut paths);
+        paths.handle_answer(asked, PEER, Some(CHECK_EVERY * 5));
+
+        assert_eq!([first, paths.blocked()], <[BlockedUdp; 2]>::default());
+    }
+
+    #[test]
+    fn path_is_blocked_after_two_checks_without_an_arrival() {
+        let mut paths = checked();
+
+        for _ in 0..2 {
+            let asked = until_question(&mut paths);
+            paths.handle_answer(asked, PEER, None);
+        }
+
+        assert_eq!(paths.blocked().to, [PEER]);
+    }
+
+    #[test]
+    fn silent_member_counts_as_blocked_only_if_it_answered_the_request() {
+        let mut paths = checked();
+        let asked = until_question(&mut paths);
+
+        paths.handle_failed(asked, PEER);
+        let after_timeout = paths.blocked();
+        let is_silent = paths.handle_not_offered(PEER);
+
+        assert_eq!(after_timeout, BlockedUdp::default());
+        assert_eq!((is_silent, paths.blocked().from), (true, vec![PEER]));
+    }
+
+    #[test]
+    fn streamed_datagrams_are_no_fault_while_udp_arrives() {
+        let mut paths = UdpPaths::default();
+        paths.record_datagram(at(10), PEER);
+
+        paths.record_streamed(at(11), PEER);
+        let soon = paths.blocked();
+        paths.record_streamed(at(13), PEER);
+
+        assert_eq!((soon.from, paths.blocked().from), (vec![], vec![PEER]));
+    }
+
+    fn checked() -> UdpPaths {
+        let mut paths = UdpPaths::default();
+        paths.start_check(at(10), at(10), PEER);
+        paths
+    }
+
+    /// Runs a check until the member is asked, and returns that time.
+    fn until_question(paths: &mut UdpPaths) -> Instant {
+        loop {
+            let now = paths.poll_timeout().unwrap();
+            if paths.poll_step(now) == Some(CheckStep::Ask(PEER)) {
+                return now;
+            }
+        }
+    }
+
+    fn at(second: u64) -> Instant {
+        Instant::from_start(Duration::from_secs(second))
     }
 }

@@ -90,7 +90,7 @@ impl OverlayState {
     /// affect items of other endpoints.
     pub fn take_change(&mut self) -> Option<StateChange> {
         let changed = self.changed.take()?;
-        if self.usage.conflicts > 0 {
+        if self.usage.conflicts > 0 || self.lacks_ipv6() {
             return None;
         }
         if self.locals.is_empty() && changed.locals.is_empty() {

@@ -12,6 +12,7 @@ mod changes;
 mod compare;
 mod dataplane_state;
 mod encryption;
+mod mtu;
 mod probe_message;
 mod tunnel_probes;
 
@@ -27,6 +28,7 @@ pub use encryption::{
     WireguardPeers, WireguardPublicKey, WireguardRecord, WireguardSecret, is_encrypted,
     set_encrypted, wireguard_address, wireguard_node,
 };
+pub use mtu::{MTU_OPTIONS, MtuFit, mtu_option};
 pub use probe_message::{ProbeKey, ProbeKind, ProbeMessage, UnderlayRecord};
 pub use tunnel_probes::{PacketSize, Probe, Tunnel, TunnelFault, TunnelProbes};
 
@@ -294,8 +296,25 @@ impl OverlayState {
         }
     }
 
+    /// Another node never lowers the MTU so far that this one loses IPv6. TCP still reaches that node, because both ends announce
+    /// their segment size.
     fn mtu(&self) -> u32 {
-        self.settings.mtu.min(self.mtu_limit)
+        let least = if self.has_ipv6() {
+            TunnelSettings::MTU_MIN
+        } else {
+            0
+        };
+        self.settings.mtu.min(self.mtu_limit.max(least))
+    }
+
+    fn has_ipv6(&self) -> bool {
+        self.subnets.iter().any(|subnet| subnet.gateway.is_ipv6())
+    }
+
+    /// Returns whether the underlay of this node is too small for the network's IPv6. The kernel then rejects IPv6 addresses and
+    /// neighbours on its links, so the desired state has none.
+    pub fn lacks_ipv6(&self) -> bool {
+        self.has_ipv6() && self.mtu() < TunnelSettings::MTU_MIN
     }
 
     /// Returns whether the endpoint belongs to this node and has joined.
@@ -362,6 +381,9 @@ impl OverlayState {
                     taken.macs.insert(peer.mac);
                 }
             }
+        }
+        if self.lacks_ipv6() {
+            plane.neighbours.retain(|(_, address), _| address.is_ipv4());
         }
         plane.allowlists = self.allowlists(&plane, &destinations(&plane));
         plane
@@ -430,7 +452,8 @@ impl OverlayState {
         let TunnelSettings { port, source, .. } = self.settings;
         let mtu = self.mtu();
         let with_tunnel = self.subnets.iter().filter(|subnet| subnet.vni.is_some());
-        let gateways = with_tunnel.map(gateway_of).collect();
+        let usable = with_tunnel.filter(|subnet| subnet.gateway.is_ipv4() || !self.lacks_ipv6());
+        let gateways = usable.map(gateway_of).collect();
         let bridge = self.subnets.iter().find_map(|subnet| subnet.vni)?;
         let whole = Link::Bridge { gateways, mtu };
         plane.links.insert(LinkId::Bridge(bridge), whole);

@@ -3,8 +3,10 @@
 //! One node is checked at a time, so the cost does not grow with the cluster. For a healthy node, a check is one packet of full size
 //! and its response. If that is lost, a thorough check measures loss and path MTU. A fault is reported after two thorough checks with
 //! the same result, because the other node may just be programming its tunnel.
+//!
+//! Delay is no fault: a response after the end of its check withdraws the result, and an overloaded node confirms none.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use crate::model::{Instant, NodeId};
 
@@ -18,6 +20,12 @@ const HEALTHY_EVERY: Duration = Duration::from_secs(30);
 const FAULTY_EVERY: Duration = Duration::from_secs(60);
 /// How long a node counts as reaching this one after its last request.
 const REACHABLE_FOR: Duration = Duration::from_secs(150);
+/// A step of a check that is this late shows that this node is overloaded, and probably the others too.
+const LATE: Duration = Duration::from_millis(150);
+/// For how long after such a step no fault is confirmed. The other nodes may still be programming their tunnels.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+/// A fault that lasts this long is confirmed in spite of overload.
+const UNCONFIRMED_MAX: Duration = Duration::from_secs(120);
 /// Number of small packets of a thorough check.
 const ROUNDS: usize = 10;
 const ROUND_EVERY: Duration = Duration::from_millis(200);
@@ -96,6 +104,8 @@ struct TunnelState {
     suspected: Option<TunnelFinding>,
     /// The suspicion that a second check confirmed.
     fault: Option<TunnelFinding>,
+    /// The end of the first thorough check with a finding, and the numbers of the probes from that check to the last one.
+    failing: Option<(Instant, RangeInclusive<u32>)>,
 }
 
 /// Result of a thorough check.
@@ -135,6 +145,8 @@ pub struct TunnelProbes {
     /// Start of the next check of a healthy node.
     next_healthy: Instant,
     last_number: u32,
+    /// Until when this node counts as overloaded.
+    overloaded_until: Instant,
 }
 
 impl TunnelProbes {
@@ -150,6 +162,7 @@ impl TunnelProbes {
                 last_received: None,
                 suspected: None,
                 fault: None,
+                failing: None,
             });
         }
         let is_known = |check: &TunnelCheck| self.tunnels.contains_key(&check.tunnel);
@@ -173,6 +186,7 @@ impl TunnelProbes {
 
     /// Handles a response of another node.
     pub fn handle_response(&mut self, now: Instant, node: NodeId, number: u32) {
+        self.withdraw_finding(node, number);
         let Some(check) = self
             .check
             .as_mut()
@@ -185,6 +199,28 @@ impl TunnelProbes {
             sent.is_answered = true;
             if !check.is_thorough {
                 self.finish(now, None);
+            }
+        }
+    }
+
+    /// Withdraws the finding of a finished check if the response belongs to it.
+    fn withdraw_finding(&mut self, node: NodeId, number: u32) {
+        let first = Tunnel {
+            node,
+            port: 0,
+            wireguard_port: None,
+        };
+        let of_node = self
+            .tunnels
+            .range_mut(first..)
+            .take_while(|(tunnel, _)| tunnel.node == node);
+        for (_, state) in of_node {
+            if state
+                .failing
+                .take_if(|(_, numbers)| numbers.contains(&number))
+                .is_some()
+            {
+                (state.suspected, state.fault) = (None, None);
             }
         }
     }
@@ -206,6 +242,9 @@ impl TunnelProbes {
                 None => Vec::new(),
             };
         };
+        if now > check.next + LATE {
+            self.overloaded_until = now + SETTLED_AFTER;
+        }
         let (tunnel, is_thorough) = (check.tunnel, check.is_thorough);
         if !is_thorough {
             if let Some(state) = self.tunnels.get_mut(&tunnel)
@@ -345,6 +384,8 @@ impl TunnelProbes {
     /// Ends the current check.
     fn finish(&mut self, now: Instant, finding: Option<TunnelFinding>) {
         let check = self.check.take();
+        let first = check.as_ref().and_then(|check| check.sent.first());
+        let first = first.map_or(self.last_number, |sent| sent.number);
         self.next = now + PAUSE;
         let Some(state) = check.and_then(|check| self.tunnels.get_mut(&check.tunnel)) else {
             return;
@@ -353,8 +394,13 @@ impl TunnelProbes {
         state.is_healthy = finding.is_none();
         let kind = |finding: &TunnelFinding| std::mem::discriminant(finding);
         let is_confirmed = state.suspected.as_ref().map(kind) == finding.as_ref().map(kind);
+        let failing = state.failing.take();
+        let (since, first) =
+            failing.map_or((now, first), |(since, numbers)| (since, *numbers.start()));
+        state.failing = finding.map(|_| (since, first..=self.last_number));
+        let is_reliable = now >= self.overloaded_until || now >= since + UNCONFIRMED_MAX;
         state.suspected = finding;
-        if is_confirmed || finding.is_none() {
+        if (is_confirmed && is_reliable) || finding.is_none() {
             state.fault = finding;
         }
     }
@@ -439,6 +485,38 @@ mod tests {
         assert!(
             matches!(faults[..], [(_, TunnelFault::Loss { percent: 20..=50 })]),
             "{faults:?}"
+        );
+    }
+
+    #[test]
+    fn late_responses_are_no_fault() {
+        let mut probes = with_nodes(1);
+        let mut on_the_way = std::collections::VecDeque::new();
+
+        for tenth in 0..1_000 {
+            let now = Instant::from_start(Duration::from_millis(tenth * 100));
+            let sent = probes.poll(now).into_iter();
+            on_the_way.extend(sent.map(|probe| (now + Duration::from_secs(4), probe)));
+            while let Some((_, probe)) = on_the_way.pop_front_if(|(arrives, _)| *arrives <= now) {
+                probes.handle_response(now, probe.tunnel.node, probe.number);
+            }
+
+            assert_eq!(probes.faults(now).count(), 0, "{now:?}");
+        }
+    }
+
+    #[test]
+    fn overloaded_node_reports_only_a_lasting_fault() {
+        let mut probes = with_nodes(1);
+
+        let reported = (0..200).find(|second| {
+            probes.poll(at(*second));
+            probes.faults(at(*second)).count() > 0
+        });
+
+        assert!(
+            reported.is_some_and(|second| second > UNCONFIRMED_MAX.as_secs()),
+            "{reported:?}"
         );
     }
 

@@ -32,7 +32,10 @@ use self::{
 use crate::{
     model::{Instant, Mac, NetworkId, NodeId, PeerRecord, TableEntry, TableName},
     netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
-    tables::{DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, NODES, OVERLAY_PEERS, UNDERLAYS, WIREGUARD},
+    tables::{
+        ENDPOINTS, NETWORKS, NODES, OVERLAY_PEERS, SERVICES, UNDERLAYS, WIREGUARD,
+        describes_endpoints,
+    },
     watch::WatchFilter,
 };
 
@@ -79,10 +82,10 @@ pub struct AwayMember {
 /// Returns whether the entries of a table can become stale.
 pub fn is_kept(network: NetworkId, table: &TableName) -> bool {
     match network {
-        NetworkId::CLUSTER => UNDERLAYS.is(table) || WIREGUARD.is(table) || NETWORKS.is(table),
-        _ => {
-            ENDPOINTS.is(table) || OVERLAY_PEERS.is(table) || NAMES.is(table) || DNS_NAMES.is(table)
+        NetworkId::CLUSTER => {
+            UNDERLAYS.is(table) || WIREGUARD.is(table) || NETWORKS.is(table) || SERVICES.is(table)
         }
+        _ => ENDPOINTS.is(table) || OVERLAY_PEERS.is(table) || describes_endpoints(table),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The keys of built-in tables. Ids are big endian, so that keys have the order of their ids.
 
 use crate::{
-    model::{EndpointId, NetworkId, NodeId, Prefix},
+    model::{EndpointId, Name, NetworkId, NodeId, Prefix},
     wire::codec,
 };
 
@@ -54,6 +54,18 @@ impl TableKey for (NetworkId, Prefix) {
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (network, prefix) = bytes.split_at_checked(size_of::<NetworkId>())?;
         Some((NetworkId::from_bytes(network)?, codec::decode(prefix).ok()?))
+    }
+}
+
+impl TableKey for (NetworkId, Name) {
+    fn to_bytes(&self) -> Vec<u8> {
+        [&self.0.to_bytes(), self.1.as_str().as_bytes()].concat()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (network, name) = bytes.split_at_checked(size_of::<NetworkId>())?;
+        let name = Name::new(str::from_utf8(name).ok()?).ok()?;
+        Some((NetworkId::from_bytes(network)?, name))
     }
 }
 

@@ -28,9 +28,10 @@ pub use self::{
 use crate::{
     ipam::DefaultPools,
     model::{
-        BlockRecord, CapabilitiesRecord, DnsNamesRecord, EndpointId, EndpointRecord, Hlc,
-        LabelsRecord, LeaderRecord, MemberRecord, NamesRecord, NetworkId, NetworkRecord, NodeId,
-        NodeRecord, PeerRecord, Prefix, TableName,
+        BlockRecord, CapabilitiesRecord, ContainerLabels, DnsNamesRecord, EndpointId,
+        EndpointRecord, Hlc, HostRecord, LabelsRecord, LeaderRecord, MemberRecord, Name,
+        NamesRecord, NetworkId, NetworkRecord, NodeId, NodeRecord, PeerRecord, Prefix,
+        ReadinessRecord, ServiceRecord, TableName,
     },
     overlay::{UnderlayRecord, WireguardRecord},
 };
@@ -59,6 +60,10 @@ pub const POOLS: Table<(), DefaultPools> = Table::released("pools", ClusterLog);
 
 /// Has an entry if new overlay networks are encrypted by default.
 pub const ENCRYPTION: Table<(), ()> = Table::released("encryption", ClusterLog);
+
+/// The services.
+pub const SERVICES: Table<(NetworkId, Name), ServiceRecord> =
+    Table::new("weft-7c1e94b2.services", ClusterLog);
 
 /// Name and version of each node. A node is ready when it has this entry.
 pub const NODES: Table<NodeId, NodeRecord> = Table::released("nodes", Nodes);
@@ -91,8 +96,28 @@ pub const NAMES: Table<EndpointId, NamesRecord> = Table::released("names", Netwo
 pub const DNS_NAMES: Table<EndpointId, DnsNamesRecord> =
     Table::released("weft.dns-names", Networks);
 
+/// The endpoints that are unhealthy or draining.
+pub const READINESS: Table<EndpointId, ReadinessRecord> =
+    Table::new("weft-7c1e94b2.readiness", Networks);
+
+/// The replicated labels of containers.
+pub const CONTAINER_LABELS: Table<EndpointId, ContainerLabels> =
+    Table::new("weft-7c1e94b2.labels", Networks);
+
+/// The endpoints of hosts that a user has joined.
+pub const HOSTS: Table<EndpointId, HostRecord> = Table::new("weft-7c1e94b2.hosts", Networks);
+
 /// The locations of endpoints. This table belongs to the overlay driver.
 pub const OVERLAY_PEERS: Table<EndpointId, PeerRecord> = Table::released("overlay_peers", Networks);
+
+/// Returns whether a table has properties of endpoints that do not come from their driver.
+pub fn describes_endpoints(table: &TableName) -> bool {
+    NAMES.is(table)
+        || DNS_NAMES.is(table)
+        || READINESS.is(table)
+        || CONTAINER_LABELS.is(table)
+        || HOSTS.is(table)
+}
 
 /// Returns whether a table of a network is Weft's own, so that users cannot write it.
 pub fn is_reserved(table: &TableName) -> bool {

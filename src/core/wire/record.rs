@@ -49,7 +49,7 @@ impl RecordKind {
 /// The record does not fit into the rest of the datagram. Send the batch and start another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a record with a body of {body} bytes does not fit into the {left} free bytes of the datagram"
+    "a record with a header of {RECORD_HEADER_LEN} and a body of {body} bytes does not fit into the {left} free bytes of the datagram"
 )]
 pub struct DatagramFull {
     /// Length of the body in bytes.

@@ -19,6 +19,9 @@ pub const OLDEST: u8 = 1;
 /// The newest supported version. Versions differ in the encryption of datagrams, see [`envelope`](super::envelope).
 pub const NEWEST: u8 = 3;
 
+/// The version of the first release that accepts entries with timestamps in the future.
+pub(crate) const ACCEPTS_FUTURE_SINCE: u8 = 3;
+
 /// Limit of nodes with a known version. Further nodes get the oldest version.
 const PEERS_MAX: usize = 16_384;
 
@@ -80,6 +83,11 @@ impl PeerVersions {
     pub fn to_announce(&self, node: NodeId) -> Option<u8> {
         let knows_ours = self.peers.get(&node).is_some_and(|peer| peer.knows_ours);
         (self.newest > OLDEST && !knows_ours).then_some(self.newest)
+    }
+
+    /// Returns whether a known node uses an older version than this one.
+    pub(crate) fn has_peer_before(&self, version: u8) -> bool {
+        self.peers.values().any(|peer| peer.common < version)
     }
 
     /// Returns the number of known nodes for each negotiated version.

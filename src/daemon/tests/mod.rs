@@ -9,7 +9,10 @@ use std::{path::Path, time::Duration};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-use super::{Daemon, DaemonError, ExitReason, founding, listeners::Listeners, member::LocalMember};
+use super::{
+    ControlServer, Daemon, DaemonError, ExitReason, StartProgress, founding, listeners::Listeners,
+    member::LocalMember,
+};
 use crate::{
     api::{
         client::{Client, ClientError, WatchStream},
@@ -59,10 +62,13 @@ impl Node {
             store = founding::open(&config.data_dir).await;
         }
         let store = store?;
-        let listeners = Listeners::open(&config).await?;
+        let progress = StartProgress::default();
+        let listeners =
+            Listeners::open(&config, ControlServer::open(&socket, &progress).await?).await?;
         let sockets = Sockets::bind(config.listen)?;
-        let member = LocalMember::find(&config, &store, sockets.addr, may_found).await?;
-        let daemon = Daemon::start(member, store, sockets, listeners, &config).await?;
+        let member = LocalMember::find(&config, &store, sockets.addr, may_found, &progress).await?;
+        let daemon =
+            Daemon::start(member, false, store, sockets, listeners, &config, &progress).await?;
         daemon.until_ready().await?;
         Ok(Self {
             daemon,
@@ -380,7 +386,14 @@ async fn start_without_a_cluster_names_the_options() {
     };
     let config = Config::resolve(layer, &HostDefaults::default()).unwrap();
 
-    let found = LocalMember::find(&config, &store, "127.0.0.1:1".parse().unwrap(), false).await;
+    let found = LocalMember::find(
+        &config,
+        &store,
+        "127.0.0.1:1".parse().unwrap(),
+        false,
+        &StartProgress::default(),
+    )
+    .await;
 
     let (code, message) = exit(found);
     assert_eq!(code, 2);
@@ -512,7 +525,12 @@ async fn dns_port_or_plugin_socket_in_use_names_its_option() {
 
     for (layer, option) in [(no_port, "--dns"), (no_socket, "--docker-plugin")] {
         let config = Config::resolve(layer, &HostDefaults::default()).unwrap();
-        let (code, message) = exit(Listeners::open(&config).await);
+        let control = ControlServer::open(
+            &config.socket.with_extension(option),
+            &StartProgress::default(),
+        )
+        .await;
+        let (code, message) = exit(Listeners::open(&config, control.unwrap()).await);
         assert!(code == 5 && message.contains(option), "{code} {message}");
     }
 }

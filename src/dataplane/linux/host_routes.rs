@@ -91,7 +91,7 @@ fn read(route: &RouteMessage, interfaces: &mut BTreeMap<u32, Option<String>>) ->
     })
 }
 
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn ip(address: &RouteAddress) -> Option<IpAddr> {
     if let RouteAddress::Inet(ip) = address {
         return Some((*ip).into());
     }

@@ -16,7 +16,9 @@ mod expected;
 mod fdb;
 mod host_limits;
 mod host_routes;
+mod host_rules;
 mod link;
+mod link_faults;
 mod name;
 mod namespace;
 mod neighbour;
@@ -27,6 +29,7 @@ mod probe;
 mod sandbox;
 mod sandbox_path;
 mod sandbox_records;
+mod services;
 mod tap;
 mod tunnel_probes;
 mod underlay;
@@ -52,9 +55,12 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};
 pub use echoes::{EchoListener, echo_packet};
 pub use host_routes::{HostRoute, host_routes};
+pub use host_rules::{HostLink, HostRules};
+pub use link_faults::{LinkEffect, LinkFault};
 pub use namespace::inside as run_in_namespace;
 pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
+pub use services::{BalancerLayout, KernelBalancer, route_replies};
 pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 
@@ -93,6 +99,8 @@ pub struct Kernel {
     names: LinkNames,
     spaces: Mutex<BTreeMap<NetworkId, Arc<NetworkNamespace>>>,
     changed_networks: Arc<ChangedNetworks>,
+    /// Networks with a bridge that was created or removed.
+    changed_bridges: ChangedNetworks,
     /// Tunnel probes that the networks have received.
     probes: mpsc::Sender<tunnel_probes::Received>,
     received_probes: AsyncMutex<mpsc::Receiver<tunnel_probes::Received>>,
@@ -158,6 +166,7 @@ impl Kernel {
             names: LinkNames::default(),
             spaces: Mutex::default(),
             changed_networks,
+            changed_bridges: ChangedNetworks::default(),
         })
     }
 
@@ -187,6 +196,10 @@ impl Kernel {
             }
         }
         self.remembered.keep_only(networks);
+        if networks.is_empty() {
+            let cleared = host_rules::clear().await;
+            cleared.map_err(refused("remove the rules of host members"))?;
+        }
         self.allowlists.keep_only(networks).await?;
         wireguard::remove_if_unused(&self.host, &self.directory, &self.allowlists).await
     }
@@ -207,6 +220,7 @@ impl Kernel {
 
     fn remove(&self, network: NetworkId) -> Result<(), DataplaneError> {
         self.namespaces().remove(&network);
+        self.changed_bridges.add(network, true);
         let place = namespace::place(&self.directory, network);
         namespace::remove(&place).map_err(refused("remove the namespace of a network"))
     }
@@ -260,21 +274,10 @@ impl Kernel {
             space.expected.forget_listed_difference();
             self.set_outer_mtus(network, space, &mut steps).await?;
         }
-        let mut rest = steps.as_slice();
-        while let Some((first, after)) = rest.split_first() {
-            let entries = rest.iter().take_while(|step| tunnel_of(step).is_some());
-            match (entries.count(), &space) {
-                (0, _) => {
-                    self.take(network, space.as_deref(), first).await?;
-                    rest = after;
-                }
-                (count, space) => {
-                    let (entries, others) = rest.split_at(count);
-                    let space = space.as_ref().ok_or(DataplaneError::LinkGone(network))?;
-                    execute_entry_steps(network, space, entries).await?;
-                    rest = others;
-                }
-            }
+        let outcome = self.execute(network, space.as_deref(), &steps).await;
+        let adds_bridge = |step: &Step| matches!(step, Step::AddLink(LinkId::Bridge(_), _));
+        if steps.iter().any(adds_bridge) {
+            self.changed_bridges.add(network, true);
         }
         if let Some(space) = &space
             && let Err(error) = announce_changes(space, &steps).await
@@ -288,7 +291,42 @@ impl Kernel {
         {
             self.remove(network)?;
         }
-        Ok(())
+        outcome
+    }
+
+    /// Executes all steps, also after one has failed, and returns the first error. Only steps that could leave a tunnel without its
+    /// source filter are skipped.
+    async fn execute(
+        &self,
+        network: NetworkId,
+        space: Option<&NetworkNamespace>,
+        mut rest: &[Step],
+    ) -> Result<(), DataplaneError> {
+        let (mut outcome, mut is_filter_in_doubt) = (Ok(()), false);
+        while let Some(first) = rest.first() {
+            let entries = rest
+                .iter()
+                .take_while(|step| tunnel_of(step).is_some())
+                .count();
+            let (steps, later) = rest.split_at(entries.max(1));
+            rest = later;
+            let opens = matches!(
+                first,
+                Step::AddLink(LinkId::Vxlan(_), _) | Step::RemoveAllowlist(_)
+            );
+            let done = match space {
+                _ if opens && is_filter_in_doubt => continue,
+                Some(space) if entries > 0 => execute_entry_steps(network, space, steps).await,
+                space => self.take(network, space, first).await,
+            };
+            let closes = matches!(
+                first,
+                Step::SetAllowlist { .. } | Step::RemoveLink(LinkId::Vxlan(_))
+            );
+            is_filter_in_doubt |= closes && done.is_err();
+            outcome = outcome.and(done);
+        }
+        outcome
     }
 
     /// Changes the MTU of the outer ends of updated veth pairs. New pairs already have the same MTU on both ends.
@@ -499,6 +537,21 @@ impl Dataplane for Kernel {
 
     fn changed(&self) -> BoxFuture<'_, NetworkId> {
         Box::pin(self.next_changed())
+    }
+
+    fn changed_bridge(&self) -> BoxFuture<'_, NetworkId> {
+        Box::pin(async {
+            loop {
+                self.changed_bridges.wait().await;
+                if let Some((network, _)) = self.changed_bridges.take() {
+                    return network;
+                }
+            }
+        })
+    }
+
+    fn namespace(&self, network: NetworkId) -> std::io::Result<Option<OpenSandbox>> {
+        OpenSandbox::at(&namespace::place(&self.directory, network))
     }
 
     fn invalidate_cache(&self) -> BoxFuture<'_, ()> {

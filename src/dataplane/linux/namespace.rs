@@ -116,9 +116,8 @@ pub(super) async fn create(path: &Path) -> io::Result<File> {
     .await
 }
 
-/// Configures the namespace of the calling thread. If `/proc/sys` is read-only, it keeps the settings of the host, and [`can_route`]
-/// returns whether packets are routed.
-pub(super) fn configure() {
+/// Configures the namespace of the calling thread. If `/proc/sys` is read-only, it keeps the settings of the host.
+fn configure() {
     for (name, value) in SYSCTLS {
         if let Err(error) = fs::write(format!("/proc/sys/net/{name}"), value) {
             tracing::debug!(name, %error, "cannot change a setting of a network namespace, ignored");
@@ -126,15 +125,17 @@ pub(super) fn configure() {
     }
 }
 
-/// Returns whether the namespace of the calling thread routes packets of an address family.
+/// Returns whether the namespace of the calling thread routes packets of an address family, or can be configured to. It writes no
+/// setting: while another program has the RTNL lock, the kernel would repeat the write in a busy loop.
 pub(super) fn can_route(is_v6: bool) -> bool {
     let setting = match is_v6 {
         true => "ipv6/conf/all/forwarding",
         false => "ipv4/ip_forward",
     };
-    let value = fs::read_to_string(format!("/proc/sys/net/{setting}"));
+    let path = format!("/proc/sys/net/{setting}");
     // A kernel without IPv6 has no such setting.
-    value.map_or(true, |value| value.trim() != "0")
+    File::options().write(true).open(&path).is_ok()
+        || fs::read_to_string(path).map_or(true, |value| value.trim() != "0")
 }
 
 /// Opens a namespace. Returns `None` if there is none at the path.

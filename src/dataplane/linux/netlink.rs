@@ -309,6 +309,7 @@ pub(super) mod libc_errno {
     use nix::errno::Errno;
 
     pub(in crate::linux) const ENOENT: i32 = Errno::ENOENT as i32;
+    pub(in crate::linux) const ESRCH: i32 = Errno::ESRCH as i32;
     pub(in crate::linux) const EEXIST: i32 = Errno::EEXIST as i32;
     pub(in crate::linux) const ENODEV: i32 = Errno::ENODEV as i32;
     pub(in crate::linux) const EADDRINUSE: i32 = Errno::EADDRINUSE as i32;

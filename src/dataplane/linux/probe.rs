@@ -44,7 +44,6 @@ pub(super) async fn detect(directory: &Path) -> Result<Features, Vec<Missing>> {
         });
     }
     let opened = namespace::in_new_namespace(|| {
-        namespace::configure();
         Ok((Netlink::open()?, [false, true].map(namespace::can_route)))
     });
     match opened.await {

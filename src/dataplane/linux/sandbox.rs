@@ -42,6 +42,8 @@ pub(super) async fn place(
     let (file, inside) = enter(sandbox).await?;
     let there = link::list(&inside).await?;
     let found = there.iter().find(|link| link.mac == Some(placement.mac));
+    // In the host's own namespace, the link is present before the first call.
+    let found = found.filter(|link| link.name != outer || link.is_up || placement.name.is_none());
     let name = match found {
         Some(link) => link.name.clone(),
         None => {
@@ -115,7 +117,7 @@ async fn move_in(
 ) -> Result<(), DataplaneError> {
     let what = format!("move link {outer} into the sandbox as {name}");
     let Some(found) = link::find(host, outer).await? else {
-        let reason = "it is not in the host's namespace, but in another sandbox".to_owned();
+        let reason = "the host's namespace has no link of this name: its driver has not created it, or it was moved or deleted".to_owned();
         return Err(DataplaneError::Refused { what, reason });
     };
     if found.mac != Some(mac) {

@@ -38,6 +38,14 @@ impl OpenSandbox {
         own.is_ok_and(|own| own.is_some_and(|own| own.id == self.id))
     }
 
+    /// Runs `work` in a thread inside it, for example to open sockets.
+    pub async fn run<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        namespace::inside(self.file, work).await
+    }
+
     /// Lets its kernel ignore all ARP requests, and so the [echoes](super::echo_packet) of other hosts.
     pub fn ignore_arp(&self) -> io::Result<()> {
         namespace::visit(&self.file, || {

@@ -41,6 +41,12 @@ impl VirtualHost {
         Ok(host)
     }
 
+    /// Opens an existing namespace, such as that of a container.
+    pub fn open(path: PathBuf) -> io::Result<Self> {
+        let file = File::open(&path)?;
+        Ok(Self { path, file })
+    }
+
     /// Creates a host for each address, in a directory, and connects them by a bridge. Fails if the kernel does not support
     /// the data plane here.
     pub async fn create_connected(
@@ -86,6 +92,10 @@ impl VirtualHost {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         namespace::inside(self.file.try_clone()?, work).await
+    }
+
+    pub(super) fn namespace(&self) -> io::Result<File> {
+        self.file.try_clone()
     }
 
     /// Creates a veth pair between the bridge and the host.

@@ -10,7 +10,7 @@ use hickory_proto::{
     },
 };
 
-use super::{DnsClient, NameTable, Resolvers, Rotation};
+use super::{DnsClient, NameTable, Resolvers, Rotation, table::DOMAIN};
 
 /// Default time for which a resolver may cache an answer. It is short because an address is reused after its endpoint is removed.
 pub const TTL: Duration = Duration::from_secs(5);
@@ -292,6 +292,12 @@ fn forward(
             data.rotate_left(first);
         }
         return Ok(data);
+    }
+    if let Some(inside) = name.strip_suffix(DOMAIN) {
+        return Err(match names.has_network(inside) {
+            true => Resolution::NetworkName,
+            false => Resolution::Forward(Resolvers::Local),
+        });
     }
     // A resolver that validates signatures requests other types of top-level domains.
     let is_address = matches!(kind, RecordType::A | RecordType::AAAA);

@@ -1,13 +1,13 @@
 //! Starts the DNS process, sends it the names and the endpoints, and replaces it if it ends or hangs.
 
-use std::{convert::Infallible, io, os::fd::OwnedFd, process::Stdio, time::Duration};
+use std::{convert::Infallible, io, os::fd::OwnedFd, pin::pin, process::Stdio, time::Duration};
 
 use futures_util::{FutureExt, StreamExt};
 use tokio::{
     net::UnixStream,
     process::{Child, Command},
     sync::watch,
-    time::{Instant, MissedTickBehavior, interval, timeout},
+    time::{Instant, timeout},
 };
 
 use super::SandboxDns;
@@ -24,7 +24,7 @@ use crate::{
             },
         },
     },
-    runtime::{Backoff, Handle, RetryLog, Stopped},
+    runtime::{Backoff, Handle, RetryLog, Stopped, clock::next_tick},
 };
 
 /// Number of pings without an answer after which the process is killed. All queries of containers wait for a process that hangs.
@@ -114,9 +114,8 @@ impl SandboxDns {
         requests.extend(follower.snapshot().await?.map(ProcessRequest::Names));
         requests.extend(self.take_changes(true));
         requests.push(ProcessRequest::Start);
-        let (mut pings, mut missed) = (interval(PING_INTERVAL), 0);
         // Pings are counted, so a pause of this daemon is not taken for one of the process.
-        pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut ping, mut missed) = (pin!(next_tick(PING_INTERVAL)), 0);
         loop {
             let sent = timeout(
                 PING_INTERVAL * MISSED_MAX,
@@ -130,7 +129,8 @@ impl SandboxDns {
                 },
                 change = follower.next() => requests.push(ProcessRequest::Names(change?)),
                 () = self.0.changed.notified() => requests = self.take_changes(false),
-                _ = pings.tick() => {
+                () = &mut ping => {
+                    ping.set(next_tick(PING_INTERVAL));
                     if missed == MISSED_MAX {
                         return Err(ProcessError::Hangs);
                     }

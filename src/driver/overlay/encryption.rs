@@ -78,11 +78,12 @@ impl Encryption {
     /// Sets the published record of another node; `None` when it is removed.
     pub async fn set_record_of(&self, node: NodeId, record: Option<WireguardRecord>) {
         let state = &mut *self.state.lock().await;
+        if state.networks.is_empty() {
+            return state.peers.store_record(node, record);
+        }
         let changes = state.peers.handle_record(&state.keys, node, record);
         // Before the initial sync, the interface may have this peer from an earlier run, so the changes are not known.
-        if !state.networks.is_empty()
-            && (!state.peers.is_synced() || state.interface.apply(&changes).await.is_err())
-        {
+        if !state.peers.is_synced() || state.interface.apply(&changes).await.is_err() {
             self.damaged.notify_one();
         }
     }

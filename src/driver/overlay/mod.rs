@@ -2,6 +2,7 @@
 //!
 //! VNIs, subnets and gateways come with the network; the leader's allocator assigns them.
 
+mod check;
 mod cluster_tables;
 mod echoes;
 mod encryption;
@@ -16,6 +17,8 @@ mod update;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
     path::Path,
     sync::{Arc, PoisonError},
 };
@@ -63,7 +66,10 @@ pub struct Overlay {
     underlays: Arc<Underlays>,
     /// Notified when the underlay of another node may require another MTU.
     mtu_limits_changed: Notify,
+    /// Returns the source address of this host's route to a destination.
+    source_towards: fn(IpAddr) -> io::Result<IpAddr>,
     probing: TunnelProber,
+    check: check::TunnelCheck,
     dataplane: Arc<dyn Dataplane>,
     /// Kernel features that the data plane needs and this host lacks. Empty if the data plane works or is disabled by
     /// configuration.
@@ -82,7 +88,9 @@ impl Overlay {
             underlay: watch::Sender::new(underlay),
             underlays: Arc::default(),
             mtu_limits_changed: Notify::new(),
+            source_towards: |_| Err(io::ErrorKind::Unsupported.into()),
             probing: TunnelProber::default(),
+            check: check::TunnelCheck::default(),
             dataplane,
             missing: Vec::new(),
             networks: Mutex::default(),
@@ -94,6 +102,12 @@ impl Overlay {
     /// Records the missing kernel features, for [`Driver::dataplane_health`].
     pub fn with_missing_features(mut self, missing: Vec<String>) -> Self {
         self.missing = missing;
+        self
+    }
+
+    /// Sets the function that returns the source address of a route. Behind NAT, it selects the interface of the underlay.
+    pub fn with_routes(mut self, source_towards: fn(IpAddr) -> io::Result<IpAddr>) -> Self {
+        self.source_towards = source_towards;
         self
     }
 
@@ -209,7 +223,7 @@ impl Overlay {
             .or_insert_with(create)
             .clone();
         let mut options = network.state.lock().await.options.clone();
-        if options != record.options || !network.is_same(record) {
+        if options != record.options || !network.record.is_same(record) {
             // Callers from before `update_network` turn on the encryption with this call.
             set_encrypted(&mut options);
             if options != record.options {
@@ -571,6 +585,10 @@ impl Driver for Overlay {
                 missing: missing.to_vec(),
             },
         })
+    }
+
+    fn unreachable_nodes(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+        Box::pin(self.check_tunnels())
     }
 
     fn encryption_view(&self) -> BoxFuture<'_, Option<EncryptionView>> {

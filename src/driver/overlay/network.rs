@@ -13,7 +13,6 @@ use tokio::{
 use tracing_mutex::stdsync::RwLock;
 
 use super::{
-    options::mtu_option,
     sandboxes::Sandboxes,
     tunnels::{NetworkTunnels, TunnelsOfNetwork, Underlays},
 };
@@ -21,7 +20,7 @@ use crate::{
     DataplaneView, DriverError, Options, ReconcileCause, Reconciled,
     core::{
         model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, Subnet},
-        overlay::{self, DataplaneState, LinkId, StateChange},
+        overlay::{self, DataplaneState, LinkId, StateChange, mtu_option},
     },
     dataplane::{
         Dataplane, DataplaneError, SandboxAttachment, reconcile_with, sandbox_exists, steps,
@@ -127,15 +126,6 @@ impl OverlayNetwork {
             failure,
             tunnels,
         }
-    }
-
-    /// Returns whether a record describes this network, apart from its options.
-    pub(super) fn is_same(&self, record: &NetworkRecord) -> bool {
-        self.record
-            == NetworkRecord {
-                options: Options::new(),
-                ..record.clone()
-            }
     }
 
     /// Returns the tunnels of the network, if this node has any.

@@ -7,7 +7,10 @@ use crate::{
     contract::{is_foreign_option, reject_change},
     core::{
         model::NetworkRecord,
-        overlay::{ENCRYPTED_OPTION, TunnelSettings, Underlay, is_encrypted, wireguard_node},
+        overlay::{
+            ENCRYPTED_OPTION, MTU_OPTIONS, TunnelSettings, Underlay, is_encrypted, mtu_option,
+            wireguard_node,
+        },
     },
 };
 
@@ -18,8 +21,6 @@ const KNOWN: [(&str, &str); 4] = [
     ("vxlanid_list", "unknown option; did you mean vxlanid_list?"),
     ("encrypted", "unknown option; did you mean encrypted?"),
 ];
-/// The options that set the MTU. The first has priority.
-const MTU: [&str; 2] = ["mtu", "com.docker.network.driver.mtu"];
 /// Minimum similarity (Jaro) between a misspelt name and a known one. `clap` uses the same value for flags.
 const SIMILAR: f64 = 0.7;
 
@@ -65,10 +66,15 @@ pub(super) fn check_changes(
         reason,
     )?;
     let is_hidden = changed
-        .get(MTU[1])
+        .get(MTU_OPTIONS[1])
         .is_some_and(|value| Some(value) != mtu_option(options));
     let reason = "the option mtu has priority: change or remove that one";
-    reject_change(network, options, |name| is_hidden && name == MTU[1], reason)
+    reject_change(
+        network,
+        options,
+        |name| is_hidden && name == MTU_OPTIONS[1],
+        reason,
+    )
 }
 
 /// Returns the tunnel settings of a network on this underlay.
@@ -84,11 +90,6 @@ pub(super) fn settings(
     Ok(settings)
 }
 
-/// Returns the value of the option that sets the MTU of the network.
-pub(super) fn mtu_option(options: &BTreeMap<String, String>) -> Option<&String> {
-    MTU.iter().find_map(|name| options.get(*name))
-}
-
 /// Parses the options of the overlay driver; ignores others, such as the allocator's `vxlanid_list`.
 fn parse(
     options: &BTreeMap<String, String>,
@@ -101,7 +102,7 @@ fn parse(
             expected,
         };
         match option.as_str() {
-            name if MTU.contains(&name) => {
+            name if MTU_OPTIONS.contains(&name) => {
                 let mtu = value.parse().ok();
                 let fits =
                     |mtu: &u32| (TunnelSettings::MTU_MIN..=TunnelSettings::MTU_MAX).contains(mtu);

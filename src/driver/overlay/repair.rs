@@ -3,7 +3,14 @@
 use std::time::Duration;
 
 use super::{Overlay, options::settings};
-use crate::{ReconcileCause, core::model::NetworkId};
+use crate::{
+    ReconcileCause,
+    core::{
+        model::{NetworkId, Vtep},
+        overlay::Underlay,
+    },
+    dataplane::DataplaneError,
+};
 
 /// Delay between a change of the underlay and the reconciliation, so that one reconciliation handles several changes.
 pub(super) const DEBOUNCE: Duration = Duration::from_millis(50);
@@ -25,6 +32,7 @@ impl Overlay {
                 }
                 () = self.mtu_limits_changed.notified() => {
                     tokio::time::sleep(DEBOUNCE).await;
+                    self.follow_underlay().await;
                     self.repair_all(ReconcileCause::Underlay).await;
                 }
                 _ = clock.tick() => {
@@ -63,10 +71,28 @@ impl Overlay {
         }
     }
 
+    /// Finds the interface with the address of this node, or behind NAT that of the route to the other nodes.
+    async fn find_underlay(&self, before: Underlay) -> Result<Option<Underlay>, DataplaneError> {
+        let found = self.dataplane.underlay(before.vtep).await?;
+        if found.is_some() || before.is_own {
+            return Ok(found);
+        }
+        let other = self.underlays.first().unwrap_or(before.vtep);
+        let Ok(source) = (self.source_towards)(other.0) else {
+            return Ok(None);
+        };
+        let routed = self.dataplane.underlay(Vtep(source)).await?;
+        // Clouds allow jumbo frames only between private addresses.
+        Ok(routed.map(|routed| Underlay {
+            mtu: routed.mtu.min(Underlay::MTU),
+            ..before
+        }))
+    }
+
     /// Reads the underlay's address and MTU. After a change, reconfigures all networks.
     pub(super) async fn follow_underlay(&self) {
         let before = self.underlay();
-        let now = match self.dataplane.underlay(before.vtep).await {
+        let now = match self.find_underlay(before).await {
             // Ignore an address that is missing for a moment: tunnels are kept.
             Ok(now) => now.unwrap_or(before),
             Err(error) => {

@@ -115,6 +115,11 @@ impl Underlays {
         records.map(|(_, record)| underlay_of(record)).collect()
     }
 
+    /// Returns the tunnel endpoint of any node.
+    pub(super) fn first(&self) -> Option<Vtep> {
+        self.read().nodes.keys().next().copied()
+    }
+
     fn node(&self, vtep: Vtep) -> Option<NodeId> {
         self.read().find(vtep).map(|(node, _)| node)
     }
@@ -181,6 +186,11 @@ impl TunnelProber {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns this node, after it has published its key.
+    pub(super) fn own_node(&self) -> Option<NodeId> {
+        self.lock().own.map(|(node, _)| node)
+    }
+
     /// Returns when the next probe is due. `None` until this node has published its key and has tunnels.
     fn next_poll(&self) -> Option<model::Instant> {
         let state = self.lock();
@@ -205,11 +215,13 @@ impl Overlay {
     /// Sets the published record of another node; `None` when it is removed.
     pub fn set_underlay_of(&self, node: NodeId, record: Option<UnderlayRecord>) {
         let mtu = |record: &UnderlayRecord| record.mtu;
-        let now = record.as_ref().map(mtu);
+        let (now, is_first) = (record.as_ref().map(mtu), self.underlays.first().is_none());
         let before = self.underlays.set(node, record).as_ref().map(mtu);
-        let own = self.underlay().mtu;
-        let is_smaller = |mtu: Option<u32>| mtu.is_some_and(|mtu| mtu < own);
-        if now != before && (is_smaller(now) || is_smaller(before)) {
+        let own = self.underlay();
+        let is_smaller = |mtu: Option<u32>| mtu.is_some_and(|mtu| mtu < own.mtu);
+        // Behind NAT, the route to another node selects the interface.
+        let shows_route = !own.is_own && is_first;
+        if shows_route || (now != before && (is_smaller(now) || is_smaller(before))) {
             self.mtu_limits_changed.notify_one();
         }
     }
@@ -245,9 +257,20 @@ impl Overlay {
         }
     }
 
-    /// Lists the nodes that have endpoints in the same networks as this one, and respond to probes.
     fn update_tunnels(&self) {
-        let (mut sizes, mut paths) = (BTreeMap::new(), BTreeMap::new());
+        let tunnels = self.list_tunnels();
+        let sizes = tunnels.iter().map(|(tunnel, (_, size))| (*tunnel, *size));
+        let mut state = self.probing.lock();
+        state.probes.set_tunnels(&sizes.collect());
+        state.paths = tunnels
+            .into_iter()
+            .map(|(tunnel, (path, _))| (tunnel, path))
+            .collect();
+    }
+
+    /// Lists the nodes that have endpoints in the same networks as this one, and respond to probes.
+    pub(super) fn list_tunnels(&self) -> BTreeMap<Tunnel, (ProbePath, PacketSize)> {
+        let mut found = BTreeMap::new();
         let (networks, away) = (self.all_networks(), self.probing.lock().away.clone());
         for tunnels in networks.iter().filter_map(|network| network.tunnels()) {
             for vtep in &tunnels.members {
@@ -263,13 +286,10 @@ impl Overlay {
                     mtu: tunnels.mtu,
                     overhead: overhead + self.wireguard_overhead(tunnel),
                 };
-                sizes.entry(tunnel).or_insert(size);
-                paths.entry(tunnel).or_insert(tunnels.path(*vtep));
+                found.entry(tunnel).or_insert((tunnels.path(*vtep), size));
             }
         }
-        let mut state = self.probing.lock();
-        state.probes.set_tunnels(&sizes);
-        state.paths = paths;
+        found
     }
 
     fn tunnel_to(&self, node: NodeId, tunnels: &TunnelsOfNetwork) -> Tunnel {
@@ -330,6 +350,7 @@ impl Overlay {
         };
         let is_thorough = message.kind == ProbeKind::ThoroughRequest;
         if message.kind == ProbeKind::Response {
+            self.check.handle_response(message.from, message.number);
             let probes = &mut self.probing.lock().probes;
             probes.handle_response(now, message.from, message.number);
             return;
@@ -360,7 +381,7 @@ impl Overlay {
         self.send_message(&tunnels.path(vtep), response, 0);
     }
 
-    fn send_message(&self, path: &ProbePath, message: ProbeMessage, size: u32) {
+    pub(super) fn send_message(&self, path: &ProbePath, message: ProbeMessage, size: u32) {
         let Some(recipient) = self.underlays.record(message.to) else {
             return;
         };

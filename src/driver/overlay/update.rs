@@ -2,13 +2,13 @@
 
 use super::{
     Overlay,
-    options::{check_changes, mtu_option, settings},
+    options::{check_changes, settings},
 };
 use crate::{
     DriverError, Options, ReconcileCause,
     core::{
         model::NetworkRecord,
-        overlay::{TunnelSettings, Underlay, is_encrypted},
+        overlay::{MtuFit, Underlay, is_encrypted, mtu_option},
     },
 };
 
@@ -20,28 +20,20 @@ impl Overlay {
         options: &Options,
     ) -> Result<(), DriverError> {
         check_changes(network, options)?;
-        // Without the limit of the encryption.
-        let requested = settings(options, self.underlay())?.mtu;
+        settings(options, self.underlay())?;
         let has_other_mtu = mtu_option(options) != mtu_option(&network.options);
         if !has_other_mtu && is_encrypted(options) == is_encrypted(&network.options) {
             return Ok(());
         }
-        let limit_of = |underlay: &Underlay| match is_encrypted(options) {
-            true => underlay.encrypted(self.node).settings().mtu,
-            false => underlay.settings().mtu,
-        };
+        let fit_of = |underlay: &Underlay| MtuFit::of(options, network.has_ipv6(), *underlay);
         let underlays = self.underlays_in(network).await?.into_iter();
-        let smallest = underlays.min_by_key(limit_of).unwrap_or(self.underlay());
-        let limit = limit_of(&smallest);
-        let has_ipv6 = network
-            .subnets
-            .iter()
-            .any(|subnet| subnet.gateway.is_ipv6());
-        let problem = if has_other_mtu && mtu_option(options).is_some() && requested > limit {
-            format!("MTU {requested} is too large")
-        } else if has_ipv6 && limit < TunnelSettings::MTU_MIN {
-            format!("IPv6 needs an MTU of {}", TunnelSettings::MTU_MIN)
-        } else {
+        let smallest = underlays
+            .min_by_key(|it| fit_of(it).limit)
+            .unwrap_or(self.underlay());
+        let mut fit = fit_of(&smallest);
+        // The encryption lowers an MTU that was set before.
+        fit.too_large.take_if(|_| !has_other_mtu);
+        let (limit, Some(problem)) = (fit.limit, fit.problem()) else {
             return Ok(());
         };
         Err(DriverError::Refused {
@@ -68,7 +60,7 @@ impl Overlay {
         let network = self.network(record.id)?;
         let is_encrypted = is_encrypted(&record.options);
         let mut state = network.state.lock().await;
-        if !network.is_same(record) || (state.overlay.is_encrypted() && !is_encrypted) {
+        if !network.record.is_same(record) || (state.overlay.is_encrypted() && !is_encrypted) {
             return Err(DriverError::NetworkExists(record.id));
         }
         let underlay = self.underlay_for(is_encrypted);

@@ -16,7 +16,7 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 use super::{Agreed, Allocation, Capability, Driver, IpamDriver, NetworkAllocator, Null, Overlay};
 use crate::{
-    core::model::{Instant, LimitError, Name},
+    core::model::{Instant, LimitError, Name, driver_name},
     plugin,
 };
 
@@ -75,10 +75,10 @@ pub enum RegistryError {
         reason: String,
     },
     /// There is neither a built-in driver nor a plugin with this name.
-    #[error("there is no driver {0}: it is not built in, and no plugin of that name was found")]
+    #[error("there is no driver {}: it is not built in, and no plugin of that name was found", driver_name::text(.0))]
     NotFound(Name),
     /// The plugin exists, but does not work.
-    #[error("driver plugin {name}: {reason}")]
+    #[error("driver plugin {}: {reason}", driver_name::text(name))]
     Plugin {
         /// The driver.
         name: Name,
@@ -86,7 +86,10 @@ pub enum RegistryError {
         reason: String,
     },
     /// The lookup of the plugin timed out.
-    #[error("driver plugin {name} did not respond within {deadline:?}")]
+    #[error(
+        "driver plugin {} did not respond within {deadline:?}",
+        driver_name::text(name)
+    )]
     Slow {
         /// The driver.
         name: Name,

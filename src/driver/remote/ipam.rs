@@ -313,6 +313,10 @@ impl IpamDriver for RemoteIpam {
         self.link.session()
     }
 
+    fn check_health(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(self.link.check_health())
+    }
+
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             // The next call of the plugin reports the error.

@@ -3,21 +3,34 @@
 //! The protocols do not support repeated calls: a plugin may refuse to create an existing object. So if it is not known
 //! whether a call was executed, it is reverted, either immediately or before the next call of the same kind.
 
-use std::{collections::BTreeSet, sync::PoisonError, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::PoisonError,
+    time::Duration,
+};
 
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
-use super::message::EmptyReply;
+use super::{
+    health::{CallHealth, SLOW_AFTER},
+    message::EmptyReply,
+};
 use crate::{
     DriverError,
-    core::model::Name,
+    core::model::{Name, driver_name, printable},
     plugin::{CallError, Client, SocketIdentity},
 };
 
 /// Time limit of reverting a call.
 const UNDO_DEADLINE: Duration = Duration::from_secs(5);
+/// Maximum number of calls that are awaited after their deadline. Further ones are reverted only once.
+const LATE_MAX: usize = 256;
+
+/// The method that reverts a call, and its request.
+type Revert = (&'static str, String);
 
 /// The connection to a plugin. After the plugin has ended or restarted, all calls fail, because the new process does
 /// not have the state of the former one.
@@ -28,19 +41,24 @@ pub(super) struct PluginSession {
     client: Client,
     mark: Option<SocketIdentity>,
     session: CancellationToken,
-    /// Calls that may have been executed and are not reverted yet: the method that reverts them, and its request.
-    pending_reverts: Mutex<BTreeSet<(&'static str, String)>>,
+    /// Calls that may have been executed and are not reverted yet.
+    pending_reverts: Mutex<BTreeSet<Revert>>,
+    /// For each call that has timed out, the task that reverts it when the plugin answers.
+    late: Mutex<BTreeMap<Revert, JoinSet<()>>>,
+    pub(super) health: CallHealth,
 }
 
 impl PluginSession {
     pub(super) async fn new(name: &Name, protocol: &'static str, client: Client) -> Self {
         Self {
-            name: name.to_string(),
+            name: driver_name::text(name).into_owned(),
             protocol,
             mark: client.socket_identity().await,
             client,
             session: CancellationToken::new(),
             pending_reverts: Mutex::default(),
+            late: Mutex::default(),
+            health: CallHealth::default(),
         }
     }
 
@@ -74,10 +92,65 @@ impl PluginSession {
         request: &impl Serialize,
     ) -> Result<Result<T, CallError>, DriverError> {
         self.check_session().await?;
-        Ok(self
-            .client
-            .call(&self.qualified_method(method), request)
-            .await)
+        let method = self.qualified_method(method);
+        let _running = self.health.begin(&method);
+        Ok(self.client.call(&method, request).await)
+    }
+
+    /// Like [`Self::ask`], for a method that creates an object. A plugin that answers after the deadline may create it after the
+    /// caller has reverted the call. So it is reverted again then, unless the object has been requested again.
+    pub(super) async fn ask_to_create<T: DeserializeOwned>(
+        &self,
+        (method, request): (&str, &impl Serialize),
+        (undo_method, undo_request): (&'static str, &impl Serialize),
+    ) -> Result<Result<T, CallError>, DriverError> {
+        self.check_session().await?;
+        let late = || self.late.lock().unwrap_or_else(PoisonError::into_inner);
+        let revert = (undo_method, body(undo_request));
+        late().retain(|other, task| *other != revert && task.try_join_next().is_none());
+        let method = self.qualified_method(method);
+        let _running = self.health.begin(&method);
+        let (answer, response) = self.client.call_with_late_response(&method, request).await;
+        if let Some(response) = response.filter(|_| late().len() < LATE_MAX) {
+            let (client, driver) = (self.new_client(), self.name.clone());
+            let (method, request) = (
+                self.qualified_method(undo_method),
+                serde_json::to_value(undo_request).ok(),
+            );
+            let mut task = JoinSet::new();
+            task.spawn(async move {
+                response.await;
+                match client.call::<EmptyReply>(&method, &request).await {
+                    Ok(EmptyReply {}) => tracing::info!(driver, method, "reverted a call that a plugin answered too late"),
+                    Err(error) => tracing::warn!(driver, %error, "cannot revert a call that a plugin answered too late"),
+                }
+            });
+            late().insert(revert, task);
+        }
+        Ok(answer)
+    }
+
+    /// Sends a request without effects, and returns why the plugin does not work.
+    pub(super) async fn check_health(&self) -> Option<String> {
+        if let Some(fault) = self.health.fault() {
+            return Some(fault);
+        }
+        let method = self.qualified_method("GetCapabilities");
+        match self.new_client().call::<EmptyReply>(&method, &()).await {
+            // An IPAM plugin need not implement the method.
+            Ok(EmptyReply {}) | Err(CallError::NotImplemented { .. }) => None,
+            Err(error) => {
+                if error.is_gone() {
+                    self.session.cancel();
+                }
+                Some(printable(&error.to_string()))
+            }
+        }
+    }
+
+    /// Returns a client with a circuit breaker of its own.
+    fn new_client(&self) -> Client {
+        Client::new(self.client.address().clone(), SLOW_AFTER)
     }
 
     /// Like [`Self::ask`], with another time limit.
@@ -89,6 +162,7 @@ impl PluginSession {
     ) -> Result<Result<T, CallError>, DriverError> {
         self.check_session().await?;
         let method = self.qualified_method(method);
+        let _running = self.health.begin(&method);
         Ok(self.client.call_within(&method, request, deadline).await)
     }
 
@@ -179,7 +253,7 @@ impl PluginSession {
             self.session.cancel();
         }
         let driver = self.name.clone();
-        let reason = truncate(error.to_string());
+        let reason = printable(&error.to_string());
         match error {
             CallError::Failed { .. } => DriverError::Refused { driver, reason },
             CallError::NotImplemented { .. }
@@ -197,7 +271,7 @@ impl PluginSession {
     pub(super) fn protocol_error(&self, method: &str, wrong: &str) -> DriverError {
         DriverError::Protocol {
             driver: self.name.clone(),
-            reason: truncate(format!("{}: {wrong}", self.qualified_method(method))),
+            reason: printable(&format!("{}: {wrong}", self.qualified_method(method))),
         }
     }
 
@@ -205,7 +279,7 @@ impl PluginSession {
         format!("{}.{method}", self.protocol)
     }
 
-    fn pending_reverts(&self) -> MutexGuard<'_, BTreeSet<(&'static str, String)>> {
+    fn pending_reverts(&self) -> MutexGuard<'_, BTreeSet<Revert>> {
         // Each change is a single insert or remove, so the set of a poisoned lock is valid.
         self.pending_reverts
             .lock()
@@ -219,21 +293,6 @@ pub(super) fn means_already_exists(message: &str) -> bool {
     let message = message.to_lowercase();
     let words = ["already exist", "already joined", "already allocated"];
     words.iter().any(|words| message.contains(words))
-}
-
-/// Maximum length of a plugin's message in an error, in bytes. Responses may contain megabytes.
-const REASON_MAX: usize = 1000;
-
-/// Truncates a text that is too long for an error message.
-pub(super) fn truncate(mut text: String) -> String {
-    if text.len() > REASON_MAX {
-        let fits = (0..=REASON_MAX)
-            .rev()
-            .find(|end| text.is_char_boundary(*end));
-        text.truncate(fits.unwrap_or_default());
-        text.push('…');
-    }
-    text
 }
 
 fn body(request: &impl Serialize) -> String {

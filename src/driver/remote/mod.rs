@@ -9,6 +9,7 @@
 //! its state. The registry then creates a new instance.
 
 mod allocator;
+mod health;
 mod ipam;
 mod link;
 mod message;
@@ -152,7 +153,8 @@ impl Remote {
         existing: IfExists,
     ) -> Result<T, DriverError> {
         self.link.revert_pending(undo_method, undo_request).await?;
-        match self.link.ask(method, request).await? {
+        let undo = (undo_method, undo_request);
+        match self.link.ask_to_create((method, request), undo).await? {
             Ok(answer) => Ok(answer),
             Err(CallError::Failed { message, .. })
                 if !self.has_tables && means_already_exists(&message) =>
@@ -191,13 +193,30 @@ impl Remote {
 
     async fn send_batch(&self, batch: EventBatch<'_>) -> Result<Progress, DriverError> {
         let notice = tables::event_notify_request(&batch);
-        let reply: EventReply = self.link.call("EventNotify", &notice).await?;
-        tables::read_progress(&reply, &batch)
-            .map_err(|wrong| self.link.protocol_error("EventNotify", &wrong))
+        let reply: Result<EventReply, _> = self.link.call("EventNotify", &notice).await;
+        let progress = reply.and_then(|reply| {
+            tables::read_progress(&reply, &batch)
+                .map_err(|wrong| self.link.protocol_error("EventNotify", &wrong))
+        });
+        let reason = progress.as_ref().err().map(ToString::to_string);
+        self.link.health.set_undelivered(batch.network, reason);
+        progress
+    }
+
+    /// Returns whether the plugin receives this table or has entries in it.
+    fn is_own_table(&self, table: &TableName) -> bool {
+        let done = self.done();
+        let mut received = done
+            .networks
+            .values()
+            .flat_map(|(_, interests)| &interests.tables);
+        let mut written = done.joined.values().flat_map(|joined| &joined.entries);
+        received.any(|interest| interest.table == *table)
+            || written.any(|entry| entry.table == *table)
     }
 
     async fn ask(&self, entry: &TableEntry) -> Result<Option<Decoded>, DriverError> {
-        if !self.has_tables {
+        if !self.is_own_table(&entry.table) {
             return Ok(None);
         }
         let method = "DecodeTableEntry";
@@ -360,6 +379,10 @@ impl Driver for Remote {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         })
+    }
+
+    fn check_health(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(self.link.check_health())
     }
 
     fn address(&self) -> Option<String> {

@@ -8,10 +8,10 @@ use std::{
 use futures_util::future::BoxFuture;
 use tracing_mutex::stdsync::Mutex;
 
-use super::{Remote, RemoteIpam, link::truncate};
+use super::{Remote, RemoteIpam};
 use crate::{
     DriverSource, IpamDriver, RegistryKind, SourceError, SourceLookup,
-    core::model::Name,
+    core::model::{Name, driver_name, printable},
     dataplane::Dataplane,
     plugin::{self, GetError, Getter, LookupMode, PluginOrigin},
 };
@@ -47,7 +47,7 @@ impl Plugins {
             .await?;
         let has_tables = plugin.can(plugin::PluginCapability::TABLE_DRIVER);
         let remote = Remote::connect(name, plugin.client, has_tables).await;
-        let remote = remote.map_err(|error| SourceError::Broken(truncate(error.to_string())))?;
+        let remote = remote.map_err(|error| SourceError::Broken(printable(&error.to_string())))?;
         Ok(remote.with_dataplane(self.links.clone()).found())
     }
 
@@ -55,7 +55,7 @@ impl Plugins {
         let capability = plugin::PluginCapability::IPAM_DRIVER;
         let plugin = self.plugin(name, capability, LookupMode::Lookup).await?;
         let remote = RemoteIpam::connect(name, plugin.client).await;
-        let remote = remote.map_err(|error| SourceError::Broken(truncate(error.to_string())))?;
+        let remote = remote.map_err(|error| SourceError::Broken(printable(&error.to_string())))?;
         Ok(Arc::new(remote))
     }
 
@@ -65,7 +65,8 @@ impl Plugins {
         capability: plugin::PluginCapability,
         mode: LookupMode,
     ) -> Result<plugin::Plugin, SourceError> {
-        let found = self.getter.get(name.as_str(), capability, mode);
+        let name = driver_name::text(name);
+        let found = self.getter.get(&name, capability, mode);
         found.await.map_err(|error| match error {
             GetError::NotFound(_) => SourceError::NotFound,
             other @ (GetError::Ambiguous(_)
@@ -73,7 +74,7 @@ impl Plugins {
             | GetError::Disabled(_)
             | GetError::Engine(_)
             | GetError::Discovery(_)
-            | GetError::Activation { .. }) => SourceError::Broken(truncate(other.to_string())),
+            | GetError::Activation { .. }) => SourceError::Broken(printable(&other.to_string())),
         })
     }
 
@@ -125,7 +126,7 @@ impl DriverSource for Plugins {
     fn list(&self) -> BoxFuture<'_, Result<Vec<plugin::PluginListed>, SourceError>> {
         Box::pin(async {
             let listed = self.getter.list().await;
-            listed.map_err(|error| SourceError::Broken(truncate(error.to_string())))
+            listed.map_err(|error| SourceError::Broken(printable(&error.to_string())))
         })
     }
 }

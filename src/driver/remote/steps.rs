@@ -66,6 +66,7 @@ impl Remote {
     }
 
     pub(super) async fn delete_network_now(&self, network: NetworkId) -> Result<(), DriverError> {
+        self.link.health.set_undelivered(network, None);
         let request = NetworkCall::of(network);
         self.link.revert_pending("DeleteNetwork", &request).await?;
         if !self.done().networks.contains_key(&network) {

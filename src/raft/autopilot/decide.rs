@@ -36,6 +36,8 @@ pub(super) struct DecisionInput {
     pub(super) stable: BTreeSet<u64>,
     /// Nodes that have been down for too long.
     pub(super) gone: BTreeSet<u64>,
+    /// Nodes without a vote that have stopped receiving the log, for example because the leader cannot connect to them.
+    pub(super) stalled: BTreeSet<u64>,
     /// Target number of voters; odd.
     pub(super) target: usize,
 }
@@ -48,6 +50,21 @@ pub(super) enum MembershipChange {
     Forget(BTreeSet<u64>),
     /// Transfer the leadership; the next leader removes this node's vote.
     TransferLeadership,
+}
+
+impl std::fmt::Display for MembershipChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (what, nodes) = match self {
+            Self::AddLearner(node) => ("add learner", &BTreeSet::from([*node])),
+            Self::SetVoters(nodes) => ("set voters", nodes),
+            Self::Forget(nodes) => ("remove learners", nodes),
+            Self::TransferLeadership => ("transfer leadership", &BTreeSet::new()),
+        };
+        f.write_str(what)?;
+        nodes
+            .iter()
+            .try_for_each(|node| write!(f, " {}", NodeId(*node)))
+    }
 }
 
 /// What the next change of the set of voters waits for.
@@ -177,7 +194,10 @@ fn wait_for_nodes(view: &DecisionInput, voters: &BTreeSet<u64>) -> VotersWait {
     match down.next() {
         Some(gone) if view.gone.contains(gone) => VotersWait::Replacement(NodeId(*gone)),
         Some(down) => VotersWait::Return(NodeId(*down)),
-        None if voters.len() < view.target => VotersWait::Nodes,
+        None if voters.len() < view.target => match view.stalled.first() {
+            Some(stalled) => VotersWait::Log(NodeId(*stalled)),
+            None => VotersWait::Nodes,
+        },
         None => VotersWait::Nothing,
     }
 }
@@ -198,6 +218,7 @@ pub(super) fn reason(view: &DecisionInput, decision: &Decision, node: u64) -> Vo
     }
     match () {
         () if is_down => VoterReason::Absent,
+        () if view.stalled.contains(&node) => VoterReason::CatchingUp,
         () if shall_vote && !view.caught_up.contains(&node) => VoterReason::CatchingUp,
         () if shall_vote && !view.stable.contains(&node) => VoterReason::Settling,
         () if shall_vote => VoterReason::Chosen,
@@ -228,7 +249,8 @@ fn voters_in_zone(view: &DecisionInput, voters: &BTreeSet<u64>, node: &u64) -> u
 /// the minimum uptime, then a node that has the log, then the lowest id.
 fn candidates(view: &DecisionInput, beside: &BTreeSet<u64>) -> Vec<u64> {
     let may = |id: &&u64| {
-        view.members.all.contains(id) && !view.gone.contains(id) && !beside.contains(id)
+        let is_able = !view.gone.contains(id) && !view.stalled.contains(id);
+        view.members.all.contains(id) && is_able && !beside.contains(id)
     };
     let mut candidates: Vec<u64> = view.members.alive.iter().filter(may).copied().collect();
     candidates.sort_by_key(|id| {
@@ -311,8 +333,11 @@ fn balance_zones(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u6
     voters
 }
 
-/// Returns the nodes that should be learners: in a cluster of two nodes, the second one.
+/// Returns the nodes that should be learners: in a cluster of two nodes, the second one. While voters are missing, stalled
+/// nodes stay learners, so that the leader notices when they receive the log.
 fn standby(view: &DecisionInput, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
     let room = view.target.saturating_sub(voters.len());
-    candidates(view, voters).into_iter().take(room).collect()
+    let candidates = candidates(view, voters).into_iter();
+    let stalled = view.stalled.iter().copied();
+    candidates.chain(stalled).take(room).collect()
 }

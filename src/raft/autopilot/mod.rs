@@ -5,6 +5,7 @@
 
 mod decide;
 mod report;
+mod stalled;
 
 #[cfg(test)]
 mod tests;
@@ -22,10 +23,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{Decision, DecisionInput, MembershipChange, decide};
 pub(super) use self::{
     decide::Members,
     report::{leader_report, leaderless_report},
+};
+use self::{
+    decide::{Decision, DecisionInput, MembershipChange, decide},
+    stalled::LaggingLearners,
 };
 pub use self::{
     decide::{VoterReason, VotersWait},
@@ -74,17 +78,18 @@ impl Autopilot {
     pub(super) async fn run(mut self) {
         let mut ticks = tokio::time::interval(self.every);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut since = BTreeMap::new();
+        let (mut since, mut lagging) = (BTreeMap::new(), LaggingLearners::default());
         let mut metrics = self.raft.metrics();
         let mut leader = None;
         loop {
+            let known = leader;
             let wait_for_new_leader = async {
-                let changed = metrics.wait_for(|metrics| metrics.current_leader != leader);
+                let changed = metrics.wait_for(|metrics| metrics.current_leader != known);
                 changed.await.map(|metrics| metrics.current_leader)
             };
             let now = tokio::select! {
                 () = self.stop.cancelled() => return,
-                now = ticks.tick() => now,
+                _ = ticks.tick(), if known == Some(self.us) => Instant::now(),
                 // A new leader makes its report available immediately.
                 now_leads = wait_for_new_leader => match now_leads {
                     Ok(now_leads) => {
@@ -106,7 +111,7 @@ impl Autopilot {
             note_states(&mut since, &members, now);
             let released = self.released.borrow_and_update().clone();
             members.all.retain(|id| !released.contains(*id, now));
-            let current = self.current(members, &since, now);
+            let current = self.current(members, &since, &mut lagging, now);
             let step = current
                 .as_ref()
                 .and_then(|current| current.decision.step.clone());
@@ -122,11 +127,13 @@ impl Autopilot {
         &self,
         members: Members,
         since: &BTreeMap<u64, (bool, Instant)>,
+        lagging: &mut LaggingLearners,
         now: Instant,
     ) -> Option<AutopilotView> {
         let metrics: Metrics = self.raft.metrics().borrow().clone();
         // Without the list of members there is nothing to decide.
         if metrics.current_leader != Some(self.us) || members.all.is_empty() {
+            *lagging = LaggingLearners::default();
             return None;
         }
         let replication = metrics.replication.as_ref()?;
@@ -141,7 +148,7 @@ impl Autopilot {
             };
             since.iter().filter(is).map(|(id, _)| *id).collect()
         };
-        let view = DecisionInput {
+        let mut view = DecisionInput {
             us: self.us,
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
@@ -154,8 +161,11 @@ impl Autopilot {
             members,
             stable: longer_than(true, self.min_uptime),
             gone: longer_than(false, self.gone_after),
+            stalled: BTreeSet::new(),
             target: self.target,
         };
+        let matched = |id| Some(replication.get(&id)?.as_ref()?.index);
+        view.stalled = lagging.update(&view, matched, now);
         let roles = self.roles(&view, now);
         Some(AutopilotView {
             decision: decide(&view),
@@ -179,7 +189,7 @@ impl Autopilot {
     }
 
     async fn take(&self, step: MembershipChange) {
-        tracing::info!(?step, "changing the set of voters");
+        tracing::info!(%step, "changing the set of voters");
         // A former voter remains a learner until the next change, so that it receives this one. openraft would not let a leader
         // step down that remains a learner.
         let retains_voters =

@@ -36,6 +36,31 @@ fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> Decisio
 }
 
 #[test]
+fn learner_without_progress_is_skipped_until_it_has_the_log() {
+    let mut lagging = super::stalled::LaggingLearners::default();
+    let start = tokio::time::Instant::now();
+    let mut after = |seconds, view: &mut DecisionInput| {
+        let now = start + std::time::Duration::from_secs(seconds);
+        view.stalled = lagging.update(view, |_| None, now);
+        decide(view)
+    };
+    let mut four = view(&[1], &[2, 3], &[1, 2, 3, 4], &[1, 2, 3, 4]);
+    four.caught_up.remove(&2);
+    let mut three = view(&[1], &[2, 3], &[1, 2, 3], &[1, 2, 3]);
+
+    assert_eq!(after(0, &mut four).wait, VotersWait::Log(NodeId(2)));
+    assert_eq!(after(10, &mut four).voters, set(&[1, 3, 4]));
+    three.caught_up.remove(&2);
+    let waiting = after(11, &mut three);
+    assert_eq!(
+        (waiting.step, waiting.wait),
+        (None, VotersWait::Log(NodeId(2)))
+    );
+    three.caught_up.insert(2);
+    assert_eq!(after(12, &mut three).voters, set(&[1, 2, 3]));
+}
+
+#[test]
 fn second_node_becomes_learner() {
     let lone = view(&[1], &[], &[1, 2], &[1, 2]);
     let stable = view(&[1], &[2], &[1, 2], &[1, 2]);

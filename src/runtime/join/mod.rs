@@ -261,7 +261,10 @@ pub async fn join_logged(
                 }
                 tried.record_error(seed, why);
             }
-            AttemptResult::Transient(why) => tried.record_error(seed, why),
+            AttemptResult::Transient(why) => {
+                log.set_last(&why);
+                tried.record_error(seed, why);
+            }
             AttemptResult::Late => tried.record_timeout(seed),
         }
         if Instant::now() < until {

@@ -2,8 +2,10 @@
 
 use std::{
     collections::BTreeMap,
+    future::poll_fn,
     io,
     net::SocketAddr,
+    pin::pin,
     sync::{
         Arc, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -12,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::{sync::Semaphore, task::JoinSet, time::Instant};
+use tokio::{runtime::Handle, sync::Semaphore, task::JoinSet, time::Instant};
 use tracing_mutex::stdsync::Mutex;
 
 use super::{BODY_MAX, Connection, Limits, Service, StreamError, Tls, tls::expired_alert};
@@ -30,6 +32,7 @@ pub struct Dialer {
 #[derive(Debug)]
 struct DialerState {
     tls: Tls,
+    runtime: Handle,
     pool: Arc<Mutex<ConnectionPool>>,
     /// When a rejected certificate was last logged.
     logged_at: Mutex<Option<Instant>>,
@@ -40,7 +43,7 @@ struct DialerState {
 }
 
 impl Dialer {
-    /// Creates a dialer. Must be called within a tokio runtime, because it starts a task that closes idle connections.
+    /// Creates a dialer. Must be called within a tokio runtime, which then serves all its connections and closes idle ones.
     pub fn new(tls: Tls, limits: &Limits) -> Self {
         let pool = Arc::new(Mutex::new(ConnectionPool {
             per_node: limits.idle_per_node,
@@ -53,6 +56,7 @@ impl Dialer {
         Self {
             shared: Arc::new(DialerState {
                 tls,
+                runtime: Handle::current(),
                 pool,
                 logged_at: Mutex::default(),
                 permits: Service::ALL.map(|_| Semaphore::new(limits.calls)),
@@ -117,6 +121,11 @@ impl Dialer {
         &self.shared.tls
     }
 
+    /// Returns the runtime that serves the connections.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.shared.runtime
+    }
+
     /// Returns the number of idle connections.
     pub fn idle(&self) -> usize {
         with(&self.shared.pool, |pool| pool.len())
@@ -150,8 +159,18 @@ impl Dialer {
         let (to, addr) = peer;
         let name = shared.tls.server_name(to);
         let counters = shared.tls.counters();
-        let opened = Connection::open(addr, shared.tls.connector(), name, counters).await;
-        let mut connection = match opened {
+        let mut open = pin!(Connection::open(
+            addr,
+            shared.tls.connector(),
+            name,
+            counters
+        ));
+        // A socket belongs to the runtime in which it is opened. The caller's may be blocked when Raft reuses the connection.
+        let opened = poll_fn(|context| {
+            let _entered = shared.runtime.enter();
+            open.as_mut().poll(context)
+        });
+        let mut connection = match opened.await {
             Ok(connection) => connection,
             // The server may have received the request before the reused connection broke.
             Err(error) if sent.load(Ordering::Relaxed) => {

@@ -8,7 +8,7 @@ use super::{
     super::attachments::{Attachments, ContainerInterface},
     CniError,
     configuration::CniConfig,
-    result::{SandboxInterface, add_resolver, append, result},
+    result::{SandboxInterface, add_resolver, append, result, uplink_part},
     uplink::{self, Uplink},
 };
 use crate::api::{
@@ -106,10 +106,18 @@ impl NetworkClient {
         })
     }
 
+    fn added_by_uplink(&self) -> Value {
+        self.configuration
+            .previous
+            .as_ref()
+            .map(uplink_part)
+            .unwrap_or_default()
+    }
+
     /// Detaches a container. Succeeds if it is already detached.
     pub(super) async fn del(&self, from: &CniAttachment) -> Result<(), CniError> {
         let deleted = match self.uplink(from) {
-            Some(uplink) => uplink.delete().await,
+            Some(uplink) => uplink.delete(&self.added_by_uplink()).await,
             None => Ok(()),
         };
         // The endpoint is removed even if a plugin of the uplink fails.
@@ -130,7 +138,8 @@ impl NetworkClient {
     }
 
     /// Checks that a container is attached with the addresses that the runtime received.
-    pub(super) async fn check(&self, interface: &ContainerInterface) -> Result<(), CniError> {
+    pub(super) async fn check(&self, of: &CniAttachment) -> Result<(), CniError> {
+        let interface = &of.interface;
         let attachments = self.attachments().await?;
         let id = attachments.id(interface);
         let found = match attachments.find(|endpoint| endpoint.id == id).await? {
@@ -140,9 +149,13 @@ impl NetworkClient {
         let is_attached = |endpoint: &Endpoint| {
             endpoint.state == EndpointState::Joined && self.has_reported_addresses(endpoint)
         };
-        match found.as_ref().is_some_and(is_attached) {
-            true => Ok(()),
-            false => Err(CniError::NotAttached(self.network.clone())),
+        if !found.as_ref().is_some_and(is_attached) {
+            return Err(CniError::NotAttached(self.network.clone()));
+        }
+        let added = self.added_by_uplink();
+        match self.uplink(of).filter(|_| !added.is_null()) {
+            Some(uplink) => Ok(uplink.check("CHECK", &added).await?),
+            None => Ok(()),
         }
     }
 
@@ -184,8 +197,22 @@ impl NetworkClient {
     }
 
     /// Returns an error if containers cannot be attached now.
-    pub(super) async fn status(&self) -> Result<(), CniError> {
+    pub(super) async fn status(&self, path: String) -> Result<(), CniError> {
         self.configuration.check_ipam()?;
+        let any = CniAttachment {
+            interface: ContainerInterface {
+                container: String::new(),
+                name: uplink::FIRST.to_owned(),
+            },
+            netns: String::new(),
+            args: String::new(),
+            path,
+        };
+        // Plugins of earlier versions lack the command.
+        if let Some(uplink) = self.uplink(&any).filter(|uplink| uplink.version == "1.1.0") {
+            let checked = uplink.check("STATUS", &Value::Null).await;
+            checked.map_err(|error| CniError::Unavailable(error.to_string()))?;
+        }
         let status = self.client.status().await;
         let status = status.map_err(|error| CniError::Unavailable(error.to_string()))?;
         match status.ready {

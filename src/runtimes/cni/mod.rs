@@ -103,7 +103,7 @@ struct CniErrorBody<'a> {
 enum CniOperation {
     Version,
     Add(CniAttachment),
-    Check(ContainerInterface),
+    Check(CniAttachment),
     Del(CniAttachment),
     Gc,
     Status,
@@ -175,10 +175,14 @@ async fn execute(
     let network_client = NetworkClient::new(configuration, socket)?;
     match command {
         CniOperation::Add(to) => return network_client.add(&to).await.map(Some),
-        CniOperation::Check(interface) => network_client.check(&interface).await?,
+        CniOperation::Check(of) => network_client.check(&of).await?,
         CniOperation::Del(from) => network_client.del(&from).await?,
         CniOperation::Gc => network_client.gc().await?,
-        CniOperation::Status => network_client.status().await?,
+        CniOperation::Status => {
+            network_client
+                .status(variable("CNI_PATH").unwrap_or_default())
+                .await?;
+        }
         CniOperation::Version => {}
     }
     Ok(None)
@@ -191,7 +195,7 @@ fn command(variable: &impl Fn(&str) -> Option<String>) -> Result<CniOperation, C
         value.ok_or(CniError::Environment { name, problem })
     };
     let interface = || {
-        Ok(ContainerInterface {
+        Ok::<_, CniError>(ContainerInterface {
             container: needed("CNI_CONTAINERID")?,
             name: needed("CNI_IFNAME")?,
         })
@@ -207,7 +211,7 @@ fn command(variable: &impl Fn(&str) -> Option<String>) -> Result<CniOperation, C
     match variable("CNI_COMMAND").unwrap_or_default().as_str() {
         "VERSION" => Ok(CniOperation::Version),
         "ADD" => attachment(needed("CNI_NETNS")?).map(CniOperation::Add),
-        "CHECK" => needed("CNI_NETNS").and_then(|_netns| interface().map(CniOperation::Check)),
+        "CHECK" => attachment(needed("CNI_NETNS")?).map(CniOperation::Check),
         // The namespace may no longer exist.
         "DEL" => attachment(variable("CNI_NETNS").unwrap_or_default()).map(CniOperation::Del),
         "GC" => needed("CNI_PATH").map(|_path| CniOperation::Gc),

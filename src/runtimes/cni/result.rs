@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::configuration::CniConfig;
+use super::{configuration::CniConfig, uplink};
 use crate::{api::http::types::Endpoint, core::model::Family};
 
 /// Versions whose results name the address family of each address.
@@ -77,6 +77,35 @@ pub(super) fn append(result: &mut Value, other: &Value) {
             list(result, name).push(item);
         }
     }
+}
+
+/// Returns the part of a result that the plugins of the uplink have returned, the inverse of [`append`]. `null` if there is none.
+pub(super) fn uplink_part(result: &Value) -> Value {
+    let items = |name: &str| result[name].as_array().into_iter().flatten();
+    let position = |name: &str| {
+        items("interfaces")
+            .position(|interface| interface["name"] == name && interface["sandbox"].is_string())
+    };
+    let Some((first, last)) = position(uplink::FIRST)
+        .map(|own| own + 1)
+        .zip(position(uplink::INTERFACE))
+    else {
+        return Value::Null;
+    };
+    let interfaces: Vec<&Value> = items("interfaces").take(last + 1).skip(first).collect();
+    let mut ips: Vec<Value> = items("ips")
+        .filter(|ip| ip["interface"] == last)
+        .cloned()
+        .collect();
+    for ip in &mut ips {
+        ip["interface"] = json!(last.saturating_sub(first));
+    }
+    let is_its = |route: &&Value| {
+        ips.iter()
+            .any(|ip| route["gw"].is_string() && ip["gateway"] == route["gw"])
+    };
+    let routes: Vec<&Value> = items("routes").filter(is_its).collect();
+    json!({ "cniVersion": result["cniVersion"], "interfaces": interfaces, "ips": ips, "routes": routes })
 }
 
 /// Adds a name server unless the result has a resolver configuration.

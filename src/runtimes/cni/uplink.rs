@@ -15,7 +15,7 @@ use tokio::{io::AsyncWriteExt, process::Command, time::timeout};
 /// The attachment with this interface gets the uplink. A container in several networks needs only one.
 pub(super) const FIRST: &str = "eth0";
 /// Name of the uplink's interface in the container.
-const INTERFACE: &str = "uplink0";
+pub(super) const INTERFACE: &str = "uplink0";
 /// Name of the network for the plugins. All Weft networks share it, because their containers share a bridge and its subnet.
 const NETWORK: &str = "weft-uplink";
 /// Directories of distributions' packages, after those of the runtime.
@@ -74,37 +74,50 @@ pub(super) struct Uplink<'a> {
 impl Uplink<'_> {
     /// Creates the uplink and returns the result of the last plugin.
     pub(super) async fn add(&self) -> Result<Value, UplinkError> {
-        let added = self.add_once().await;
-        if added.is_ok() {
-            return added;
+        match self.add_or_delete().await {
+            // After a power failure, the plugins still had the address of the container's earlier run, and refused another one.
+            Err(_) => self.add_or_delete().await,
+            added => added,
         }
-        // After a power failure, the plugins still have the address of the container's earlier run, and refuse another one.
-        let _ = self.delete().await;
-        let added = self.add_once().await;
-        if added.is_err() {
-            // The error of the command is reported, not that of the cleanup.
-            let _ = self.delete().await;
-        }
-        added
     }
 
-    async fn add_once(&self) -> Result<Value, UplinkError> {
+    async fn add_or_delete(&self) -> Result<Value, UplinkError> {
         let mut result = Value::Null;
-        for plugin in self.plugins {
-            result = self.run("ADD", plugin, &result).await?;
-        }
-        isolate(&result).map_err(UplinkError::Isolation)?;
-        Ok(result)
+        let added = async {
+            for plugin in self.plugins {
+                result = self.run("ADD", plugin, &result).await?;
+            }
+            isolate(&result).map_err(UplinkError::Isolation)
+        };
+        let Err(error) = added.await else {
+            return Ok(result);
+        };
+        // The error of the command is reported, not that of the cleanup.
+        let _ = self.delete(&result).await;
+        Err(error)
     }
 
-    /// Removes the uplink. All plugins are called, even if one fails.
-    pub(super) async fn delete(&self) -> Result<(), UplinkError> {
+    /// Removes the uplink. All plugins are called, even if one fails. `firewall` removes only the rules of the addresses in `added`.
+    pub(super) async fn delete(&self, added: &Value) -> Result<(), UplinkError> {
         let mut outcome = Ok(());
         for plugin in self.plugins.iter().rev() {
-            let deleted = self.run("DEL", plugin, &Value::Null).await;
+            let deleted = self.run("DEL", plugin, added).await;
             outcome = outcome.and(deleted.map(drop));
         }
         outcome
+    }
+
+    /// Passes CHECK or STATUS to the plugins.
+    ///
+    /// GC is not passed on: all networks share the uplink's, and the runtime lists the containers of only one.
+    pub(super) async fn check(&self, command: &str, added: &Value) -> Result<(), UplinkError> {
+        // `portmap` 1.1 fails the check of a container without IPv6.
+        let is_checked =
+            |plugin: &&Map<String, Value>| plugin.get("type").is_none_or(|name| name != "portmap");
+        for plugin in self.plugins.iter().filter(is_checked) {
+            self.run(command, plugin, added).await?;
+        }
+        Ok(())
     }
 
     async fn run(

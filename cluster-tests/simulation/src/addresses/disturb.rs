@@ -50,6 +50,17 @@ impl World {
             1..=5 => self.log.catch_up(),
             _ => {}
         }
+        if self.backup.is_some() {
+            match self.rng.random_range(0..30) {
+                0 => self.backup = Some(self.log.state.clone()),
+                1 => self.restore(),
+                2 | 3 => {
+                    self.names += 1;
+                    self.admit(NodeId(100 + self.names));
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Permanent loss of most voters: one surviving voter recovers the cluster from its own state. Replacement voters
@@ -137,7 +148,7 @@ impl World {
             return;
         };
         let since = node.exclude_node.unwrap_or(self.instant());
-        for at in node.endpoints {
+        for at in node.endpoints.into_iter().filter(|_| !node.is_unknown) {
             self.checks.holders.release(at);
             self.checks.cool_down.release(at, since);
         }
@@ -168,8 +179,10 @@ impl World {
         let gone: Vec<(NetworkId, IpAddr)> = gone.copied().collect();
         for at in gone {
             node.endpoints.remove(&at);
-            self.checks.holders.release(at);
-            self.checks.cool_down.release(at, now);
+            if !node.is_unknown {
+                self.checks.holders.release(at);
+                self.checks.cool_down.release(at, now);
+            }
             self.gossip.write(id, Write { at, is_live: false });
         }
     }

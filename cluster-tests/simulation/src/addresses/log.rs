@@ -71,15 +71,20 @@ impl Log {
     pub(super) fn recover(&mut self, at: Hlc, request: u128) -> bool {
         let knows_all = self.lagging.members() == self.state.members();
         if knows_all {
-            self.open.clear();
             self.state.clone_from(&self.lagging);
-            self.state.recover(at, request, &[]);
-            self.state.take_new_entries();
-            let members = self.state.members().keys();
-            self.asked = members.map(|node| (*node, at)).collect();
-            self.catch_up();
+            self.recover_state(at, request);
         }
         knows_all
+    }
+
+    /// Recovers the current state, which has replaced a newer one.
+    pub(super) fn recover_state(&mut self, at: Hlc, request: u128) {
+        self.open.clear();
+        self.state.recover(at, request, &[]);
+        self.state.take_new_entries();
+        let members = self.state.members().keys();
+        self.asked = members.map(|node| (*node, at)).collect();
+        self.catch_up();
     }
 
     /// Another node becomes leader, from a snapshot. Some uncommitted commands may survive. Returns the number of lost

@@ -16,6 +16,7 @@ mod many_nodes;
 mod node;
 mod observe;
 mod operation;
+mod restore;
 mod scale;
 mod transfer;
 mod world;
@@ -43,16 +44,22 @@ pub enum Defect {
     SkipBarrier,
     /// After a recovery a node reports the addresses of its endpoints but not its leased blocks.
     ClaimLess,
+    /// A backup is used as it is.
+    RestoreWithoutRecovery,
+    /// A node that joined after a backup keeps its endpoints, whether their addresses are free or not.
+    KeepUnleased,
 }
 
 impl Defect {
     /// All defects.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 7] = [
         Self::ReturnUnnumbered,
         Self::UseUnanswered,
         Self::ForgetRest,
         Self::SkipBarrier,
         Self::ClaimLess,
+        Self::RestoreWithoutRecovery,
+        Self::KeepUnleased,
     ];
 }
 
@@ -91,6 +98,12 @@ pub struct AddressCounts {
     pub elections: u64,
     /// Recoveries from a lagging voter.
     pub recoveries: u64,
+    /// Restores from a backup.
+    pub restores: u64,
+    /// Nodes that were admitted again, because they had joined after the backup.
+    pub readmitted: u64,
+    /// Endpoints of these nodes that were removed, because their address was not free.
+    pub conflicts: u64,
     /// Network partitions.
     pub partitions: u64,
     /// Node restarts.
@@ -119,6 +132,9 @@ impl std::ops::AddAssign<&Self> for AddressCounts {
         self.lost += other.lost;
         self.elections += other.elections;
         self.recoveries += other.recoveries;
+        self.restores += other.restores;
+        self.readmitted += other.readmitted;
+        self.conflicts += other.conflicts;
         self.partitions += other.partitions;
         self.restarts += other.restarts;
         self.exclude_node += other.exclude_node;
@@ -129,6 +145,16 @@ impl std::ops::AddAssign<&Self> for AddressCounts {
 /// Runs one seed for [`RUN_SECONDS`] of virtual time.
 pub fn run(seed: u64, defect: Option<Defect>) -> Result<AddressCounts, Violation> {
     let mut world = World::new(seed, defect, Scale::default());
+    world.run(RUN_SECONDS)?;
+    Ok(world.tally)
+}
+
+/// As [`run`], with backups and restores at random times.
+pub fn run_with_restores(seed: u64, defect: Option<Defect>) -> Result<AddressCounts, Violation> {
+    let mut world = World::new(seed, defect, Scale::default());
+    // The first commands create the members and the networks.
+    world.run(1)?;
+    world.backup = Some(world.log.state.clone());
     world.run(RUN_SECONDS)?;
     Ok(world.tally)
 }

@@ -33,6 +33,8 @@ pub(super) struct Node {
     pub(super) part: (u8, u64),
     /// When the node was removed from the cluster, while it does not yet know of it.
     pub(super) exclude_node: Option<Instant>,
+    /// Whether a restored state has lacked the node, and it has not leased its addresses again.
+    pub(super) is_unknown: bool,
     /// The endpoints, on disk.
     pub(super) endpoints: BTreeSet<(NetworkId, IpAddr)>,
     /// The networks that the node knows.
@@ -47,6 +49,7 @@ impl Node {
             life: 0,
             part: (0, 0),
             exclude_node: None,
+            is_unknown: false,
             endpoints: BTreeSet::new(),
             networks: BTreeMap::new(),
             network_states: BTreeMap::new(),

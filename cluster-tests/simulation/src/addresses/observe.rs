@@ -38,7 +38,11 @@ impl World {
         let viewers = self.nodes.keys().copied();
         let viewers = viewers.filter(|viewer| *viewer == id || self.is_connected(*viewer, id));
         let shown = viewers.flat_map(|viewer| self.gossip.holders(viewer, at));
-        let is_member = |id: &NodeId| self.nodes.get(id).is_some_and(Node::is_member);
+        let is_member = |id: &NodeId| {
+            self.nodes
+                .get(id)
+                .is_some_and(|it| it.is_member() && !it.is_unknown)
+        };
         let counts = |(viewer, holder): &(NodeId, NodeId)| {
             is_member(holder) && self.is_connected(*viewer, *holder)
         };
@@ -47,7 +51,9 @@ impl World {
 
     pub(super) fn check_leases(&self) -> Result<(), Violation> {
         // After a recovery the allocator does not know a node's leases until the node has reported them.
-        let is_known = |node: &&Node| node.is_member() && !self.log.asked.contains_key(&node.id);
+        let is_known = |node: &&Node| {
+            node.is_member() && !node.is_unknown && !self.log.asked.contains_key(&node.id)
+        };
         let members = self.nodes.values().filter(is_known);
         let owned = members.flat_map(|node| {
             node.network_states

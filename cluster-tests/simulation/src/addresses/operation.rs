@@ -137,6 +137,7 @@ pub(super) fn of(action: &Action) -> Option<(NetworkId, NodeId)> {
         | Action::RetireKeys
         | Action::EncryptByDefault
         | Action::UpdateNetwork { .. }
+        | Action::ChangeService(_)
         | Action::ReplaceOptions { .. }
         | Action::AdmitNode { .. }
         | Action::RecordKey { .. }

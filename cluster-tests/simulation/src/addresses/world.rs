@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_core::{
     allocator::{
-        Action, AllocatorError, LeaseRequest, LeaseStep, NetworkSpec, Proposal, RequestedSubnet,
-        SubnetSpec,
+        Action, Allocator, AllocatorError, LeaseRequest, LeaseStep, NetworkSpec, Proposal,
+        RequestedSubnet, SubnetSpec,
     },
     model::{Family, Hlc, Instant, Name, NetworkId, NodeId, Prefix},
 };
@@ -40,6 +40,8 @@ pub(super) struct World {
     requests: u128,
     pub(super) names: u64,
     pub(super) log: Log,
+    /// `None` in a run without restores.
+    pub(super) backup: Option<Allocator>,
     pub(super) gossip: Gossip,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     pub(super) checks: Checks,
@@ -54,11 +56,13 @@ impl World {
         let mut world = Self {
             log: Log::new(founded(&mut rng)),
             rng,
-            now: 1_000_000,
+            // A recovery derives its numbers from the date.
+            now: 1_800_000_000_000,
             queue: BTreeMap::new(),
             events: 0,
             requests: 1_000,
             names: 0,
+            backup: None,
             gossip: Gossip::default(),
             nodes: BTreeMap::new(),
             checks: Checks::default(),
@@ -207,6 +211,7 @@ impl World {
             .is_some_and(|leader| self.can_reach(id, leader))
         {
             self.receive_networks(id);
+            self.readmit(id)?;
             self.claim(id);
         }
         for (network, requested) in back {
@@ -222,7 +227,7 @@ impl World {
         requested: LeaseRequest,
     ) -> Result<(), Violation> {
         let now = self.instant();
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.is_unknown) else {
             return Ok(());
         };
         let network_state = node.network_states.get(&network);
@@ -312,7 +317,7 @@ impl World {
         Ok(())
     }
 
-    fn remove(&mut self, id: NodeId, at: (NetworkId, IpAddr)) {
+    pub(super) fn remove(&mut self, id: NodeId, at: (NetworkId, IpAddr)) {
         let now = self.instant();
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -324,8 +329,10 @@ impl World {
             network_state.lease_client.release(at.1, now);
         }
         self.tally.removed += 1;
-        self.checks.holders.release(at);
-        self.checks.cool_down.release(at, since);
+        if !node.is_unknown {
+            self.checks.holders.release(at);
+            self.checks.cool_down.release(at, since);
+        }
         self.write(id, at, false);
     }
 
@@ -468,6 +475,7 @@ impl World {
         let networks = self.log.state.networks().len();
         self.tally.networks += networks.saturating_sub(before) as u64;
         check::vnis(&self.log.state)?;
+        self.checks.apart.check(&self.log.state)?;
         self.check_leases()
     }
 
@@ -511,13 +519,7 @@ impl World {
     }
 
     pub(super) fn admit(&mut self, id: NodeId) {
-        let name = Name::new(&format!("n{id}")).expect("a short name");
-        let key = [7; 32];
-        self.propose_at_leader(Action::AdmitNode {
-            node: id,
-            name,
-            key,
-        });
+        self.propose_at_leader(admission(id));
         self.nodes.insert(id, Node::new(id));
         let first = self.rng.random_range(0..2_000);
         self.after(first, Event::Act(id));
@@ -591,4 +593,10 @@ impl World {
     pub(super) fn instant(&self) -> Instant {
         Instant::from_start(Duration::from_millis(self.now))
     }
+}
+
+pub(super) fn admission(node: NodeId) -> Action {
+    let name = Name::new(&format!("n{node}")).expect("a short name");
+    let key = [7; 32];
+    Action::AdmitNode { node, name, key }
 }

@@ -13,11 +13,18 @@ const NEVER: [RejectReason; 3] = [
     RejectReason::Endless,
 ];
 
-/// Checks that one machine, if it runs, has not rejected a message as malformed or inconsistent since its start.
+/// Checks that one machine, if it runs, has not rejected a message as malformed or inconsistent since its start, and has built
+/// no record that exceeds a datagram.
 pub fn no_message_is_malformed(world: &Simulation, at: usize) -> Result<(), Violation> {
     let Some(node) = &world.machines[at].node else {
         return Ok(());
     };
+    if node.oversized_records() > 0 {
+        return Err(Violation {
+            property: "no record exceeds its datagram",
+            seen: format!("machine {at} dropped {} records", node.oversized_records()),
+        });
+    }
     let stats = node.stats();
     let is_refused = |refusal: &RejectReason| stats.netdb.refused.contains_key(refusal);
     if stats.membership_errors == 0 && !NEVER.iter().any(is_refused) {

@@ -1,6 +1,6 @@
 //! Address allocation in simulated clusters: no address is used twice, and deliberate defects are detected.
 
-use simulation::addresses::{AddressCounts, Defect, fill, run};
+use simulation::addresses::{AddressCounts, Defect, fill, run, run_with_restores};
 
 /// A defect must be detected within this number of seeds.
 const SEEDS_TO_CATCH: u64 = 20;
@@ -36,6 +36,30 @@ fn no_address_is_used_twice_and_all_faults_occur() {
     assert!(total.restarts > 50, "{total:?}");
     assert!(total.exclude_node > 5, "{total:?}");
     assert!(total.networks > 30, "{total:?}");
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
+fn restores_assign_no_address_twice_and_keep_networks_apart() {
+    let mut total = AddressCounts::default();
+    for seed in 0..8 {
+        match run_with_restores(seed, None) {
+            Ok(tally) => total += &tally,
+            Err(violation) => panic!("seed {seed}: {violation}"),
+        }
+    }
+
+    assert!(total.restores > 10, "{total:?}");
+    assert!(total.readmitted > 5, "{total:?}");
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow; .ci/run runs it")]
+fn defects_of_a_restore_are_detected() {
+    for defect in [Defect::RestoreWithoutRecovery, Defect::KeepUnleased] {
+        let caught = (0..SEEDS_TO_CATCH).any(|seed| run_with_restores(seed, Some(defect)).is_err());
+        assert!(caught, "{SEEDS_TO_CATCH} seeds did not detect {defect:?}");
+    }
 }
 
 #[test]

@@ -6,6 +6,11 @@ mod closed_udp;
 mod loads;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod mutations;
+#[cfg(test)]
+#[cfg(any(debug_assertions, feature = "mutations"))]
+mod overload;
+#[cfg(test)]
+mod services;
 mod silent;
 #[cfg(test)]
 mod stale;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::cluster::EngineHost;
 use nix::{sys::signal::Signal, time::clock_getcpuclockid, unistd::Pid};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     Args, batch,
@@ -115,6 +115,12 @@ pub(crate) async fn measure_among_others(
         &alone.processor,
         Goal::at_most(Statistic::Median, usual * PROCESSOR_RATIO_MAX),
     );
+    add(
+        "the same, above that of an idle node",
+        &among_others.above_idle,
+        &alone.above_idle,
+        None,
+    );
     batch::remove(&hosts[0], others).await?;
     net::remove(&hosts[0], "first").await?;
     net::remove(&hosts[1], &watcher(WEFT)).await?;
@@ -126,6 +132,9 @@ struct StartCosts {
     weft: System,
     /// Processor time of that host's daemon and DNS process in each round.
     processor: Vec<Duration>,
+    /// The same without the time of an equally long pause. The engine is slower beside many containers, so a round contains more
+    /// heartbeats and probes.
+    above_idle: Vec<Duration>,
     /// Duration of `docker run` without Weft: the engine itself becomes slower with each container.
     bridge: Vec<Duration>,
 }
@@ -140,10 +149,14 @@ impl StartCosts {
             clocks.iter().map(|it| it.now().map(Duration::from)).sum()
         };
         let (mut weft, mut processor) = (System::new(WEFT, 0), Vec::new());
+        let mut above_idle = Vec::new();
         for round in 0..rounds {
-            let before = used()?;
+            let (before, begun) = (used()?, Instant::now());
             weft.round(hosts, round).await?;
-            processor.push(used()? - before);
+            let after = used()?;
+            sleep(begun.elapsed()).await;
+            processor.push(after - before);
+            above_idle.push((after - before).saturating_sub(used()? - after));
         }
         hosts[0].signal_weft(Signal::SIGSTOP)?;
         let bridge = run_in_bridge(&hosts[0], rounds).await;
@@ -151,6 +164,7 @@ impl StartCosts {
         Ok(Self {
             weft,
             processor,
+            above_idle,
             bridge: bridge?,
         })
     }

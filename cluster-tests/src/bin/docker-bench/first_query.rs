@@ -19,9 +19,12 @@ const ALIAS: &str = "db";
 /// Time in which the engine, the daemon and the kernel must release what an ended container has used.
 const RELEASED_WITHIN: Duration = Duration::from_secs(45);
 
+/// Limit of starts in a bridge network, which takes as long as the measurement itself.
+const REFERENCES_MAX: usize = 100;
+
 /// The result for one system.
 struct Starts {
-    correct: f64,
+    wrong: f64,
     namespaces_left: f64,
 }
 
@@ -43,11 +46,12 @@ pub(crate) async fn measure(
     let weft = Starts::measure(host, &weft, starts).await?;
     let descriptors_left = open()? - before;
     net::remove(host, "first").await?;
-    let bridge = Starts::measure(host, &bridge, starts).await?;
+    let references = starts.min(REFERENCES_MAX);
+    let bridge = Starts::measure(host, &bridge, references).await?;
 
     let mut add = |what: &str, weft, beside: Option<f64>, goal| {
         report.add(Line {
-            what: format!("{starts} new containers: {what}"),
+            what: format!("{starts} new containers, {references} in the reference: {what}"),
             unit: "",
             weft: Distribution::single(weft),
             swarm: None,
@@ -55,15 +59,20 @@ pub(crate) async fn measure(
             goal,
         });
     };
-    let all = Goal::at_least(Statistic::Median, starts as f64);
+    let none = || Goal::at_most(Statistic::Median, 0.0);
     add(
-        "correct first answers",
-        weft.correct,
-        Some(bridge.correct),
-        all,
+        "wrong first answers",
+        weft.wrong,
+        Some(bridge.wrong),
+        none(),
     );
-    let (left, none) = (weft.namespaces_left, Goal::at_most(Statistic::Median, 0.0));
-    add("namespaces left", left, Some(bridge.namespaces_left), none);
+    let left = weft.namespaces_left;
+    add(
+        "namespaces left",
+        left,
+        Some(bridge.namespaces_left),
+        none(),
+    );
     add(
         "descriptors left in the daemon and the DNS process",
         descriptors_left,
@@ -103,7 +112,7 @@ impl Starts {
         })
         .await;
         Ok(Self {
-            correct: results.into_iter().filter(|it| *it).count() as f64,
+            wrong: results.into_iter().filter(|it| !it).count() as f64,
             namespaces_left: namespaces(host).await?.saturating_sub(before) as f64,
         })
     }

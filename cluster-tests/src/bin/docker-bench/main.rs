@@ -25,6 +25,7 @@ mod memory;
 mod net;
 mod probe;
 mod report;
+mod services;
 mod traffic;
 
 use std::{
@@ -66,7 +67,7 @@ struct Args {
     /// Number of short traffic measurements for each system
     #[arg(long, default_value_t = 30)]
     flows: usize,
-    /// Number of new containers that send a first query, for each system
+    /// Number of new containers that send a first query
     #[arg(long, default_value_t = 1000)]
     starts: usize,
     /// Number of queries for an external name, for each system
@@ -75,6 +76,9 @@ struct Args {
     /// Number of hosts that create a network at the same time
     #[arg(long, default_value_t = 10)]
     creators: u8,
+    /// Number of services among which a backend changes
+    #[arg(long, default_value_t = 5_000)]
+    services: usize,
     /// Print JSON: one object for each line of the table
     #[arg(long)]
     json: bool,
@@ -158,6 +162,7 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::First => first_query::measure(engines.hosts(), args.starts, report).await?,
             Row::External => external::measure(&engines.hosts()[1], args.queries, report).await?,
             Row::Footprint => footprint::measure(&engines.hosts()[1], args.others, report).await?,
+            Row::Services => services::measure(engines.hosts(), args, report).await?,
             Row::Away | Row::Creation | Row::Entries => {}
         }
     }

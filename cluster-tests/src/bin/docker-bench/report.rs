@@ -30,6 +30,8 @@ pub(crate) enum Row {
     External,
     /// Descriptors and memory for each container
     Footprint,
+    /// Addresses and published ports of services
+    Services,
     /// Traffic and names while daemons are stopped, killed or frozen
     Away,
     /// Many hosts create a network with the same name at the same time
@@ -39,7 +41,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 14] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -50,6 +52,7 @@ impl Row {
         Self::First,
         Self::External,
         Self::Footprint,
+        Self::Services,
         Self::Away,
         Self::Creation,
         Self::Entries,

@@ -22,7 +22,7 @@ use crate::{
     report::{Distribution, Goal, Line, Report, Statistic},
 };
 
-const PORT: u16 = 7077;
+pub(crate) const PORT: u16 = 7077;
 /// Duration of a throughput measurement.
 const STREAM: Duration = Duration::from_millis(250);
 /// Number of bytes per write.
@@ -37,7 +37,7 @@ const THROUGHPUT_MIN: f64 = 0.97;
 const ROUND_TRIP_MAX: f64 = 1.05;
 
 /// A connection between two containers; the first one sends.
-struct Path {
+pub(crate) struct Path {
     from: PathBuf,
     to: SocketAddr,
     _answers: Child,
@@ -147,13 +147,22 @@ async fn between(
 
 impl Path {
     async fn open((from, to, address): (PathBuf, PathBuf, Ipv4Addr)) -> anyhow::Result<Self> {
-        let mut answers = net::own_command(&to, &["--answer"])?.spawn()?;
+        Self::to(from, &to, (address, PORT).into()).await
+    }
+
+    /// Starts the responder in a namespace, which `to` leads to.
+    pub(crate) async fn to(
+        from: PathBuf,
+        responder: &std::path::Path,
+        to: SocketAddr,
+    ) -> anyhow::Result<Self> {
+        let mut answers = net::own_command(responder, &["--answer"])?.spawn()?;
         let stdout = answers.stdout.take().context("no standard output")?;
         let ready = BufReader::new(stdout).lines().next_line().await?;
         ensure!(ready.is_some(), "the responder did not start");
         let mut path = Self {
             from,
-            to: (address, PORT).into(),
+            to,
             _answers: answers,
             gigabits: Vec::new(),
             trips: Vec::new(),
@@ -163,7 +172,7 @@ impl Path {
         Ok(path)
     }
 
-    async fn ask(&mut self, what: &str) -> anyhow::Result<f64> {
+    pub(crate) async fn ask(&mut self, what: &str) -> anyhow::Result<f64> {
         let mut command = net::own_command(&self.from, &[what, &self.to.to_string()])?;
         let output = timeout(LIMIT, command.output()).await;
         let output = output.with_context(|| format!("{what}: timeout"))??;

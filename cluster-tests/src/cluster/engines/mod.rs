@@ -8,6 +8,7 @@
 
 mod commands;
 mod host;
+mod podman;
 mod public_dns;
 
 use std::{

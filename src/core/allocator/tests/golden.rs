@@ -13,6 +13,7 @@ use super::*;
 use crate::{
     allocator::snapshot::SnapshotPart,
     ipam::{PoolError, SubnetPool},
+    model::ServiceSpec,
 };
 
 /// The golden files of commands, each with the version of actions that it needs.
@@ -25,6 +26,7 @@ const COMMANDS: &[(u8, &[u8])] = &[
     (5, include_bytes!("golden/commands.v5.bin")),
     (6, include_bytes!("golden/commands.v6.bin")),
     (7, include_bytes!("golden/commands.v7.bin")),
+    (8, include_bytes!("golden/commands.v8.bin")),
 ];
 
 /// The golden files of snapshots, by the version of the commands that led to them. Each begins with the version of its format.
@@ -34,6 +36,7 @@ const SNAPSHOTS: &[&[u8]] = &[
     include_bytes!("golden/snapshot.v5.bin"),
     include_bytes!("golden/snapshot.v6.bin"),
     include_bytes!("golden/snapshot.v7.bin"),
+    include_bytes!("golden/snapshot.v8.bin"),
 ];
 
 const REPLIES: &[&[u8]] = &[
@@ -217,6 +220,20 @@ fn commands_of_version_7_give_a_snapshot_of_version_3() {
         include_bytes!("golden/commands.v7.bin")
     );
     assert_eq!(allocator.networks()[&NetworkId(1)].options["mtu"], "1400");
+    assert_eq!(Allocator::restore(bytes).unwrap(), allocator);
+    assert_eq!(allocator.snapshot(), bytes);
+    assert_eq!(codec::decode_prefix::<u16>(bytes).unwrap().0, 3);
+}
+
+#[test]
+fn commands_of_version_8_give_a_snapshot_of_version_3() {
+    let bytes = include_bytes!("golden/snapshot.v8.bin");
+    let (commands, allocator) = eighth_version();
+
+    assert_eq!(
+        codec::encode(&commands),
+        include_bytes!("golden/commands.v8.bin")
+    );
     assert_eq!(Allocator::restore(bytes).unwrap(), allocator);
     assert_eq!(allocator.snapshot(), bytes);
     assert_eq!(codec::decode_prefix::<u16>(bytes).unwrap().0, 3);
@@ -564,6 +581,28 @@ fn seventh_version() -> (Vec<Proposal>, Allocator) {
             was: BTreeMap::new(),
             options: BTreeMap::from([("mtu".to_owned(), "1400".to_owned())]),
         },
+    ])
+}
+
+/// The action that version 8 added, and the resulting state.
+fn eighth_version() -> (Vec<Proposal>, Allocator) {
+    let spec = ServiceSpec {
+        ports: ["80:8000".parse().unwrap()].into(),
+        publish: ["8080:8000".parse().unwrap()].into(),
+        on: ["192.0.2.1".parse().unwrap()].into(),
+        sticky: true,
+        from_labels: false,
+    };
+    applied([
+        genesis(),
+        Action::AllocateNetwork(specs().1),
+        Action::ChangeService(ServiceChange {
+            network: NetworkId(1),
+            name: name("web"),
+            was: None,
+            spec: Some(spec),
+            addresses: Vec::new(),
+        }),
     ])
 }
 

@@ -4,7 +4,6 @@
 //! - Only names can be duplicates, because ids are assigned here.
 //! - IPv6-only networks have VNIs too, where libnetwork requires IPv4.
 //! - The controller looks for network and IPAM drivers before the proposal, and the overlay driver reads the port.
-//! - Weft has no services, virtual addresses, published ports or load balancers.
 
 mod blocks;
 mod ca_rotation;
@@ -14,6 +13,7 @@ mod members;
 mod network_spec;
 mod properties;
 mod recover;
+mod services;
 
 use std::{collections::BTreeMap, net::IpAddr};
 

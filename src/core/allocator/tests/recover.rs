@@ -156,3 +156,63 @@ fn no_lease_after_a_recovery_until_all_members_have_reported() {
     assert!(owned.contains(&theirs) && owned.contains(&one), "{owned:?}");
     assert!(!owned.contains(&ours));
 }
+
+#[test]
+fn two_recoveries_from_one_backup_use_different_numbers() {
+    let backup = TestAllocator::founded();
+    let restore = |seconds: u64| {
+        let mut restored = TestAllocator {
+            allocator: backup.allocator.clone(),
+            requests: backup.requests,
+        };
+        let at = Hlc((seconds * 1_000) << 16);
+        restored.allocator.recover(at, REQUEST, &[]);
+        (restored.network(create("app", &[])), restored.allocator)
+    };
+
+    let (first, earlier) = restore(1_800_000_000);
+    let (second, later) = restore(1_800_000_060);
+
+    assert!(second.id > first.id);
+    assert!(vnis(&second)[0] > vnis(&first)[0]);
+    assert!(later.floor() > earlier.last_entry_seq());
+    assert!(later.ring().unwrap().version > earlier.ring().unwrap().version);
+    assert!(
+        later.last_entry_seq() < 1 << 48,
+        "the limit of the network database"
+    );
+}
+
+#[test]
+fn rollback_is_detected_also_after_the_log_has_grown_again() {
+    let mut lost = TestAllocator::founded();
+    let mut restored = TestAllocator {
+        allocator: lost.allocator.clone(),
+        requests: lost.requests + 100,
+    };
+    lost.network(create("secret", &[]));
+    let (entries, _) = lost.allocator.cluster_log();
+    let received = ReceivedLog {
+        position: lost.allocator.last_entry_seq(),
+        until: entries.iter().map(|entry| entry.written).max().unwrap(),
+    };
+    let compare = |state: &TestAllocator, node| state.allocator.compare(node, received, AT);
+
+    lost.network(create("later", &[]));
+    assert_eq!(compare(&lost, FOUNDER), StateComparison::Complete);
+    assert_eq!(compare(&restored, FOUNDER), StateComparison::RolledBack);
+    restored.network(create("public", &[]));
+    restored.network(create("more", &[]));
+    assert_eq!(compare(&restored, FOUNDER), StateComparison::RolledBack);
+
+    restored.allocator.recover(AT, REQUEST, &[]);
+    assert_eq!(compare(&restored, FOUNDER), StateComparison::ReportDue);
+    let report = Action::ReportLeases {
+        node: FOUNDER,
+        recovered: AT,
+        owned: Vec::new(),
+    };
+    restored.apply(report).unwrap();
+    assert_eq!(compare(&restored, FOUNDER), StateComparison::Complete);
+    assert_eq!(compare(&restored, NodeId(7)), StateComparison::ReportDue);
+}

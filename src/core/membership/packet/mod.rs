@@ -26,6 +26,9 @@ use crate::model::{Boot, NodeId};
 /// Length of the preamble in bytes.
 pub(super) const PREAMBLE_LEN: usize = 8 + 8 + 1 + 16 + 2;
 
+/// Length of the hash at the end of an ack in bytes.
+pub(super) const ACK_HASH_LEN: usize = size_of::<u32>();
+
 /// Maximum length of an encoded member in bytes.
 pub(super) const MEMBER_LEN_MAX: usize = 1 + 8 + 4 + 2 + 16 + 2 + 2;
 

@@ -215,6 +215,10 @@ impl Swim {
         };
         self.history
             .record_change(now, before.as_ref(), &after, &source);
+        if let Some(before) = &before {
+            self.slow_members
+                .record_change(now, before, &after, &self.config);
+        }
         if let Some(other) = alternates_with {
             self.report_duplicate_id(node, after.identity.addr, other);
         }
@@ -289,6 +293,7 @@ impl Swim {
             self.foca.forget(identity);
             self.table.remove(identity.node);
             self.probe_stats.forget(identity.node);
+            self.slow_members.forget(identity.node);
             self.history.record_expired(now, identity);
         }
     }
@@ -342,7 +347,7 @@ impl Swim {
             } else if let Some(number) = packet::ping_number(&packet) {
                 let ping = swim_record(to, body.into());
                 self.probe
-                    .begin(now, to, number, ping.clone(), &self.config);
+                    .begin(now, to, number, ping.clone(), self.slowdown.config());
                 self.outbox.send_once(ping);
                 let period = self.config.probe_period;
                 self.probe_stats.begin(now, (to, number), period);
@@ -364,10 +369,11 @@ impl Swim {
     }
 
     fn schedule_foca_timer(&mut self, now: Instant, timer: Timer<Identity>, mut after: Duration) {
+        let stretched = after * self.slowdown.factor();
         match &timer {
-            Timer::PeriodicGossip(_) => return self.foca.hold_gossip(now + after, timer),
+            Timer::PeriodicGossip(_) => return self.foca.hold_gossip(now + stretched, timer),
             Timer::SendIndirectProbe { .. } => {
-                return self.probe.schedule_indirect_probe(now + after, timer);
+                return self.probe.schedule_indirect_probe(now + stretched, timer);
             }
             Timer::ChangeSuspectToDown {
                 member_id,

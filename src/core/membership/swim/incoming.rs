@@ -236,7 +236,7 @@ impl Swim {
             return claim;
         }
         let until = refutable_until(now, &self.config, &known, identity);
-        if until <= now {
+        if until + self.time_to_confirm_added(node, until) <= now {
             return claim;
         }
         let incarnation = if known.identity == identity {
@@ -247,8 +247,9 @@ impl Swim {
         let suspect = (identity, incarnation);
         self.stats.unconfirmed_claims += 1;
         if self.suspicions.add_claim(suspect, (from, claim.state)) {
+            let confirm = Box::new(MembershipTimer::ConfirmDown(suspect));
             self.timers
-                .add(until, MembershipTimer::ConfirmDown(suspect));
+                .add(until.max(now), MembershipTimer::Extended(until, confirm));
         }
         self.start_notifying(now, suspect);
         MemberUpdate {

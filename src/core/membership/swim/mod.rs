@@ -27,6 +27,7 @@ use super::{
     local_pause::PauseDetector,
     neighbours::RingNeighbours,
     outbox::Outbox,
+    overload::{SlowMembers, Slowdown},
     packet::Packet,
     probe::CurrentProbe,
     probe_stats::ProbeStats,
@@ -52,6 +53,8 @@ enum MembershipTimer {
     ConfirmationTimeout(NodeId),
     /// Mark a ring neighbour down that this node suspects, unless it has refuted.
     SuspicionTimeout(Suspect),
+    /// Perform an action that was due at the given time, unless overload extends its deadline.
+    Extended(Instant, Box<Self>),
     /// Contact known members while none has answered.
     RetryAnnouncement,
     /// Contact a member that is down.
@@ -82,6 +85,8 @@ pub(super) struct Swim {
     confirmations: PendingConfirmations,
     contact: Contact,
     pauses: PauseDetector,
+    slowdown: Slowdown,
+    slow_members: SlowMembers,
     rng: StdRng,
     stats: MembershipStats,
 }
@@ -97,6 +102,8 @@ impl Swim {
         let mut swim = Self {
             foca: FocaAdapter::new(&config, identity, StdRng::from_rng(&mut rng)),
             outbox: Outbox::new(&config),
+            slowdown: Slowdown::new(&config, now),
+            slow_members: SlowMembers::default(),
             config,
             own: OwnState::new(identity),
             table: MemberTable::default(),
@@ -290,7 +297,9 @@ impl Swim {
 
     /// Performs all actions that are due.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        let deadline = self.next_deadline();
+        let (earliest, deadline) = (self.poll_timeout(), self.next_deadline());
+        self.slowdown
+            .record_wake(now, earliest.unwrap_or(now), &self.config);
         let postponement = deadline.and_then(|at| self.pauses.check(now, at, &self.config));
         if let Some(postponement) = postponement {
             self.postpone(postponement);
@@ -299,13 +308,17 @@ impl Swim {
         self.continue_probe(now);
         self.check_neighbours(now);
         while let Some(timer) = self.timers.take(now) {
-            self.handle_timer(now, timer);
+            self.handle_or_extend(now, now, timer);
         }
     }
 
     /// Returns the next deadline for [`Self::handle_timeout`].
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let timeouts = [self.outbox.next_copy(), self.next_deadline()];
+        let timeouts = [
+            self.outbox.next_copy(),
+            self.next_deadline(),
+            self.slowdown.next_check(),
+        ];
         timeouts.into_iter().flatten().min()
     }
 
@@ -371,6 +384,11 @@ impl Swim {
     /// Returns whether datagrams to this node are lost, judged by repeated pings and their acks.
     pub(super) fn is_lossy(&self) -> bool {
         self.config.copies > 1 && self.probe.is_lossy()
+    }
+
+    /// Returns the factor by which overload slows failure detection down.
+    pub(super) fn slowdown(&self) -> u32 {
+        self.slowdown.factor()
     }
 
     /// Returns the probe statistics of a member.

@@ -11,8 +11,14 @@ use super::{
     changes::{PUSH_MEMBERS_MAX, UpdateContext},
 };
 use crate::membership::{
-    Identity, MemberStatus, MemberUpdate, history::UpdateSource, local_pause::Postponement,
-    neighbours::NeighbourStep, outbox::swim_record, packet::Packet, suspicions::Suspect,
+    Identity, MemberStatus, MemberUpdate,
+    history::UpdateSource,
+    local_pause::Postponement,
+    neighbours::NeighbourStep,
+    outbox::swim_record,
+    overload::{CHECK_EVERY, SLIGHT_FACTOR_MAX},
+    packet::Packet,
+    suspicions::Suspect,
 };
 use crate::model::{Instant, Mutation, NodeId};
 
@@ -45,7 +51,7 @@ impl Swim {
         let deadlines = [
             self.timers.next(),
             self.probe.next(),
-            self.neighbours.next_deadline(&self.config),
+            self.neighbours.next_deadline(self.slowdown.config()),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -65,9 +71,71 @@ impl Swim {
         }
     }
 
-    /// Performs an action that is due.
-    pub(super) fn handle_timer(&mut self, now: Instant, timer: MembershipTimer) {
+    /// Performs an action that was due at `due`, unless overload extends its deadline. The extension is determined only now, so it
+    /// includes overload that began after the action was scheduled.
+    pub(super) fn handle_or_extend(&mut self, now: Instant, due: Instant, timer: MembershipTimer) {
+        let until = due + self.extension(due, &timer);
+        if until <= now {
+            return self.handle_timer(now, timer);
+        }
+        let extended = MembershipTimer::Extended(due, Box::new(timer));
+        self.timers.add(until.min(now + CHECK_EVERY), extended);
+    }
+
+    /// Returns how much longer an action waits for the answer of a member.
+    fn extension(&self, due: Instant, timer: &MembershipTimer) -> Duration {
+        let (normal, stretched) = (&self.config, self.slowdown.config());
+        let (identity, incarnation) = match timer {
+            MembershipTimer::Foca(Timer::ProbeRandomMember(_)) if self.probe.is_pending() => {
+                return stretched.probe_period - normal.probe_period;
+            }
+            MembershipTimer::ConfirmationTimeout(node) => {
+                return self.time_to_refute_added(*node, due);
+            }
+            MembershipTimer::Foca(Timer::ChangeSuspectToDown {
+                member_id,
+                incarnation,
+                ..
+            }) => (*member_id, *incarnation),
+            MembershipTimer::ConfirmDown((identity, incarnation)) => {
+                return match self.table.is_suspect(identity, *incarnation) {
+                    true => self.time_to_confirm_added(identity.node, due),
+                    false => Duration::ZERO,
+                };
+            }
+            MembershipTimer::SuspicionTimeout(suspect) => *suspect,
+            MembershipTimer::Foca(_)
+            | MembershipTimer::NotifySuspect(..)
+            | MembershipTimer::Extended(..)
+            | MembershipTimer::RetryAnnouncement
+            | MembershipTimer::ContactDownMember
+            | MembershipTimer::ContactFailedMembers
+            | MembershipTimer::RemoveDeparted => return Duration::ZERO,
+        };
+        match self.table.is_suspect(&identity, incarnation) {
+            true => self.time_to_refute_added(identity.node, due),
+            false => Duration::ZERO,
+        }
+    }
+
+    /// Returns the time that overload adds to a suspicion that would end at `due`.
+    fn time_to_refute_added(&self, node: NodeId, due: Instant) -> Duration {
+        let own = self.slowdown.config().suspect_for - self.config.suspect_for;
+        own.max(self.slow_members.grace(node, due))
+    }
+
+    /// The same if another node has reported the member as down. The reports of one failure make a few nodes of a large cluster slightly
+    /// late, and these would keep its entries for seconds.
+    pub(super) fn time_to_confirm_added(&self, node: NodeId, due: Instant) -> Duration {
+        match self.slowdown.factor() > SLIGHT_FACTOR_MAX {
+            true => self.time_to_refute_added(node, due),
+            false => self.slow_members.grace(node, due),
+        }
+    }
+
+    fn handle_timer(&mut self, now: Instant, timer: MembershipTimer) {
         match timer {
+            MembershipTimer::Extended(due, timer) => self.handle_or_extend(now, due, *timer),
             MembershipTimer::Foca(timer) => {
                 if matches!(timer, Timer::ProbeRandomMember(_)) {
                     // foca expects the previous timer before the next probe. It has no effect after the ack.
@@ -191,7 +259,7 @@ impl Swim {
 
     /// Probes neighbours that have been silent for too long.
     pub(super) fn check_neighbours(&mut self, now: Instant) {
-        let next = self.neighbours.next_deadline(&self.config);
+        let next = self.neighbours.next_deadline(self.slowdown.config());
         if next.is_none_or(|due| due > now) {
             return;
         }
@@ -202,7 +270,7 @@ impl Swim {
                 continue;
             };
             let neighbour = member.identity;
-            let step = self.neighbours.advance(now, node, &self.config);
+            let step = self.neighbours.advance(now, node, self.slowdown.config());
             match step {
                 None => continue,
                 Some(NeighbourStep::Suspect) => {
@@ -268,7 +336,8 @@ impl Swim {
     fn notify_suspect(&mut self, now: Instant, suspect: Suspect, until: Instant) {
         let (identity, incarnation) = suspect;
         let is_disabled = self.config.mutated.has(Mutation::SkipSuspectNotification);
-        if is_disabled || now >= until || !self.table.is_suspect(&identity, incarnation) {
+        let is_expired = now >= until + self.time_to_refute_added(identity.node, until);
+        if is_disabled || is_expired || !self.table.is_suspect(&identity, incarnation) {
             self.suspicions.stop_notifying(suspect);
             return;
         }
@@ -279,7 +348,7 @@ impl Swim {
         };
         self.outbox
             .send_members(now, &mut self.rng, identity, &[suspicion]);
-        let after = self.config.suspect_for / NOTIFICATIONS;
+        let after = self.slowdown.config().suspect_for / NOTIFICATIONS;
         let again = MembershipTimer::NotifySuspect(suspect, until);
         self.timers.add(now + after, again);
     }
@@ -350,6 +419,7 @@ impl Swim {
 fn is_failure_decision(timer: &MembershipTimer) -> bool {
     match timer {
         MembershipTimer::Foca(timer) => matches!(timer, Timer::ChangeSuspectToDown { .. }),
+        MembershipTimer::Extended(_, timer) => is_failure_decision(timer),
         MembershipTimer::ConfirmDown(_)
         | MembershipTimer::SuspicionTimeout(_)
         | MembershipTimer::ConfirmationTimeout(_) => true,

@@ -10,6 +10,7 @@ mod network;
 mod partition;
 mod probe;
 mod random_input;
+mod record_size;
 mod stream_ping;
 
 use std::time::Duration;

@@ -5,9 +5,10 @@
 
 mod reannounce;
 mod send_queues;
+mod timer_delay;
 mod transmit;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -16,7 +17,11 @@ pub(super) use self::send_queues::QUEUE_MAX;
 pub(super) use self::{reannounce::FEW_ENTRIES, send_queues::QueuedMessage};
 use self::{
     reannounce::RecentWrites,
-    send_queues::{Overflow, SendQueues},
+    send_queues::{
+        IhaveRound::{self, First, Late, Second},
+        Overflow, SendQueues,
+    },
+    timer_delay::TimerDelay,
 };
 use super::{
     NetDbConfig, PUSHES_MAX, PushScheme, RANDOM_MAX,
@@ -32,7 +37,11 @@ const ENTRIES_PER_SELECTION: u64 = 32;
 ///
 /// In a larger network the nodes forward log entries to each other, because each datagram costs the owner some
 /// microseconds.
-const OWNER_PUSHES_TO: usize = 64;
+const OWNER_PUSHES_TO: usize = 256;
+/// In a ring of more nodes than this, a log entry that its owner has pushed to all is announced later, and only to the two
+/// neighbours. Each announcement costs as much as a push, and the owner needs some time to reach all nodes.
+const LARGE_RING: usize = 64;
+const LATE_IHAVE_FACTOR: u32 = 4;
 /// In a ring of at most this many nodes, log entries are also announced to the push targets. Otherwise one lost push
 /// would go unnoticed, because the ring has hardly any other nodes.
 const SMALL_RING: usize = 4;
@@ -54,6 +63,7 @@ pub(crate) struct Gossip {
     is_lossy: bool,
     lossy_until: Instant,
     recent_writes: Option<RecentWrites>,
+    timer_delay: TimerDelay,
     /// Members that do not answer or are suspected.
     silent: BTreeSet<NodeId>,
     /// Nodes whose queue was dropped at its limit. They need a digest.
@@ -72,6 +82,7 @@ impl Gossip {
             is_lossy: false,
             lossy_until: now,
             recent_writes: None,
+            timer_delay: TimerDelay::default(),
             silent: BTreeSet::new(),
             overflowed: BTreeSet::new(),
             overflows: 0,
@@ -80,7 +91,7 @@ impl Gossip {
 
     /// Changes the delay of announcements.
     #[cfg(test)]
-    pub(crate) fn announce_after(&mut self, delay: std::time::Duration) {
+    pub(crate) fn announce_after(&mut self, delay: Duration) {
         let config = Arc::make_mut(&mut self.config);
         (config.first_ihave, config.second_ihave) = (delay, delay);
     }
@@ -101,6 +112,23 @@ impl Gossip {
     /// Returns the time of the last input.
     pub(crate) fn now(&self) -> Instant {
         self.queues.now()
+    }
+
+    /// Records that the timer for `deadline` has expired now.
+    pub(crate) fn record_wake(&mut self, now: Instant, deadline: Instant) {
+        if !self.config.mutated.has(Mutation::IgnoreOverload) {
+            self.timer_delay.record(now, deadline, self.is_lossy);
+            self.queues.set_delay(self.delay());
+        }
+    }
+
+    /// Returns how long this node waits for a processor; zero unless it is overloaded.
+    pub(crate) fn delay(&self) -> Duration {
+        self.timer_delay.get()
+    }
+
+    pub(crate) fn is_overloaded(&self) -> bool {
+        !self.delay().is_zero()
     }
 
     /// Returns the number of queued messages, and of queues that were dropped at their limit.
@@ -144,9 +172,11 @@ impl Gossip {
         self.queues.set_now(now);
         self.schedule_reannounce(now, ring, log, seq);
         let is_due = |node: NodeId| Some(node) != from && node != log.owner;
-        let is_ours = log.owner == self.me;
-        let goes_to_all = ring.len() <= OWNER_PUSHES_TO
-            && (is_ours || (from == Some(log.owner) && !self.is_lossy()));
+        // The leader sends the log of the cluster.
+        let is_ours = from.is_none();
+        let is_from_writer = from == Some(log.owner) || log.owner == NodeId::CLUSTER;
+        let is_expected = self.is_overloaded() || (is_from_writer && !self.is_lossy());
+        let goes_to_all = ring.len() <= OWNER_PUSHES_TO && (is_ours || is_expected);
         let mut pushed = [None; PUSHES_MAX];
         if !goes_to_all {
             pushed = self.push_to_ring(ring, log, seq, is_due);
@@ -155,36 +185,38 @@ impl Gossip {
                 self.queue_entry(node, log, seq);
             }
         }
-        let is_enough = is_ours && goes_to_all && ring.len() > SMALL_RING;
+        // An overloaded node leaves lost pushes to the digests.
+        let is_enough = (is_ours || self.is_overloaded()) && goes_to_all && ring.len() > SMALL_RING;
         if seq == 0 || is_enough {
             return;
         }
-        let mut announce = |first: bool, node: NodeId| {
-            let after = if first {
-                self.config.first_ihave
-            } else {
-                self.config.second_ihave
+        let mut announce = |round: IhaveRound, node: NodeId| {
+            let after = match round {
+                First => self.config.first_ihave,
+                Second => self.config.second_ihave,
+                Late => LATE_IHAVE_FACTOR * self.config.second_ihave,
             };
             self.queues
-                .schedule_ihave(first, now + after, node, log, seq);
+                .schedule_ihave(round, now + after, node, log, seq);
         };
         if ring.len() <= SMALL_RING {
             for node in ring.others().filter(|node| is_due(*node)) {
-                announce(true, node);
-                announce(false, node);
+                announce(First, node);
+                announce(Second, node);
             }
         } else {
             let near = self.config.scheme.near;
             // A busy node may need some milliseconds to read the push of the owner.
-            let announced: &[(bool, usize)] = match goes_to_all {
-                true => &[(false, 1), (false, 2)],
-                false => &[(true, near + 1), (false, near + 2)],
+            let announced: &[(IhaveRound, usize)] = match goes_to_all {
+                true if ring.len() > LARGE_RING => &[(Late, 1)],
+                true => &[(Second, 1), (Second, 2)],
+                false => &[(First, near + 1), (Second, near + 2)],
             };
-            for &(first, distance) in announced {
+            for &(round, distance) in announced {
                 let announced = ring.past(&self.silent, distance);
                 for node in announced.filter(|node| is_due(*node) && !pushed.contains(&Some(*node)))
                 {
-                    announce(first, node);
+                    announce(round, node);
                 }
             }
         }

@@ -46,9 +46,10 @@ impl Gossip {
         self.is_lossy = is_lossy;
     }
 
-    /// Returns whether datagrams are being lost, according to membership or to a recently lost push.
+    /// Returns whether datagrams are being lost, according to membership or to a recently lost push. With overload,
+    /// they are more likely late.
     pub(crate) fn is_lossy(&self) -> bool {
-        self.is_lossy || self.queues.now() < self.lossy_until
+        (self.is_lossy || self.queues.now() < self.lossy_until) && !self.is_overloaded()
     }
 
     /// Records the loss of a push: a log entry had to be pulled.

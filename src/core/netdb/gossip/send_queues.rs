@@ -1,13 +1,13 @@
 //! The send queues: log entries and control messages that wait to be sent to each node.
 //!
-//! The owner pushes a new log entry immediately: to all nodes of a small network, otherwise to ring ±1 and two random
+//! The owner pushes a new log entry immediately: to all nodes of a network of up to 256, otherwise to ring ±1 and two random
 //! nodes, which forward it. It is announced to the next two steps of the ring after 5 and 20 ms. The two ring
 //! neighbours guarantee coverage if no datagram is lost; the later announcements repair losses. The entries of a
 //! burst go to only one random node. In a very small ring they are also announced to the nodes to which they were
 //! pushed.
 //!
-//! - Each node gets one flush per millisecond. The first log entry after an idle time is sent immediately; the
-//!   following ones share datagrams.
+//! - Each node gets one flush per millisecond, or fewer while this node is overloaded. The first log entry after an
+//!   idle time is sent immediately; the following ones share datagrams.
 //! - Control messages are sent first, then own writes, then forwarded ones. Networks share the bandwidth by bytes.
 //! - A flush is limited to [`FLUSH_BYTES`], so that a burst does not overload the receiver.
 //! - A queue that reaches [`QUEUE_MAX`] is dropped, and its node gets a digest instead. So the cost of a slow node
@@ -49,6 +49,14 @@ pub(crate) enum QueuedMessage {
     Digest(Digest),
     ProgressQuery(ProgressQuery),
     ProgressReport(ProgressReport),
+}
+
+/// The delay after which a log entry is announced.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum IhaveRound {
+    First,
+    Second,
+    Late,
 }
 
 /// The queued log entries of one network.
@@ -138,6 +146,8 @@ impl NodeQueue {
 pub(crate) struct SendQueues {
     me: NodeId,
     now: Instant,
+    /// Additional time between two flushes to one node.
+    delay: Duration,
     queues: BTreeMap<NodeId, NodeQueue>,
     /// Nodes that are being flushed, in round-robin order.
     ready: VecDeque<NodeId>,
@@ -146,9 +156,8 @@ pub(crate) struct SendQueues {
     /// Size of `flushed` at which expired nodes are removed.
     flushed_max: usize,
     wakeups: BTreeSet<(Instant, NodeId)>,
-    /// Scheduled announcements, each list sorted by time.
-    first_ihaves: VecDeque<(Instant, NodeId, LogId, u64)>,
-    second_ihaves: VecDeque<(Instant, NodeId, LogId, u64)>,
+    /// Scheduled announcements for each [`IhaveRound`], sorted by time.
+    ihaves: [VecDeque<(Instant, NodeId, LogId, u64)>; 3],
 }
 
 /// The queue of a node reached its limit and was dropped.
@@ -160,13 +169,13 @@ impl SendQueues {
         Self {
             me,
             now: Instant::default(),
+            delay: Duration::ZERO,
             queues: BTreeMap::new(),
             ready: VecDeque::new(),
             flushed: BTreeMap::new(),
             flushed_max: FLUSHED_MIN,
             wakeups: BTreeSet::new(),
-            first_ihaves: VecDeque::new(),
-            second_ihaves: VecDeque::new(),
+            ihaves: Default::default(),
         }
     }
 
@@ -178,6 +187,11 @@ impl SendQueues {
     /// Sets the current time.
     pub(crate) fn set_now(&mut self, now: Instant) {
         self.now = self.now.max(now);
+    }
+
+    /// Sets the additional time between two flushes to one node.
+    pub(super) fn set_delay(&mut self, delay: Duration) {
+        self.delay = delay;
     }
 
     fn queue(&mut self, to: NodeId) -> &mut NodeQueue {
@@ -219,20 +233,16 @@ impl SendQueues {
         }
     }
 
-    /// Schedules the first or the second announcement of a log entry to a node.
+    /// Schedules an announcement of a log entry to a node.
     pub(crate) fn schedule_ihave(
         &mut self,
-        first: bool,
+        round: IhaveRound,
         at: Instant,
         to: NodeId,
         log: LogId,
         seq: u64,
     ) {
-        let list = if first {
-            &mut self.first_ihaves
-        } else {
-            &mut self.second_ihaves
-        };
+        let list = &mut self.ihaves[round as usize];
         if list.len() < IHAVES_MAX {
             list.push_back((at, to, log, seq));
         }
@@ -250,7 +260,7 @@ impl SendQueues {
             }
         }
         let mut due: BTreeMap<(NodeId, LogId), Vec<(u64, u64)>> = BTreeMap::new();
-        for list in [&mut self.first_ihaves, &mut self.second_ihaves] {
+        for list in &mut self.ihaves {
             while let Some((_, to, log, seq)) = list.pop_front_if(|(at, ..)| *at <= now) {
                 // After a delay both announcements of a log entry may be due; one is enough.
                 due.entry((to, log)).or_default().push((seq, seq));
@@ -270,8 +280,8 @@ impl SendQueues {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let ihaves = [self.first_ihaves.front(), self.second_ihaves.front()];
-        let ihaves = ihaves.into_iter().flatten().map(|(at, ..)| *at);
+        let ihaves = self.ihaves.iter().filter_map(VecDeque::front);
+        let ihaves = ihaves.map(|(at, ..)| *at);
         ihaves
             .chain(self.wakeups.first().map(|(until, _)| *until))
             .min()
@@ -365,7 +375,7 @@ impl SendQueues {
     /// Ends the flush of the first node in the `ready` list.
     fn end_flush(&mut self, to: NodeId) {
         self.ready.pop_front();
-        let until = self.now + FLUSH_EVERY;
+        let until = self.now + FLUSH_EVERY + self.delay;
         self.flushed.insert(to, until);
         match self.queues.get_mut(&to) {
             Some(queue) if !queue.is_empty() => {
@@ -558,8 +568,9 @@ mod tests {
     #[test]
     fn overdue_announcements_are_merged() {
         let mut queues = SendQueues::new(ME);
-        for (first, millis, seq) in [(true, 2, 1), (true, 2, 2), (false, 1, 1), (false, 2, 5)] {
-            queues.schedule_ihave(first, after(millis), PEER, log(1, 1), seq);
+        let (first, second) = (IhaveRound::First, IhaveRound::Second);
+        for (round, millis, seq) in [(first, 2, 1), (first, 2, 2), (second, 1, 1), (second, 2, 5)] {
+            queues.schedule_ihave(round, after(millis), PEER, log(1, 1), seq);
         }
 
         queues.handle_timeout(after(9));

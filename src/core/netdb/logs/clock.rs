@@ -10,6 +10,8 @@ pub(crate) struct WriteClock {
     pub(crate) offset: i64,
     /// The greatest timestamp of this node's entries.
     pub(crate) newest_own: Hlc,
+    /// While all members accept timestamps in the future: the greatest one that an attachment may have kept.
+    pub(crate) tolerated: Option<Hlc>,
 }
 
 impl WriteClock {
@@ -18,6 +20,7 @@ impl WriteClock {
             latest: Hlc::default().tick(wall),
             offset: 0,
             newest_own: Hlc::default(),
+            tolerated: None,
         }
     }
 

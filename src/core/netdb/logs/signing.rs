@@ -106,7 +106,8 @@ pub(crate) fn read_entries(bytes: &[u8]) -> Result<Vec<LogEntry<'_>>, RejectReas
 #[derive(Debug)]
 pub(crate) struct Verifier {
     signer: Arc<dyn Signer>,
-    keys: BTreeMap<NodeId, PublicKey>,
+    /// Each with the hash of the certificate that proved it.
+    keys: BTreeMap<NodeId, (PublicKey, Option<Hash>)>,
 }
 
 impl Verifier {
@@ -171,17 +172,21 @@ impl Verifier {
         let offered = entries.iter().rev().find(is_identity);
         let offered = offered.filter(|_| log.network == NetworkId::CLUSTER);
         let offered = offered.and_then(|hashed| hashed.entry.value);
-        let proven = offered.and_then(|identity| self.signer.key_of(log.owner, Some(identity)));
-        if let Some(key) = proven {
-            self.keys.insert(log.owner, key.clone());
-            return Some(key);
-        }
-        if let Some(key) = self.keys.get(&log.owner) {
+        let proven = offered.and_then(|identity| self.prove(log.owner, Some(identity)));
+        proven
+            .or_else(|| Some(self.keys.get(&log.owner)?.0.clone()))
+            .or_else(|| self.prove(log.owner, stored_identity(cluster, log.owner).as_deref()))
+    }
+
+    /// Returns the key in a valid certificate of the owner. The same certificate is verified only once.
+    fn prove(&mut self, owner: NodeId, identity: Option<&[u8]>) -> Option<PublicKey> {
+        let digest = identity.map(hash);
+        let cached = self.keys.get(&owner).filter(|(_, known)| *known == digest);
+        if let Some((key, _)) = cached {
             return Some(key.clone());
         }
-        let stored = stored_identity(cluster, log.owner);
-        let key = self.signer.key_of(log.owner, stored.as_deref())?;
-        self.keys.insert(log.owner, key.clone());
+        let key = self.signer.key_of(owner, identity)?;
+        self.keys.insert(owner, (key.clone(), digest));
         Some(key)
     }
 }

@@ -12,6 +12,7 @@ use std::{
 use super::{
     super::{
         BODY_MAX,
+        gossip::Gossip,
         logs::{BucketSet, Log, LogStore, LogUpdateSource},
         message::{Fetch, LogSummary, SyncQuery, SyncRequest, SyncResponse, SyncResult},
     },
@@ -32,6 +33,10 @@ const FEW_LOGS: usize = 64;
 const MANY_LOGS: usize = 256;
 /// How long a part is requested from one member only.
 const EXCLUSIVE_FOR: Duration = Duration::from_millis(500);
+/// An overloaded node waits this long for a response before it asks a second member for the same network.
+const SINGLE_FOR: Duration = Duration::from_secs(2);
+/// After a sync it pauses for this many times the delay of its timers, because digests always differ while many nodes write.
+const DELAYS_PER_PAUSE: u32 = 4;
 /// Timeout of a request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a member is asked again that did not answer.
@@ -119,6 +124,8 @@ pub(crate) struct SyncClient {
     pub(crate) empty_pages: BTreeMap<NodeId, u32>,
     /// The beginning of a log that continues on the next page.
     pub(crate) cut: BTreeMap<NodeId, PartialLog>,
+    /// For each network, until when an overloaded node starts no further sync.
+    paused: BTreeMap<NetworkId, Instant>,
     calls: VecDeque<StreamCall>,
     /// Number of requests so far, and of their bytes.
     pub(crate) count: u64,
@@ -145,6 +152,7 @@ impl SyncClient {
     pub(crate) fn forget_network(&mut self, network: NetworkId) {
         self.scheduled
             .retain(|(_, scheduled), _| *scheduled != network);
+        self.paused.remove(&network);
         for call in self.in_flight.values_mut() {
             call.is_outdated |= call.network == network;
         }
@@ -198,6 +206,13 @@ impl SyncClient {
             scope.halve();
         }
         (!scope.is_empty()).then_some(SyncStep::Fetch(scope, from))
+    }
+
+    /// Returns whether a recent request for a network has no response yet.
+    fn is_asking(&self, now: Instant, network: NetworkId) -> bool {
+        let is_recent = |call: &SyncCall| call.until + SINGLE_FOR > now + CALL_TIMEOUT;
+        let mut calls = self.in_flight.values();
+        calls.any(|call| call.network == network && is_recent(call))
     }
 
     /// Returns the parts of a network that were recently requested from members.
@@ -267,6 +282,14 @@ impl SyncClient {
 }
 
 impl AntiEntropy {
+    /// Returns whether an overloaded node is busy with a sync of this network, or has just finished one. Another one would cost a TLS
+    /// handshake and bring the same entries. Later digests show what is still missing.
+    pub(super) fn is_sync_paused(&self, gossip: &Gossip, now: Instant, network: NetworkId) -> bool {
+        let until = self.client.paused.get(&network);
+        gossip.is_overloaded()
+            && (self.client.is_asking(now, network) || until.is_some_and(|until| *until > now))
+    }
+
     pub(crate) fn schedule_sync(&mut self, store: &LogStore, with: NodeId, network: NetworkId) {
         // A node that is not a member cannot be called, so the request would never finish.
         if !store.owners().is_alive(with) {
@@ -336,6 +359,9 @@ impl AntiEntropy {
         let range = (with, NetworkId(0))..=(with, NetworkId(u32::MAX));
         let scheduled = self.client.scheduled.range(range);
         let mut steps = scheduled.filter_map(|(&(_, network), step)| {
+            if parts.gossip.is_overloaded() && self.client.is_asking(now, network) {
+                return None;
+            }
             let step = current_step(parts.store, network, step);
             // In a lossy network or during an initial sync, a quick response matters more than duplicate data.
             let is_urgent = parts.gossip.is_lossy() || self.initial.contains_key(&network);
@@ -392,6 +418,14 @@ impl AntiEntropy {
         if call.is_outdated {
             self.start_sync(parts, now.instant, from);
             return Ok(());
+        }
+        if parts.gossip.is_overloaded() {
+            let until = now.instant + DELAYS_PER_PAUSE * parts.gossip.delay();
+            self.client.paused.insert(call.network, until);
+            if self.is_synced(call.network) {
+                let scheduled = &mut self.client.scheduled;
+                scheduled.retain(|(_, network), _| *network != call.network);
+            }
         }
         let taken = codec::decode::<SyncResponse>(reply)
             .map_err(|_counted| RejectReason::Malformed)

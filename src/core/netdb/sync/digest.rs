@@ -144,13 +144,16 @@ impl AntiEntropy {
                 let (head, _) = parts.store.position(&log);
                 parts.store.record_progress(network, from, head);
             }
+            let is_paused = self.is_sync_paused(parts.gossip, now, network);
             if equal && root.synced && self.is_initial_sync(now, network) {
                 // The peer's root excludes logs of owners that it considers down; this node may know that they are
                 // alive.
-                self.schedule_missing(from, network);
+                if !is_paused {
+                    self.schedule_missing(from, network);
+                }
             } else if equal {
                 self.mark_range_synced(now, network, &BucketSet::whole(), root.synced);
-            } else {
+            } else if !is_paused {
                 differs = true;
                 self.schedule_sync(parts.store, from, network);
                 if parts.gossip.is_lossy() || digest.answer {

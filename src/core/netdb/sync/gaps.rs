@@ -10,9 +10,9 @@ use super::{
         gossip::{FEW_ENTRIES, QueuedMessage},
         logs::BURST_TIMEOUT,
     },
-    AntiEntropy, LogId, NetDbConfig, SyncContext,
+    AntiEntropy, DELAYS_PER_RESPONSE, LogId, NetDbConfig, SyncContext,
 };
-use crate::model::{Instant, NodeId};
+use crate::model::{Instant, NetworkId, NodeId};
 
 /// Limit of logs with gaps. Gaps in further logs are left to anti-entropy.
 const GAPS_MAX: usize = 4096;
@@ -85,7 +85,9 @@ impl Gaps {
             let missing = pending.missing(store, &log, up_to, PULL_RANGES);
             let not_received: u64 = missing.iter().map(|range| range.1 - range.0 + 1).sum();
             let is_little = not_received <= FEW_ENTRIES as u64;
-            if is_little && !missing.is_empty() && sync.is_synced(log.network) {
+            // A node that has just started may not know this one yet.
+            let is_new_node = log.network == NetworkId::CLUSTER && store.position(&log).0 == 0;
+            if is_little && !missing.is_empty() && !is_new_node && sync.is_synced(log.network) {
                 gossip.record_loss();
             }
             let is_hasty = is_little && gossip.is_lossy();
@@ -109,7 +111,7 @@ impl Gaps {
             let holders = gap.from.iter().cycle().skip(gap.pulls as usize);
             let asked: Vec<NodeId> = holders.take(at_once.min(gap.from.len())).copied().collect();
             gap.pulls += 1;
-            gap.at = now + again;
+            gap.at = now + again + DELAYS_PER_RESPONSE * gossip.delay();
             if gap.pulls > pulls_max {
                 self.logs.remove(&log);
                 sync.schedule_sync(store, asked[0], log.network);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     super::logs::{BucketSet, LogStore},
-    AntiEntropy, SyncContext, SyncState,
+    AntiEntropy, DELAYS_PER_RESPONSE, SyncContext, SyncState,
     client::SyncStep,
 };
 use crate::model::{Instant, NetworkId, NodeId};
@@ -109,7 +109,10 @@ impl AntiEntropy {
 
     /// Returns how long to wait for a response before more members are asked, and how much that round counts.
     fn hedge_after(&self, parts: &mut SyncContext<'_>, network: NetworkId) -> (Duration, u32) {
-        if parts.gossip.is_lossy() && parts.store.ring(network).len() <= 2 * NEAREST {
+        if parts.gossip.is_overloaded() {
+            let response = DELAYS_PER_RESPONSE * parts.gossip.delay();
+            (self.config.pull_again + response, 1)
+        } else if parts.gossip.is_lossy() && parts.store.ring(network).len() <= 2 * NEAREST {
             (self.config.pull_again / ROUND_WEIGHT, 1)
         } else {
             (self.config.pull_again, ROUND_WEIGHT)
@@ -147,10 +150,14 @@ impl AntiEntropy {
         } else {
             (ROUNDS_PER_STEP, 1, HEDGE_TO)
         };
+        let is_paused = self.is_sync_paused(parts.gossip, now, network);
         let Some(joining) = self.initial.get_mut(&network) else {
             return;
         };
         joining.hedge_at = now + after;
+        if is_paused {
+            return;
+        }
         joining.hedges_left = joining.hedges_left.saturating_sub(counts);
         joining.hedged += counts;
         let asked_before = joining.asked_to;

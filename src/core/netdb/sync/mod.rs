@@ -32,6 +32,9 @@ use super::{
 };
 use crate::model::{Instant, NetworkId, Now};
 
+/// How often an exchange of datagrams waits for a processor if both nodes are overloaded.
+const DELAYS_PER_RESPONSE: u32 = 3;
+
 /// The parts of the database that anti-entropy reads and changes.
 #[derive(Debug)]
 pub(crate) struct SyncContext<'a> {

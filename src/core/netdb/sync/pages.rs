@@ -148,6 +148,14 @@ impl SyncClient {
             // A log entry from an earlier page may have been deleted and garbage-collected since.
             entries.retain(|entry| entry.seq > floor || ranges_contain(kept, entry.seq));
         }
+        let (through, floor) = store.position(&log);
+        if !whole.signed_head.head.is_after(through, floor) {
+            // It has arrived meanwhile, so its signature does not matter.
+            return Ok(PageResult {
+                is_new_data: false,
+                is_complete: true,
+            });
+        }
         let entries = HashedEntry::all(&entries);
         if !store.verify_head(&log, &entries, &whole.signed_head)? {
             pending.buffer(
@@ -170,10 +178,10 @@ impl SyncClient {
         };
         match pending.advance(store, now.instant, source, update)? {
             UpdateResult::HeadMismatch => Err(RejectReason::Inconsistent),
-            advance @ (UpdateResult::Advanced | UpdateResult::AlreadyKnown) => {
+            UpdateResult::Advanced | UpdateResult::AlreadyKnown => {
                 pending.trim(store, now.instant, log);
                 Ok(PageResult {
-                    is_new_data: advance == UpdateResult::Advanced,
+                    is_new_data: true,
                     is_complete: true,
                 })
             }

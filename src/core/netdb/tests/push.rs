@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use super::net::{APP, TestNetwork};
-use crate::netdb::ACCEPT_UNSYNCED_AFTER;
+use super::net::{APP, TestNetwork, key, table};
+use crate::{
+    model::{NetworkId, Value},
+    netdb::{ACCEPT_UNSYNCED_AFTER, PutMode},
+};
 
 /// Writes an entry on one of eight nodes. Returns how many duplicates all nodes received.
 fn duplicates(is_lossy: bool) -> u64 {
@@ -28,6 +31,22 @@ fn duplicates(is_lossy: bool) -> u64 {
 #[test]
 fn small_network_gets_each_write_once_from_its_owner() {
     assert_eq!(duplicates(false), 0);
+}
+
+#[test]
+fn network_of_seventy_nodes_gets_each_write_once_from_its_owner() {
+    let mut net = TestNetwork::new(70);
+    let (name, value) = (table(), Value::new(b"v").unwrap());
+    let now = net.now;
+    let writer = net.dbs.get_mut(&1).unwrap();
+
+    let address = (NetworkId::CLUSTER, &name, &key("web"));
+    writer.put(now, address, &value, PutMode::Upsert).unwrap();
+    net.deliver_all();
+
+    for db in net.dbs.values() {
+        assert_eq!((db.stats().applied, db.stats().duplicates), (1, 0));
+    }
 }
 
 #[test]

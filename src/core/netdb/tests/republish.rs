@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::net::{APP, TestNetwork, key, table};
 use crate::{
-    model::{NetworkId, Now, Value},
+    model::{NetworkId, NodeId, Now, Value},
     netdb::PutMode,
 };
 
@@ -42,6 +42,27 @@ fn entries_from_the_future_are_published_again_when_the_clock_is_corrected() {
         assert_eq!(net.seen(node, "gone"), None);
     }
     assert_eq!(net.root(1), net.root(2));
+}
+
+#[test]
+fn entries_stay_visible_while_they_are_published_again_unless_a_peer_rejects_the_future() {
+    let mut net = with_fast_clock();
+    let epochs = |net: &TestNetwork| -> Vec<u64> {
+        let logs = net.dbs[&1].view_logs().into_iter().map(|log| log.log);
+        let of_app = logs.filter(|log| log.network == APP && log.owner == NodeId(2));
+        of_app.map(|log| log.epoch).collect()
+    };
+    let before = epochs(&net);
+    net.dbs.get_mut(&2).unwrap().set_peers_reject_future(false);
+
+    net.run(Duration::from_secs(3));
+    let tolerated = epochs(&net);
+    net.dbs.get_mut(&2).unwrap().set_peers_reject_future(true);
+    net.run(Duration::from_secs(3));
+
+    assert_eq!(tolerated, before);
+    assert_ne!(epochs(&net), before);
+    assert_eq!(net.seen(1, "a").as_deref(), Some("1"));
 }
 
 #[test]

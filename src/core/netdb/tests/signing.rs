@@ -1,6 +1,6 @@
 //! Nodes learn the public keys of other nodes from the certificates in the database.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use super::net::{APP, TestNetwork};
 use crate::{
@@ -12,6 +12,11 @@ use crate::{
 /// Signs for one node, and accepts the published identities of others.
 #[derive(Debug)]
 struct Certified(NodeId);
+
+thread_local! {
+    /// Number of certificates that the nodes of this test have verified.
+    static VERIFIED: Cell<usize> = const { Cell::new(0) };
+}
 
 fn signature(key: &[u8], message: &[u8]) -> Signature {
     let mut signature = [0; 64];
@@ -30,6 +35,7 @@ impl Signer for Certified {
 
     fn key_of(&self, node: NodeId, identity: Option<&[u8]>) -> Option<PublicKey> {
         let identity = identity.filter(|identity| **identity == node.0.to_be_bytes());
+        VERIFIED.set(VERIFIED.get() + usize::from(identity.is_some()));
         identity.map(Arc::from)
     }
 
@@ -64,6 +70,22 @@ fn every_node_publishes_its_identity_before_its_entries() {
         let stats = net.dbs[&node].stats();
         assert!(stats.faulty.is_empty(), "{stats:?}");
     }
+}
+
+#[test]
+fn certificate_is_not_verified_again_after_a_restart_of_its_owner() {
+    let mut net = net(2);
+    net.attach([1], APP);
+    assert_eq!(VERIFIED.get(), 1);
+
+    net.restart(1, 2);
+    net.attach([1], APP);
+    net.put(1, "web", "v");
+    net.run(Duration::from_secs(2));
+
+    let logs = net.dbs[&2].logs();
+    assert_eq!(logs.map(|(log, ..)| log.generation.0).max(), Some(2));
+    assert_eq!(VERIFIED.get(), 1);
 }
 
 #[test]

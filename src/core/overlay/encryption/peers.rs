@@ -97,6 +97,17 @@ impl WireguardPeers {
         changes
     }
 
+    /// Like [`Self::handle_record`], while there is no interface to change. Saves the derivation of the preshared key.
+    pub fn store_record(&mut self, node: NodeId, record: Option<WireguardRecord>) {
+        if let Some(before) = self.records.remove(&node) {
+            self.nodes.remove(&before.interface);
+        }
+        if let Some(record) = record.filter(|record| !self.nodes.contains_key(&record.interface)) {
+            self.records.insert(node, record);
+            self.nodes.insert(record.interface, node);
+        }
+    }
+
     /// Sets the nodes with a [stale](crate::stale) record. They keep their preshared keys, because they cannot follow a rotation.
     /// Returns whether the peers must be compared, because such a node has returned.
     pub fn set_away(&mut self, nodes: BTreeSet<NodeId>) -> bool {

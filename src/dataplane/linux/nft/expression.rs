@@ -1,5 +1,7 @@
 //! The instructions of the kernel's rule interpreter, and their encoding. The constants have the names of `nf_tables.h`.
 
+use std::ops::Range;
+
 use nix::libc;
 
 use super::{TableFamily, netlink::Attributes, value::REGISTER_SIZE};
@@ -8,6 +10,9 @@ use crate::core::model::Family;
 const NFTA_CMP_SREG: u16 = 1;
 const NFTA_CMP_OP: u16 = 2;
 const NFTA_CMP_DATA: u16 = 3;
+const NFTA_CT_DREG: u16 = 1;
+const NFTA_CT_KEY: u16 = 2;
+const NFTA_CT_SREG: u16 = 4;
 const NFTA_DATA_VERDICT: u16 = 2;
 const NFTA_DUP_SREG_ADDR: u16 = 1;
 const NFTA_DUP_SREG_DEV: u16 = 2;
@@ -16,8 +21,15 @@ const NFTA_EXPR_DATA: u16 = 2;
 const NFTA_FIB_DREG: u16 = 1;
 const NFTA_FIB_RESULT: u16 = 2;
 const NFTA_FIB_FLAGS: u16 = 3;
-const NFTA_FIB_F_DADDR: u32 = 2;
+pub(super) const NFTA_FIB_F_SADDR: u32 = 1;
+pub(super) const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
+const NFTA_HASH_SREG: u16 = 1;
+const NFTA_HASH_DREG: u16 = 2;
+const NFTA_HASH_LEN: u16 = 3;
+const NFTA_HASH_MODULUS: u16 = 4;
+const NFTA_HASH_SEED: u16 = 5;
+const NFTA_HASH_OFFSET: u16 = 6;
 const NFTA_IMMEDIATE_DREG: u16 = 1;
 const NFTA_IMMEDIATE_DATA: u16 = 2;
 const NFTA_LOOKUP_SET: u16 = 1;
@@ -35,6 +47,7 @@ const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 const NFTA_NG_DREG: u16 = 1;
 const NFTA_NG_MODULUS: u16 = 2;
 const NFTA_NG_TYPE: u16 = 3;
+const NFTA_NG_OFFSET: u16 = 4;
 const NFTA_PAYLOAD_DREG: u16 = 1;
 const NFTA_PAYLOAD_BASE: u16 = 2;
 const NFTA_PAYLOAD_OFFSET: u16 = 3;
@@ -42,7 +55,12 @@ const NFTA_PAYLOAD_LEN: u16 = 4;
 const NFTA_PAYLOAD_SREG: u16 = 5;
 const NFTA_PAYLOAD_CSUM_TYPE: u16 = 6;
 const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
+const NFTA_PAYLOAD_CSUM_FLAGS: u16 = 8;
+const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+const NFTA_TARGET_NAME: u16 = 1;
+const NFTA_TARGET_REV: u16 = 2;
+const NFTA_TARGET_INFO: u16 = 3;
 const NFTA_VERDICT_CODE: u16 = 1;
 
 /// A position in the registers, in bytes from the first one.
@@ -73,10 +91,14 @@ pub(super) enum Source {
     /// One of `NFT_META_*`.
     Meta(i32),
     Payload(Field),
-    /// The route type of the destination address, one of `RTN_*`.
-    DestinationType,
-    /// A random number below this one.
-    Random(u32),
+    /// One of `NFT_CT_*`.
+    Connection(i32),
+    /// The route type, one of `RTN_*`, of the address that one of `NFTA_FIB_F_*` selects.
+    AddressType(u32),
+    /// A random number in a range.
+    Random(Range<u32>),
+    /// A number in a range that depends only on this many bytes in the register.
+    Hash(Range<u32>, usize),
     /// The entry of a map for the key that the register contains. The rule ends if there is none.
     Map(String),
 }
@@ -96,14 +118,20 @@ pub(super) enum Expression {
     Counter,
     /// `NF_ACCEPT` or `NF_DROP`.
     Verdict(i32),
+    /// The target of iptables, which more kernels have than the expression `queue`.
+    Queue(u16),
     NoTrack,
     /// Writes one of `NFT_META_*`.
     SetMeta(i32),
+    /// Writes one of `NFT_CT_*`.
+    SetConnection(i32),
     /// Writes bytes of a header, and corrects the checksum at an offset in it.
     SetPayload {
         field: Field,
         from: Register,
         checksum: Option<u32>,
+        /// Whether the bytes are also part of the checksum of TCP and UDP.
+        is_in_pseudo_header: bool,
     },
     /// `kind` is `NFT_NAT_SNAT` or `NFT_NAT_DNAT`.
     Nat {
@@ -112,7 +140,7 @@ pub(super) enum Expression {
         port: Option<Register>,
     },
     Duplicate {
-        interface: Register,
+        interface: Option<Register>,
     },
 }
 
@@ -188,21 +216,37 @@ impl Expression {
                     .nested(NFTA_IMMEDIATE_DATA, &verdict);
                 ("immediate", data)
             }
+            Self::Queue(number) => {
+                // `struct xt_NFQ_info_v2` with padding: the first queue, the number of queues, and `bypass`.
+                let info = [*number, 1, 1, 0].map(u16::to_ne_bytes).concat();
+                let data = data
+                    .text(NFTA_TARGET_NAME, "NFQUEUE")
+                    .number(NFTA_TARGET_REV, 2);
+                ("target", data.bytes(NFTA_TARGET_INFO, &info))
+            }
             Self::NoTrack => ("notrack", data),
             Self::SetMeta(key) => {
                 let data = data.number(NFTA_META_KEY, *key as u32);
                 ("meta", data.number(NFTA_META_SREG, first))
             }
+            Self::SetConnection(key) => {
+                let data = data.number(NFTA_CT_KEY, *key as u32);
+                ("ct", data.number(NFTA_CT_SREG, first))
+            }
             Self::SetPayload {
                 field,
                 from,
                 checksum,
+                is_in_pseudo_header,
             } => {
                 let mut data = field.encode().number(NFTA_PAYLOAD_SREG, from.number());
                 if let Some(offset) = checksum {
                     data = data
                         .number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
                         .number(NFTA_PAYLOAD_CSUM_OFFSET, *offset);
+                }
+                if *is_in_pseudo_header {
+                    data = data.number(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
                 }
                 ("payload", data)
             }
@@ -218,7 +262,10 @@ impl Expression {
             }
             Self::Duplicate { interface } => {
                 let data = data.number(NFTA_DUP_SREG_ADDR, first);
-                ("dup", data.number(NFTA_DUP_SREG_DEV, interface.number()))
+                match interface {
+                    Some(index) => ("dup", data.number(NFTA_DUP_SREG_DEV, index.number())),
+                    None => ("dup", data),
+                }
             }
         };
         Attributes::default()
@@ -244,19 +291,35 @@ impl Source {
                 "payload",
                 field.encode().number(NFTA_PAYLOAD_DREG, register),
             ),
-            Self::DestinationType => {
+            Self::Connection(key) => {
+                let data = data.number(NFTA_CT_DREG, register);
+                ("ct", data.number(NFTA_CT_KEY, *key as u32))
+            }
+            Self::AddressType(address) => {
                 let data = data
                     .number(NFTA_FIB_DREG, register)
                     .number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE)
-                    .number(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
+                    .number(NFTA_FIB_FLAGS, *address);
                 ("fib", data)
             }
-            Self::Random(modulus) => {
+            Self::Random(range) => {
                 let data = data
                     .number(NFTA_NG_DREG, register)
-                    .number(NFTA_NG_MODULUS, *modulus)
+                    .number(NFTA_NG_MODULUS, range.end - range.start)
+                    .number(NFTA_NG_OFFSET, range.start)
                     .number(NFTA_NG_TYPE, libc::NFT_NG_RANDOM as u32);
                 ("numgen", data)
+            }
+            Self::Hash(range, length) => {
+                // Without a seed, each rule has a random one.
+                let data = data
+                    .number(NFTA_HASH_SREG, register)
+                    .number(NFTA_HASH_DREG, register)
+                    .number(NFTA_HASH_LEN, *length as u32)
+                    .number(NFTA_HASH_MODULUS, range.end - range.start)
+                    .number(NFTA_HASH_SEED, 0)
+                    .number(NFTA_HASH_OFFSET, range.start);
+                ("hash", data)
             }
             Self::Map(name) => {
                 let data = data

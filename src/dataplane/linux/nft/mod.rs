@@ -22,9 +22,11 @@
 //! # }
 //! ```
 
+pub(super) mod conntrack;
 mod expression;
 mod netlink;
 pub mod operand;
+pub(super) mod queue;
 mod rule;
 mod table;
 mod transaction;
@@ -36,3 +38,4 @@ pub use rule::Rule;
 pub use table::{Table, TableFamily};
 pub use transaction::{Chain, Hook, Transaction};
 pub use value::{Address, InterfaceName, Map, Protocol, Set, Value};
+pub(super) use value::{port_key, typed};

@@ -100,7 +100,12 @@ pub(super) fn batch_marker(kind: i32) -> Vec<u8> {
     encode(kind as u16, 0, [0, 0, 0, SUBSYSTEM], &Attributes::default())
 }
 
-fn encode(kind: u16, flags: i32, netfilter_header: [u8; 4], body: &Attributes) -> Vec<u8> {
+pub(super) fn encode(
+    kind: u16,
+    flags: i32,
+    netfilter_header: [u8; 4],
+    body: &Attributes,
+) -> Vec<u8> {
     let length = (BOTH_HEADERS + body.0.len()) as u32;
     let flags = (libc::NLM_F_REQUEST | flags) as u16;
     let sequence_and_port = [0; 8];
@@ -150,7 +155,7 @@ impl<'a> ReceivedMessage<'a> {
             && text(self.attributes(), NFTA_TABLE) == Some(table)
     }
 
-    fn attributes(&self) -> &'a [u8] {
+    pub(super) fn attributes(&self) -> &'a [u8] {
         let attributes = self.payload.get(BOTH_HEADERS - NETLINK_HEADER..);
         attributes.unwrap_or_default()
     }

@@ -1,6 +1,6 @@
 //! The values with which a rule works: fields and properties of a packet, constants, and entries of maps.
 
-use std::marker::PhantomData;
+use std::{marker::PhantomData, ops::Range};
 
 use nix::libc;
 
@@ -40,9 +40,18 @@ impl<T: Value> Operand<T> {
     }
 
     /// `self map @map`. The rule skips a packet for which the map has no entry.
+    ///
+    /// Do not use the result as part of another key: the program `nft` aborts when it lists such a rule.
     pub fn map<V: Value>(mut self, map: &Map<T, V>) -> Operand<V> {
         let entry = Source::Map(map.name.clone());
         self.loads.push((entry, Register::FIRST));
+        self.cast()
+    }
+
+    /// `jhash self mod … offset …`: a number in a range that is the same on all hosts.
+    pub fn hash(mut self, range: Range<u32>) -> Operand<u32> {
+        let hash = Source::Hash(range, T::LENGTH);
+        self.loads.push((hash, Register::FIRST));
         self.cast()
     }
 
@@ -62,7 +71,27 @@ pub fn constant<T: Value>(value: T) -> Operand<T> {
 
 /// `numgen random mod modulus`
 pub fn random(modulus: u32) -> Operand<u32> {
-    Operand::new(Source::Random(modulus))
+    random_in(0..modulus)
+}
+
+/// `numgen random mod … offset …`
+pub fn random_in(range: Range<u32>) -> Operand<u32> {
+    Operand::new(Source::Random(range))
+}
+
+/// `ct state`: one bit, such as 2 for `established` and 4 for `related`.
+pub fn connection_state() -> Operand<u32> {
+    Operand::new(Source::Connection(libc::NFT_CT_STATE))
+}
+
+/// `ct mark`. The rule skips packets without a connection.
+pub fn connection_mark() -> Operand<u32> {
+    Operand::new(Source::Connection(libc::NFT_CT_MARK))
+}
+
+/// `iifname`, for a comparison such as `"prefix*"`.
+pub fn input_interface_prefix<const N: usize>() -> Operand<[u8; N]> {
+    Operand::new(Source::Meta(libc::NFT_META_IIFNAME))
 }
 
 /// `iifname`

@@ -4,7 +4,7 @@ use nix::libc;
 
 use super::{
     Address, Operand, Protocol, Set, TableFamily, Value,
-    expression::{Expression, Field, Header, Register, Source},
+    expression::{Expression, Field, Header, NFTA_FIB_F_DADDR, NFTA_FIB_F_SADDR, Register, Source},
     netlink::Attributes,
     operand::{self, constant},
     value::padded_length,
@@ -60,8 +60,34 @@ impl Rule {
 
     /// `fib daddr type local`
     pub fn if_destination_is_local(self) -> Self {
-        let local = u32::from(libc::RTN_LOCAL);
-        self.if_equal(Operand::new(Source::DestinationType), local)
+        self.if_local(NFTA_FIB_F_DADDR)
+    }
+
+    /// `fib saddr type local`
+    pub fn if_source_is_local(self) -> Self {
+        self.if_local(NFTA_FIB_F_SADDR)
+    }
+
+    /// `ct direction reply`, or `ct direction original`
+    pub fn if_reply(self, is_reply: bool) -> Self {
+        let direction = Operand::new(Source::Connection(libc::NFT_CT_DIRECTION));
+        self.if_equal(direction, [u8::from(is_reply)])
+    }
+
+    /// `meta pkttype other`: a unicast frame for another interface than the one that has received it.
+    pub fn if_for_other_host(self) -> Self {
+        let kind = Operand::new(Source::Meta(libc::NFT_META_PKTTYPE));
+        self.if_equal(kind, [libc::PACKET_OTHERHOST])
+    }
+
+    /// `icmp type kind` or `icmpv6 type kind`
+    pub fn if_icmp(self, family: Family, kind: u8) -> Self {
+        let protocol = match family {
+            Family::V4 => libc::IPPROTO_ICMP,
+            Family::V6 => libc::IPPROTO_ICMPV6,
+        };
+        self.if_equal(operand::protocol(), Protocol(protocol as u8))
+            .if_equal(operand::transport_header(0), [kind])
     }
 
     /// `counter`
@@ -77,6 +103,11 @@ impl Rule {
     /// `drop`
     pub fn drop(self) -> Self {
         self.then(Expression::Verdict(libc::NF_DROP))
+    }
+
+    /// `xt target NFQUEUE`, as `queue to number bypass`: a process decides about the packet. Without one, it is accepted.
+    pub(in crate::linux) fn queue(self, number: u16) -> Self {
+        self.then(Expression::Queue(number))
     }
 
     /// `notrack`
@@ -105,6 +136,25 @@ impl Rule {
         self.require(Header::Ethernet);
         self.load(mac)
             .store::<Mac>(libc::NFT_PAYLOAD_LL_HEADER, 0, Register::FIRST, None)
+    }
+
+    /// `ether saddr set mac`
+    pub fn set_source_mac(mut self, mac: Mac) -> Self {
+        self.require(Header::Ethernet);
+        self.load(constant(mac))
+            .store::<Mac>(libc::NFT_PAYLOAD_LL_HEADER, 6, Register::FIRST, None)
+    }
+
+    /// `meta mark set mark`
+    pub fn set_mark(self, mark: u32) -> Self {
+        let loaded = self.load(constant(mark));
+        loaded.then(Expression::SetMeta(libc::NFT_META_MARK))
+    }
+
+    /// `ct mark set mark`
+    pub fn set_connection_mark(self, mark: Operand<u32>) -> Self {
+        let loaded = self.load(mark);
+        loaded.then(Expression::SetConnection(libc::NFT_CT_MARK))
     }
 
     /// `ether type set ethertype`
@@ -136,6 +186,21 @@ impl Rule {
             .store::<A>(header, at + A::LENGTH as u32, second, None)
     }
 
+    /// `ip daddr set address` or `ip6 daddr set address`
+    pub fn set_destination<A: Address>(mut self, address: Operand<A>) -> Self {
+        self.require(Header::Ip(A::FAMILY));
+        self.load(address).then(Expression::SetPayload {
+            field: Field {
+                header: libc::NFT_PAYLOAD_NETWORK_HEADER,
+                offset: operand::source_offset(A::FAMILY) + A::LENGTH as u32,
+                length: A::LENGTH,
+            },
+            from: Register::FIRST,
+            checksum: (A::FAMILY == Family::V4).then_some(10),
+            is_in_pseudo_header: true,
+        })
+    }
+
     /// `udp sport set port` or `tcp sport set port`. The rule must also check the protocol.
     pub fn set_source_port(self, protocol: Protocol, port: u16) -> Self {
         self.set_port(protocol, 0, port)
@@ -156,8 +221,14 @@ impl Rule {
     pub fn duplicate<A: Address>(self, gateway: Operand<A>, interface: u32) -> Self {
         let loaded = self.load(gateway.and(constant(interface)));
         loaded.then(Expression::Duplicate {
-            interface: Register(padded_length::<A>()),
+            interface: Some(Register(padded_length::<A>())),
         })
+    }
+
+    /// `dup to ip daddr`: sends a copy as if this host had created the packet.
+    pub fn duplicate_to_destination<A: Address>(self) -> Self {
+        let loaded = self.load(operand::destination::<A>());
+        loaded.then(Expression::Duplicate { interface: None })
     }
 
     /// Returns the list of expressions for a table of this family; `None` if the rule needs the other address family.
@@ -169,6 +240,11 @@ impl Rule {
         Some(Attributes::list(
             self.expressions.iter().map(Expression::encode),
         ))
+    }
+
+    fn if_local(self, address: u32) -> Self {
+        let kind = Operand::new(Source::AddressType(address));
+        self.if_equal(kind, u32::from(libc::RTN_LOCAL))
     }
 
     fn nat<T>(mut self, kind: i32, family: Family, to: Operand<T>, port: Option<Register>) -> Self {
@@ -198,6 +274,7 @@ impl Rule {
         self.then(Expression::SetPayload {
             field,
             from,
+            is_in_pseudo_header: false,
             checksum,
         })
     }

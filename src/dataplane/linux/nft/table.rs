@@ -33,8 +33,8 @@ use super::{
 };
 use crate::run_in_namespace;
 
-/// Maximum size of a transaction in bytes: enough for the filters of ten thousand networks. A larger one fails.
-const TRANSACTION_MAX: usize = 16 << 20;
+/// Maximum size of a transaction in bytes: enough for the slots of ten thousand services. A larger one fails.
+const TRANSACTION_MAX: usize = 64 << 20;
 /// Receive buffer for notifications in bytes: enough for the loading of a large firewall. Further ones are lost.
 const NOTIFICATION_BUFFER: usize = 1 << 20;
 
@@ -131,6 +131,14 @@ impl Table {
         });
         let entries: Option<_> = entries.collect();
         entries.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Deletes the table, unless it has no rules. A table that does not exist then costs no transaction.
+    pub async fn delete(&self) -> io::Result<()> {
+        match self.rule_count().await? {
+            0 => Ok(()),
+            _ => self.transaction().delete_table().commit().await,
+        }
     }
 
     /// Notifies `changed` after each change that was not made through this value, until the returned set is dropped.

@@ -253,6 +253,14 @@ impl<'a> Transaction<'a> {
         self
     }
 
+    /// Returns the number of rules that it adds.
+    pub(in crate::linux) fn rule_count(&self) -> usize {
+        let changes = self.changes.iter();
+        changes
+            .filter(|it| it.kind == libc::NFT_MSG_NEWRULE)
+            .count()
+    }
+
     /// Applies all changes, or none if the kernel rejects one.
     pub async fn commit(&self) -> io::Result<()> {
         let end = netlink::batch_marker(libc::NFNL_MSG_BATCH_END);

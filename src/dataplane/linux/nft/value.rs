@@ -2,12 +2,12 @@
 
 use std::{
     marker::PhantomData,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use nix::libc;
 
-use crate::core::model::{Family, Mac};
+use crate::core::model::{Family, Mac, Port, PortProtocol};
 
 /// Size of a register in bytes. Each part of a concatenation begins in a new register.
 pub(super) const REGISTER_SIZE: usize = 4;
@@ -40,6 +40,22 @@ impl Address for Ipv4Addr {
 
 impl Address for Ipv6Addr {
     const FAMILY: Family = Family::V6;
+}
+
+/// Returns an address as a value of its type; `None` if it has the other family.
+pub(in crate::linux) fn typed<A: Address>(address: IpAddr) -> Option<A> {
+    match address {
+        IpAddr::V4(address) => A::decode(&address.octets()),
+        IpAddr::V6(address) => A::decode(&address.octets()),
+    }
+}
+
+/// Returns a port as the key `meta l4proto . th dport`.
+pub(in crate::linux) fn port_key(port: Port) -> (Protocol, u16) {
+    match port.protocol {
+        PortProtocol::Tcp => (Protocol::TCP, port.number),
+        PortProtocol::Udp => (Protocol::UDP, port.number),
+    }
 }
 
 /// The number of a transport protocol.

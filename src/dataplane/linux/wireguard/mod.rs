@@ -135,7 +135,11 @@ impl WireguardInterface {
             .await
             .map_err(failed())?;
         let is_ours = |actual: &DeviceStatus| {
-            (actual.key, actual.port) == (keys.interface.public(), self.port)
+            // After a move, the peers would answer to the former address.
+            let has_moved = actual
+                .advertised
+                .is_some_and(|it| Some(it) != self.advertised);
+            (actual.key, actual.port) == (keys.interface.public(), self.port) && !has_moved
         };
         if !self.status().await.is_ok_and(|actual| is_ours(&actual)) {
             remove_link(&self.host).await?;

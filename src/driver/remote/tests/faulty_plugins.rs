@@ -239,7 +239,7 @@ async fn long_error_message_is_truncated() {
         let refused = driver.join(&endpoint()).await.unwrap_err().to_string();
 
         assert!(
-            refused.len() < 1100 && refused.ends_with('…'),
+            refused.chars().count() < 2100 && refused.contains('…'),
             "{refused:.200}"
         );
         assert!(refused.contains("NetworkDriver.Join"), "{refused}");

@@ -185,8 +185,9 @@ async fn position_of_a_resuming_plugin_is_decoded() {
 #[tokio::test]
 async fn decoding_of_entries_is_optional() {
     let id = EndpointId(0xabc).to_string().repeat(2);
-    let plugin = Plugin::start(&[SCOPE]);
+    let plugin = Plugin::start(&[SCOPE, ("CreateNetwork", r#"{"Tables":[{"Name":"t"}]}"#)]);
     let driver = with_tables(&plugin).await;
+    driver.create_network(&network()).await.unwrap();
     let asked = entry("t", b"k", b"v");
 
     plugin.react(

@@ -59,8 +59,10 @@ impl EngineFollower {
                     // It may be the copy of a removed network of this name.
                     all &= !other.is_of(&self.driver);
                     let driver = &self.driver;
+                    let is_built_in = ["bridge", "host", "none"].contains(&other.name.as_str());
+                    let removal = if is_built_in { "" } else { "remove it, or " };
                     Some(format!(
-                        "the engine has another network of this name (driver {}): remove it, or create one with another name for this network: docker network create --driver {driver} --ipam-driver {driver} --ipam-opt {NETWORK_OPTION}={name} NAME",
+                        "the engine has another network of this name (driver {}): {removal}create one with another name for this network: docker network create --driver {driver} --ipam-driver {driver} --ipam-opt {NETWORK_OPTION}={name} NAME",
                         other.driver
                     ))
                 }

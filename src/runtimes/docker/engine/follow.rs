@@ -286,6 +286,12 @@ impl EngineFollower {
                 self.containers.inspect(&self.client, &event.actor.id);
                 nothing
             }
+            ("container", action) if action.starts_with("health_status") => {
+                if !self.containers.endpoints(&event.actor.id).is_empty() {
+                    self.containers.inspect(&self.client, &event.actor.id);
+                }
+                nothing
+            }
             ("container", "rename") => {
                 self.containers.record_name(&event);
                 self.old_names.handle_rename(&event);

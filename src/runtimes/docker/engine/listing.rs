@@ -5,9 +5,11 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::endpoint_id;
 use crate::{
     api::null_as_default,
-    core::model::Prefix,
+    controller::UpdateEndpoint,
+    core::model::{ContainerLabels, EndpointId, Prefix},
     dns::Bridge,
     runtimes::docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
 };
@@ -185,6 +187,28 @@ pub(super) struct EngineContainer {
     network_settings: ContainerNetworks,
     #[serde(default, deserialize_with = "null_as_default")]
     host_config: ContainerHostConfig,
+    #[serde(default, deserialize_with = "null_as_default")]
+    state: ContainerState,
+}
+
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerState {
+    #[serde(deserialize_with = "null_as_default")]
+    health: ContainerHealth,
+}
+
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerHealth {
+    status: String,
+}
+
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct HealthCheck {
+    #[serde(deserialize_with = "null_as_default")]
+    test: Vec<String>,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -207,6 +231,10 @@ struct ContainerConfig {
     /// The engine's own DNS server resolves it. Docker 26 and later do not list it among the aliases.
     #[serde(default)]
     hostname: String,
+    #[serde(default, deserialize_with = "null_as_default")]
+    labels: ContainerLabels,
+    #[serde(default, deserialize_with = "null_as_default")]
+    healthcheck: HealthCheck,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -266,6 +294,24 @@ impl EngineContainer {
         let attachments = self.network_settings.networks.values();
         let connected = attachments.filter(|attachment| !attachment.endpoint.is_empty());
         connected.map(|attachment| (attachment.network.as_str(), attachment.endpoint.as_str()))
+    }
+
+    /// Returns the labels and the health of one of its endpoints; `None` if it has neither labels nor a health check.
+    pub(super) fn properties(&self, endpoint: EndpointId) -> Option<UpdateEndpoint> {
+        let ContainerConfig {
+            labels,
+            healthcheck,
+            ..
+        } = &self.config;
+        let has_check = healthcheck.test.first().is_some_and(|kind| kind != "NONE");
+        // The result of a check may be from before a restart.
+        let mut endpoints = self.endpoints();
+        let is_current = endpoints.any(|(_, id)| endpoint_id(id).is_ok_and(|id| id == endpoint));
+        (has_check || !labels.is_empty()).then(|| UpdateEndpoint {
+            labels: Some(labels.clone()),
+            healthy: has_check.then(|| is_current && self.state.health.status == "healthy"),
+            draining: None,
+        })
     }
 
     /// Returns whether it requests a certain address in the network with this id.

@@ -139,7 +139,32 @@ impl EngineFollower {
         all
     }
 
+    /// The health comes first: with its alias, an endpoint becomes a backend.
     async fn name_endpoints(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
+        let is_described = self.describe_endpoints(listed, network).await;
+        self.rename_endpoints(listed, network).await && is_described
+    }
+
+    /// Publishes the labels and the health of containers; returns whether no change failed.
+    async fn describe_endpoints(&self, listed: &EngineNetwork, network: NetworkId) -> bool {
+        let updates = listed
+            .containers
+            .iter()
+            .filter_map(|(container, endpoint)| {
+                let id = endpoint_id(&endpoint.id).ok()?;
+                Some((id, self.containers.get(container)?.properties(id)?))
+            });
+        let updates: Vec<_> = updates.collect();
+        if !updates.is_empty()
+            && let Err(error) = self.controller.endpoints.update_all(network, updates).await
+        {
+            tracing::warn!(%error, %network, "cannot publish the labels and the health of containers, retrying");
+            return false;
+        }
+        true
+    }
+
+    async fn rename_endpoints(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
         let mut changed = Vec::new();
         for (container, endpoint) in &listed.containers {
             let endpoint = (container.as_str(), endpoint);

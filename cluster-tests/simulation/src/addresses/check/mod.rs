@@ -1,5 +1,6 @@
 //! The properties of address allocation, one file for each.
 
+mod apart;
 mod cool_down;
 mod holders;
 mod leases;
@@ -7,6 +8,7 @@ mod removal_received;
 mod vnis;
 
 use super::Violation;
+pub use apart::NetworksApart;
 pub use cool_down::CoolDown;
 pub use holders::Holders;
 pub use leases::leases;
@@ -20,4 +22,6 @@ pub struct Checks {
     pub holders: Holders,
     /// The last release time of each address.
     pub cool_down: CoolDown,
+    /// The networks that have existed.
+    pub apart: NetworksApart,
 }

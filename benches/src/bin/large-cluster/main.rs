@@ -1,0 +1,146 @@
+//! Measures clusters of up to 250 real daemons on one machine: several programs of Weft, and Serf.
+//!
+//! ```console
+//! # cargo run --release -p benches --bin large-cluster -- --nodes 25,100 --weft now=target/release/weft --serf
+//! ```
+//!
+//! Each cluster runs in mount, network and process namespaces of its own, which end with it. Needs root, `ip`, `nft` and
+//! util-linux. The exit code is 1 if a workload did not complete.
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "it is a command line tool"
+)]
+
+mod lab;
+mod observations;
+mod report;
+mod system;
+mod traffic;
+mod workloads;
+
+use std::{
+    path::PathBuf,
+    process::{ExitCode, Stdio},
+};
+
+use anyhow::Context;
+use clap::Parser;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    process::Command,
+};
+
+use self::{
+    report::{Figure, Results},
+    system::System,
+    workloads::Workload,
+};
+
+/// The variable with the [`Run`] of a process that is inside the namespaces.
+const RUN: &str = "WEFT_LARGE_CLUSTER_RUN";
+
+/// Measures clusters of real daemons in network namespaces
+#[derive(Parser)]
+struct Args {
+    /// Sizes of the clusters
+    #[arg(long, value_delimiter = ',', default_value = "100", value_parser = clap::value_parser!(u8).range(4..=250))]
+    nodes: Vec<u8>,
+    /// A program of Weft and the title of its column; may be repeated
+    #[arg(long, value_name = "TITLE=PATH", value_parser = titled)]
+    weft: Vec<(String, PathBuf)>,
+    /// Also measure the program `serf`
+    #[arg(long)]
+    serf: bool,
+    /// The workloads after the join; all if not given
+    #[arg(long, value_delimiter = ',')]
+    workloads: Vec<Workload>,
+    /// Encrypt the traffic of endpoints, with WireGuard in userspace
+    #[arg(long)]
+    encrypted: bool,
+    /// Draw the main figures over the number of nodes. All sizes except the last then run only the workloads of the plot
+    #[arg(long, value_name = "FILE.svg")]
+    plot: Option<PathBuf>,
+    /// Write the logs of the daemons into this directory
+    #[arg(long, value_name = "DIRECTORY")]
+    logs: Option<PathBuf>,
+}
+
+/// The measurement of one cluster.
+#[derive(Serialize, Deserialize)]
+struct Run {
+    system: System,
+    nodes: u8,
+    workloads: Vec<Workload>,
+    encrypted: bool,
+    logs: Option<PathBuf>,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<ExitCode> {
+    if let Ok(run) = std::env::var(RUN) {
+        workloads::run(serde_json::from_str(&run)?).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let args = Args::parse();
+    let programs = args.weft.into_iter();
+    let systems: Vec<(String, System)> = programs
+        .map(|(title, program)| (title, System::Weft(program)))
+        .chain(args.serf.then(|| ("Serf".to_owned(), System::Serf)))
+        .collect();
+    anyhow::ensure!(!systems.is_empty(), "name a program with --weft or --serf");
+    let titles = systems.iter().map(|(title, _)| title.clone());
+    let (mut results, mut code) = (Results::new(titles.collect()), ExitCode::SUCCESS);
+    for &nodes in &args.nodes {
+        let workloads = match args.plot.is_some() && args.nodes.last() != Some(&nodes) {
+            true => vec![Workload::Endpoints, Workload::Write, Workload::Kill],
+            false => args.workloads.clone(),
+        };
+        for (column, (title, system)) in systems.iter().enumerate() {
+            let logs = args.logs.as_ref();
+            let run = Run {
+                system: system.clone(),
+                nodes,
+                workloads: workloads.clone(),
+                encrypted: args.encrypted,
+                logs: logs.map(|logs| logs.join(format!("{title}-{nodes}"))),
+            };
+            let record = |figure: Figure| {
+                eprintln!("{title}, {nodes} nodes: {figure}");
+                results.insert(nodes, column, figure);
+            };
+            if !isolated(&run, record).await? {
+                eprintln!("{title}, {nodes} nodes: not completed");
+                code = ExitCode::FAILURE;
+            }
+        }
+        println!("{}", results.table(nodes));
+    }
+    if let Some(path) = args.plot {
+        results.plot(&path)?;
+    }
+    Ok(code)
+}
+
+/// Starts this program again in new namespaces, with a higher priority than the daemons. Returns whether it succeeded.
+async fn isolated(run: &Run, mut record: impl FnMut(Figure)) -> anyhow::Result<bool> {
+    let mut child = Command::new("nice")
+        .args(["-n", "-10", "prlimit", "--nofile=16384", "unshare"])
+        .args(["--mount", "--net", "--pid", "--kill-child", "--mount-proc"])
+        .arg(std::env::current_exe()?)
+        .env(RUN, serde_json::to_string(run)?)
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut lines = BufReader::new(child.stdout.take().context("no output")?).lines();
+    while let Some(line) = lines.next_line().await? {
+        record(serde_json::from_str(&line)?);
+    }
+    Ok(child.wait().await?.success())
+}
+
+fn titled(text: &str) -> anyhow::Result<(String, PathBuf)> {
+    let (title, path) = text.split_once('=').context("expected TITLE=PATH")?;
+    Ok((title.to_owned(), std::fs::canonicalize(path)?))
+}

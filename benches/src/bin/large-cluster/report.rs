@@ -1,0 +1,134 @@
+//! The results as tables and as a plot.
+
+use std::{collections::BTreeMap, fmt, path::Path};
+
+use plotters::prelude::*;
+use serde::{Deserialize, Serialize};
+
+/// The figures of the plot, by the beginning of their title.
+const PLOTTED: [&str; 6] = [
+    "all start at once: processor time",
+    "all start at once: sent",
+    "each node creates an endpoint: processor time",
+    "one write until all show it, 0 %",
+    "one write until all show it, 30 %",
+    "kill -9 until hidden",
+];
+/// Colours that readers with colour blindness can distinguish (Okabe and Ito).
+const COLOURS: [RGBColor; 4] = [
+    RGBColor(0x00, 0x72, 0xb2),
+    RGBColor(0xe6, 0x9f, 0x00),
+    RGBColor(0x00, 0x9e, 0x73),
+    RGBColor(0xcc, 0x79, 0xa7),
+];
+
+/// One result of one cluster.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Figure {
+    /// What was measured, with the unit.
+    pub(crate) title: String,
+    pub(crate) value: f64,
+}
+
+impl fmt::Display for Figure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.title, rounded(self.value))
+    }
+}
+
+/// The values of one figure, by column and number of nodes.
+type Values = BTreeMap<(usize, u8), f64>;
+
+/// The results of all clusters.
+pub(crate) struct Results {
+    columns: Vec<String>,
+    /// With their titles, in the order of their measurement.
+    rows: Vec<(String, Values)>,
+}
+
+impl Results {
+    pub(crate) fn new(columns: Vec<String>) -> Self {
+        let rows = Vec::new();
+        Self { columns, rows }
+    }
+
+    pub(crate) fn insert(&mut self, nodes: u8, column: usize, Figure { title, value }: Figure) {
+        match self.rows.iter_mut().find(|(known, _)| *known == title) {
+            Some((_, values)) => drop(values.insert((column, nodes), value)),
+            None => self.rows.push((title, [((column, nodes), value)].into())),
+        }
+    }
+
+    /// Returns the results for one size as Markdown.
+    pub(crate) fn table(&self, nodes: u8) -> String {
+        let (titles, count) = (self.columns.join(" | "), self.columns.len());
+        let mut table = format!(
+            "| {nodes} nodes | {titles} |\n|---|{}\n",
+            "---:|".repeat(count)
+        );
+        for (title, values) in &self.rows {
+            let cell = |column| values.get(&(column, nodes)).copied();
+            let cells = (0..count).map(|column| cell(column).map_or("–".to_owned(), rounded));
+            table += &format!("| {title} | {} |\n", cells.collect::<Vec<_>>().join(" | "));
+        }
+        table
+    }
+
+    /// Writes an SVG file with one panel for each of the main figures.
+    pub(crate) fn plot(&self, path: &Path) -> anyhow::Result<()> {
+        let root = SVGBackend::new(path, (1140, 620)).into_drawing_area();
+        root.fill(&WHITE)?;
+        let rows = PLOTTED.iter().filter_map(|wanted| {
+            let mut rows = self.rows.iter();
+            rows.find(|(title, _)| title.starts_with(wanted))
+        });
+        for (panel, (title, values)) in root.split_evenly((2, 3)).iter().zip(rows) {
+            let nodes = values.keys().map(|(_, nodes)| *nodes).max().unwrap_or(1);
+            let most = values.values().copied().fold(0.0, f64::max);
+            let mut chart = ChartBuilder::on(panel)
+                .caption(title, ("sans-serif", 17))
+                .margin(14)
+                .x_label_area_size(40)
+                .y_label_area_size(44)
+                .build_cartesian_2d(0..u32::from(nodes) + 4, 0.0..most * 1.4)?;
+            chart
+                .configure_mesh()
+                .light_line_style(TRANSPARENT)
+                .bold_line_style(RGBColor(0xe3, 0xe5, 0xe8))
+                .x_labels(6)
+                .y_labels(6)
+                .y_label_formatter(&|value| format!("{}", (value * 1e3).round() / 1e3))
+                .label_style(("sans-serif", 15))
+                .x_desc("nodes")
+                .draw()?;
+            for ((column, name), colour) in self.columns.iter().enumerate().zip(COLOURS) {
+                let points = values.range((column, 0)..=(column, u8::MAX));
+                let points = points.map(|((_, nodes), value)| (u32::from(*nodes), *value));
+                let points: Vec<_> = points.collect();
+                if !points.is_empty() {
+                    let style = colour.stroke_width(2).filled();
+                    chart
+                        .draw_series(LineSeries::new(points, style).point_size(3))?
+                        .label(name)
+                        .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], style));
+                }
+            }
+            chart
+                .configure_series_labels()
+                .position(SeriesLabelPosition::UpperLeft)
+                .label_font(("sans-serif", 15))
+                .draw()?;
+        }
+        Ok(root.present()?)
+    }
+}
+
+/// Formats a number with two or three significant digits.
+fn rounded(value: f64) -> String {
+    let decimals = match value {
+        _ if value >= 20.0 || value.fract() == 0.0 => 0,
+        1.0.. => 1,
+        _ => 2,
+    };
+    format!("{value:.decimals$}")
+}

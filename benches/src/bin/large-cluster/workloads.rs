@@ -1,0 +1,486 @@
+//! The workloads on one cluster. Each prints its figures as lines of JSON.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    net::IpAddr,
+    process::Stdio,
+    time::Duration,
+};
+
+use anyhow::{Context, ensure};
+use clap::ValueEnum;
+use futures_util::future::try_join_all;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::{
+    process::Child,
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{
+    Run,
+    lab::{self, Host, Lab},
+    observations::{Item, Observations},
+    report::Figure,
+    system::{self, NETWORK, System, call},
+    traffic::Mesh,
+};
+
+/// Number of writes for each loss rate, and the time between them.
+const WRITES: u32 = 20;
+const WRITE_EVERY: Duration = Duration::from_millis(300);
+const KILLS: usize = 3;
+const IDLE: Duration = Duration::from_secs(30);
+const PARTITION: Duration = Duration::from_secs(30);
+/// Time limit for a request that is repeated until it succeeds.
+const REPEATED_FOR: Duration = Duration::from_secs(120);
+
+/// The workloads, in the order in which they run. Serf runs `write`, `kill` and `idle`.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+pub(crate) enum Workload {
+    /// Each node creates an endpoint at the same time, twice
+    Endpoints,
+    /// Single writes, without and with packet loss
+    Write,
+    /// Three nodes are killed, one after the other
+    Kill,
+    /// Half a minute without work
+    Idle,
+    /// All nodes stop and start at the same time
+    Restart,
+    /// Two halves are separated for half a minute
+    Partition,
+    /// Each node creates an endpoint in a network with the default subnet
+    Subnet,
+}
+
+/// Runs the join and the selected workloads.
+pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
+    let mut cluster = MeasuredCluster {
+        lab: Lab::create(run.nodes)?,
+        run,
+        token: String::new(),
+        daemons: BTreeMap::new(),
+        seen: Observations::default(),
+        entries: Vec::new(),
+        mesh: Mesh::default(),
+        probed_at: Instant::now(),
+    };
+    cluster.join().await?;
+    if cluster.is_weft() {
+        cluster.write_own_entries().await?;
+    }
+    for workload in Workload::value_variants() {
+        let selected = &cluster.run.workloads;
+        if !selected.is_empty() && !selected.contains(workload) {
+            continue;
+        }
+        match (workload, cluster.is_weft()) {
+            (Workload::Endpoints, true) => cluster.endpoints().await?,
+            (Workload::Write, _) => cluster.write().await?,
+            (Workload::Kill, _) => cluster.kill().await?,
+            (Workload::Idle, _) => cluster.idle().await?,
+            (Workload::Restart, true) => cluster.restart().await?,
+            (Workload::Partition, true) => cluster.partition().await?,
+            (Workload::Subnet, true) => cluster.subnet().await?,
+            (_, false) => {}
+        }
+    }
+    Ok(())
+}
+
+struct MeasuredCluster {
+    run: Run,
+    lab: Lab,
+    token: String,
+    /// The running daemons, and the tasks that observe them.
+    daemons: BTreeMap<Host, (Child, JoinSet<()>)>,
+    seen: Observations,
+    /// One entry of each node.
+    entries: Vec<Item>,
+    mesh: Mesh,
+    /// When each node has probed each of its new tunnels once.
+    probed_at: Instant,
+}
+
+/// The counters at the start of a workload.
+struct Mark {
+    at: Instant,
+    processor: Duration,
+    sent: Vec<u64>,
+}
+
+impl MeasuredCluster {
+    async fn join(&mut self) -> anyhow::Result<()> {
+        let founded = self.start(&[1]).await?;
+        self.seen
+            .until_shown(&[Item::Member(1)], 1, founded.at)
+            .await?;
+        if self.is_weft() {
+            let (answer, _) = repeated(1, "GET", "token", Value::Null).await?;
+            self.token = answer["token"].as_str().context("no token")?.to_owned();
+        }
+        let others: Vec<Host> = self.lab.hosts().skip(1).collect();
+        let mark = self.start(&others).await?;
+        let took = self.until_whole(mark.at).await?;
+        print(
+            "all start at once: until all see all, s",
+            took.as_secs_f64(),
+        );
+        self.finish("all start at once", &mark).await
+    }
+
+    async fn write_own_entries(&mut self) -> anyhow::Result<()> {
+        let mark = self.mark()?;
+        let subnets = json!([{ "prefix": "10.64.0.0/16" }]);
+        self.create_network(NETWORK, subnets).await?;
+        self.finish("create a network", &mark).await?;
+        for (host, (_, tasks)) in &mut self.daemons {
+            tasks.spawn(system::follow_entries(*host, self.seen.clone()));
+        }
+        let keys: Vec<String> = self.lab.hosts().map(|host| format!("n{host}")).collect();
+        let writes = self.lab.hosts().zip(&keys);
+        try_join_all(writes.map(|(host, key)| self.run.system.write(host, key))).await?;
+        self.entries = keys.into_iter().map(Item::Entry).collect();
+        self.until_whole(Instant::now()).await?;
+        self.calm().await
+    }
+
+    async fn endpoints(&mut self) -> anyhow::Result<()> {
+        let titles = [
+            "each node creates its first endpoint",
+            "each node creates an endpoint",
+        ];
+        for (title, prefix) in titles.into_iter().zip(["a", "b"]) {
+            self.create_endpoints(title, NETWORK, prefix).await?;
+        }
+        self.probed_at = Instant::now() + Duration::from_secs(self.size() as u64 + 10);
+        Ok(())
+    }
+
+    async fn write(&mut self) -> anyhow::Result<()> {
+        let failures = self.seen.state().false_failures;
+        for loss in [0, 30] {
+            let lossy = (loss > 0).then(|| format!("numgen random mod 100 < {loss}"));
+            lab::drop_packets(lossy.as_slice())?;
+            let this = &*self;
+            let writes = (0..WRITES).map(|number| async move {
+                sleep(WRITE_EVERY * number).await;
+                let host = Host::try_from(number * 7 % u32::from(this.run.nodes))? + 1;
+                let (key, start) = (format!("loss-{loss}-{number}"), Instant::now());
+                this.run.system.write(host, &key).await?;
+                let items = [Item::Entry(key)];
+                let shown = this.seen.until_shown(&items, this.size(), start);
+                // Serf does not repeat an event that a node has missed.
+                let shown = tokio::time::timeout(Duration::from_secs(10), shown).await;
+                anyhow::Ok(shown.unwrap_or(Ok(Duration::MAX))?)
+            });
+            let took = try_join_all(writes).await?;
+            let late = took.iter().filter(|took| **took == Duration::MAX).count();
+            let title = format!("one write until all show it, {loss} % loss, ms");
+            print(&title, median(took).as_secs_f64() * 1e3);
+            let title = format!("writes that take more than 10 s, {loss} % loss");
+            print(&title, late as f64);
+        }
+        lab::drop_packets(&[])?;
+        self.until_whole(Instant::now()).await?;
+        let failures = self.seen.state().false_failures - failures;
+        print("writes: healthy members reported as down", failures.into());
+        self.calm().await
+    }
+
+    async fn kill(&mut self) -> anyhow::Result<()> {
+        let mut took = Vec::new();
+        for victim in self.lab.hosts().rev().take(KILLS) {
+            self.seen.state().separated = [victim].into();
+            let start = Instant::now();
+            self.stop(&[victim], Signal::SIGKILL).await?;
+            let item = match self.is_weft() {
+                true => Item::Entry(format!("n{victim}")),
+                false => Item::Member(victim),
+            };
+            took.push(self.seen.until_shown(&[item], 0, start).await?);
+            let restarted = self.start(&[victim]).await?;
+            self.until_whole(restarted.at).await?;
+            self.calm().await?;
+        }
+        self.seen.state().separated.clear();
+        print(
+            "kill -9 until hidden everywhere, s",
+            median(took).as_secs_f64(),
+        );
+        Ok(())
+    }
+
+    async fn idle(&mut self) -> anyhow::Result<()> {
+        sleep_until(self.probed_at.max(Instant::now() + IDLE / 3)).await;
+        let mark = self.mark()?;
+        sleep(IDLE).await;
+        let (now, seconds) = (self.mark()?, mark.at.elapsed().as_secs_f64());
+        let share = (now.processor - mark.processor).as_secs_f64() / seconds / self.size() as f64;
+        print("idle: processor time per node, % of a core", share * 1e2);
+        let sent = now.sent.iter().zip(mark.sent).map(|(now, then)| now - then);
+        print(
+            "idle: sent per node, B/s",
+            median(sent.collect()) as f64 / seconds,
+        );
+        Ok(())
+    }
+
+    async fn restart(&mut self) -> anyhow::Result<()> {
+        let all: Vec<Host> = self.lab.hosts().collect();
+        self.stop(&all, Signal::SIGTERM).await?;
+        let mark = self.start(&all).await?;
+        let took = self.until_whole(mark.at).await?;
+        print(
+            "all restart: until all entries are back, s",
+            took.as_secs_f64(),
+        );
+        self.finish("all restart", &mark).await?;
+        repeated(self.run.nodes, "POST", "cluster/confirm", Value::Null).await?;
+        self.mesh.check().await
+    }
+
+    async fn partition(&mut self) -> anyhow::Result<()> {
+        let half = self.run.nodes / 2;
+        let (low, high) = (
+            format!("10.1.0.1-10.1.0.{half}"),
+            format!("10.1.0.{}-10.1.0.255", half + 1),
+        );
+        self.seen.state().separated = (1..=half).collect();
+        let mark = self.mark()?;
+        let directions = [(&low, &high), (&high, &low)];
+        lab::drop_packets(&directions.map(|(from, to)| format!("ip saddr {from} ip daddr {to}")))?;
+        let members: Vec<Item> = (1..=half).map(Item::Member).collect();
+        let hidden = self
+            .seen
+            .until_shown(&members, half.into(), mark.at)
+            .await?;
+        print(
+            "partition: until the other half is hidden, s",
+            hidden.as_secs_f64(),
+        );
+        sleep_until(mark.at + PARTITION).await;
+        self.finish("partition", &mark).await?;
+        let mark = self.mark()?;
+        lab::drop_packets(&[])?;
+        let took = self.until_whole(mark.at).await?;
+        self.seen.state().separated.clear();
+        print("healing: until all entries are back, s", took.as_secs_f64());
+        self.finish("healing", &mark).await?;
+        self.mesh.check().await
+    }
+
+    async fn subnet(&mut self) -> anyhow::Result<()> {
+        self.create_network("small", json!([])).await?;
+        let title = "each node creates an endpoint in a /24";
+        self.create_endpoints(title, "small", "s").await
+    }
+
+    async fn create_network(&self, name: &str, subnets: Value) -> anyhow::Result<()> {
+        let options = match self.run.encrypted {
+            true => json!({ "encrypted": "true" }),
+            false => json!({}),
+        };
+        let network = json!({ "name": name, "subnets": subnets, "options": options });
+        repeated(1, "POST", "networks", network).await?;
+        let path = format!("networks/{name}?wait_ms=30000");
+        let hosts = self.lab.hosts();
+        try_join_all(hosts.map(|host| repeated(host, "GET", &path, Value::Null))).await?;
+        Ok(())
+    }
+
+    /// Creates and joins one endpoint on each node at the same time, and checks the traffic between them.
+    async fn create_endpoints(
+        &mut self,
+        title: &str,
+        network: &'static str,
+        prefix: &str,
+    ) -> anyhow::Result<()> {
+        let hosts = self.lab.hosts();
+        let namespaces = hosts.clone().map(|it| format!("netns add {prefix}{it}\n"));
+        lab::run("ip -batch -", &namespaces.collect::<String>())?;
+        let (peers, mut watches) = (Observations::default(), JoinSet::new());
+        for host in hosts.clone() {
+            watches.spawn(system::follow_peers(host, network, peers.clone()));
+        }
+        self.calm().await?;
+        let (before, mark) = (peers.state().peers().len(), self.mark()?);
+        let path = &format!("networks/{network}/endpoints");
+        let created = try_join_all(hosts.map(|host| async move {
+            let (name, netns) = (
+                format!("{prefix}{host}"),
+                format!("/run/netns/{prefix}{host}"),
+            );
+            let (_, refused) = repeated(host, "POST", path, json!({ "name": name })).await?;
+            let path = format!("{path}/{name}/join?netns={netns}");
+            let (joined, failed) = repeated(host, "POST", &path, Value::Null).await?;
+            let address = joined["address"]
+                .as_str()
+                .and_then(|it| it.split('/').next());
+            let address: IpAddr = address.context("no address")?.parse()?;
+            anyhow::Ok((host, netns, address, refused + failed))
+        }))
+        .await?;
+        while peers.state().peers().len() < before + self.size() {
+            ensure!(mark.at.elapsed() < REPEATED_FOR, "an endpoint is missing");
+            sleep(Duration::from_millis(50)).await;
+        }
+        let items = peers.state().peers();
+        let took = peers.until_shown(&items, self.size(), mark.at).await?;
+        print(
+            &format!("{title}: until all show all, s"),
+            took.as_secs_f64(),
+        );
+        let refused: u32 = created.iter().map(|(.., refused)| refused).sum();
+        print(&format!("{title}: refused requests"), refused.into());
+        self.finish(title, &mark).await?;
+        let mut addresses = BTreeSet::new();
+        for (host, netns, address, _) in created {
+            ensure!(addresses.insert(address), "{address} was assigned twice");
+            self.mesh.insert(host, &netns, address)?;
+        }
+        self.mesh.check().await
+    }
+
+    /// Starts daemons at the same moment: their shells wait for the end of their input.
+    async fn start(&mut self, hosts: &[Host]) -> anyhow::Result<Mark> {
+        let mut inputs = Vec::new();
+        for &host in hosts {
+            let logs = self.run.logs.clone();
+            let logs = logs.unwrap_or_else(|| lab::directory(host));
+            fs::create_dir_all(&logs)?;
+            let path = logs.join(format!("n{host}.log"));
+            let log = File::options().append(true).create(true).open(path)?;
+            let mut command = lab::command(host);
+            command.args(["sh", "-c", r#"read _; exec "$@""#, "sh"]);
+            self.run.system.add_daemon(&mut command, host, &self.token);
+            let output = match self.is_weft() {
+                true => log.try_clone()?.into(),
+                false => Stdio::piped(),
+            };
+            command.stdin(Stdio::piped()).stdout(output).stderr(log);
+            let mut child = command.spawn()?;
+            inputs.push(child.stdin.take());
+            let (mut tasks, seen) = (JoinSet::new(), self.seen.clone());
+            match child.stdout.take() {
+                Some(log) => tasks.spawn(system::follow_serf(host, log, seen)),
+                None => tasks.spawn(system::follow_members(host, seen)),
+            };
+            if !self.entries.is_empty() {
+                tasks.spawn(system::follow_entries(host, self.seen.clone()));
+            }
+            self.daemons.insert(host, (child, tasks));
+        }
+        sleep(Duration::from_millis(100 + 3 * hosts.len() as u64)).await;
+        self.mark()
+    }
+
+    async fn stop(&mut self, hosts: &[Host], signal: Signal) -> anyhow::Result<()> {
+        self.lab.processor_time()?;
+        let mut children = Vec::new();
+        for host in hosts {
+            let (child, _aborted) = self.daemons.remove(host).context("no such daemon")?;
+            let pid = child.id().context("the daemon has ended")?;
+            kill(Pid::from_raw(pid.try_into()?), signal)?;
+            self.seen.forget(*host);
+            children.push(child);
+        }
+        for mut child in children {
+            child.wait().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until all nodes show all members and entries.
+    async fn until_whole(&self, start: Instant) -> anyhow::Result<Duration> {
+        let members = self.lab.hosts().map(Item::Member);
+        let items: Vec<Item> = members.chain(self.entries.clone()).collect();
+        self.seen.until_shown(&items, self.size(), start).await
+    }
+
+    /// Waits for half a second in which the daemons use at most 1 % of a core each, for 30 s at most.
+    async fn calm(&mut self) -> anyhow::Result<()> {
+        let (step, limit) = (Duration::from_millis(500), self.size().max(20) as u32);
+        for _ in 0..60 {
+            let before = self.lab.processor_time()?;
+            sleep(step).await;
+            if self.lab.processor_time()? - before < step * limit / 100 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn mark(&mut self) -> anyhow::Result<Mark> {
+        self.seen.state().false_failures = 0;
+        Ok(Mark {
+            processor: self.lab.processor_time()?,
+            sent: lab::sent()?,
+            at: Instant::now(),
+        })
+    }
+
+    /// Prints the cost of a workload, including the work that follows its visible end.
+    async fn finish(&mut self, title: &str, mark: &Mark) -> anyhow::Result<()> {
+        self.calm().await?;
+        let failures = self.seen.state().false_failures;
+        let now = self.mark()?;
+        let spent = (now.processor - mark.processor).as_secs_f64();
+        print(&format!("{title}: processor time, s"), spent);
+        let sent = now.sent.iter().sum::<u64>() - mark.sent.iter().sum::<u64>();
+        print(&format!("{title}: sent, MB"), sent as f64 / 1e6);
+        print(
+            &format!("{title}: healthy members reported as down"),
+            failures.into(),
+        );
+        Ok(())
+    }
+
+    fn size(&self) -> usize {
+        self.run.nodes.into()
+    }
+
+    fn is_weft(&self) -> bool {
+        self.run.system != System::Serf
+    }
+}
+
+/// Repeats a request until it succeeds. Returns the answer and the number of failures.
+async fn repeated(
+    host: Host,
+    method: &str,
+    path: &str,
+    body: Value,
+) -> anyhow::Result<(Value, u32)> {
+    let (start, mut failures) = (Instant::now(), 0);
+    loop {
+        match call(host, method, path, body.clone()).await {
+            Ok(answer) => return Ok((answer, failures)),
+            Err(error) if start.elapsed() > REPEATED_FOR => return Err(error),
+            Err(error) => {
+                failures += 1;
+                if method == "POST" && failures == 1 {
+                    eprintln!("repeating {error}");
+                }
+            }
+        }
+        sleep(Duration::from_millis(250)).await;
+    }
+}
+
+fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
+    values.sort();
+    values.get(values.len() / 2).copied().unwrap_or_default()
+}
+
+fn print(title: &str, value: f64) {
+    let title = title.to_owned();
+    println!("{}", json!(Figure { title, value }));
+}

@@ -1,0 +1,275 @@
+//! The addresses of services: balancing, readiness, repairs, and requests that are rejected.
+
+use std::{collections::BTreeSet, net::IpAddr, path::Path, process::Stdio};
+
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Cluster, Namespace, Observation, Release, Underlay, inside, until};
+use tokio::{io::AsyncWriteExt, process::Command};
+use weft::api::http::services::UpdateEndpoint;
+
+use super::{
+    WEFT, join,
+    servers::{
+        Backend, addresses, ask, connect, create_network, echo, flow, until_refused,
+        until_served_by, weft,
+    },
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, ip, nft and busybox"]
+async fn service_reaches_its_ready_backends_in_an_encrypted_network() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "--ipv6 --encrypted").await?;
+    let service = addresses(&weft(&cluster[1], "service create app Web").await?)?;
+    let client = join(&cluster, 0, "app", "client").await?;
+    let (from, web) = (&client.sandbox, (service[0], 80));
+    for address in &service {
+        until_refused(from, (*address, 80)).await?;
+    }
+    let early = flow(from, web)?;
+    early.send(b"before the first backend")?;
+
+    let near = Backend::start(&cluster[0], "near").await?;
+    let far = Backend::start(&cluster[1], "far").await?;
+
+    for address in &service {
+        until_served_by(from, (*address, 80), &["far", "near"]).await?;
+        until_served_by(&near.sandbox, (*address, 80), &["far", "near"]).await?;
+        echo(&connect(from, (*address, 80))?.1, 2_000_000)?;
+        ask(&flow(from, (*address, 80))?, 8_000).await?;
+    }
+    assert_eq!(connect(from, web)?.0.client, client.address);
+    assert_eq!(
+        connect(from, (far.addresses[0], 80))?.0.client,
+        client.address
+    );
+    assert_eq!(resolve(from, "web")?, [service[0]].into());
+    assert_eq!(
+        resolve(from, "tasks.web")?,
+        [near.addresses[0], far.addresses[0]].into()
+    );
+    let first = ask(&early, 1).await?.server;
+
+    // Draining and health.
+    let (at, other) = if first == "near" {
+        (0, "far")
+    } else {
+        (1, "near")
+    };
+    let open = loop {
+        match connect(from, web)? {
+            (greeting, stream) if greeting.server == first => break stream,
+            _other => {}
+        }
+    };
+    let drain = format!("endpoint drain {first} --wait");
+    cluster[at]
+        .run_line(&format!("{drain} --timeout 2s"))
+        .await?
+        .refused(6, &["still has 1"])?;
+    until_served_by(from, web, &[other]).await?;
+    assert_eq!(ask(&early, 1).await?.server, other);
+    echo(&open, 10)?;
+    drop(open);
+    weft(&cluster[at], &drain).await?;
+    weft(&cluster[at], &format!("endpoint drain app {first} --undo")).await?;
+    let unhealthy = UpdateEndpoint {
+        healthy: Some(false),
+        ..UpdateEndpoint::default()
+    };
+    cluster[0]
+        .client()
+        .endpoint_update("app", "near", &unhealthy)
+        .await?;
+    until_served_by(from, web, &["far"]).await?;
+
+    // Without the daemons, after their restart, and after a change by another program.
+    let (_, open) = connect(from, web)?;
+    for at in [1, 0] {
+        cluster[at].kill().await?;
+        until_served_by(from, web, &["far"]).await?;
+        cluster[at].start()?;
+        cluster[at].until_ready().await?;
+        cluster.until_members(2).await?;
+        echo(&open, 10)?;
+    }
+    let place = cluster[0].namespaces().join("1");
+    let route = format!("route del local {} table local", service[0]);
+    for (program, line) in [("nft", "flush map ip weft-services slots"), ("ip", &route)] {
+        until_as_desired(&cluster).await?;
+        inside(&place, &[vec![program], line.split(' ').collect()].concat())?;
+        until_as_desired(&cluster).await?;
+        until_served_by(from, web, &["far"]).await?;
+    }
+    ensure!(inside(&place, &["nft", "list", "ruleset"])?.contains("weft-services"));
+    cluster.until_leader().await?;
+    weft(&cluster[0], "service rm app web").await?;
+    ensure!(!inside(&place, &["nft", "list", "tables"])?.contains("weft-services"));
+
+    // A list of ports, and sticky clients.
+    weft(&cluster[0], "endpoint rm app near").await?;
+    let _new = Backend::start(&cluster[0], "new").await?;
+    let sticky = weft(&cluster[0], "service create app web --port 81:80 --sticky").await?;
+    for address in addresses(&sticky)? {
+        let server = connect(from, (address, 81))?.0.server;
+        until_served_by(from, (address, 81), &[&server]).await?;
+        until_refused(from, (address, 80)).await?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and the program of the previous release"]
+async fn service_takes_a_leased_address_and_conflicts_change_nothing() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    cluster.until_leader().await?;
+    cluster[1]
+        .restart_with(Path::new(&Release::PREVIOUS.program()?))
+        .await?;
+    cluster.until_members(2).await?;
+    create_network(&cluster, "--subnet 10.7.0.0/26").await?;
+    for line in ["service create app web", "network create other --hosts all"] {
+        cluster[0]
+            .run_line(line)
+            .await?
+            .refused(6, &["node n2", "older version"])?;
+    }
+    cluster[1].restart_with(Path::new(WEFT)).await?;
+    cluster.until_members(2).await?;
+    cluster.until_leader().await?;
+    // Each node has a block, with free addresses.
+    let used = weft(&cluster[1], "endpoint create app one").await?;
+    let used = used["address"]
+        .as_str()
+        .unwrap_or_default()
+        .replace("/26", "");
+    weft(&cluster[0], "endpoint create app two").await?;
+
+    let mut taken = BTreeSet::new();
+    until("the first service is created", async || {
+        let service = weft(
+            &cluster[0],
+            "service create app web --publish 8080 --on 127.0.0.1",
+        )
+        .await?;
+        Ok(Observation::Satisfied(service))
+    })
+    .await?;
+
+    for (line, code, part) in [
+        ("service create app WEB", 5, "has a service web already"),
+        (
+            "service create app api --publish 8080:81",
+            5,
+            "in use by service web of network app",
+        ),
+        (
+            "service create app api --publish 4789/udp",
+            5,
+            "Weft itself",
+        ),
+        (
+            "service create app api --port 80:1 --port 80:2",
+            2,
+            "two targets",
+        ),
+        ("service create app api --address 10.7.0.1", 2, "gateway"),
+        (
+            &format!("service create app api --address {used}"),
+            5,
+            "in use",
+        ),
+        ("service rm app api", 4, "no service api"),
+    ] {
+        cluster[0].run_line(line).await?.refused(code, &[part])?;
+    }
+    let invalid = cluster[0]
+        .run_line("service create app api --publish 65536")
+        .await?;
+    ensure!(invalid.code == Some(2) && invalid.stderr.contains("1 to 65535"));
+    weft(&cluster[0], "service rm app web").await?;
+    weft(&cluster[0], "network create small --subnet 10.8.0.0/26").await?;
+    weft(&cluster[0], "network inspect small --wait").await?;
+    // 61 addresses: two endpoints, and the others for services.
+    for at in [0, 1] {
+        until("the endpoint is created", async || {
+            Ok(Observation::Satisfied(
+                weft(&cluster[at], "endpoint create small one").await?,
+            ))
+        })
+        .await?;
+    }
+    for number in 0..59 {
+        let service = weft(&cluster[0], &format!("service create small s{number}")).await?;
+        taken.extend(addresses(&service)?);
+    }
+    assert_eq!(taken.len(), 59);
+    cluster[0]
+        .run_line("service create small last")
+        .await?
+        .refused(6, &["no free address"])?;
+    assert_eq!(cluster[0].client().services(None).await?.len(), 59);
+    cluster.end().await
+}
+
+/// A table that belongs to another process makes the kernel reject the rules, as one without NAT does.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn service_is_not_created_if_a_kernel_rejects_its_rules() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let _backend = Backend::start(&cluster[1], "far").await?;
+    let place = cluster[1].namespaces().join("1");
+    let mut owner = Command::new("nsenter")
+        .arg(format!("--net={}", place.display()))
+        .args(["nft", "--interactive"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+    let input = owner.stdin.as_mut().context("no standard input")?;
+    (input.write_all(b"add table ip weft-services { flags owner; }\n")).await?;
+    until("the table exists", async || {
+        let tables = inside(&place, &["nft", "list", "tables"])?;
+        Ok(Observation::when(tables.contains("weft-services"), || {
+            tables
+        }))
+    })
+    .await?;
+
+    let created = cluster[0].run_line("service create app web").await?;
+
+    created.refused(5, &["not created", "node n2", "nftables NAT"])?;
+    assert_eq!(cluster[0].client().services(None).await?, []);
+    owner.kill().await?;
+    weft(&cluster[0], "service create app web").await?;
+    cluster.end().await
+}
+
+/// Waits until the first node finds no difference in the kernel.
+pub(super) async fn until_as_desired(cluster: &Cluster) -> anyhow::Result<()> {
+    until("the kernel state is as desired", async || {
+        let shown = cluster[0].run_line("debug dataplane").await?;
+        Ok(Observation::when(
+            shown.done()?.contains(" services, "),
+            || shown.stdout.clone(),
+        ))
+    })
+    .await
+}
+
+/// Returns the IPv4 addresses of a name. The query is answered inside the sandbox, whatever its server is.
+fn resolve(from: &Namespace, name: &str) -> anyhow::Result<BTreeSet<IpAddr>> {
+    let query = [
+        "busybox",
+        "nslookup",
+        "-type=a",
+        &format!("{name}."),
+        "192.0.2.53",
+    ];
+    let answer = inside(&from.path(), &query)?;
+    let lines = answer
+        .lines()
+        .filter_map(|line| line.strip_prefix("Address: "));
+    Ok(lines.filter_map(|address| address.parse().ok()).collect())
+}

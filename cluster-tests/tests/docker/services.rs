@@ -1,0 +1,179 @@
+//! The Compose file and the update commands of `docs/services.md`, on three hosts.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until, until_within};
+
+use super::{WEFT, step};
+
+const PAGE: &str = include_str!("../../../docs/services.md");
+/// Sends requests to two nodes until the file `stop` exists, and prints one line for each.
+const LOAD: &str = r#"while [ ! -e stop ]; do
+    for node in $NODES; do timeout 10 busybox wget -qO- "http://$node:8080/" 2>&1 || echo lost; done
+done"#;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and Compose"]
+async fn application_of_the_documentation_is_updated_without_a_lost_request() -> anyhow::Result<()>
+{
+    let mut engines = Engines::start(WEFT, 3).await?;
+    engines.start_weft().await?;
+    for host in engines.hosts() {
+        host.docker(&["tag", IMAGE, "busybox"]).await?.done()?;
+        // The image of the tests has only some links to its program.
+        host.compose(
+            "shop",
+            &block("yaml")?.replace("mkdir", "busybox mkdir"),
+            "up --detach",
+        )
+        .await?;
+    }
+
+    step(until_served_by_all(&engines)).await?;
+    step(rolling_update_loses_no_request(&engines)).await?;
+    step(unhealthy_container_gets_no_requests(&engines)).await?;
+    step(contradictory_labels_are_reported(&engines)).await?;
+    step(service_is_removed_after_its_containers(&engines)).await?;
+    engines.end()
+}
+
+async fn rolling_update_loses_no_request(engines: &Engines) -> anyhow::Result<()> {
+    let [first, second, client] = engines.hosts() else {
+        anyhow::bail!("there must be three hosts")
+    };
+    let nodes = format!("{} {}", first.address(), second.address());
+    let update = block("sh")?.replace(
+        "docker compose",
+        "docker-compose --project-name shop --file shop.yml",
+    );
+    let updated = async {
+        for host in engines.hosts() {
+            let (engine, socket) = (
+                host.engine_socket(),
+                host.client().socket().to_string_lossy(),
+            );
+            let variables = [
+                ("DOCKER_HOST", &*engine),
+                ("WEFT_SOCKET", &socket),
+                ("COMPOSE_COMPATIBILITY", "true"),
+                ("PROGRAM", WEFT),
+            ];
+            host.shell(&update.replace("weft ", "\"$PROGRAM\" "), &variables)
+                .await?;
+            until_ready(host, 3).await?;
+        }
+        anyhow::Ok(())
+    };
+    let variables = [("NODES", nodes.as_str())];
+
+    let (answers, updated) = tokio::join!(client.shell(LOAD, &variables), async {
+        let updated = updated.await;
+        std::fs::write(client.directory().join("stop"), "")
+            .context("cannot stop the load")
+            .and(updated)
+    });
+
+    updated?;
+    let answers = answers?;
+    let servers: BTreeSet<&str> = answers.lines().collect();
+    ensure!(
+        !servers.contains("lost") && servers.len() > 3,
+        "{servers:?}"
+    );
+    until_served_by_all(engines).await
+}
+
+async fn unhealthy_container_gets_no_requests(engines: &Engines) -> anyhow::Result<()> {
+    let host = &engines.hosts()[1];
+    let rename = async |from, to| {
+        let line = ["exec", "shop_web_1", "busybox", "mv", from, to];
+        host.docker(&line).await?.done().map(drop)
+    };
+
+    rename("/www/index.html", "/page").await?;
+
+    until_ready(&engines.hosts()[0], 2).await?;
+    ensure!(answers(engines).await?.len() == 2);
+    rename("/page", "/www/index.html").await?;
+    until_served_by_all(engines).await
+}
+
+async fn contradictory_labels_are_reported(engines: &Engines) -> anyhow::Result<()> {
+    let host = &engines.hosts()[2];
+    let run = "run --detach --name other --network shop_default --label weft.service=web --label weft.publish=9090:80";
+    let run: Vec<&str> = run.split(' ').chain([IMAGE, "sleep", "900"]).collect();
+
+    host.docker(&run).await?.done()?;
+
+    until("the status shows the conflict", async || {
+        let status = host.weft(&["status"]).await?.stdout;
+        Ok(Observation::when(
+            status.contains("differ from service web"),
+            || status,
+        ))
+    })
+    .await?;
+    host.docker(&["rm", "--force", "other"]).await?.done()?;
+    until_served_by_all(engines).await
+}
+
+async fn service_is_removed_after_its_containers(engines: &Engines) -> anyhow::Result<()> {
+    for host in engines.hosts() {
+        host.docker(&["rm", "--force", "shop_web_1"])
+            .await?
+            .done()?;
+    }
+
+    until_within(
+        Duration::from_secs(90),
+        "the hosts have left the network",
+        async || {
+            let left = engines.hosts()[0].client().endpoints(None).await?;
+            Ok(Observation::when(left.is_empty(), || format!("{left:?}")))
+        },
+    )
+    .await?;
+    ensure!(engines.hosts()[0].client().services(None).await?.is_empty());
+    Ok(())
+}
+
+async fn until_served_by_all(engines: &Engines) -> anyhow::Result<()> {
+    until("three containers answer", async || {
+        let answers = answers(engines).await?;
+        Ok(Observation::when(answers.len() == 3, || {
+            format!("{answers:?}")
+        }))
+    })
+    .await
+}
+
+/// Returns the pages that the port of the first host serves to the last one.
+async fn answers(engines: &Engines) -> anyhow::Result<BTreeSet<String>> {
+    let script = r#"for _ in $(seq 50); do timeout 5 busybox wget -qO- "http://$NODE:8080/" || exit 1; done"#;
+    let variables = [("NODE", engines.hosts()[0].address())];
+    let pages = engines.hosts()[2].shell(script, &variables).await?;
+    Ok(pages.lines().map(str::to_owned).collect())
+}
+
+/// Waits until a host counts this many ready backends.
+pub(super) async fn until_ready(host: &EngineHost, count: usize) -> anyhow::Result<()> {
+    until(&format!("{count} backends are ready"), async || {
+        let services = host.client().services(None).await?;
+        let backends = services.iter().flat_map(|service| &service.backends);
+        let ready = backends.filter(|it| it.healthy && !it.draining).count();
+        Ok(Observation::when(
+            !services.is_empty() && ready == count,
+            || format!("{services:?}"),
+        ))
+    })
+    .await
+}
+
+/// Returns the first block of the page in this language.
+fn block(language: &str) -> anyhow::Result<&'static str> {
+    let (_, rest) = PAGE
+        .split_once(&format!("```{language}\n"))
+        .context("no such block")?;
+    rest.split("```").next().context("the block has no end")
+}

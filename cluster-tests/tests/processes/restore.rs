@@ -1,0 +1,316 @@
+//! Restores from a backup: the decisions that the backup lacks are repeated, or their endpoints are removed.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Cluster, CommandOutput, Node, Observation, until};
+use weft::{core::overlay::is_encrypted, store::FILE_NAME};
+
+use crate::WEFT;
+
+#[tokio::test]
+async fn second_host_repeats_the_encryption_and_drops_a_lost_network() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+    cluster.create_network(0, "app").await?;
+    cluster.create_network(0, "plain").await?;
+    let kept = cluster.create_endpoint(1, "plain", "kept").await?;
+    let token = cluster[0].client().token().await?;
+    let file = back_up(&cluster, 1).await?;
+    assert_eq!(fs::metadata(&file)?.permissions().mode() & 0o777, 0o600);
+    let file = back_up(&cluster, 0).await?;
+    let lost = cluster.create_network(0, "secret").await?;
+    cluster.create_endpoint(1, "secret", "db").await?;
+    cluster[0]
+        .run(&["network", "encrypt", "app"])
+        .await?
+        .done()?;
+    cluster[0]
+        .run(&["keys", "rotate", "--retire"])
+        .await?
+        .done()?;
+
+    cluster[0].kill().await?;
+    restore(&cluster[0], &file, true)
+        .await?
+        .refused(5, &["has the data of node n1"])?;
+    cluster[0].lose_data()?;
+    assert_eq!(restore(&cluster[0], &file, false).await?.code, Some(2));
+    restore(&cluster[0], &file, true).await?.done()?;
+    cluster[0].start()?;
+
+    until_healthy(&cluster).await?;
+    assert!(is_encrypted(
+        &cluster[0].client().network("app").await?.network.options
+    ));
+    assert!(cluster[0].client().token().await? != token);
+    until_warning(&cluster[1], "network secret was removed").await?;
+    let public = cluster.create_network(0, "public").await?;
+    assert!(public.id != lost.id && public.subnets[0].vni != lost.subnets[0].vni);
+    cluster.until_peer(&[0], "plain", kept.id, true).await?;
+    cluster.create_endpoint(0, "plain", "new").await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn survivor_repeats_a_removal() -> anyhow::Result<()> {
+    let [removed, survivor] = [3, 4];
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    for _ in [removed, survivor] {
+        cluster.join().await?;
+    }
+    let file = back_up(&cluster, 0).await?;
+    cluster[removed].stop().await?;
+    cluster[survivor].run(&["node", "rm", "n4"]).await?.done()?;
+    cluster[survivor].stop().await?;
+
+    lose_voters(&mut cluster, &file).await?;
+
+    until_problem(&cluster[0], "has reported its own").await?;
+    ensure!(cluster[0].client().healthy().await.is_err());
+    cluster[survivor].start()?;
+    until_problem(&cluster[0], "five minutes after the removal").await?;
+    cluster[removed].start()?;
+    ensure!(!cluster[removed].until_ended().await?.success());
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn later_member_is_admitted_again_without_its_conflicting_endpoint() -> anyhow::Result<()> {
+    let later = 3;
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    cluster.create_network(0, "app").await?;
+    let file = back_up(&cluster, 0).await?;
+    cluster.join().await?;
+    let taken = cluster.create_endpoint(later, "app", "taken").await?;
+    let kept = cluster.create_endpoint(later, "app", "kept").await?;
+    cluster[later].stop().await?;
+
+    lose_voters(&mut cluster, &file).await?;
+    until_healthy(&cluster).await?;
+    let address = taken.address.context("no address")?.0.addr().to_string();
+    let create = [
+        "endpoint",
+        "create",
+        "app",
+        "new",
+        "--join",
+        "--address",
+        &address,
+    ];
+    cluster[0].run(&create).await?.done()?;
+    cluster[later].start()?;
+
+    until("the later member has published its endpoint", async || {
+        let endpoints = cluster[0].client().endpoints(Some("app")).await?;
+        let has = |id| endpoints.iter().any(|endpoint| endpoint.id == id);
+        assert!(!has(taken.id), "an address exists twice: {endpoints:?}");
+        Ok(Observation::when(has(kept.id), || format!("{endpoints:?}")))
+    })
+    .await?;
+    until_warning(
+        &cluster[later],
+        &format!("its address {address} was assigned on another node"),
+    )
+    .await?;
+    until_healthy(&cluster).await?;
+    cluster.create_endpoint(later, "app", "more").await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn copied_data_directory_is_recovered_at_the_start() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 1).await?;
+    let copy = copy_data(&mut cluster, &[0]).await?;
+    let lost = cluster.create_network(0, "secret").await?;
+
+    cluster[0].stop().await?;
+    fs::rename(&copy[0], cluster[0].data_dir().join(FILE_NAME))?;
+    cluster[0].start()?;
+
+    until_healthy(&cluster).await?;
+    assert_ne!(cluster.create_network(0, "public").await?.id, lost.id);
+    cluster.end().await
+}
+
+/// The file is overwritten in place, as by the rollback of a virtual machine. So only the other host can detect it.
+#[tokio::test]
+async fn endpoint_stays_out_of_a_new_network_with_the_same_id() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 2).await?;
+    let copy = copy_data(&mut cluster, &[0]).await?;
+    let lost = cluster.create_network(0, "secret").await?;
+    cluster.create_endpoint(1, "secret", "db").await?;
+
+    cluster[1].stop().await?;
+    roll_back(&mut cluster, &[0], &copy).await?;
+    assert_eq!(cluster.create_network(0, "public").await?.id, lost.id);
+    cluster.create_network(0, "more").await?;
+    cluster[1].start()?;
+
+    until("the second host has the new network", async || {
+        let endpoints = cluster[0].client().endpoints(Some("public")).await?;
+        assert!(endpoints.is_empty(), "{endpoints:?}");
+        cluster[1].client().healthy().await?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
+    until_warning(&cluster[1], "network secret was removed").await?;
+    let new = cluster.create_endpoint(1, "public", "web").await?;
+    cluster.until_peer(&[0], "public", new.id, true).await?;
+    assert_eq!(cluster[1].client().endpoints(None).await?.len(), 1);
+    ensure!(cluster[0].logged().contains("the cluster is recovered"));
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn rolled_back_voters_stop_deciding_until_they_are_recovered() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    cluster.join().await?;
+    let copies = copy_data(&mut cluster, &[0, 1, 2]).await?;
+    cluster.create_network(3, "lost").await?;
+
+    roll_back(&mut cluster, &[0, 1, 2], &copies).await?;
+
+    until_problem(&cluster[3], "weft cluster recover").await?;
+    let refused = cluster[0].run(&["network", "create", "new"]).await?;
+    assert_eq!(refused.code, Some(6), "{refused:?}");
+    cluster[0].stop().await?;
+    let directory = cluster[0].data_dir();
+    let directory = directory.to_string_lossy();
+    let recover = [
+        "cluster",
+        "recover",
+        "--yes",
+        "--keep",
+        "n2",
+        "--keep",
+        "n3",
+        "--data-dir",
+        &directory,
+    ];
+    cluster[0].run(&recover).await?.done()?;
+    cluster[0].start()?;
+    for voter in [1, 2] {
+        cluster[voter].stop().await?;
+        cluster[voter].start()?;
+    }
+    until_healthy(&cluster).await?;
+    cluster.create_network(3, "new").await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn damaged_backup_is_refused() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 1).await?;
+    let file = back_up(&cluster, 0).await?;
+    let whole = fs::read(&file)?;
+    cluster[0].stop().await?;
+    cluster[0].lose_data()?;
+
+    for (content, cause) in [
+        (&whole[..whole.len() - 1], "incomplete or damaged"),
+        (&whole[1..], "is no backup"),
+    ] {
+        fs::write(&file, content)?;
+        restore(&cluster[0], &file, true)
+            .await?
+            .refused(2, &[cause])?;
+    }
+    assert_eq!(fs::read_dir(cluster[0].data_dir())?.count(), 0);
+    Ok(())
+}
+
+/// Repeats the command, because a new learner receives the log after a moment.
+async fn back_up(cluster: &Cluster, at: usize) -> anyhow::Result<PathBuf> {
+    let file = cluster.place().join("backup");
+    until("the backup is written", async || {
+        cluster[at]
+            .run(&["cluster", "backup", &file.to_string_lossy()])
+            .await?
+            .done()?;
+        Ok(Observation::Satisfied(()))
+    })
+    .await?;
+    Ok(file)
+}
+
+/// Stops the three voters, and restores the first.
+async fn lose_voters(cluster: &mut Cluster, file: &Path) -> anyhow::Result<()> {
+    for voter in 0..3 {
+        cluster[voter].kill().await?;
+    }
+    cluster[0].lose_data()?;
+    restore(&cluster[0], file, true).await?.done()?;
+    cluster[0].start()
+}
+
+async fn restore(node: &Node, file: &Path, yes: bool) -> anyhow::Result<CommandOutput> {
+    let (file, directory) = (file.to_string_lossy(), node.data_dir());
+    let directory = directory.to_string_lossy();
+    let mut command = vec!["cluster", "restore", &file, "--data-dir", &directory];
+    command.extend(yes.then_some("--yes"));
+    node.run(&command).await
+}
+
+async fn copy_data(cluster: &mut Cluster, nodes: &[usize]) -> anyhow::Result<Vec<PathBuf>> {
+    let mut copies = Vec::new();
+    for at in nodes {
+        cluster[*at].stop().await?;
+    }
+    for at in nodes {
+        let copy = cluster.place().join(format!("copy-{at}"));
+        fs::copy(cluster[*at].data_dir().join(FILE_NAME), &copy)?;
+        copies.push(copy);
+        cluster[*at].start()?;
+    }
+    until_healthy(cluster).await?;
+    Ok(copies)
+}
+
+async fn roll_back(
+    cluster: &mut Cluster,
+    nodes: &[usize],
+    copies: &[PathBuf],
+) -> anyhow::Result<()> {
+    for at in nodes {
+        cluster[*at].kill().await?;
+    }
+    for (at, copy) in nodes.iter().zip(copies) {
+        fs::write(cluster[*at].data_dir().join(FILE_NAME), fs::read(copy)?)?;
+        cluster[*at].start()?;
+    }
+    cluster[nodes[0]].until_ready().await.map(drop)
+}
+
+async fn until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
+    let is_healthy = async |node: &Node| {
+        node.client().healthy().await?;
+        let members = node.client().status().await?.members;
+        Ok(Observation::when(
+            members.alive == cluster.running().len() as u64,
+            || format!("{members:?}"),
+        ))
+    };
+    cluster
+        .until_on(&cluster.running(), "all nodes are healthy", is_healthy)
+        .await
+}
+
+async fn until_problem(node: &Node, text: &str) -> anyhow::Result<()> {
+    until(text, async || {
+        let problems = node.client().status().await?.problems.join("; ");
+        Ok(Observation::when(problems.contains(text), || problems))
+    })
+    .await
+}
+
+async fn until_warning(node: &Node, text: &str) -> anyhow::Result<()> {
+    until(text, async || {
+        let warnings = node.client().status().await?.warnings.join("; ");
+        Ok(Observation::when(warnings.contains(text), || warnings))
+    })
+    .await
+}

@@ -1,0 +1,38 @@
+//! Requests that measure the cluster.
+
+use std::time::Duration;
+
+use hyper::Method;
+
+use super::{
+    Client, ClientError, NO_BODY,
+    uri::{network_uri, with_wait},
+};
+use crate::{
+    api::http::{
+        bench::{BenchPlan, BenchRun},
+        types::AppliedOn,
+    },
+    controller::BENCH_MAX,
+};
+
+impl Client {
+    /// Runs a benchmark. If the future is dropped, the daemon ends the run and removes its network.
+    pub async fn bench(&self, plan: &BenchPlan) -> Result<BenchRun, ClientError> {
+        self.with_longer_deadline(BENCH_MAX + Duration::from_mins(1))
+            .send(Method::POST, "/v1/bench", Some(plan))
+            .await
+    }
+
+    /// As [`Self::applied`], with the number of members that have applied the changes.
+    pub async fn applied_on(
+        &self,
+        network: &str,
+        wait: Duration,
+    ) -> Result<AppliedOn, ClientError> {
+        let uri = with_wait(network_uri(network, "/applied"), wait);
+        self.with_longer_deadline(wait)
+            .send(Method::POST, &uri, NO_BODY)
+            .await
+    }
+}

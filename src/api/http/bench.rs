@@ -1,0 +1,31 @@
+//! `POST /v1/bench`: runs a benchmark. It ends when the client closes the connection.
+
+use axum::{Json, extract::State};
+
+use super::{
+    error::{Code, Failure},
+    extract::Body,
+    route_table::Routes,
+};
+use crate::controller::{BenchError, Controller};
+
+pub use crate::controller::{
+    BENCH_NETWORK, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries, SkippedNode,
+};
+
+pub(super) fn routes() -> Routes {
+    Routes::default().post("/bench", run, "Run benchmark")
+}
+
+async fn run(
+    State(controller): State<Controller>,
+    Body(plan): Body<BenchPlan>,
+) -> Result<Json<BenchRun>, Failure> {
+    let run = Box::pin(controller.bench.run(plan)).await;
+    run.map(Json).map_err(|error| match error {
+        BenchError::Invalid(message) => Failure::new(Code::Invalid, message),
+        BenchError::Busy(message) => Failure::new(Code::Busy, message),
+        BenchError::Unavailable(message) => Failure::new(Code::NotReady, message),
+        BenchError::Controller(error) => error.into(),
+    })
+}

@@ -1,0 +1,61 @@
+//! `/v1/status` and `/v1/healthz`.
+
+use axum::{Json, extract::State, response::NoContent};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::{
+    extract::QueryString,
+    routes::{Api, JsonResult},
+    types::{Code, DataplaneReadiness, Failure, Status},
+};
+
+/// `GET /v1/status`.
+#[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
+pub(super) struct StatusQuery {
+    /// Whether to also ask the leader and to send probes through all tunnels. If one fails, the answer takes some seconds.
+    #[serde(default)]
+    check: bool,
+}
+
+pub(super) async fn status(
+    State(api): State<Api>,
+    QueryString(query): QueryString<StatusQuery>,
+) -> JsonResult<Status> {
+    let controller = &api.controller;
+    let (leader, tunnels) = match query.check {
+        true => tokio::try_join!(controller.check_leader(), controller.check_tunnels())?,
+        false => (None, None),
+    };
+    let mut status = api.show_status().await?;
+    status.problems.extend(leader.into_iter().chain(tunnels));
+    Ok(Json(status))
+}
+
+/// Fails if this node cannot start a container. Faults between nodes do not count: supervisors restart a daemon that is not healthy.
+pub(super) async fn healthz(State(api): State<Api>) -> Result<NoContent, Failure> {
+    let status = api.show_status().await?;
+    if !status.ready {
+        return Err(Failure::new(Code::NotReady, "the node is starting"));
+    }
+    if status.leader.is_none() {
+        return Err(Failure::new(Code::NoLeader, "the cluster has no leader"));
+    }
+    if let Some(problem) = api.controller.check_leader().await? {
+        return Err(Failure::new(Code::NoLeader, problem));
+    }
+    let disk = status.disk.full.then(|| "the disk is full".to_owned());
+    let dataplane = status.dataplane.and_then(|dataplane| {
+        let (state, first) = (dataplane.state, dataplane.problems.first()?);
+        let verb = if state == DataplaneReadiness::Unavailable {
+            "lacks"
+        } else {
+            "fails for"
+        };
+        Some(format!("the data plane {verb} {first}"))
+    });
+    match disk.or(dataplane).or(api.controller.start_problem().await?) {
+        Some(problem) => Err(Failure::new(Code::NotReady, problem)),
+        None => Ok(NoContent),
+    }
+}

@@ -1,0 +1,57 @@
+//! Arguments of `weft chaos`.
+
+use std::{ffi::OsString, path::PathBuf, time::Duration};
+
+use crate::cli::chaos::parse_time;
+
+pub(super) const EXAMPLES: &str = "\
+Clients write entries, create networks and endpoints, and send pings. After each round of faults the cluster must recover, all \
+replicas must be equal, deleted entries must stay deleted, no acknowledged write may be lost, and no address may be used twice. \
+Exits 1 on a violation. All faults are undone at the end, also after ctrl-C.
+
+Examples:
+  weft chaos --nodes 10                         random faults; needs no root
+  weft chaos --seed 7 --duration 60m            repeatable, for an hour
+  weft chaos --scenario leader --report chaos.html
+  sudo weft chaos --compose                     in the cluster of `weft compose up`
+  weft chaos --scenario loss -- weft bench convergence     run a command during the faults";
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ChaosArgs {
+    /// Number of nodes to start on this machine
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=200))]
+    pub(in crate::cli) nodes: u8,
+    /// Use the running Compose cluster instead; needs root [default: $COMPOSE_PROJECT_NAME, or the only one]
+    #[arg(long, value_name = "PROJECT", conflicts_with = "nodes")]
+    pub(in crate::cli) compose: Option<Option<String>>,
+    /// The faults: a TOML file, or one of the examples loss, leader and wan [default: random faults]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["rounds", "duration", "longest"])]
+    pub(in crate::cli) scenario: Option<PathBuf>,
+    /// Seed of the faults and of the clients [default: a random one]
+    #[arg(long)]
+    pub(in crate::cli) seed: Option<u64>,
+    /// Number of rounds, each with up to three random faults
+    #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(in crate::cli) rounds: u32,
+    /// Begin new rounds for this time instead
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "rounds")]
+    pub(in crate::cli) duration: Option<Duration>,
+    /// After the last round, continue until the clients have made this number of calls about networks and endpoints
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    pub(in crate::cli) calls: u64,
+    /// Maximum length of a random fault
+    #[arg(long, value_name = "TIME", default_value = "8s", value_parser = parse_time)]
+    pub(in crate::cli) longest: Duration,
+    /// Time that replicas and traffic have to become correct after the recovery of the nodes
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_time)]
+    pub(in crate::cli) converge_within: Duration,
+    /// Write a report with a time line, as one HTML file
+    #[arg(long, value_name = "FILE")]
+    pub(in crate::cli) report: Option<PathBuf>,
+    /// Write each call about networks and endpoints with its result, as one JSON object per line
+    #[arg(long, value_name = "FILE")]
+    pub(in crate::cli) history: Option<PathBuf>,
+    /// Run this command instead of the clients, with WEFT_SOCKET set. The faults of each round last until it ends
+    #[arg(last = true, value_name = "COMMAND")]
+    pub(in crate::cli) command: Vec<OsString>,
+}

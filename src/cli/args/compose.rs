@@ -1,0 +1,41 @@
+//! Arguments of `weft compose`.
+
+use clap::Subcommand;
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum ComposeCommand {
+    /// Build a Docker image from this program, without a registry
+    #[command(after_help = "\
+Examples:
+  weft compose image
+  weft compose image --tag weft:test")]
+    Image(ImageArgs),
+    /// Build the image, start the cluster of docker-compose.yml, and wait until all nodes see each other
+    #[command(after_help = "\
+Run it in the directory with Weft's docker-compose.yml. Run it again to change the number of nodes. \
+`docker-compose down --volumes` removes the cluster.
+
+Examples:
+  weft compose up
+  weft compose up --nodes 20")]
+    Up {
+        /// Number of nodes: node1 to node3, and copies of the service `node`
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=200))]
+        nodes: u8,
+        #[command(flatten)]
+        image: ImageArgs,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ImageArgs {
+    /// Name of the image
+    #[arg(
+        long,
+        env = "WEFT_IMAGE",
+        hide_env_values = true,
+        default_value = "weft",
+        value_name = "NAME"
+    )]
+    pub(in crate::cli) tag: String,
+}

@@ -1,0 +1,87 @@
+//! Arguments of `weft service` and `weft host`.
+
+use std::net::IpAddr;
+
+use clap::Subcommand;
+
+use crate::core::model::{Name, Port, PortMapping};
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum ServiceCommand {
+    /// Create a service: one address for all containers with its name or alias
+    #[command(after_help = "\
+Waits until the service works on all live nodes. If it cannot work on one, the service is not created.
+
+Examples:
+  weft service create app web
+  weft service create app web --port 80:8080 --sticky
+  weft service create app web --publish 8080:80
+  weft service create app dns --publish 53/udp --publish 53 --on 192.0.2.10")]
+    Create {
+        /// Name or id of the network
+        network: String,
+        /// Name of the service, and name or alias of its containers
+        name: Name,
+        /// Accept only this port at the service's address (repeatable) [default: all ports]
+        #[arg(long = "port", value_name = "PORT[:TARGET][/udp]")]
+        ports: Vec<PortMapping>,
+        /// Open this port on every node (repeatable)
+        #[arg(long, short, value_name = "PORT[:TARGET][/udp]")]
+        publish: Vec<PortMapping>,
+        /// Open the published ports only at this address of a host (repeatable) [default: all addresses]
+        #[arg(long, value_name = "IP", requires = "publish")]
+        on: Vec<IpAddr>,
+        /// Send all connections of a client to the same container
+        #[arg(long)]
+        sticky: bool,
+        /// Address of the service; repeat it for a network with IPv4 and IPv6 [default: a free address of each]
+        #[arg(long = "address", value_name = "IP")]
+        addresses: Vec<IpAddr>,
+    },
+    /// List the services of one network, or of all
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Name or id of the network
+        network: Option<String>,
+    },
+    /// Show a service and its containers
+    Inspect(ServiceNames),
+    /// Remove a service; its containers keep running
+    #[command(aliases = ["remove", "delete"])]
+    Rm(ServiceNames),
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ServiceNames {
+    /// Name or id of the network
+    pub(in crate::cli) network: String,
+    /// Names of the services
+    #[arg(required = true, value_name = "SERVICE")]
+    pub(in crate::cli) services: Vec<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum HostCommand {
+    /// Let the programs of this host reach the containers of a network, by address and by name
+    #[command(after_help = "\
+The host stays in the network after a reboot. Its other containers get no access to it. Repeat the command to change the ports.
+
+Examples:
+  weft host join app && curl http://web.app.weft.internal
+  weft host join app --allow tcp/9100")]
+    Join {
+        /// Name or id of the network
+        network: String,
+        /// Let containers connect to this port of the host (repeatable) [default: none]
+        #[arg(long, value_name = "[udp/]PORT")]
+        allow: Vec<Port>,
+        /// Address of the host; repeat it for a network with IPv4 and IPv6 [default: a free address of each]
+        #[arg(long = "address", value_name = "IP")]
+        addresses: Vec<IpAddr>,
+    },
+    /// Remove this host from a network
+    Leave {
+        /// Name or id of the network
+        network: String,
+    },
+}

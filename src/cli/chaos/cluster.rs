@@ -1,0 +1,388 @@
+//! The cluster under test: daemons that this process has started, or the containers of a Compose project.
+
+use std::{
+    fs,
+    net::Ipv4Addr,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use nix::{sys::signal::Signal, unistd::geteuid};
+use tempfile::TempDir;
+use tokio::{sync::RwLock, time::timeout};
+
+use super::{fault::FaultLimits, recovery::until};
+use crate::{
+    api::{
+        client::{Client, ClientError},
+        http::types::Code,
+    },
+    cli::{
+        compose::containers::{NodeContainer, docker, log_since},
+        local::{LocalCluster, StartMode, check_neighbour_limit},
+    },
+    core::model::NodeId,
+    dataplane::VirtualHost,
+    runtime::clock,
+};
+
+/// Time limit for a daemon to start, to stop, or to be removed.
+const CHANGE_WITHIN: Duration = Duration::from_secs(120);
+/// Time limit for the engine to pause or resume a container.
+const FROZEN_WITHIN: Duration = Duration::from_secs(15);
+/// Time limit of a call: longer than a node searches for a leader.
+const CALL_MAX: Duration = Duration::from_secs(13);
+
+/// A node as its clients see it.
+#[derive(Clone, Debug)]
+pub(super) struct NodeSlot {
+    /// Index of the node.
+    pub(super) node: usize,
+    pub(super) name: String,
+    pub(super) client: Client,
+    /// Number of times that the node was lost with its disk. While the lock is held for writing, no call is in progress.
+    pub(super) life: Arc<RwLock<u64>>,
+}
+
+pub(super) struct ChaosCluster {
+    pub(super) slots: Vec<NodeSlot>,
+    backend: ClusterBackend,
+}
+
+enum ClusterBackend {
+    Local(LocalCluster),
+    Compose(ComposeNodes),
+}
+
+struct ComposeNodes {
+    containers: Vec<NodeContainer>,
+    /// A link to the socket of each node. Its target changes with each start of the container.
+    links: TempDir,
+    /// Start of the run, in seconds since 1970.
+    since: u64,
+}
+
+impl ChaosCluster {
+    /// Creates the namespaces and disks of a cluster. [`Self::start_all`] starts its nodes.
+    pub(super) async fn local(program: PathBuf, count: usize) -> anyhow::Result<Self> {
+        check_neighbour_limit(count)?;
+        let local = LocalCluster::new(program, count, "lan", false);
+        let mut local = local.context("cannot create a temporary directory")?;
+        local.connect().await?;
+        local
+            .mount_disks()
+            .context("cannot mount the disks of the nodes")?;
+        let slots = (0..count)
+            .map(|node| slot(node, &local.get(node).name, local.get(node).client.socket()));
+        Ok(Self {
+            slots: slots.collect(),
+            backend: ClusterBackend::Local(local),
+        })
+    }
+
+    /// Finds the nodes of a running Compose cluster.
+    pub(super) async fn compose(project: Option<&str>) -> anyhow::Result<Self> {
+        ensure!(
+            geteuid().is_root(),
+            "--compose needs root to enter the namespaces of the containers: use sudo, or --nodes"
+        );
+        let compose = ComposeNodes {
+            containers: NodeContainer::list(project).await?,
+            links: tempfile::tempdir().context("cannot create a temporary directory")?,
+            since: clock::wall().0 / 1_000,
+        };
+        let mut slots = Vec::new();
+        for (node, container) in compose.containers.iter().enumerate() {
+            let socket = compose.link(node)?;
+            let status = Client::new(&socket).status().await.with_context(|| {
+                format!(
+                    "container {:.12} must run a ready node, on this machine",
+                    container.id
+                )
+            })?;
+            // With a remote engine, the process id may belong to another daemon.
+            ensure!(
+                status.address.ip() == container.address,
+                "the node of container {:.12} does not use its address {}",
+                container.id,
+                container.address
+            );
+            slots.push(slot(node, status.name.as_str(), &socket));
+        }
+        ensure!(
+            slots.len() >= 3,
+            "only {} nodes are running: start at least 3 with `weft compose up`",
+            slots.len()
+        );
+        Ok(Self {
+            slots,
+            backend: ClusterBackend::Compose(compose),
+        })
+    }
+
+    /// Starts the nodes of a new local cluster.
+    pub(super) async fn start_all(&mut self) -> anyhow::Result<()> {
+        let ClusterBackend::Local(local) = &mut self.backend else {
+            return Ok(());
+        };
+        local.start(0, &StartMode::Init).await?;
+        let join = until(CHANGE_WITHIN, async || {
+            local.check()?;
+            Ok(join_through(&self.slots[0].client).await)
+        });
+        let join = join.await.context("the first node does not start")?;
+        for node in 1..self.slots.len() {
+            local.start(node, &join).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn limits(&self) -> FaultLimits {
+        FaultLimits {
+            nodes: self.slots.len(),
+            has_disks: self.project().is_none(),
+        }
+    }
+
+    /// Returns the name of the Compose project.
+    pub(super) fn project(&self) -> Option<&str> {
+        match &self.backend {
+            ClusterBackend::Local(_) => None,
+            ClusterBackend::Compose(compose) => Some(&compose.containers[0].project),
+        }
+    }
+
+    /// Opens the network namespace of a node. A container gets a new one with each start.
+    pub(super) fn host(&self, node: usize) -> anyhow::Result<VirtualHost> {
+        let path = match &self.backend {
+            ClusterBackend::Local(local) => {
+                local.host(node).context("no namespace")?.path().to_owned()
+            }
+            ClusterBackend::Compose(compose) => compose.process(node).join("ns/net"),
+        };
+        VirtualHost::open(path).with_context(|| {
+            format!(
+                "cannot open the network namespace of {}",
+                self.slots[node].name
+            )
+        })
+    }
+
+    pub(super) fn address(&self, node: usize) -> Ipv4Addr {
+        match &self.backend {
+            ClusterBackend::Local(_) => LocalCluster::host_address(node),
+            ClusterBackend::Compose(compose) => compose.containers[node].address,
+        }
+    }
+
+    pub(super) async fn kill(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        match &mut self.backend {
+            ClusterBackend::Local(local) => {
+                for node in nodes {
+                    local.kill(*node).await?;
+                }
+            }
+            ClusterBackend::Compose(compose) => {
+                // A busy engine reports an error if the container does not end soon. A start before its end would have no effect.
+                let killed = compose.docker(&["kill"], nodes).await;
+                if let Err(error) = compose.wait(nodes).await {
+                    killed?;
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops nodes in order. They remain members.
+    pub(super) async fn stop(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        match &mut self.backend {
+            ClusterBackend::Local(local) => {
+                nodes
+                    .iter()
+                    .for_each(|node| local.signal(*node, Signal::SIGTERM));
+                for node in nodes {
+                    local.until_stopped(*node, CHANGE_WITHIN).await?;
+                }
+            }
+            ClusterBackend::Compose(compose) => {
+                // With SIGTERM, the copies of the service `node` would leave.
+                compose.docker(&["kill", "--signal=INT"], nodes).await?;
+                let codes = compose.wait(nodes).await?;
+                for (node, code) in nodes.iter().zip(codes.lines()) {
+                    ensure!(
+                        code == "0",
+                        "{} stopped with exit code {code}",
+                        self.slots[*node].name
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts those of the nodes that do not run.
+    pub(super) async fn start(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        match &mut self.backend {
+            ClusterBackend::Local(local) => {
+                let running = local.running();
+                for node in nodes.iter().filter(|node| !running.contains(node)) {
+                    local.start(*node, &StartMode::Restart).await?;
+                }
+            }
+            ClusterBackend::Compose(compose) => {
+                compose.docker(&["start"], nodes).await?;
+                let started = NodeContainer::inspect(&compose.ids(nodes)).await?;
+                for (node, container) in nodes.iter().zip(started) {
+                    compose.containers[*node] = container;
+                    compose.link(*node)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn set_paused(&self, nodes: &[usize], is_paused: bool) -> anyhow::Result<()> {
+        let (signal, command) = match is_paused {
+            true => (Signal::SIGSTOP, "pause"),
+            false => (Signal::SIGCONT, "unpause"),
+        };
+        match &self.backend {
+            ClusterBackend::Local(local) => {
+                nodes.iter().for_each(|node| local.signal(*node, signal));
+            }
+            ClusterBackend::Compose(compose) => {
+                for node in nodes {
+                    // On a busy machine, the freezer of cgroups may need several attempts.
+                    let attempt = async || Ok(compose.docker(&[command], &[*node]).await);
+                    until(FROZEN_WITHIN, attempt).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_disks_full(&mut self, nodes: &[usize], is_full: bool) -> anyhow::Result<()> {
+        let local = self.with_disks()?;
+        for node in nodes {
+            match is_full {
+                true => local.fill_disk(*node).context("cannot fill a disk")?,
+                false => local.free_disk(*node).context("cannot free a disk")?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the data of a killed node, removes the node from the cluster, and starts a new one with its name.
+    pub(super) async fn replace(&mut self, node: usize, id: NodeId) -> anyhow::Result<()> {
+        let client = self.slots[(node + 1) % self.slots.len()].client.clone();
+        let local = self.with_disks()?;
+        local.erase_disk(node).context("cannot erase a disk")?;
+        let removed = until(CHANGE_WITHIN, async || {
+            Ok(match client.member_remove(&id.to_string(), false).await {
+                // An earlier attempt succeeded, but its response was lost.
+                Err(ClientError::Refused(failure)) if failure.code == Code::NoSuchMember => {
+                    join_through(&client).await
+                }
+                Ok(_) => join_through(&client).await,
+                Err(error) => Err(error.into()),
+            })
+        });
+        let join = removed.await.context("cannot remove the lost node")?;
+        Ok(local.start(node, &join).await?)
+    }
+
+    fn with_disks(&mut self) -> anyhow::Result<&mut LocalCluster> {
+        match &mut self.backend {
+            ClusterBackend::Local(local) => Ok(local),
+            ClusterBackend::Compose(_) => bail!("the containers have no disks of their own"),
+        }
+    }
+
+    /// Returns an error if a daemon has exited. All nodes must have been started.
+    pub(super) fn check_running(&mut self) -> anyhow::Result<()> {
+        match &mut self.backend {
+            ClusterBackend::Local(local) => Ok(local.check()?),
+            ClusterBackend::Compose(compose) => {
+                let ended = self
+                    .slots
+                    .iter()
+                    .find(|slot| !compose.process(slot.node).exists());
+                ended.map_or(Ok(()), |slot| {
+                    Err(anyhow!("node {} exited unexpectedly", slot.name))
+                })
+            }
+        }
+    }
+
+    /// Returns what a node has logged during the run.
+    pub(super) async fn log(&self, node: usize) -> anyhow::Result<String> {
+        match &self.backend {
+            // A node that was never started has no log.
+            ClusterBackend::Local(local) => {
+                Ok(fs::read_to_string(local.log(node)).unwrap_or_default())
+            }
+            ClusterBackend::Compose(compose) => {
+                log_since(&compose.containers[node].id, compose.since).await
+            }
+        }
+    }
+
+    /// Stops the nodes of a local cluster.
+    pub(super) async fn end(&mut self) {
+        if let ClusterBackend::Local(local) = &mut self.backend {
+            local.stop().await;
+        }
+    }
+}
+
+impl ComposeNodes {
+    fn process(&self, node: usize) -> PathBuf {
+        format!("/proc/{}", self.containers[node].pid).into()
+    }
+
+    /// Points the link of a node to its current socket, and returns the link.
+    fn link(&self, node: usize) -> anyhow::Result<PathBuf> {
+        let [link, new] =
+            [node.to_string(), "new".to_owned()].map(|name| self.links.path().join(name));
+        symlink(self.process(node).join("root/run/weft/weft.sock"), &new)?;
+        fs::rename(new, &link)?;
+        Ok(link)
+    }
+
+    fn ids(&self, nodes: &[usize]) -> Vec<&str> {
+        nodes
+            .iter()
+            .map(|node| self.containers[*node].id.as_str())
+            .collect()
+    }
+
+    /// Waits until containers have ended, and returns a line with the exit code of each.
+    async fn wait(&self, nodes: &[usize]) -> anyhow::Result<String> {
+        let codes = timeout(CHANGE_WITHIN, self.docker(&["wait"], nodes)).await;
+        codes.context("a container does not stop")?
+    }
+
+    async fn docker(&self, command: &[&str], nodes: &[usize]) -> anyhow::Result<String> {
+        docker(&[command, &self.ids(nodes)].concat()).await
+    }
+}
+
+fn slot(node: usize, name: &str, socket: &Path) -> NodeSlot {
+    NodeSlot {
+        node,
+        name: name.to_owned(),
+        client: Client::new(socket).with_deadline(CALL_MAX),
+        life: Arc::default(),
+    }
+}
+
+async fn join_through(member: &Client) -> anyhow::Result<StartMode> {
+    Ok(StartMode::Join(
+        member.status().await?.address,
+        member.token().await?.token,
+    ))
+}

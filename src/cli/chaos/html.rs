@@ -1,0 +1,297 @@
+//! The report as an HTML page: a time line with one row per node, one with a row per fault, and the results of the checks.
+
+use super::{
+    fault::FaultKind,
+    report::{COLUMNS, ChaosReport, FaultReport, NodeReport},
+};
+use crate::report::{Axis, Colour, Figure, Page};
+
+/// The colours of faults, in the order in which they are drawn. Those of loss and delay are pale, because they overlap others.
+const LOSS: (Colour, &str) = (Colour(0xfb_ee_c8), "loss");
+const DELAY: (Colour, &str) = (Colour(0xd5_ea_f7), "delay");
+const PARTITION: (Colour, &str) = (Colour::SKY, "partition");
+const DISK: (Colour, &str) = (Colour::PURPLE, "full or lost disk");
+const PAUSE: (Colour, &str) = (Colour::ORANGE, "pause");
+const STOP: (Colour, &str) = (Colour::RED, "kill or restart");
+const STYLES: [(Colour, &str); 6] = [DELAY, LOSS, PARTITION, DISK, PAUSE, STOP];
+/// Both time lines have names of this length, so that their axes are aligned.
+const NAME_WIDTH: usize = 22;
+/// The share of observers is drawn in this many steps, which limits the size of the page.
+const STEPS: usize = 8;
+
+pub(super) fn render(report: &ChaosReport) -> String {
+    let (nodes, faults) = (report.nodes.len(), report.faults.len());
+    let seconds = seconds(report.duration_ms);
+    let subtitle = format!(
+        "{nodes} nodes, {faults} faults in {seconds:.0} s, seed {}",
+        report.seed
+    );
+    let mut page = Page::new("Weft chaos test", &subtitle);
+    let checks = report.checks();
+    match checks.iter().filter(|(_, found)| !found.is_empty()).count() {
+        0 => page.verdict(true, &format!("All {} checks passed.", checks.len())),
+        failed => page.verdict(
+            false,
+            &format!("{failed} of {} checks failed.", checks.len()),
+        ),
+    }
+    page.figure(
+        &of_nodes(report),
+        "Faults and their effects on each node. The height of the grey area is the share of the other nodes that regard the node as \
+         down. Each node sends pings through an overlay network to the next one.",
+    );
+    page.figure(
+        &of_faults(report),
+        "Detection and recovery. A fault is detected when all nodes without a fault regard its nodes as down. The cluster has \
+         recovered when all nodes see each other and follow one leader with three voters.",
+    );
+    page.heading("Faults");
+    page.table(
+        &COLUMNS,
+        report
+            .faults
+            .iter()
+            .map(|fault| fault.cells(&report.nodes).to_vec()),
+    );
+    page.heading("Checks");
+    let rows = checks.iter().map(|(statement, found)| {
+        let result = if found.is_empty() { "passed" } else { "failed" };
+        vec![statement.clone(), result.to_owned()]
+    });
+    page.table(&["check", "result"], rows);
+    for violation in &report.violations {
+        page.verdict(false, &violation.message);
+    }
+    if !report.calls.is_empty() {
+        page.heading("Calls of the clients");
+        page.facts(report.calls.iter().map(|(call, results)| {
+            let results = results
+                .iter()
+                .map(|(result, count)| format!("{count} {}", result.replace('_', " ")));
+            (*call, Vec::from_iter(results).join(", "))
+        }));
+    }
+    page.heading("Parameters");
+    page.facts([
+        ("command", report.repeat.clone()),
+        ("version", env!("CARGO_PKG_VERSION").to_owned()),
+    ]);
+    page.finish()
+}
+
+fn of_nodes(report: &ChaosReport) -> Figure {
+    let mut figure = timeline(report, report.nodes.iter().map(|node| node.name.clone()));
+    for (colour, name) in STYLES {
+        let faults = Vec::from_iter(
+            report
+                .faults
+                .iter()
+                .filter(|fault| style(fault).0 == colour),
+        );
+        for fault in &faults {
+            let (from, to) = (seconds(fault.start_ms), seconds(fault.end_ms));
+            // Loss stays in the upper half of a row, so that a simultaneous delay remains visible.
+            let bottom = if colour == LOSS.0 && has_delay(report, fault) {
+                0.5
+            } else {
+                0.0
+            };
+            for node in &fault.nodes {
+                figure.strip(
+                    *node,
+                    (from, to),
+                    (bottom, 1.0),
+                    colour,
+                    &fault.kind.to_string(),
+                );
+            }
+        }
+        if !faults.is_empty() {
+            figure.legend(colour, name);
+        }
+    }
+    for (row, node) in report.nodes.iter().enumerate() {
+        for (span, share) in down_spans(node, report) {
+            figure.strip(row, span, (0.0, 0.6 * share), Colour(0x6b_70_78), "");
+        }
+        for at in node.pings.lost_at_ms.iter().copied().map(seconds) {
+            figure.strip(row, (at, at), (0.7, 1.0), Colour::BLACK, "");
+        }
+    }
+    figure.legend(Colour(0x6b_70_78), "regarded as down");
+    if report.has_clients {
+        figure.legend(Colour::BLACK, "lost ping");
+    }
+    for found in &report.false_detections {
+        let tooltip = format!("falsely declared down by {} nodes", found.observers);
+        figure.dot(
+            seconds(found.at_ms),
+            found.node as f64,
+            Colour::BLUE,
+            &tooltip,
+        );
+    }
+    if !report.false_detections.is_empty() {
+        figure.legend(Colour::BLUE, "false detection");
+    }
+    figure
+}
+
+fn of_faults(report: &ChaosReport) -> Figure {
+    let mut figure = timeline(
+        report,
+        report.faults.iter().map(|fault| fault.kind.to_string()),
+    );
+    for (row, fault) in report.faults.iter().enumerate() {
+        let start = seconds(fault.start_ms);
+        figure.span(
+            row,
+            start,
+            seconds(fault.end_ms),
+            style(fault).0,
+            &fault.cells(&report.nodes)[2],
+        );
+        if let Some(detected) = fault.detected_ms.map(seconds) {
+            figure.strip(
+                row,
+                (start, start + detected),
+                (0.35, 0.65),
+                Colour::BLACK,
+                "",
+            );
+        }
+        let of_round = report
+            .faults
+            .iter()
+            .filter(|other| other.round == fault.round);
+        if let Some(recovered) = fault.recovered_ms
+            && of_round.map(|other| other.end_ms).max() == Some(fault.end_ms)
+        {
+            figure.span(
+                row,
+                seconds(fault.end_ms),
+                seconds(fault.end_ms + recovered),
+                Colour::GREEN,
+                "",
+            );
+        }
+    }
+    figure.legend(Colour::BLACK, "time to detection");
+    figure.legend(Colour::GREEN, "time to recovery");
+    figure
+}
+
+fn timeline(report: &ChaosReport, names: impl Iterator<Item = String>) -> Figure {
+    // The setup of the clients is left out.
+    let first = report
+        .faults
+        .first()
+        .map_or(0, |fault| fault.start_ms.saturating_sub(1_000));
+    let axis = Axis::linear("time (s)", seconds(first), seconds(report.duration_ms));
+    Figure::timeline(axis, names.map(|name| format!("{name:>NAME_WIDTH$}")))
+}
+
+/// Returns the intervals in which other nodes regarded a node as down, each with their share.
+fn down_spans(node: &NodeReport, report: &ChaosReport) -> Vec<((f64, f64), f64)> {
+    let others = report.nodes.len() - 1;
+    let step = |(at, count): &(u64, usize)| (seconds(*at), (count * STEPS).div_ceil(others));
+    let mut steps = Vec::from_iter(node.down_for.iter().map(step));
+    steps.dedup_by_key(|(_, step)| *step);
+    steps.push((seconds(report.duration_ms), 0));
+    let spans = steps.windows(2).filter(|pair| pair[0].1 > 0);
+    spans
+        .map(|pair| ((pair[0].0, pair[1].0), pair[0].1 as f64 / STEPS as f64))
+        .collect()
+}
+
+fn has_delay(report: &ChaosReport, fault: &FaultReport) -> bool {
+    let mut faults = report.faults.iter();
+    faults.any(|other| other.round == fault.round && style(other) == DELAY)
+}
+
+fn style(fault: &FaultReport) -> (Colour, &'static str) {
+    match fault.kind {
+        FaultKind::Kill | FaultKind::Restart => STOP,
+        FaultKind::Pause => PAUSE,
+        FaultKind::FullDisk | FaultKind::LoseDisk => DISK,
+        FaultKind::Partition { .. } => PARTITION,
+        FaultKind::Loss { .. } => LOSS,
+        FaultKind::Delay { .. } => DELAY,
+    }
+}
+
+fn seconds(millis: u64) -> f64 {
+    millis as f64 / 1_000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::chaos::{
+        fault::PartitionDirection,
+        report::{ChaosCheck, ChaosViolation},
+    };
+
+    #[test]
+    fn page_of_200_nodes_shows_each_victim_and_stays_small() {
+        let page = render(&split_in_halves(200));
+
+        assert_eq!(page.matches("<title>partition</title>").count(), 100);
+        assert!(page.contains("All 7 checks passed."));
+        assert!(page.len() < 500_000, "{} bytes", page.len());
+    }
+
+    #[test]
+    fn violation_is_shown_as_text() {
+        let mut report = split_in_halves(3);
+        report
+            .violations
+            .push(ChaosViolation::new(ChaosCheck::Logs, "<b>ERROR".to_owned()));
+
+        let page = render(&report);
+
+        assert!(page.contains("1 of 7 checks failed."));
+        assert!(page.contains("&lt;b&gt;ERROR"));
+    }
+
+    /// Returns a run with a partition and a kill, which the nodes detect one after the other.
+    fn split_in_halves(count: usize) -> ChaosReport {
+        let fault = |kind, nodes, round: u32| {
+            let start_ms = 5_000 + 20_000 * u64::from(round);
+            FaultReport {
+                round,
+                end_ms: start_ms + 10_000,
+                detected_ms: Some(3_000),
+                recovered_ms: Some(1_500),
+                ..FaultReport::begin(kind, nodes, false, start_ms)
+            }
+        };
+        let node = |index: usize| {
+            let ramp = |from: u64, most: usize| {
+                let rising =
+                    (1..=most).map(move |seen| (from + (1_500 * seen / most) as u64, seen));
+                rising.chain([(from + 9_500, 0)])
+            };
+            let killed = ramp(26_500, count - 1).filter(|_| index == 1);
+            NodeReport {
+                name: format!("n{}", index + 1),
+                down_for: ramp(6_500, count / 2).chain(killed).collect(),
+                ..NodeReport::default()
+            }
+        };
+        let partition = FaultKind::Partition {
+            direction: PartitionDirection::Both,
+        };
+        ChaosReport {
+            duration_ms: 40_000,
+            has_clients: true,
+            allocations_checked: 40,
+            nodes: (0..count).map(node).collect(),
+            faults: vec![
+                fault(partition, (0..count / 2).collect(), 0),
+                fault(FaultKind::Kill, vec![1], 1),
+            ],
+            ..ChaosReport::default()
+        }
+    }
+}

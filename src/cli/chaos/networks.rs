@@ -1,0 +1,136 @@
+//! The networks of a run. All have an option by which a later run finds them, if this one is killed.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context, ensure};
+
+use super::{
+    cluster::NodeSlot,
+    recovery::{RECOVERED_WITHIN, until},
+};
+use crate::{
+    api::{
+        client::ClientError,
+        http::{
+            Exit,
+            types::{Code, CreateNetwork, CreateSubnet, Network},
+        },
+    },
+    core::model::{Name, Prefix},
+};
+
+/// The option with the number of the request that created a network; not a number for a permanent network.
+pub(super) const REQUEST: &str = "chaos.request";
+/// The network of entries and pings.
+pub(super) const MAIN: &str = "chaos";
+/// The permanent networks, in addresses that are reserved for tests (RFC 2544). Nodes compete for the addresses of the last one.
+const PERMANENT: [(&str, &str); 3] = [
+    (MAIN, "198.19.0.0/19"),
+    ("chaos-wide", "198.19.32.0/19"),
+    ("chaos-narrow", "198.19.64.0/27"),
+];
+const REMOVED_WITHIN: Duration = Duration::from_secs(60);
+
+/// Creates the permanent networks, and returns those for the endpoints of clients when all nodes have them.
+pub(super) async fn create(slots: &[NodeSlot]) -> anyhow::Result<Vec<Network>> {
+    let mut networks = Vec::new();
+    for (name, prefix) in PERMANENT {
+        let subnet = CreateSubnet {
+            prefix: Some(Prefix(prefix.parse()?)),
+            ..CreateSubnet::default()
+        };
+        let requested = CreateNetwork {
+            subnets: vec![subnet],
+            options: BTreeMap::from([(REQUEST.to_owned(), "permanent".to_owned())]),
+            ..CreateNetwork::overlay(Name::new(name)?)
+        };
+        let client = &slots[0].client;
+        let created = until(RECOVERED_WITHIN, async || {
+            Ok(match client.network_create(&requested).await {
+                Ok(network) => Ok(network),
+                Err(ClientError::Refused(failure)) if failure.code == Code::NetworkExists => {
+                    let mut listed = client.networks().await?.into_iter();
+                    // An earlier attempt succeeded, unless it is a network of the user.
+                    match listed.find(|network| network.name == requested.name) {
+                        Some(network) if network.options.contains_key(REQUEST) => Ok(network),
+                        Some(_) => return Err(failure.into()),
+                        None => Err(failure.into()),
+                    }
+                }
+                Err(ClientError::Refused(failure)) if failure.code.exit() != Exit::Unavailable => {
+                    return Err(failure.into());
+                }
+                Err(error) => Err(error.into()),
+            })
+        });
+        networks.push(
+            created
+                .await
+                .with_context(|| format!("cannot create the network {name}"))?,
+        );
+    }
+    for slot in slots {
+        for (name, _) in PERMANENT {
+            let synced = until(RECOVERED_WITHIN, async || {
+                let synced = slot
+                    .client
+                    .network_until_synced(name, Duration::from_secs(10));
+                Ok(synced.await.map_err(anyhow::Error::from))
+            });
+            synced
+                .await
+                .with_context(|| format!("{} lacks the network {name}", slot.name))?;
+        }
+    }
+    Ok(networks.split_off(1))
+}
+
+/// Returns the networks, if all nodes list the same.
+pub(super) async fn agreed(slots: &[NodeSlot]) -> anyhow::Result<Vec<Network>> {
+    let first = slots[0].client.networks().await?;
+    for slot in &slots[1..] {
+        let is_same = slot.client.networks().await? == first;
+        ensure!(
+            is_same,
+            "{} and {} list different networks",
+            slots[0].name,
+            slot.name
+        );
+    }
+    Ok(first)
+}
+
+/// Removes the networks of this and of earlier runs, with their endpoints and entries.
+pub(super) async fn remove_all(slots: &[NodeSlot]) -> anyhow::Result<()> {
+    let removed = until(REMOVED_WITHIN, async || Ok(try_to_remove(slots).await)).await;
+    removed.context("cannot remove the networks of the chaos test; the next run tries again")
+}
+
+async fn try_to_remove(slots: &[NodeSlot]) -> anyhow::Result<()> {
+    let mut networks = agreed(slots).await?;
+    networks.retain(|network| network.options.contains_key(REQUEST));
+    for network in &networks {
+        let id = network.id.to_string();
+        for slot in slots {
+            let node = slot.client.status().await?.node;
+            let endpoints = slot.client.endpoints(Some(&id)).await?;
+            for endpoint in endpoints.iter().filter(|endpoint| endpoint.node == node) {
+                slot.client
+                    .endpoint_remove(&id, &endpoint.id.to_string())
+                    .await?;
+            }
+        }
+    }
+    for network in &networks {
+        match slots[0]
+            .client
+            .network_remove(&network.id.to_string())
+            .await
+        {
+            Err(ClientError::Refused(failure)) if failure.code == Code::NoSuchNetwork => {}
+            removed => removed?,
+        }
+    }
+    ensure!(networks.is_empty(), "a node still lists a network");
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! Waits until a cluster has recovered: all nodes see each other, follow one leader, and any voter may fail.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{ChaosCluster, NodeSlot};
+use crate::{
+    api::http::{cluster::WaitCondition, types::Status},
+    core::model::NodeId,
+};
+
+/// Time limit of a recovery.
+pub(super) const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const VOTERS: usize = 3;
+
+/// A recovered cluster.
+#[derive(Debug)]
+pub(super) struct RecoveredCluster {
+    /// Index of the leader.
+    pub(super) leader: usize,
+    pub(super) ids: Vec<NodeId>,
+}
+
+/// Repeats an attempt until it succeeds. Its inner error is returned after the time limit, its outer one at once.
+pub(super) async fn until<T>(
+    limit: Duration,
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let deadline = Instant::now() + limit;
+    loop {
+        match attempt().await? {
+            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            last => return last.with_context(|| format!("after {} s", limit.as_secs_f64())),
+        }
+    }
+}
+
+pub(super) async fn until_recovered(
+    cluster: &mut ChaosCluster,
+) -> anyhow::Result<RecoveredCluster> {
+    let mut seen = None;
+    until(RECOVERED_WITHIN, async || {
+        cluster.check_running()?;
+        Ok(observe(&cluster.slots, &mut seen).await)
+    })
+    .await
+}
+
+/// `seen` is the term of the leader and its last log index when it was first seen. Voters must have applied only that much,
+/// because clients append entries continuously.
+async fn observe(
+    slots: &[NodeSlot],
+    seen: &mut Option<(u64, u64)>,
+) -> anyhow::Result<RecoveredCluster> {
+    let mut statuses: Vec<Status> = Vec::new();
+    for NodeSlot { name, client, .. } in slots {
+        let status = client.status().await.with_context(|| name.clone())?;
+        let (alive, count) = (status.members.alive, slots.len() as u64);
+        ensure!(status.ready, "{name} is not ready");
+        ensure!(
+            alive == count && status.members.suspect == 0,
+            "{name} sees {alive} nodes alive, not {count}"
+        );
+        ensure!(status.leader.is_some(), "{name} knows no leader");
+        let is_same = statuses
+            .first()
+            .is_none_or(|first| first.leader == status.leader);
+        ensure!(
+            is_same,
+            "{name} follows another leader than {}",
+            slots[0].name
+        );
+        statuses.push(status);
+    }
+    let ids: Vec<NodeId> = statuses.iter().map(|status| status.node).collect();
+    let leader = ids.iter().position(|id| Some(*id) == statuses[0].leader);
+    let leader = leader.context("the leader is not one of the nodes")?;
+    let raft = &statuses[leader].raft;
+    let same_term = seen.filter(|(term, _)| *term == raft.term);
+    let (_, log) = *seen.insert(same_term.unwrap_or((raft.term, raft.last_log)));
+    let is_idle =
+        |what: &WaitCondition| matches!(what, WaitCondition::Nothing | WaitCondition::Nodes);
+    let follows = |voter: &NodeId| {
+        statuses
+            .iter()
+            .any(|status| status.node == *voter && status.raft.applied >= log)
+    };
+    ensure!(
+        raft.waits
+            .as_ref()
+            .is_some_and(|waits| is_idle(&waits.what))
+            && raft.voters.len() == VOTERS
+            && raft.voters.iter().all(follows),
+        "the leader {} does not have {VOTERS} voters with its log",
+        slots[leader].name
+    );
+    Ok(RecoveredCluster { leader, ids })
+}

@@ -1,0 +1,256 @@
+//! The result of a run, as data and as text. Times are milliseconds since the start of the run.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use serde::{Serialize, Serializer};
+
+use super::fault::FaultKind;
+use crate::cli::output::Tone;
+
+/// The columns of [`FaultReport::cells`].
+pub(super) const COLUMNS: [&str; 7] = [
+    "start",
+    "fault",
+    "nodes",
+    "length",
+    "detection",
+    "recovery",
+    "false detections",
+];
+/// Number of victims that are named.
+const NAMES_MAX: usize = 3;
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct ChaosReport {
+    pub(super) seed: u64,
+    /// The command that repeats the run.
+    pub(super) repeat: String,
+    pub(super) duration_ms: u64,
+    pub(super) rounds: u32,
+    /// Whether the clients ran, and not a command of the user.
+    pub(super) has_clients: bool,
+    pub(super) nodes: Vec<NodeReport>,
+    pub(super) faults: Vec<FaultReport>,
+    pub(super) false_detections: Vec<FalseDetection>,
+    /// Number of acknowledged writes and deletions of entries.
+    pub(super) writes: u64,
+    /// Number of calls about networks and endpoints, by type and result.
+    pub(super) calls: BTreeMap<&'static str, BTreeMap<String, u64>>,
+    /// Number of names, VNIs, subnets and addresses; zero after a violation.
+    pub(super) allocations_checked: usize,
+    pub(super) violations: Vec<ChaosViolation>,
+    /// Directory with the logs of the nodes, if there are violations.
+    pub(super) logs: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct NodeReport {
+    pub(super) name: String,
+    /// How many other nodes regarded it as down: the time and the new number of each change.
+    pub(super) down_for: Vec<(u64, usize)>,
+    pub(super) pings: PingReport,
+}
+
+/// The pings from the endpoint of a node to that of the next one.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct PingReport {
+    pub(super) sent: u64,
+    pub(super) lost_at_ms: Vec<u64>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct FaultReport {
+    #[serde(flatten)]
+    pub(super) kind: FaultKind,
+    /// Indices of the victims. JSON has their numbers, from 1.
+    #[serde(serialize_with = "as_numbers")]
+    pub(super) nodes: Vec<usize>,
+    pub(super) is_leader: bool,
+    /// Number of its round, from 1.
+    pub(super) round: u32,
+    pub(super) start_ms: u64,
+    pub(super) end_ms: u64,
+    /// Time from the start until all nodes without a fault regarded the victims as down.
+    pub(super) detected_ms: Option<u64>,
+    /// Time from the end of the last fault of the round until the cluster had recovered.
+    pub(super) recovered_ms: Option<u64>,
+    pub(super) false_detections: usize,
+}
+
+/// A node that was declared down although it ran and no partition separated it from the observers.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct FalseDetection {
+    pub(super) at_ms: u64,
+    #[serde(serialize_with = "as_number")]
+    pub(super) node: usize,
+    pub(super) observers: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ChaosCheck {
+    Recovery,
+    Convergence,
+    Deletions,
+    Writes,
+    Allocations,
+    Traffic,
+    Logs,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct ChaosViolation {
+    pub(super) check: ChaosCheck,
+    pub(super) message: String,
+}
+
+impl ChaosViolation {
+    pub(super) fn new(check: ChaosCheck, message: String) -> Self {
+        Self { check, message }
+    }
+}
+
+impl FaultReport {
+    pub(super) fn begin(
+        kind: FaultKind,
+        nodes: Vec<usize>,
+        is_leader: bool,
+        start_ms: u64,
+    ) -> Self {
+        Self {
+            kind,
+            nodes,
+            is_leader,
+            round: 0,
+            start_ms,
+            end_ms: start_ms,
+            detected_ms: None,
+            recovered_ms: None,
+            false_detections: 0,
+        }
+    }
+
+    pub(super) fn cells(&self, nodes: &[NodeReport]) -> [String; 7] {
+        let names = Vec::from_iter(self.nodes.iter().map(|node| nodes[*node].name.as_str()));
+        let victims = match names.len() {
+            1 if self.is_leader => format!("{} (leader)", names[0]),
+            count if count == nodes.len() => "all".to_owned(),
+            count if count <= NAMES_MAX => names.join(", "),
+            count => format!("{count} of {}", nodes.len()),
+        };
+        let optional = |time: Option<u64>| time.map_or_else(|| "-".to_owned(), seconds);
+        [
+            seconds(self.start_ms),
+            self.kind.to_string(),
+            victims,
+            seconds(self.end_ms - self.start_ms),
+            optional(self.detected_ms),
+            optional(self.recovered_ms),
+            self.false_detections.to_string(),
+        ]
+    }
+}
+
+impl ChaosReport {
+    /// Returns each check that ran: its statement, and its violations.
+    pub(super) fn checks(&self) -> Vec<(String, Vec<&str>)> {
+        let pings = self.nodes.iter().map(|node| &node.pings);
+        let (sent, lost) = pings.fold((0, 0), |(sent, lost), of| {
+            (sent + of.sent, lost + of.lost_at_ms.len())
+        });
+        let writes = self.writes;
+        let locks = match self.allocations_checked {
+            0 => String::new(),
+            count => format!(" ({count} checked)"),
+        };
+        let statements = [
+            (
+                ChaosCheck::Recovery,
+                "the cluster recovers after each round".to_owned(),
+            ),
+            (ChaosCheck::Convergence, "replicas converge".to_owned()),
+            (
+                ChaosCheck::Deletions,
+                "deleted entries stay deleted".to_owned(),
+            ),
+            (
+                ChaosCheck::Writes,
+                format!("no acknowledged write is lost ({writes} writes)"),
+            ),
+            (
+                ChaosCheck::Allocations,
+                format!("no address, subnet, VNI or name is used twice{locks}"),
+            ),
+            (
+                ChaosCheck::Traffic,
+                format!(
+                    "endpoints reach each other after each round ({lost} of {sent} pings lost meanwhile)"
+                ),
+            ),
+            (ChaosCheck::Logs, "no node logs an error".to_owned()),
+        ];
+        let checks = statements.into_iter().filter_map(|(check, statement)| {
+            let violations = self.violations.iter().filter(|found| found.check == check);
+            let messages = Vec::from_iter(violations.map(|found| found.message.as_str()));
+            let has_run = match check {
+                ChaosCheck::Recovery | ChaosCheck::Logs => true,
+                ChaosCheck::Allocations => self.allocations_checked > 0,
+                ChaosCheck::Convergence
+                | ChaosCheck::Deletions
+                | ChaosCheck::Writes
+                | ChaosCheck::Traffic => {
+                    self.has_clients
+                        && self
+                            .faults
+                            .last()
+                            .is_some_and(|last| last.recovered_ms.is_some())
+                }
+            };
+            (has_run || !messages.is_empty()).then_some((statement, messages))
+        });
+        checks.collect()
+    }
+
+    /// Returns the text after the table of faults.
+    pub(super) fn summary(&self) -> String {
+        let mut lines = vec![String::new()];
+        for (statement, violations) in self.checks() {
+            lines.push(match violations.is_empty() {
+                true => format!("{}      {statement}", Tone::Good.paint("ok")),
+                false => format!("{}  {statement}", Tone::Bad.paint("FAILED")),
+            });
+            lines.extend(
+                violations
+                    .iter()
+                    .map(|message| format!("          {}", message.replace(char::is_control, " "))),
+            );
+        }
+        lines.push(format!("\nrepeat with: {}", self.repeat));
+        lines.extend(
+            self.logs
+                .iter()
+                .map(|logs| format!("logs of the nodes: {}", logs.display())),
+        );
+        lines.join("\n")
+    }
+}
+
+/// Formats a row of the table of faults. The columns have fixed widths, because each round is printed when it ends.
+pub(super) fn row(cells: &[String; 7]) -> String {
+    let [start, fault, nodes, length, detection, recovery, wrong] = cells;
+    format!(
+        "{start:>9}  {fault:<19}  {nodes:<21}  {length:>8}  {detection:>9}  {recovery:>8}  {wrong:>16}"
+    )
+}
+
+fn seconds(millis: u64) -> String {
+    format!("{:.2} s", millis as f64 / 1_000.0)
+}
+
+fn as_number<S: Serializer>(node: &usize, serializer: S) -> Result<S::Ok, S::Error> {
+    (node + 1).serialize(serializer)
+}
+
+fn as_numbers<S: Serializer>(nodes: &[usize], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(nodes.iter().map(|node| node + 1))
+}

@@ -1,0 +1,93 @@
+//! The command of the user that runs during the faults.
+
+use std::{
+    env,
+    ffi::OsString,
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, ensure};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Time that an interrupted command has to clean up, after the end of the faults. Then it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(super) struct UserCommand {
+    words: Vec<OsString>,
+    /// This program, which the name `weft` stands for.
+    program: PathBuf,
+    /// Whether standard output is reserved for the result of the chaos test.
+    is_json: bool,
+    interrupted: Option<Child>,
+    failure: Option<anyhow::Error>,
+}
+
+impl UserCommand {
+    /// `None` without words.
+    pub(super) fn new(words: &[OsString], program: &Path, is_json: bool) -> Option<Self> {
+        (!words.is_empty()).then(|| Self {
+            words: words.to_vec(),
+            program: program.to_owned(),
+            is_json,
+            interrupted: None,
+            failure: None,
+        })
+    }
+
+    /// Runs the command until it ends or the test is interrupted.
+    pub(super) async fn run(&mut self, socket: &Path, stop: &CancellationToken) {
+        let result = self.try_run(socket, stop).await;
+        self.failure = result
+            .with_context(|| self.words[0].display().to_string())
+            .err();
+    }
+
+    async fn try_run(&mut self, socket: &Path, stop: &CancellationToken) -> anyhow::Result<()> {
+        let mut command = match self.words[0] == "weft" {
+            true => Command::new(&self.program),
+            false => Command::new(&self.words[0]),
+        };
+        let path = env::var_os("PATH").unwrap_or_default();
+        let own = self.program.parent().map(Path::to_owned);
+        command.env(
+            "PATH",
+            env::join_paths(own.into_iter().chain(env::split_paths(&path)))?,
+        );
+        command
+            .args(&self.words[1..])
+            .env("WEFT_SOCKET", socket)
+            .kill_on_drop(true);
+        if self.is_json {
+            command.stdout(io::stderr());
+        }
+        let mut child = command.spawn()?;
+        match stop.run_until_cancelled(child.wait()).await.transpose()? {
+            Some(status) => ensure!(status.success(), "{status}"),
+            None => self.interrupted = Some(child),
+        }
+        Ok(())
+    }
+
+    /// Ends an interrupted command, and returns the error of one that has failed.
+    pub(super) async fn finish(&mut self) -> anyhow::Result<()> {
+        if let Some(mut child) = self.interrupted.take()
+            // Ctrl-C has reached the command, too. A signal for only this process has not.
+            && timeout(Duration::from_secs(2), child.wait()).await.is_err()
+            && let Some(pid) = child.id()
+        {
+            let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM);
+            let _ = timeout(STOP_TIMEOUT, child.wait()).await;
+        }
+        self.failure.take().map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,481 @@
+//! A cluster on this machine, for `weft demo` and `weft chaos`: `weft up` processes, each with its data, socket and log in a
+//! temporary directory.
+
+mod disks;
+mod isolation;
+
+use std::{
+    fs::File,
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use anyhow::Context;
+use ipnet::IpNet;
+use nix::sys::signal::Signal;
+use tempfile::TempDir;
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
+
+pub(super) use isolation::isolate;
+
+use crate::{
+    api::client::Client,
+    core::model::Prefix,
+    dataplane::{DataplaneError, VirtualHost},
+};
+
+/// Where each node answers DNS queries, in its own network namespace.
+pub(super) const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 53);
+/// Time limit of an orderly shutdown; then the node is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Lines of each log that are printed after a failure.
+const TAIL_LINES: usize = 15;
+/// Bytes of a log that are read for them.
+const TAIL_BYTES: u64 = 16 * 1024;
+
+/// Addresses of nodes in the network namespace of this process.
+const LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 0);
+/// Addresses of nodes in network namespaces of their own (reserved for tests of networks, RFC 2544).
+const UNDERLAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
+/// The directory of network namespaces.
+const NAMESPACES: &str = "netns";
+
+/// The limit of the ARP table, which all network namespaces share.
+const NEIGHBOUR_LIMIT: &str = "net.ipv4.neigh.default.gc_thresh3";
+
+/// Error of a node's process.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LocalError {
+    /// A node exited without a request to do so.
+    #[error("node {node} exited unexpectedly: {status}")]
+    Exited {
+        /// Its name.
+        node: String,
+        /// Its exit status.
+        status: String,
+    },
+    /// An operation of the operating system failed.
+    #[error("{operation}: {source}")]
+    System {
+        /// The operation.
+        operation: String,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+/// Returns an error if the ARP table of this machine is too small for nodes that all exchange packets.
+pub(super) fn check_neighbour_limit(nodes: usize) -> anyhow::Result<()> {
+    // The setting is not visible inside a container.
+    let limit = isolation::sysctl(NEIGHBOUR_LIMIT).and_then(|limit| limit.parse().ok());
+    let (limit, needed) = (limit.unwrap_or(usize::MAX), nodes * nodes);
+    anyhow::ensure!(
+        needed <= limit,
+        "{nodes} nodes on one machine need {needed} ARP entries, but the kernel allows {limit}: run `sudo sysctl {NEIGHBOUR_LIMIT}=65536`"
+    );
+    Ok(())
+}
+
+/// How a node starts.
+pub(super) enum StartMode {
+    /// It initialises the cluster.
+    Init,
+    /// It joins through this member, with a token.
+    Join(SocketAddr, String),
+    /// It restarts with its data.
+    Restart,
+}
+
+/// One node.
+pub(super) struct LocalNode {
+    /// `n1`, `n2` …
+    pub(super) name: String,
+    /// Client of its control API.
+    pub(super) client: Client,
+    directory: PathBuf,
+    child: Option<Child>,
+}
+
+/// All nodes, and the directory with their files.
+pub(super) struct LocalCluster {
+    nodes: Vec<LocalNode>,
+    temporary: Option<TempDir>,
+    directory: PathBuf,
+    program: PathBuf,
+    /// The value of `--profile`.
+    profile: &'static str,
+    keep: bool,
+    /// The network namespace of each node; empty if the nodes run in that of this process.
+    hosts: Vec<VirtualHost>,
+}
+
+impl LocalCluster {
+    /// Creates the directory. Starts no node.
+    pub(super) fn new(
+        program: PathBuf,
+        count: usize,
+        profile: &'static str,
+        keep: bool,
+    ) -> io::Result<Self> {
+        let temporary = short_directory()?;
+        let directory = temporary.path().to_owned();
+        let node = |number: usize| {
+            let name = format!("n{number}");
+            let directory = directory.join(&name);
+            std::fs::create_dir(&directory)?;
+            let client = Client::new(directory.join("sock")).with_deadline(Duration::from_secs(10));
+            Ok(LocalNode {
+                name,
+                client,
+                directory,
+                child: None,
+            })
+        };
+        Ok(Self {
+            nodes: (1..=count).map(node).collect::<io::Result<_>>()?,
+            temporary: Some(temporary),
+            directory: directory.clone(),
+            program,
+            profile,
+            keep,
+            hosts: Vec::new(),
+        })
+    }
+
+    /// Creates a network namespace for each node, connected to the others. Without this call, the nodes run in the namespace
+    /// of this process, and containers have no traffic.
+    pub(super) async fn connect(&mut self) -> anyhow::Result<()> {
+        isolation::mount_on_itself(&self.directory).context("cannot mount a directory")?;
+        let addresses = (0..self.nodes.len()).map(|index| {
+            let net = IpNet::new(address(UNDERLAY, index).into(), 24);
+            Prefix(net.expect("24 is a valid prefix length"))
+        });
+        let addresses: Vec<Prefix> = addresses.collect();
+        let directory = self.directory.join(NAMESPACES);
+        self.hosts = VirtualHost::create_connected(&directory, &addresses).await?;
+        Ok(())
+    }
+
+    /// Returns the network namespace of a node; `None` if containers have no traffic.
+    pub(super) fn host(&self, index: usize) -> Option<&VirtualHost> {
+        self.hosts.get(index)
+    }
+
+    /// Creates the network namespace of a container.
+    pub(super) async fn create_container(&self, name: &str) -> Result<VirtualHost, DataplaneError> {
+        VirtualHost::create(self.directory.join(NAMESPACES).join(name)).await
+    }
+
+    /// Returns a node; the index of `n1` is 0.
+    pub(super) fn get(&self, index: usize) -> &LocalNode {
+        &self.nodes[index]
+    }
+
+    /// Returns the number of nodes, including stopped ones.
+    pub(super) fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Returns the indices of the running nodes.
+    pub(super) fn running(&self) -> Vec<usize> {
+        let is_running = |index: &usize| self.nodes[*index].child.is_some();
+        (0..self.nodes.len()).filter(is_running).collect()
+    }
+
+    /// Starts a node.
+    pub(super) async fn start(
+        &mut self,
+        index: usize,
+        start: &StartMode,
+    ) -> Result<(), LocalError> {
+        let host = self.hosts.get(index);
+        let (network, port, dataplane) = match host {
+            Some(_) => (UNDERLAY, 9338, "kernel"),
+            None => (LOOPBACK, 0, "none"),
+        };
+        let node = &mut self.nodes[index];
+        let failed = |source| LocalError::System {
+            operation: format!("cannot start {}", node.name),
+            source,
+        };
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(node.directory.join("log"))
+            .map_err(failed)?;
+        let mut command = Command::new(&self.program);
+        command
+            .args([
+                "up",
+                "--name",
+                &node.name,
+                "--listen",
+                &format!("{}:{port}", address(network, index)),
+                "--profile",
+                self.profile,
+                "--docker",
+                "off",
+                "--dataplane",
+                dataplane,
+            ])
+            .arg("--data-dir")
+            .arg(node.directory.join("data"))
+            .arg("--socket")
+            .arg(node.client.socket())
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().map_err(failed)?)
+            .stderr(log)
+            // Ctrl-C in the terminal reaches only this process, which then stops the nodes.
+            .process_group(0)
+            .kill_on_drop(!self.keep);
+        for (name, _) in std::env::vars_os() {
+            let is_passed = name == "WEFT_LOG" || name == "WEFT_DEFECTS";
+            if name.to_string_lossy().starts_with("WEFT_") && !is_passed {
+                command.env_remove(name);
+            }
+        }
+        match start {
+            StartMode::Init => drop(command.arg("--init")),
+            StartMode::Join(seed, token) => {
+                // The list of processes would show a token on the command line.
+                command
+                    .args(["--join", &seed.to_string()])
+                    .env("WEFT_TOKEN", token);
+            }
+            StartMode::Restart => {}
+        }
+        let child = match host {
+            Some(host) => {
+                command.args(["--dns", &DNS.to_string()]);
+                host.run(move || command.spawn()).await
+            }
+            None => command.spawn(),
+        };
+        node.child = Some(child.map_err(failed)?);
+        Ok(())
+    }
+
+    /// Kills a node with SIGKILL, and waits until it has exited.
+    pub(super) async fn kill(&mut self, index: usize) -> Result<(), LocalError> {
+        let node = &mut self.nodes[index];
+        let Some(mut child) = node.child.take() else {
+            return Ok(());
+        };
+        child.kill().await.map_err(|source| LocalError::System {
+            operation: format!("cannot kill {}", node.name),
+            source,
+        })
+    }
+
+    /// Sends a signal to a node, if it runs.
+    pub(super) fn signal(&self, index: usize, signal: Signal) {
+        let pid = self.nodes[index].child.as_ref().and_then(Child::id);
+        if let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) {
+            // Fails only if the node has exited already.
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
+        }
+    }
+
+    /// Waits until a node has exited after a signal. Returns an error unless it did so in time and with success.
+    pub(super) async fn until_stopped(
+        &mut self,
+        index: usize,
+        limit: Duration,
+    ) -> anyhow::Result<()> {
+        let node = &mut self.nodes[index];
+        if let Some(mut child) = node.child.take() {
+            let status = timeout(limit, child.wait()).await;
+            let status = status.with_context(|| format!("{} does not stop", node.name))??;
+            anyhow::ensure!(status.success(), "{} stopped with {status}", node.name);
+        }
+        Ok(())
+    }
+
+    /// Returns the address of a node in its network namespace.
+    pub(super) fn host_address(index: usize) -> Ipv4Addr {
+        address(UNDERLAY, index)
+    }
+
+    /// Returns the path of a node's log.
+    pub(super) fn log(&self, index: usize) -> PathBuf {
+        self.nodes[index].directory.join("log")
+    }
+
+    /// Returns an error if a node has exited unexpectedly.
+    pub(super) fn check(&mut self) -> Result<(), LocalError> {
+        for node in &mut self.nodes {
+            if let Some(child) = &mut node.child
+                && let Ok(Some(status)) = child.try_wait()
+            {
+                node.child = None;
+                return Err(LocalError::Exited {
+                    node: node.name.clone(),
+                    status: status.to_string(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops all running nodes with SIGTERM, and kills those that do not exit in time. Then ends their DNS processes.
+    pub(super) async fn stop(&mut self) {
+        for index in 0..self.nodes.len() {
+            self.signal(index, Signal::SIGTERM);
+        }
+        let mut children: Vec<Child> = self
+            .nodes
+            .iter_mut()
+            .filter_map(|node| node.child.take())
+            .collect();
+        for child in &mut children {
+            if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+                let _ = child.kill().await;
+            }
+        }
+        for node in &self.nodes {
+            crate::dns::process::stop(node.client.socket()).await;
+        }
+    }
+
+    /// Returns whether the nodes continue to run after the demo.
+    pub(super) fn keeps_running(&self) -> bool {
+        self.keep
+    }
+
+    /// Keeps the files when this value is dropped.
+    pub(super) fn keep(&mut self) {
+        if let Some(temporary) = self.temporary.take() {
+            let _ = temporary.keep();
+        }
+    }
+
+    /// Returns the commands that use the running nodes, and the one that stops them.
+    pub(super) fn usage(&self) -> String {
+        let running: Vec<&LocalNode> = self
+            .running()
+            .into_iter()
+            .map(|index| &self.nodes[index])
+            .collect();
+        let exports: String = running
+            .iter()
+            .map(|node| {
+                let socket = quote(&node.client.socket().display().to_string());
+                format!("  export WEFT_SOCKET={socket}   # {}\n", node.name)
+            })
+            .collect();
+        let pids: Vec<String> = running
+            .iter()
+            .filter_map(|node| Some(node.child.as_ref()?.id()?.to_string()))
+            .collect();
+        format!(
+            "\nThe nodes are still running. Select one, then run commands such as `weft status`:\n{exports}\
+             Stop them and remove their files:\n  kill -9 {} && sleep 1 && rm -r {}",
+            pids.join(" "),
+            quote(&self.directory.display().to_string())
+        )
+    }
+
+    /// Returns the last lines of each log.
+    pub(super) fn log_tails(&self) -> Vec<(String, String)> {
+        let tail = |node: &LocalNode| {
+            let lines = last_lines(&node.directory.join("log"))
+                .unwrap_or_else(|error| format!("(no log: {error})"));
+            (node.name.clone(), lines)
+        };
+        self.nodes.iter().map(tail).collect()
+    }
+}
+
+impl Drop for LocalCluster {
+    fn drop(&mut self) {
+        if self.temporary.is_some() {
+            // Fails if nothing is mounted.
+            let _ = isolation::unmount(&self.directory);
+        }
+    }
+}
+
+/// Returns the address of a node. Each has its own, because a node regards endpoints at its own address as local.
+fn address(network: Ipv4Addr, index: usize) -> Ipv4Addr {
+    let [a, b, c, _] = network.octets();
+    let number = u8::try_from(index + 1).expect("the command line limits the number of nodes");
+    Ipv4Addr::new(a, b, c, number)
+}
+
+fn last_lines(log: &Path) -> io::Result<String> {
+    use std::io::{Read, Seek, SeekFrom};
+    let mut file = File::open(log)?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
+    let mut bytes = Vec::new();
+    file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    Ok(lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n"))
+}
+
+/// Creates a temporary directory with a short path: the path of a socket has at most 108 bytes (`sun_path` of unix(7)).
+///
+/// In a container with a read-only root or another user than root, only `/dev/shm` may be writable.
+fn short_directory() -> io::Result<TempDir> {
+    let mut parent = std::env::temp_dir();
+    if parent.as_os_str().len() >= 60 {
+        parent = PathBuf::from("/tmp");
+    }
+    let create = |parent: PathBuf| TempDir::with_prefix_in("weft-demo-", parent);
+    create(parent).or_else(|error| create("/dev/shm".into()).or(Err(error)))
+}
+
+/// Quotes a word for a shell, if it needs that.
+pub(super) fn quote(path: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+    if path.chars().all(is_plain) {
+        return path.to_owned();
+    }
+    format!("'{}'", path.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_tail_is_the_end_of_the_log() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
+        let lines: Vec<String> = (0..5_000).map(|number| format!("line {number}")).collect();
+        std::fs::write(&log, lines.join("\n")).unwrap();
+
+        let tail = last_lines(&log).unwrap();
+
+        assert_eq!(tail.lines().count(), TAIL_LINES);
+        assert!(tail.ends_with("line 4999"));
+    }
+
+    #[test]
+    fn files_are_removed_unless_they_are_kept() {
+        let nodes = LocalCluster::new("weft".into(), 3, "local", false).unwrap();
+        let directory = nodes.directory.clone();
+        assert!(directory.join("n3").exists());
+
+        drop(nodes);
+
+        assert!(!directory.exists());
+    }
+
+    #[test]
+    fn quoted_path_is_one_word_of_a_shell() {
+        assert_eq!(
+            quote("/tmp/weft-demo-a1/n1/sock"),
+            "/tmp/weft-demo-a1/n1/sock"
+        );
+        assert_eq!(quote("/tmp/a b;c/sock"), "'/tmp/a b;c/sock'");
+        assert_eq!(quote("/tmp/it's"), r"'/tmp/it'\''s'");
+    }
+}

@@ -1,0 +1,370 @@
+//! The steps of a run on its coordinator.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::{
+    BENCH_CAPABILITY, BENCH_MAX, BenchError, BenchJob, BenchKind, BenchPlan, BenchReply,
+    BenchRequest, BenchRun, Benchmarks, SkippedNode, micros,
+    network::DOWN_FOR,
+    offsets::{OffsetBounds, RemoteClock},
+    recorder::{PAUSE, Recording, start_entry},
+    results::{NodeRecording, combine},
+};
+use crate::{
+    controller::{ControllerError, context::entropy, trust::requests::TrustRequest},
+    core::{
+        model::{EndpointId, Name, NetworkId, NodeId},
+        wire::codec,
+    },
+    runtime::{MemberView, streams::Service},
+};
+
+/// Maximum number of nodes that are asked at the same time. The others are asked afterwards.
+const CALLS_MAX: usize = 32;
+/// Time limit of one call. With packet loss, a new connection is then faster than further retransmissions.
+const CALL_WITHIN: Duration = Duration::from_secs(5);
+/// How long a request to a live node is repeated, and the pause between the attempts.
+const ANSWER_WITHIN: Duration = Duration::from_secs(40);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// How long a node waits until all others are attached to the network. Then it records without them.
+const ATTACHED_WITHIN: Duration = Duration::from_secs(5);
+/// Minimum and maximum number of exchanges that compare two clocks, and the pause between them.
+const EXCHANGES: (usize, usize) = (10, 30);
+const EXCHANGE_PAUSE: Duration = Duration::from_millis(10);
+/// Time after which one uncertain result is enough, and after which any result is.
+const COMPARE_FOR: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
+/// An uncertainty above this, in microseconds, suggests that messages were retransmitted.
+const UNCERTAINTY_MAX: f64 = 20_000.0;
+/// Maximum number of writers. Further nodes only record.
+const WRITERS_MAX: usize = 1_000;
+
+/// A node that is asked to take part.
+struct Participant {
+    member: MemberView,
+    name: Name,
+    has_dataplane: bool,
+}
+
+/// The comparison with the clocks of a node.
+#[derive(Clone, Copy)]
+struct ComparedClocks {
+    monotonic: OffsetBounds,
+    /// Its wall clock minus that of this node, in milliseconds.
+    wall_ahead_ms: i64,
+}
+
+impl Benchmarks {
+    /// Runs a benchmark. If the future is dropped, the run ends and its network is removed.
+    pub async fn run(&self, plan: BenchPlan) -> Result<BenchRun, BenchError> {
+        let (participants, skipped, alive) = self.participants().await?;
+        plan.check(participants.len())?;
+        check_enough(participants.len(), &skipped)?;
+        let _permit = self.coordinating.try_acquire().map_err(|_taken| {
+            BenchError::Busy("this node runs a benchmark: try again when it has ended".to_owned())
+        })?;
+        let network = self.create_network(&plan, alive).await?;
+        tracing::info!(?plan, "benchmark started");
+        let endpoints = match plan.kind {
+            BenchKind::Convergence => 0..0,
+            BenchKind::Endpoints => 0..plan.count,
+        };
+        let mut rng = entropy();
+        let job = BenchJob {
+            network,
+            plan,
+            endpoints: endpoints.map(|_| EndpointId::random(&mut rng)).collect(),
+        };
+        let measured = Box::pin(self.measure(&job, participants, skipped, alive));
+        let measured = timeout(BENCH_MAX, measured).await;
+        let removed = self.remove_network(network).await;
+        let mut run = measured.map_err(|_elapsed| {
+            BenchError::Unavailable(format!("the benchmark did not end within {BENCH_MAX:?}"))
+        })??;
+        run.errors.extend(removed.err().map(|error| {
+            format!("the network of the benchmark is not removed yet, which is retried: {error}")
+        }));
+        Ok(run)
+    }
+
+    /// Returns the nodes that can take part, ordered by name; the other members; and the number of live nodes.
+    async fn participants(
+        &self,
+    ) -> Result<(Vec<Participant>, Vec<SkippedNode>, u32), ControllerError> {
+        let mut names = self.context.admitted_names().await?;
+        let (mut participants, mut skipped, mut alive) = (Vec::new(), Vec::new(), 0);
+        for listed in self.members.list().await? {
+            if !listed.member.state.is_alive() {
+                continue;
+            }
+            let Some(name) = names.remove(&listed.member.node) else {
+                continue;
+            };
+            alive += 1;
+            let has = |wanted: &str| listed.capabilities.iter().any(|it| it.as_str() == wanted);
+            let reason = match &listed.version {
+                _ if has(BENCH_CAPABILITY) => {
+                    participants.push(Participant {
+                        has_dataplane: has("dataplane.kernel"),
+                        member: listed.member,
+                        name,
+                    });
+                    continue;
+                }
+                Some(version) => format!("it runs weft {version}, which cannot record"),
+                None => "it is starting".to_owned(),
+            };
+            skipped.push(SkippedNode { name, reason });
+        }
+        skipped.extend(names.into_values().map(|name| SkippedNode {
+            name,
+            reason: "it is down".to_owned(),
+        }));
+        // So `n9` precedes `n10`.
+        participants.sort_by_key(|it| (it.name.as_str().len(), it.name.clone()));
+        skipped.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok((participants, skipped, alive))
+    }
+
+    async fn measure(
+        &self,
+        job: &BenchJob,
+        participants: Vec<Participant>,
+        skipped: Vec<SkippedNode>,
+        alive: u32,
+    ) -> Result<BenchRun, BenchError> {
+        let BenchJob { network, plan, .. } = *job;
+        let mut errors = Vec::new();
+        let nodes = participants.into_iter().map(|it| (it, ())).collect();
+        let nodes = on_each(nodes, &mut errors, |node, ()| self.start(node, job, alive)).await;
+        let compare = |node, ()| self.compare_clocks(node, network);
+        let nodes = on_each(nodes, &mut errors, compare).await;
+        check_recording(&nodes, &errors)?;
+
+        let writers = nodes.iter().map(|(it, _)| &it.member);
+        let writers = writers.filter(|member| plan.all_nodes || member.ours);
+        let writers: Vec<NodeId> = writers.map(|it| it.node).take(WRITERS_MAX).collect();
+        let started_ms = self.context.time().wall.0;
+        let start = start_entry(&writers).map_err(ControllerError::from)?;
+        let written = self.handle.put_entry(network, start).await;
+        written.map_err(ControllerError::from)?;
+        let phase = PAUSE + plan.due(plan.count) + plan.timeout();
+        let deadline = Instant::now() + phase * plan.phases();
+        // Requests during the run would disturb it.
+        let mut own = self.recording(network).await?;
+        let ended = own.wait_for(|own| own.is_complete || own.error.is_some());
+        let _is_late = timeout_at(deadline, ended).await.is_err();
+        sleep(PAUSE).await;
+
+        let nodes = self.collect_all(job, nodes, deadline, &mut errors).await;
+        let compare = |node, (before, recording)| async move {
+            let after = self.compare_clocks(node, network).await;
+            Ok((before, after.unwrap_or(before), recording))
+        };
+        let nodes = on_each(nodes, &mut errors, compare).await;
+        check_recording(&nodes, &errors)?;
+
+        let nodes = nodes.into_iter();
+        let nodes = nodes.map(|(it, (before, after, recording))| NodeRecording {
+            name: it.name,
+            has_dataplane: it.has_dataplane,
+            wall_ahead_ms: before.wall_ahead_ms,
+            clock: (!it.member.ours).then_some(RemoteClock {
+                before: before.monotonic,
+                after: after.monotonic,
+            }),
+            recording,
+        });
+        Ok(combine(plan, started_ms, nodes.collect(), skipped, errors))
+    }
+
+    /// Makes a node record.
+    async fn start(&self, node: NodeId, job: &BenchJob, alive: u32) -> Result<(), String> {
+        let request = |attached| BenchRequest::Record {
+            job: job.clone(),
+            attached,
+        };
+        match self.ask(node, request(alive), ATTACHED_WITHIN).await {
+            Ok(_started) => Ok(()),
+            Err(_) => self.ask(node, request(0), ANSWER_WITHIN).await.map(drop),
+        }
+    }
+
+    async fn compare_clocks(
+        &self,
+        node: NodeId,
+        network: NetworkId,
+    ) -> Result<ComparedClocks, String> {
+        let began = Instant::now();
+        let mut compared = self.exchange_time(node, network, ANSWER_WITHIN).await?;
+        for done in 1..EXCHANGES.1 {
+            let is_certain = compared.monotonic.uncertainty() < UNCERTAINTY_MAX;
+            let is_enough = done >= EXCHANGES.0 || (done > 2 && began.elapsed() > COMPARE_FOR.0);
+            if (is_certain && is_enough) || began.elapsed() > COMPARE_FOR.1 {
+                break;
+            }
+            sleep(EXCHANGE_PAUSE).await;
+            let exchange = self.exchange_time(node, network, Duration::ZERO);
+            let limit = if is_certain {
+                COMPARE_FOR.0
+            } else {
+                CALL_WITHIN
+            };
+            if let Ok(Ok(next)) = timeout(limit, exchange).await {
+                if next.monotonic.uncertainty() < 2.0 * compared.monotonic.uncertainty() {
+                    compared.wall_ahead_ms = next.wall_ahead_ms;
+                }
+                compared.monotonic = compared.monotonic.refine(next.monotonic);
+            }
+        }
+        Ok(compared)
+    }
+
+    async fn exchange_time(
+        &self,
+        node: NodeId,
+        network: NetworkId,
+        patience: Duration,
+    ) -> Result<ComparedClocks, String> {
+        let sent = micros(&self.context);
+        let reply = self
+            .ask(node, BenchRequest::Time(network), patience)
+            .await?;
+        let (received, wall) = (micros(&self.context), self.context.time().wall);
+        let BenchReply::Time(theirs, their_wall) = reply else {
+            return Err("it did not answer with its time".to_owned());
+        };
+        let own_wall = wall.0.saturating_sub((received - sent) / 2_000);
+        Ok(ComparedClocks {
+            monotonic: OffsetBounds::of_exchange(sent, theirs, received),
+            wall_ahead_ms: their_wall.0.wrapping_sub(own_wall).cast_signed(),
+        })
+    }
+
+    /// Collects the recordings. If writers are behind their schedule, extends the deadline until the last change has had its time.
+    async fn collect_all(
+        &self,
+        job: &BenchJob,
+        nodes: Vec<(Participant, ComparedClocks)>,
+        mut deadline: Instant,
+        errors: &mut Vec<String>,
+    ) -> Vec<(Participant, (ComparedClocks, Recording))> {
+        let empty = |(node, clocks)| (node, (clocks, Recording::default()));
+        let mut nodes: Vec<_> = nodes.into_iter().map(empty).collect();
+        loop {
+            let collect = |node, (clocks, _earlier)| async move {
+                Ok((clocks, self.collect(node, job.network, deadline).await?))
+            };
+            nodes = on_each(nodes, errors, collect).await;
+            let recordings = || nodes.iter().map(|(_, (_, recording))| recording);
+            let idle = recordings().filter_map(|recording| recording.idle_us).min();
+            let idle = idle.map_or(Duration::MAX, Duration::from_micros);
+            let left = job.plan.timeout().saturating_sub(idle);
+            if left.is_zero() || recordings().all(|recording| recording.is_complete) {
+                return nodes;
+            }
+            deadline = Instant::now() + left;
+        }
+    }
+
+    /// Returns the recording of a node, when it is complete or at the deadline.
+    async fn collect(
+        &self,
+        node: NodeId,
+        network: NetworkId,
+        deadline: Instant,
+    ) -> Result<Recording, String> {
+        loop {
+            let reply = self.ask(node, BenchRequest::Collect(network), ANSWER_WITHIN);
+            let BenchReply::Recorded(recording) = reply.await? else {
+                return Err("it did not answer with its recording".to_owned());
+            };
+            if recording.is_complete || Instant::now() >= deadline {
+                return Ok(recording);
+            }
+        }
+    }
+
+    /// Repeats a request until the node has executed it, at most for `patience` and while the node is alive.
+    async fn ask(
+        &self,
+        node: NodeId,
+        request: BenchRequest,
+        patience: Duration,
+    ) -> Result<BenchReply, String> {
+        let began = Instant::now();
+        loop {
+            let reason = match self.call(node, request.clone()).await {
+                Ok(BenchReply::Failed(reason)) => return Err(reason),
+                Ok(BenchReply::NotYet(reason)) | Err(reason) => reason,
+                Ok(reply) => return Ok(reply),
+            };
+            // Under packet loss a node can be considered down for a moment.
+            if began.elapsed() >= DOWN_FOR && self.is_alive(node).await != Ok(true) {
+                return Err("it went down".to_owned());
+            }
+            if began.elapsed() >= patience {
+                return Err(reason);
+            }
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn call(&self, node: NodeId, request: BenchRequest) -> Result<BenchReply, String> {
+        if node == self.context.node() {
+            return Ok(Box::pin(self.answer(request)).await);
+        }
+        let address = self.handle.address(node).await.ok().flatten();
+        let address = address.ok_or("its address is unknown")?;
+        let request = codec::encode(&TrustRequest::Bench(request)).into();
+        let dialer = &self.dialer;
+        let call = dialer.call(node, address, Service::Keys, request, CALL_WITHIN);
+        let reply = call.await.map_err(|error| error.to_string())?;
+        codec::decode(&reply).map_err(|error| error.to_string())
+    }
+}
+
+/// Executes a step for all nodes. Returns those for which it succeeded, in the same order, and adds an error for each other one.
+async fn on_each<T, U, F: Future<Output = Result<U, String>>>(
+    nodes: Vec<(Participant, T)>,
+    errors: &mut Vec<String>,
+    step: impl Fn(NodeId, T) -> F,
+) -> Vec<(Participant, U)> {
+    let mut steps = Vec::new();
+    for (place, (participant, value)) in nodes.into_iter().enumerate() {
+        let step = step(participant.member.node, value);
+        steps.push(async move { (place, participant, step.await) });
+    }
+    let done = stream::iter(steps).buffer_unordered(CALLS_MAX);
+    let mut done: Vec<_> = done.collect().await;
+    done.sort_by_key(|(place, ..)| *place);
+    let mut succeeded = Vec::new();
+    for (_, participant, result) in done {
+        match result {
+            Ok(value) => succeeded.push((participant, value)),
+            Err(why) => errors.push(format!("node {} is not measured: {why}", participant.name)),
+        }
+    }
+    succeeded
+}
+
+fn check_enough(participants: usize, skipped: &[SkippedNode]) -> Result<(), BenchError> {
+    if participants >= 2 {
+        return Ok(());
+    }
+    let reason = |node: &SkippedNode| format!("; {}: {}", node.name, node.reason);
+    let reasons: String = skipped.iter().map(reason).collect();
+    Err(BenchError::Unavailable(format!(
+        "a benchmark needs at least two live nodes of this release{reasons}"
+    )))
+}
+
+/// Returns an error unless this node and another one record.
+fn check_recording<T>(nodes: &[(Participant, T)], errors: &[String]) -> Result<(), BenchError> {
+    match nodes.len() >= 2 && nodes.iter().any(|(it, _)| it.member.ours) {
+        true => Ok(()),
+        false => Err(BenchError::Unavailable(errors.join("; "))),
+    }
+}

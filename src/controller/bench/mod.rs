@@ -1,0 +1,155 @@
+//! Benchmarks of a running cluster: how long changes take until all nodes have them.
+//!
+//! The node that receives the request is the coordinator of the run:
+//!
+//! 1. It creates the network `weft-bench`. Names are unique, so a cluster has one run at a time.
+//! 2. It asks each node to record, and compares its monotonic clock with that of each node.
+//! 3. It writes the list of writers into the network. They write on a schedule; each node records when the changes arrive.
+//! 4. It collects the recordings, compares the clocks again, and removes the network, and with it all entries and endpoints.
+//!
+//! **Invariant:** the network is removed also if the request is cancelled or its coordinator fails. Its record names the
+//! coordinator, and every node supervises it (`network`).
+
+mod coordinator;
+mod network;
+mod offsets;
+mod plan;
+mod recorder;
+mod results;
+
+use std::{sync::Arc, time::Duration};
+
+use bincode::{Decode, Encode};
+use tokio::sync::{Mutex, Semaphore};
+
+pub use self::{
+    network::BENCH_NETWORK,
+    plan::{BenchKind, BenchPlan},
+    results::{BenchEvent, BenchNode, BenchRun, BenchSeries, SkippedNode},
+};
+
+use self::recorder::{Recorder, Recording};
+use super::{
+    Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
+    Networks,
+};
+use crate::{
+    core::model::{EndpointId, NetworkId, UnixMillis},
+    raft::Raft,
+    runtime::{Handle, streams::Dialer},
+};
+
+/// The capability of nodes that take part in benchmarks.
+pub(crate) const BENCH_CAPABILITY: &str = "bench";
+/// Time limit of a run with all its steps. Then it fails, and its network is removed.
+pub(crate) const BENCH_MAX: Duration = Duration::from_mins(10);
+
+/// Error of a benchmark. Its network is removed.
+#[derive(Debug, thiserror::Error)]
+pub enum BenchError {
+    /// The plan exceeds a limit.
+    #[error("{0}")]
+    Invalid(String),
+    /// Another benchmark runs, or a user's network has the name.
+    #[error("{0}")]
+    Busy(String),
+    /// Too few nodes took part, or the run exceeded its time limit.
+    #[error("{0}")]
+    Unavailable(String),
+    /// An operation failed.
+    #[error(transparent)]
+    Controller(#[from] ControllerError),
+}
+
+/// Request of the coordinator to a node. The answer is a [`BenchReply`]. Each can be repeated.
+#[derive(Clone, Encode, Decode)]
+pub(crate) enum BenchRequest {
+    /// Starts to record, once at least `attached` nodes are attached to the network.
+    Record { job: BenchJob, attached: u32 },
+    /// Requests the time.
+    Time(NetworkId),
+    /// Requests the recording. The node waits a moment for it to become complete.
+    Collect(NetworkId),
+}
+
+/// Answer to a [`BenchRequest`].
+#[derive(Encode, Decode)]
+pub(crate) enum BenchReply {
+    /// The request should be repeated, for this reason.
+    NotYet(String),
+    /// The node cannot take part, for this reason.
+    Failed(String),
+    /// The node records.
+    Started,
+    /// The monotonic clock in microseconds, and the wall clock.
+    Time(u64, UnixMillis),
+    /// The recording so far.
+    Recorded(Recording),
+}
+
+/// What each node knows about a run.
+#[derive(Clone, Encode, Decode)]
+pub(crate) struct BenchJob {
+    network: NetworkId,
+    plan: BenchPlan,
+    /// The ids of the endpoints that join and leave.
+    endpoints: Vec<EndpointId>,
+}
+
+/// Runs benchmarks, and takes part in those of other nodes.
+#[derive(Clone)]
+pub struct Benchmarks {
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    dialer: Dialer,
+    members: Arc<MemberDirectory>,
+    networks: Arc<Networks>,
+    endpoints: Arc<Endpoints>,
+    attachments: Arc<NetworkAttachments>,
+    /// Its only permit is taken while this node coordinates a run.
+    coordinating: Arc<Semaphore>,
+    recorder: Arc<Mutex<Option<Recorder>>>,
+}
+
+impl Benchmarks {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        members: &MemberDirectory,
+        networks: &Networks,
+        endpoints: &Endpoints,
+        attachments: &NetworkAttachments,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            dialer: parts.dialer.clone(),
+            members: Arc::new(members.clone()),
+            networks: Arc::new(networks.clone()),
+            endpoints: Arc::new(endpoints.clone()),
+            attachments: Arc::new(attachments.clone()),
+            coordinating: Arc::new(Semaphore::new(1)),
+            recorder: Arc::default(),
+        }
+    }
+
+    /// Answers a request of the coordinator, which may be this node.
+    pub(super) async fn answer(&self, request: BenchRequest) -> BenchReply {
+        let answered = match request {
+            BenchRequest::Record { job, attached } => self.start_recorder(job, attached).await,
+            BenchRequest::Time(network) => self
+                .recording(network)
+                .await
+                .map(|_| BenchReply::Time(micros(&self.context), self.context.time().wall)),
+            BenchRequest::Collect(network) => self.collect_own(network).await,
+        };
+        answered.unwrap_or_else(|error| BenchReply::Failed(error.to_string()))
+    }
+}
+
+/// Reads the monotonic clock in microseconds. Unlike the wall clock, it does not jump during a run.
+fn micros(context: &Context) -> u64 {
+    u64::try_from(context.now().since_start().as_micros()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,172 @@
+//! Checks the plugins that networks use, and the addresses that these plugins assign.
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use futures_util::future::join_all;
+
+use crate::{
+    controller::{
+        ControllerError, DriverReports, Faults, Setup, ipam::NetworkIpam, networks::allocation,
+    },
+    core::{
+        model::{Name, NetworkRecord, driver_name},
+        tables::{ENDPOINTS, NETWORKS},
+    },
+    driver::{RegistryError, Scope},
+    runtime::Stopped,
+};
+
+/// Pause between two checks.
+const CHECK_EVERY: Duration = Duration::from_secs(3);
+/// Time after which a plugin that is being activated is reported.
+const ACTIVATED_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum number of reported duplicate addresses of a network.
+const DUPLICATES_MAX: usize = 4;
+
+impl DriverReports {
+    /// Checks the plugins while networks use any.
+    pub(crate) async fn check_plugins(self) -> Result<(), Stopped> {
+        let mut watcher = self.handle.watch_table(NETWORKS);
+        let mut networks = BTreeMap::new();
+        let mut pause = std::pin::pin!(tokio::time::sleep(CHECK_EVERY));
+        loop {
+            let is_needed = !networks.is_empty() || !self.plugin_faults.borrow().is_empty();
+            tokio::select! {
+                event = watcher.next() => {
+                    event?.apply(&mut networks, |network| self.plugins_of(&network).next().map(|_| network.clone()));
+                }
+                () = &mut pause, if is_needed => {
+                    if let Err(ControllerError::Stopped) = self.check_once(networks.values().collect()).await {
+                        return Err(Stopped);
+                    }
+                    pause.set(tokio::time::sleep(CHECK_EVERY));
+                }
+            }
+        }
+    }
+
+    /// Returns the plugins that networks use, each with the reason if it does not work.
+    pub(crate) fn plugin_faults(&self) -> BTreeMap<Name, Option<String>> {
+        self.plugin_faults.borrow().clone()
+    }
+
+    /// Returns the problems and warnings of the last check.
+    pub(crate) fn faults(&self) -> Faults {
+        self.faults.all()
+    }
+
+    fn plugins_of(&self, network: &NetworkRecord) -> impl Iterator<Item = Name> + use<> {
+        let driver = self.registry.driver(&network.driver);
+        let is_plugin = driver.is_none_or(|driver| driver.address().is_some());
+        let ipam = NetworkIpam::of(network).map(|ipam| ipam.driver);
+        is_plugin
+            .then(|| network.driver.clone())
+            .into_iter()
+            .chain(ipam)
+    }
+
+    async fn check_once(&self, networks: Vec<&NetworkRecord>) -> Result<(), ControllerError> {
+        let mut users = BTreeMap::<Name, Vec<&NetworkRecord>>::new();
+        let mut found = Faults::default();
+        for network in networks {
+            for plugin in self.plugins_of(network) {
+                users.entry(plugin).or_default().push(network);
+            }
+            self.find_duplicates(network, &mut found).await?;
+        }
+        let faults = join_all(
+            users
+                .iter()
+                .map(|(plugin, networks)| self.fault(plugin, networks)),
+        )
+        .await;
+        for ((plugin, networks), fault) in users.iter().zip(&faults) {
+            let Some(fault) = fault else { continue };
+            let (name, network) = (driver_name::text(plugin), &networks[0].name);
+            // A cluster may use a plugin on some hosts only.
+            if *fault == RegistryError::NotFound(plugin.clone()).to_string() {
+                found.warnings.push(format!("plugin {name} is not installed, so network {network} cannot be used on this host"));
+            } else {
+                found.problems.push(format!("plugin {name} of network {network} does not work: {fault}; see its log, and restart it"));
+            }
+        }
+        self.plugin_faults
+            .send_replace(users.into_keys().zip(faults).collect());
+        self.faults.report("plugins", found);
+        Ok(())
+    }
+
+    async fn fault(&self, plugin: &Name, networks: &[&NetworkRecord]) -> Option<String> {
+        let (registry, now) = (&self.registry, self.context.now());
+        let connected: Vec<_> = networks
+            .iter()
+            .filter(|network| network.driver == *plugin)
+            .collect();
+        let fault = match connected.is_empty() {
+            true => match activated(registry.ipam(plugin, now)).await {
+                Ok(ipam) => ipam.check_health().await,
+                Err(fault) => Some(fault),
+            },
+            false => match activated(registry.get(plugin, now)).await {
+                Ok(driver) => driver.check_health().await,
+                Err(fault) => Some(fault),
+            },
+        };
+        let failed_setup = |network: &&&NetworkRecord| match self.context.setup(network.id) {
+            Setup::Pending { reason } => reason.filter(|reason| reason != allocation::WAITING),
+            Setup::Ready | Setup::Removing => None,
+        };
+        fault.or_else(|| connected.iter().find_map(failed_setup))
+    }
+
+    /// Reports addresses that several endpoints have. The plugins of different hosts may not coordinate.
+    async fn find_duplicates(
+        &self,
+        network: &NetworkRecord,
+        found: &mut Faults,
+    ) -> Result<(), ControllerError> {
+        let driver = self.registry.driver(&network.driver);
+        let is_shared =
+            driver.is_some_and(|driver| driver.capability().connectivity_scope == Scope::Global);
+        if !is_shared || (NetworkIpam::of(network).is_none() && !network.subnets.is_empty()) {
+            return Ok(());
+        }
+        let rows = self.handle.rows(ENDPOINTS.of(network.id)).await?;
+        let mut holders = BTreeMap::<IpAddr, Vec<_>>::new();
+        for row in &rows {
+            for address in row.record.addresses() {
+                holders.entry(address.0.addr()).or_default().push(row);
+            }
+        }
+        let duplicates = holders.into_iter().filter(|(_, rows)| rows.len() > 1);
+        for (address, rows) in duplicates.take(DUPLICATES_MAX) {
+            let nodes = self.context.admitted_names().await?;
+            let [one, other] = [rows[0], rows[1]].map(|row| {
+                let node = nodes
+                    .get(&row.owner)
+                    .map_or_else(|| row.owner.to_string(), Name::to_string);
+                format!("{}@{node}", row.record.name)
+            });
+            let text = format!(
+                "{one} and {other} both have the address {address} in network {}: remove one of them, and let the plugins of the hosts share their state",
+                network.name
+            );
+            match rows.iter().any(|row| row.owner == self.context.node()) {
+                true => found.problems.push(text),
+                false => found.warnings.push(text),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits for the lookup of a plugin, which itself retries for much longer.
+async fn activated<T>(lookup: impl Future<Output = Result<T, RegistryError>>) -> Result<T, String> {
+    match tokio::time::timeout(ACTIVATED_WITHIN, lookup).await {
+        Ok(Err(RegistryError::Plugin { reason, .. })) => Err(reason),
+        Ok(found) => found.map_err(|error| error.to_string()),
+        Err(_elapsed) => Err(format!(
+            "it cannot be activated within {ACTIVATED_WITHIN:?}"
+        )),
+    }
+}

@@ -1,0 +1,137 @@
+//! Properties of the endpoints of this node that services depend on: labels, health and draining.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::names::refresh_aliases;
+use crate::{
+    controller::{ControllerError, EndpointView, Endpoints},
+    core::{
+        model::{ContainerLabels, EndpointId, NetworkId, NetworkRecord},
+        services::labels,
+        tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
+    },
+    store::StoredEndpoint,
+};
+
+/// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct UpdateEndpoint {
+    /// All labels of its container. Only those for services, and those with the prefixes of the network, are stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub labels: Option<ContainerLabels>,
+    /// The result of its health check. An unhealthy endpoint gets no new connections of services.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub healthy: Option<bool>,
+    /// Whether it gets no new connections, whatever its health is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub draining: Option<bool>,
+}
+
+impl Endpoints {
+    /// Changes properties of an endpoint, and publishes them.
+    pub async fn update(
+        &self,
+        network: &str,
+        endpoint: &str,
+        update: UpdateEndpoint,
+    ) -> Result<EndpointView, ControllerError> {
+        let network = self.context.network(network).await?;
+        let stored = self.own_endpoint(&network, endpoint).await?;
+        self.update_stored(&network, &stored, update).await?;
+        Ok(self.context.view(&stored, None))
+    }
+
+    /// The same for endpoints of one network that may not exist. An update without effect takes no lock.
+    pub(crate) async fn update_all(
+        &self,
+        network: NetworkId,
+        updates: Vec<(EndpointId, UpdateEndpoint)>,
+    ) -> Result<(), ControllerError> {
+        let network = self.context.network_by_id(network).await?;
+        for (id, update) in updates {
+            if let Some(stored) = self.store.own_endpoint_by_id(network.id, id).await? {
+                self.update_stored(&network, &stored, update).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn update_stored(
+        &self,
+        network: &NetworkRecord,
+        stored: &StoredEndpoint,
+        update: UpdateEndpoint,
+    ) -> Result<(), ControllerError> {
+        let mut now = stored.clone();
+        update.apply(network, &mut now);
+        if now == *stored {
+            return Ok(());
+        }
+        let (this, network, id) = (self.clone(), network.clone(), stored.record.id);
+        let changed = async move {
+            let change = |endpoint: &mut _| update.apply(&network, endpoint);
+            this.change_entries(network.id, id, change).await
+        };
+        self.context.run_to_completion(changed).await
+    }
+
+    /// Changes entries of an endpoint, unless it was removed.
+    pub(crate) async fn change_entries(
+        &self,
+        network: NetworkId,
+        id: EndpointId,
+        change: impl FnOnce(&mut StoredEndpoint),
+    ) -> Result<(), ControllerError> {
+        let _lock = self.locks.lock(network).await;
+        let Some(before) = self.store.own_endpoint_by_id(network, id).await? else {
+            return Ok(());
+        };
+        let mut now = before.clone();
+        change(&mut now);
+        self.publisher.publish_names(&before, now).await
+    }
+}
+
+impl UpdateEndpoint {
+    fn apply(&self, network: &NetworkRecord, endpoint: &mut StoredEndpoint) {
+        let mut readiness = record(endpoint, READINESS).unwrap_or_default();
+        readiness.is_unhealthy = self.healthy.map_or(readiness.is_unhealthy, |it| !it);
+        readiness.is_draining = self.draining.unwrap_or(readiness.is_draining);
+        let is_ready = !readiness.is_unhealthy && !readiness.is_draining;
+        set_record(endpoint, READINESS, (!is_ready).then_some(&readiness));
+        if let Some(all) = &self.labels {
+            let chosen = labels::replicated(network, &endpoint.record.name, all);
+            if record(endpoint, CONTAINER_LABELS).unwrap_or_default() != chosen {
+                set_record(
+                    endpoint,
+                    CONTAINER_LABELS,
+                    (!chosen.is_empty()).then_some(&chosen),
+                );
+                refresh_aliases(endpoint);
+            }
+        }
+    }
+}
+
+/// Returns the record of an endpoint in a table.
+pub(crate) fn record<V: TableRecord>(
+    endpoint: &StoredEndpoint,
+    table: Table<EndpointId, V>,
+) -> Option<V> {
+    let entry = endpoint.entries.iter().find(|it| table.is(&it.table))?;
+    table.read_record(&entry.value).ok()
+}
+
+/// Replaces or removes it. A new one is published before the names, so that an unhealthy endpoint is never a backend.
+pub(crate) fn set_record<V: TableRecord>(
+    endpoint: &mut StoredEndpoint,
+    table: Table<EndpointId, V>,
+    record: Option<&V>,
+) {
+    let entries = &mut endpoint.entries;
+    let at = entries.iter().position(|it| table.is(&it.table));
+    let new = record.map(|record| table.entry(&endpoint.record.id, record));
+    entries.splice(at.map_or(0..0, |at| at..at + 1), new);
+}

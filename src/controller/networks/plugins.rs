@@ -1,0 +1,73 @@
+//! The creation of networks with plugins. The protocol has no call that validates a network, so the first setup decides.
+
+use std::time::Duration;
+
+use super::{Networks, allocation};
+use crate::{
+    controller::{ControllerError, CreateNetwork, Setup},
+    core::model::{Name, NetworkRecord, driver_name},
+    driver::{DriverError, PluginOrigin},
+};
+
+/// Time limit for the first setup: longer than a call and its reversal.
+const SETUP_WITHIN: Duration = Duration::from_secs(40);
+/// Number of digits of a plugin's id in `docker plugin ls`.
+const SHORT_ID: usize = 12;
+
+impl Networks {
+    /// Replaces ids of managed plugins by their names, because each host has another id for the same plugin.
+    pub(super) async fn replace_plugin_ids(
+        &self,
+        request: &mut CreateNetwork,
+    ) -> Result<(), ControllerError> {
+        let is_id = |name: &&mut Name| {
+            name.as_str().len() >= SHORT_ID
+                && name.as_str().bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
+        let ipam = request.ipam.as_mut().map(|ipam| &mut ipam.driver);
+        for driver in [&mut request.driver].into_iter().chain(ipam).filter(is_id) {
+            let mut plugins = self.registry.plugins().await?.into_iter();
+            let found = plugins.find(|plugin| matches!(&plugin.origin, PluginOrigin::Managed(id) if id.starts_with(driver.as_str())));
+            if let Some(Ok(name)) = found.map(|plugin| driver_name::parse(&plugin.name)) {
+                *driver = name;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the plugin of this node has created a new network, or has failed to.
+    pub(super) async fn until_accepted(
+        &self,
+        network: &NetworkRecord,
+    ) -> Result<(), ControllerError> {
+        let driver = driver_name::text(&network.driver).into_owned();
+        let restarted = DriverError::Restarted {
+            driver: driver.clone(),
+        }
+        .to_string();
+        let outcome = |setup: Option<&Setup>| match setup? {
+            Setup::Ready => Some(Ok(())),
+            Setup::Removing => Some(Err("another request has removed it".to_owned())),
+            Setup::Pending { reason } => {
+                let is_final =
+                    |reason: &&String| **reason != restarted && *reason != allocation::WAITING;
+                reason.as_ref().filter(is_final).cloned().map(Err)
+            }
+        };
+        let mut setups = self.context.setups();
+        let decided = setups.wait_for(|setups| outcome(setups.get(&network.id)).is_some());
+        let decided = match tokio::time::timeout(SETUP_WITHIN, decided).await {
+            Ok(Ok(setups)) => outcome(setups.get(&network.id)),
+            Ok(Err(_)) | Err(_) => None,
+        };
+        let decided = decided.unwrap_or_else(|| {
+            Err(format!(
+                "driver {driver} has not set it up within {SETUP_WITHIN:?}"
+            ))
+        });
+        decided.map_err(|reason| ControllerError::NotAllocated {
+            network: network.name.clone(),
+            reason,
+        })
+    }
+}

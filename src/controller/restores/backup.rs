@@ -1,0 +1,101 @@
+//! Backups of the cluster's state, and their file format.
+
+use anyhow::{Context, ensure};
+use bincode::{Decode, Encode};
+use tokio::time::{sleep, timeout};
+
+use super::{CONFIRM_WITHIN, RETRY, Restores};
+use crate::{
+    controller::ControllerError,
+    core::{
+        allocator::Allocator,
+        membership::MemberUpdate,
+        model::{Name, NodeId, UnixMillis},
+        wire::codec,
+    },
+    raft::RaftBackup,
+    runtime::{clock, trust::digest},
+};
+
+/// The first line of a backup. Its number is the version of the format.
+const MAGIC: &[u8] = b"weft backup 1\n";
+
+/// The state of a cluster, as one of its nodes had it.
+#[derive(Debug)]
+pub(crate) struct Backup {
+    pub(crate) header: BackupHeader,
+    pub(crate) raft: RaftBackup,
+}
+
+/// The origin of a backup.
+#[derive(Debug, Encode, Decode)]
+pub(crate) struct BackupHeader {
+    pub(crate) node: NodeId,
+    pub(crate) name: Name,
+    pub(crate) made: UnixMillis,
+    /// The addresses of the members.
+    pub(crate) members: Vec<MemberUpdate>,
+}
+
+impl Backup {
+    /// Returns the content of the file: the first line, the SHA-256 of the rest, the length of the header as four bytes in big
+    /// endian, the header with the position in the Raft log, and the allocator's snapshot.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let (meta, snapshot) = self.raft.encode();
+        let header = codec::encode(&(&self.header, meta));
+        let length = u32::try_from(header.len()).unwrap_or(u32::MAX);
+        let rest = [&length.to_be_bytes(), &header[..], &snapshot].concat();
+        [MAGIC, &digest(&rest), &rest].concat()
+    }
+
+    /// Decodes the content of a file.
+    pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
+        let unknown =
+            "it is no backup of this version of weft, or a transfer as text has changed it";
+        let damaged = "it is incomplete or damaged";
+        let rest = bytes.strip_prefix(MAGIC).context(unknown)?;
+        let (sum, rest) = rest.split_first_chunk().context(damaged)?;
+        ensure!(*sum == digest(rest), damaged);
+        let (length, rest) = rest.split_first_chunk().context(damaged)?;
+        let length = usize::try_from(u32::from_be_bytes(*length))?;
+        let (header, snapshot) = rest.split_at_checked(length).context(damaged)?;
+        let (header, meta): (BackupHeader, Vec<u8>) = codec::decode(header)?;
+        let raft = RaftBackup::decode(&meta, snapshot)?;
+        Ok(Self { header, raft })
+    }
+}
+
+impl Restores {
+    /// Returns the state of the cluster with all committed changes.
+    pub(crate) async fn backup(&self) -> Result<Backup, ControllerError> {
+        let confirmed = self
+            .raft
+            .confirmed()
+            .await
+            .ok_or(ControllerError::NoLeader)?;
+        let (status, node) = (self.raft.status(), self.context.node());
+        let has_log = status.voters.contains(&node) || status.learners.contains(&node);
+        let applied = async {
+            while self.raft.read(Allocator::last_entry_seq) < confirmed.last_entry_seq {
+                sleep(RETRY.0).await;
+            }
+        };
+        if has_log && timeout(CONFIRM_WITHIN, applied).await.is_ok() {
+            let header = BackupHeader {
+                node,
+                name: self.context.own_name().clone(),
+                made: clock::wall(),
+                members: self.handle.member_states().await?,
+            };
+            let raft = self.raft.backup();
+            return Ok(Backup { header, raft });
+        }
+        let leader = self.name_of(confirmed.leader).await;
+        Err(ControllerError::Named {
+            text: format!(
+                "this node does not have the current Raft log: make the backup on a voter, such as {leader}"
+            ),
+            error: Box::new(ControllerError::NoLeader),
+        })
+    }
+}

@@ -1,0 +1,352 @@
+//! Consistency after a restore from a backup: the leader's state may lack decisions that other nodes have acted on.
+//!
+//! Each node stores how far it has received the cluster log, and asks every new leader to compare its state with that. A leader
+//! with a rolled-back state stops deciding until it is recovered. After a recovery, each node reports what it knows.
+
+pub(super) mod backup;
+mod received;
+mod report;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use rand::seq::SliceRandom;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{
+    AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher, Faults,
+    NetworkAttachments, PeerReachability, TrustServices, context::local_store::LocalStore,
+    members::versions::actions_version, trust::requests::TrustRequest,
+};
+use crate::{
+    core::{
+        allocator::{ReceivedLog, StateComparison},
+        membership::MemberStatus,
+        model::{Hlc, LeaderRecord, NodeId},
+        tables::{CAPABILITIES, CLAIMS, LEADER},
+    },
+    raft::Raft,
+    runtime::{Backoff, Handle, RowEvent, Stopped, clock, streams::Tls},
+};
+
+/// First and maximum pause before a comparison is repeated.
+const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// How long a starting node waits for the first answer, and for its report, before it publishes its stored endpoints.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const REPORT_WITHIN: Duration = Duration::from_secs(15);
+/// Number of members that a starting node asks for the leader's answer, and the delay between these requests.
+const ASKED_MAX: usize = 8;
+const ASK_EVERY: Duration = Duration::from_millis(150);
+/// How long this node waits for the committed state.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
+/// The version of actions of the first release that answers a comparison.
+const COMPARES_SINCE: u8 = 7;
+/// The problem while the voters are not recovered.
+const ROLLED_BACK: &str = "the voters lack decisions that a member has received, because their data was restored or rolled back: stop one voter, and run `weft cluster recover --keep OTHER_VOTER … --yes` there";
+/// The source of this module's faults.
+const FAULTS: &str = "restore";
+
+/// Compares the leader's state with what this node knows, and repairs differences.
+#[derive(Clone)]
+pub(crate) struct Restores {
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    tls: Tls,
+    store: LocalStore,
+    trust: Arc<TrustServices>,
+    publisher: Arc<EntryPublisher>,
+    addresses: Arc<AddressLeases>,
+    endpoints: Arc<Endpoints>,
+    attachments: Arc<NetworkAttachments>,
+    reachability: Arc<PeerReachability>,
+    progress: watch::Sender<ComparisonProgress>,
+    /// Why this node gets no addresses.
+    problem: watch::Sender<Option<String>>,
+    /// The time up to which a member has received decisions that this leader lacks.
+    lacks_until: watch::Sender<Option<Hlc>>,
+}
+
+/// Whether the stored endpoints may be published.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum ComparisonProgress {
+    #[default]
+    Asking,
+    /// They may conflict with the leader's state.
+    Reporting,
+    /// They do not, or no leader has answered.
+    Done,
+}
+
+impl Restores {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        trust: &Arc<TrustServices>,
+        publisher: &EntryPublisher,
+        addresses: &AddressLeases,
+        endpoints: &Endpoints,
+        attachments: &NetworkAttachments,
+        reachability: &PeerReachability,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            tls: parts.tls.clone(),
+            store: LocalStore::new(&parts.store),
+            trust: trust.clone(),
+            publisher: Arc::new(publisher.clone()),
+            addresses: Arc::new(addresses.clone()),
+            endpoints: Arc::new(endpoints.clone()),
+            attachments: Arc::new(attachments.clone()),
+            reachability: Arc::new(reachability.clone()),
+            progress: watch::Sender::default(),
+            problem: watch::Sender::default(),
+            lacks_until: watch::Sender::default(),
+        }
+    }
+
+    /// Returns why this node gets no addresses after a restore.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem.borrow().clone()
+    }
+
+    /// Waits until this node is the only voter, and lacks decisions. Returns the time up to which a member has received them.
+    pub(crate) async fn until_recovery_is_due(&self) -> Hlc {
+        let mut lacks_until = self.lacks_until.subscribe();
+        loop {
+            let until = *lacks_until.borrow_and_update();
+            if let Some(until) =
+                until.filter(|_| self.raft.status().voters == [self.context.node()])
+            {
+                return until;
+            }
+            // `self` has a sender, so the channel stays open.
+            let _ = lacks_until.changed().await;
+        }
+    }
+
+    /// Waits until the stored endpoints are known not to conflict with the leader's state. Containers also start without a leader, so
+    /// the time is limited.
+    pub(super) async fn until_compared(&self) {
+        let mut progress = self.progress.subscribe();
+        let is_answered = |it: &ComparisonProgress| *it != ComparisonProgress::Asking;
+        if timeout(ANSWER_WITHIN, progress.wait_for(is_answered))
+            .await
+            .is_ok()
+        {
+            let is_done = |it: &ComparisonProgress| *it == ComparisonProgress::Done;
+            let _late = timeout(REPORT_WITHIN, progress.wait_for(is_done))
+                .await
+                .is_err();
+        }
+    }
+
+    /// Compares the state of this node with what another one has received. `None` unless this node is the leader.
+    pub(super) async fn answer(
+        &self,
+        node: NodeId,
+        received: ReceivedLog,
+    ) -> Option<StateComparison> {
+        let own = self.context.node();
+        if self.raft.leader() != Some(own) || self.raft.confirmed().await?.leader != own {
+            return None;
+        }
+        let now = Hlc::default().tick(clock::wall());
+        let result = self.raft.read(|state| state.compare(node, received, now));
+        if result == StateComparison::RolledBack && self.lacks_until.borrow().is_none() {
+            self.raft.reject_proposals();
+            let node = self.name_of(node).await;
+            tracing::warn!(
+                node,
+                "the state of this leader lacks decisions that a member has received: it was restored or rolled back"
+            );
+            self.set_problem(Some(ROLLED_BACK.to_owned()));
+            self.lacks_until.send_replace(Some(received.until));
+        }
+        let is_rolled_back = self.lacks_until.borrow().is_some();
+        Some(if is_rolled_back {
+            StateComparison::RolledBack
+        } else {
+            result
+        })
+    }
+
+    /// Compares with each new leader, and repeats that until its state is complete.
+    pub(super) async fn run(self) -> Result<(), Stopped> {
+        let (mut leaders, mut claims) = (
+            self.handle.watch_table(LEADER),
+            self.handle.watch_table(CLAIMS),
+        );
+        let (mut backoff, mut is_report_due) = (Backoff::new(RETRY), false);
+        let mut term = None;
+        loop {
+            let is_settled = match Box::pin(self.compare(&mut is_report_due)).await {
+                Ok(is_settled) => is_settled,
+                Err(ControllerError::Stopped) => return Err(Stopped),
+                Err(error) if !is_report_due => {
+                    tracing::debug!(%error, "cannot compare the state with that of the leader, retrying");
+                    false
+                }
+                Err(error) => {
+                    let error = self.context.with_names(error).await;
+                    self.set_problem(Some(format!("the cluster was recovered, and this node cannot report its state yet: {error}")));
+                    false
+                }
+            };
+            if is_settled {
+                backoff.reset();
+            }
+            let node = self.context.node();
+            let mut retry = std::pin::pin!(backoff.wait());
+            loop {
+                tokio::select! {
+                    () = &mut retry, if !is_settled => break,
+                    event = leaders.next() => if is_new_term(event?, &mut term, is_settled) { break },
+                    event = claims.next() => if event?.into_rows().iter().any(|row| row.key == node) { break },
+                }
+            }
+        }
+    }
+
+    /// Returns whether the state is complete. `is_report_due` stays set until all steps of a report have succeeded.
+    async fn compare(&self, is_report_due: &mut bool) -> Result<bool, ControllerError> {
+        let result = self.ask().await?;
+        if result == Some(StateComparison::RolledBack) {
+            self.progress.send_replace(ComparisonProgress::Reporting);
+            self.addresses.distrust_leases().await;
+            self.set_problem(Some(ROLLED_BACK.to_owned()));
+            return Ok(false);
+        }
+        // A leader before release 0.3.0 only requests the report in the cluster log.
+        let is_claimed = self
+            .handle
+            .record(CLAIMS, self.context.node())
+            .await?
+            .is_some();
+        *is_report_due |= is_claimed || result == Some(StateComparison::ReportDue);
+        if *is_report_due {
+            self.progress.send_replace(ComparisonProgress::Reporting);
+            self.report().await?;
+            *is_report_due = false;
+            self.set_problem(None);
+            return Ok(false);
+        }
+        let problem = match result {
+            Some(StateComparison::WaitsFor(node)) if self.trust.removal.is_removed(node) => {
+                Some(format!(
+                    "the cluster was recovered, and leases no addresses for five minutes after the removal of node {node}, which may still use its own"
+                ))
+            }
+            Some(StateComparison::WaitsFor(node)) => Some(format!(
+                "the cluster was recovered, and leases no addresses until {} has reported its own: start it, or remove it with `weft node rm` and wait five minutes",
+                self.name_of(node).await
+            )),
+            // The leader may be restarting for its recovery.
+            None if *self.progress.borrow() == ComparisonProgress::Reporting => return Ok(false),
+            Some(_) | None => None,
+        };
+        self.progress.send_replace(ComparisonProgress::Done);
+        let is_settled = problem.is_none() && (result.is_some() || self.is_leader_older().await?);
+        self.set_problem(problem);
+        Ok(is_settled)
+    }
+
+    async fn is_leader_older(&self) -> Result<bool, ControllerError> {
+        let Some(leader) = self.raft.leader() else {
+            return Ok(false);
+        };
+        let capabilities = self.handle.record(CAPABILITIES, leader).await?;
+        let reads = capabilities.map(|it| actions_version(&it.capabilities));
+        Ok(reads.is_some_and(|version| version < COMPARES_SINCE))
+    }
+
+    /// Asks the leader, or members that may know it: this node may have just started, or have other datagram keys than the leader.
+    async fn ask(&self) -> Result<Option<StateComparison>, ControllerError> {
+        let (node, received) = (self.context.node(), self.received().await?);
+        let peers = match self.raft.leader() {
+            Some(leader) if leader == node => return Ok(self.answer(node, received).await),
+            Some(leader) => Vec::from_iter(
+                self.handle
+                    .address(leader)
+                    .await?
+                    .map(|addr| (leader, addr)),
+            ),
+            None if received.position == 0 || self.raft.status().voters == [node] => Vec::new(),
+            None => self.random_members().await?,
+        };
+        let request = &TrustRequest::Compare(node, received);
+        let answers = (0..).zip(peers).map(|(turn, peer)| async move {
+            sleep(ASK_EVERY * turn).await;
+            if let Some(answer) = self.trust.client.ask_voter(peer, request).await {
+                return Some(answer);
+            }
+            // A restored node has a new id, and usually the address of the lost one.
+            let (known, addr) = peer;
+            let there = self.tls.node_at(addr, ANSWER_WITHIN).await.ok();
+            let there = there.filter(|there| ![known, node].contains(there))?;
+            self.trust.client.ask_voter((there, addr), request).await
+        });
+        let mut answers: FuturesUnordered<_> = answers.collect();
+        while let Some(answer) = answers.next().await {
+            if answer.is_some() {
+                return Ok(answer);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns several members for the first attempt, because some may be gone, and later one.
+    async fn random_members(&self) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
+        let mut members = self.handle.members().await?;
+        members.retain(|member| !member.ours && member.state != MemberStatus::Left);
+        members.shuffle(&mut clock::entropy());
+        let is_first = *self.progress.borrow() == ComparisonProgress::Asking;
+        let chosen = members.iter().take(if is_first { ASKED_MAX } else { 1 });
+        Ok(chosen.map(|member| (member.node, member.addr)).collect())
+    }
+
+    async fn name_of(&self, node: NodeId) -> String {
+        let name = self
+            .context
+            .admitted_names()
+            .await
+            .unwrap_or_default()
+            .remove(&node);
+        name.map_or_else(|| node.to_string(), |name| name.to_string())
+    }
+
+    fn set_problem(&self, problem: Option<String>) {
+        let problems = problem.iter().cloned().collect();
+        let warnings = Vec::new();
+        self.reachability
+            .report_faults(FAULTS, Faults { problems, warnings });
+        self.problem.send_replace(problem);
+    }
+}
+
+/// Returns whether an event shows a term that was not compared. The first known term is that of a comparison that has succeeded.
+fn is_new_term(
+    event: RowEvent<NodeId, LeaderRecord>,
+    known: &mut Option<u64>,
+    is_settled: bool,
+) -> bool {
+    if let RowEvent::Removed { .. } = event {
+        // A leader that was rolled back may use a term again.
+        *known = Some(0);
+    }
+    let newest = event
+        .into_rows()
+        .into_iter()
+        .map(|row| row.record.term)
+        .max();
+    newest.is_some_and(|term| {
+        known
+            .replace(term)
+            .map_or(!is_settled, |known| known != term)
+    })
+}

@@ -1,0 +1,135 @@
+//! The report of a node after a recovery: it repeats the lost decisions that it knows, and removes endpoints that conflict with
+//! later ones.
+//!
+//! The leases are reported last. Until all members have reported theirs, the leader leases no addresses. So no new container starts in a
+//! network before its encryption is back.
+
+use std::net::IpAddr;
+
+use super::{CONFIRM_WITHIN, ComparisonProgress, Restores};
+use crate::{
+    controller::{
+        ControllerError,
+        context::{lookups::has_address, propose},
+    },
+    core::{
+        allocator::{Action, AllocatorError},
+        model::{EndpointRecord, NetworkRecord},
+        overlay::{is_encrypted, set_encrypted},
+        tables::{CLAIMS, MEMBERS},
+    },
+    runtime::trust::{NodeKey, key_digest},
+    store::{NetworkIntent, Store},
+};
+
+impl Restores {
+    /// Each step can be repeated.
+    pub(super) async fn report(&self) -> Result<(), ControllerError> {
+        self.until_fresh().await?;
+        let networks = self.attachments.withdraw_lost_networks().await?;
+        self.trust.removal.repeat_removals().await?;
+        for network in &networks {
+            self.repeat_encryption(network).await?;
+        }
+        let node = self.context.node();
+        if self.handle.record(MEMBERS, node).await?.is_none() {
+            self.addresses.distrust_leases().await;
+            self.repeat_admission().await?;
+        }
+        if let Some(recovered) = self.handle.record(CLAIMS, node).await? {
+            self.addresses.report_own_leases(recovered).await?;
+        }
+        self.until_fresh().await?;
+        let mut conflicts = Vec::new();
+        for network in &networks {
+            for address in self.addresses.lease_used(network).await? {
+                let endpoint = self.withdraw(network, address).await?;
+                conflicts.extend(endpoint.map(|endpoint| (network, endpoint)));
+            }
+        }
+        // The drivers of a starting node have the networks only afterwards.
+        self.progress.send_replace(ComparisonProgress::Done);
+        for (network, endpoint) in conflicts {
+            self.context.ready(network.clone()).await?;
+            self.endpoints
+                .remove_now(network, &endpoint.id.to_string())
+                .await?;
+            let id = network.id;
+            self.store
+                .access(move |store| store.forget_former(id, None))
+                .await?;
+        }
+        self.attachments.sweep_now().await?;
+        tracing::info!("the cluster was recovered: reported this node's addresses to the leader");
+        Ok(())
+    }
+
+    async fn until_fresh(&self) -> Result<(), ControllerError> {
+        let fresh = self.context.confirm(CONFIRM_WITHIN).await?;
+        fresh
+            .is_confirmed()
+            .then_some(())
+            .ok_or(ControllerError::NoLeader)
+    }
+
+    async fn repeat_encryption(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
+        let (id, was) = (network.id, network.options.clone());
+        let intent = (NetworkIntent::Encrypt, id);
+        if is_encrypted(&was)
+            || !self
+                .store
+                .access(move |store| store.has_network_intent(intent))
+                .await?
+        {
+            return Ok(());
+        }
+        let mut options = was.clone();
+        set_encrypted(&mut options);
+        propose(&self.raft, Action::ReplaceOptions { id, was, options }).await?;
+        tracing::info!(network = %network.name, "encrypted the network again: the recovered state lacked that");
+        Ok(())
+    }
+
+    /// Admits this node, which joined after the backup. Its certificate proves that.
+    async fn repeat_admission(&self) -> Result<(), ControllerError> {
+        let (node, name) = (self.context.node(), self.context.own_name().clone());
+        let key = NodeKey::from(self.trust.client.own_credentials().await?.key_der.clone());
+        let key = key.csr(node).and_then(|request| key_digest(&request));
+        let key =
+            key.map_err(|_damaged| ControllerError::Broken("cannot read the key of this node"))?;
+        match propose(&self.raft, Action::AdmitNode { node, name, key }).await {
+            Err(
+                error @ ControllerError::Refused(AllocatorError::NameTaken { node: other, .. }),
+            ) => Err(ControllerError::Named {
+                text: format!(
+                    "it is no member in the recovered state, and node {other} has its name: run `weft node rm {other}`, or `weft leave --force` on this host"
+                ),
+                error: Box::new(error),
+            }),
+            admitted => admitted.map(drop),
+        }
+    }
+
+    /// Withdraws the endpoint with an address that another node has, and returns it.
+    async fn withdraw(
+        &self,
+        network: &NetworkRecord,
+        address: IpAddr,
+    ) -> Result<Option<EndpointRecord>, ControllerError> {
+        let id = network.id;
+        self.store
+            .access(move |store| store.remove_engine_address(id, address))
+            .await?;
+        let mut endpoints = self.store.access(Store::endpoints).await?.into_iter();
+        let Some(endpoint) = endpoints.find(|endpoint| has_address(&endpoint.record, id, address))
+        else {
+            return Ok(None);
+        };
+        let record = self.publisher.unpublish(endpoint).await?.record;
+        self.context.report_disconnected(format!(
+            "endpoint {} of network {} was removed: after a restore from a backup, its address {address} was assigned on another node; restart its container",
+            record.name, network.name
+        ));
+        Ok(Some(record))
+    }
+}

@@ -1,0 +1,563 @@
+//! This host as a member of networks: because a user has joined it, an option selects it, or the network has a published port.
+//!
+//! One function compares the endpoints, rules, sockets and name servers of the host with these reasons. It runs after their changes, and
+//! periodically only while the host is a member.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Mutex, Notify},
+    time::sleep,
+};
+
+use super::{
+    JoinHost, JoinedHost, KernelAccess, check_driver, published::PublishedPorts, until_synced,
+};
+use crate::{
+    controller::{
+        Context, ControllerError, EndpointRequest, Endpoints, Faults, MemberDirectory,
+        SandboxRequest, ServiceError,
+        context::local_store::LocalStore,
+        endpoints::{
+            host_guard::{HostGuard, kernel_error},
+            properties::{record, set_record},
+        },
+        members::faults::FaultTable,
+        networks::routes::overlapping_route,
+    },
+    core::{
+        model::{EndpointId, HostRecord, Name, NetworkId, NetworkRecord, NodeId, ServiceRecord},
+        overlay::{ComparedItem, StateItemKind},
+        services::hosts::{self, HOSTS_OPTION},
+        tables::{HOSTS, LABELS, NETWORKS, SERVICES},
+    },
+    dataplane::{DataplaneError, HostLink, HostRoute, OpenSandbox, host_routes},
+    dns::{GatewayDns, resolved},
+    driver::{DriverError, SandboxPlace},
+    runtime::{RowEvent, Stopped},
+    store::StoredEndpoint,
+};
+
+/// The namespace of the daemon.
+const HOST_NAMESPACE: &str = "/proc/self/ns/net";
+/// Interval of comparisons, because other programs delete routes and the settings of the resolver; and the same after a failure.
+const COMPARE_EVERY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(2));
+
+/// The memberships of this host.
+pub(crate) struct Hosts {
+    context: Context,
+    store: LocalStore,
+    members: MemberDirectory,
+    endpoints: Endpoints,
+    guard: HostGuard,
+    kernel: KernelAccess,
+    state: Mutex<HostState>,
+    /// Notified after each comparison, which may have started the use.
+    compared: Notify,
+    pub(super) faults: FaultTable,
+}
+
+#[derive(Default)]
+struct HostState {
+    ports: PublishedPorts,
+    /// `None` while the host is in no network.
+    dns: Option<GatewayDns>,
+}
+
+/// The result of a comparison.
+#[derive(Default)]
+pub(super) struct HostReport {
+    /// Why the host is not in a network, or has no rules for it.
+    networks: BTreeMap<NetworkId, ControllerError>,
+    /// Why a port of a service is not open.
+    ports: BTreeMap<(NetworkId, Name), ServiceError>,
+    /// The networks with names in systemd-resolved.
+    resolved: BTreeSet<NetworkId>,
+    warnings: Vec<String>,
+}
+
+impl HostReport {
+    pub(super) fn of_network(&self, network: NetworkId) -> Option<String> {
+        self.networks.get(&network).map(ToString::to_string)
+    }
+
+    pub(super) fn of_service(&self, key: &(NetworkId, Name)) -> Option<String> {
+        let of_port = self.ports.get(key).map(ToString::to_string);
+        self.of_network(key.0).or(of_port)
+    }
+}
+
+impl Hosts {
+    pub(super) fn new(
+        context: &Context,
+        store: &LocalStore,
+        members: &MemberDirectory,
+        endpoints: &Endpoints,
+        guard: &HostGuard,
+        kernel: &KernelAccess,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            store: store.clone(),
+            members: members.clone(),
+            endpoints: endpoints.clone(),
+            guard: guard.clone(),
+            kernel: kernel.clone(),
+            state: Mutex::default(),
+            compared: Notify::new(),
+            faults: FaultTable::default(),
+        }
+    }
+
+    /// Returns whether the host has an interface in a network, or should have one.
+    pub(super) fn is_used(&self) -> bool {
+        !self.guard.interfaces.borrow().is_empty() || self.has_problems()
+    }
+
+    fn has_problems(&self) -> bool {
+        !self.faults.all().problems.is_empty()
+    }
+
+    /// Follows the reasons for a membership until the node stops.
+    pub(crate) async fn run(self: Arc<Self>) -> Result<(), Stopped> {
+        if self.kernel.dataplane().is_none() {
+            return Ok(());
+        }
+        let handle = &self.kernel.handle;
+        until_synced(handle, NetworkId::CLUSTER).await;
+        let (mut networks, mut services) =
+            (handle.watch_table(NETWORKS), handle.watch_table(SERVICES));
+        let mut labels = handle.watch_table(LABELS);
+        let mut is_due = true;
+        loop {
+            if is_due && let Err(error) = self.reconcile().await {
+                tracing::debug!(%error, "cannot compare the memberships of this host, retrying");
+            }
+            let interval = if self.has_problems() {
+                COMPARE_EVERY.1
+            } else {
+                COMPARE_EVERY.0
+            };
+            let (mut compare, node) = (std::pin::pin!(sleep(interval)), self.context.node());
+            is_due = loop {
+                let is_relevant = tokio::select! {
+                    event = networks.next() => selects_hosts(event?) || self.is_used(),
+                    event = services.next() => self.changes_ports(event?),
+                    event = labels.next() => is_about(node, event?),
+                    () = self.guard.outdated.notified() => {
+                        self.guard.rules.lock().await.invalidate();
+                        true
+                    }
+                    () = &mut compare, if self.is_used() => true,
+                    () = self.compared.notified() => break false,
+                };
+                if is_relevant {
+                    break true;
+                }
+            };
+        }
+    }
+
+    fn changes_ports(&self, event: RowEvent<(NetworkId, Name), ServiceRecord>) -> bool {
+        // Only labels change the ports of an existing service.
+        let may_close =
+            !matches!(&event, RowEvent::Put { row, .. } if !row.record.spec.from_labels);
+        let opens = event
+            .into_rows()
+            .iter()
+            .any(|it| !it.record.spec.publish.is_empty());
+        opens || (may_close && self.is_used())
+    }
+
+    /// Joins a network for a user. On an error, the host keeps its previous state.
+    pub(super) async fn join(
+        &self,
+        network: &NetworkRecord,
+        request: JoinHost,
+    ) -> Result<JoinedHost, ControllerError> {
+        if self.kernel.dataplane().is_none() {
+            return Err(DriverError::Sandbox(DataplaneError::NoLinks).into());
+        }
+        let mut state = self.state.lock().await;
+        let before = self.stored(network.id).await?;
+        let before = before.as_ref().and_then(|it| record(it, HOSTS));
+        let routes = host_routes().await.map_err(DriverError::from)?;
+        let allowed = request.allow.clone();
+        let joined = async {
+            let endpoint = self.enter(network, &request.addresses, &routes).await?;
+            self.set_record(network.id, Some(HostRecord { allowed }))
+                .await?;
+            let mut report = self.reconcile_locked(&mut state).await?;
+            let failure = report.networks.remove(&network.id);
+            failure.map_or(Ok((endpoint, report)), Err)
+        };
+        let (endpoint, report) = match joined.await {
+            Ok(joined) => joined,
+            Err(error) => {
+                self.set_record(network.id, before).await?;
+                self.reconcile_locked(&mut state).await?;
+                return Err(error);
+            }
+        };
+        Ok(JoinedHost {
+            network: network.name.clone(),
+            interface: hosts::interface(network),
+            addresses: endpoint.record.addresses().map(|it| it.0.addr()).collect(),
+            allow: request.allow,
+            domain: resolved::domain(&network.name),
+            dns_server: gateways(network, &endpoint)
+                .next()
+                .ok_or(ControllerError::NoAddresses(network.name.clone()))?,
+            resolved: report.resolved.contains(&network.id),
+        })
+    }
+
+    /// Ends what [`Self::join`] has begun. Fails if the host stays for another reason; its ports are then closed.
+    pub(super) async fn leave(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
+        let mut state = self.state.lock().await;
+        let name = &network.name;
+        let refused = |text: String| Err(ServiceError::Membership(text).into());
+        if self.stored(network.id).await?.is_none() {
+            return refused(format!("is not in network {name}"));
+        }
+        self.set_record(network.id, None).await?;
+        let mut report = self.reconcile_locked(&mut state).await?;
+        if let Some(error) = report.networks.remove(&network.id) {
+            return Err(error);
+        }
+        match self.stored(network.id).await? {
+            None => Ok(()),
+            Some(_) => refused(format!(
+                "stays in network {name}, without open ports, for its published ports or its option {HOSTS_OPTION}: remove those"
+            )),
+        }
+    }
+
+    /// Compares the number of the host's rules with the kernel, if it has an interface in this network.
+    pub(super) async fn compare(&self, network: NetworkId) -> Option<ComparedItem> {
+        self.stored(network).await.ok()??;
+        let counted = self.guard.rules.lock().await.count().await;
+        let (desired, actual) = match counted {
+            Ok((desired, actual)) => (format!("{desired} rules"), format!("{actual} rules")),
+            Err(error) => ("all rules".to_owned(), error.to_string()),
+        };
+        if desired != actual {
+            self.guard.outdated.notify_one();
+        }
+        Some(ComparedItem {
+            kind: StateItemKind::VtepAllowlist,
+            name: "weft-host".to_owned(),
+            desired: Some(desired),
+            actual: Some(actual),
+        })
+    }
+
+    /// Makes the host a member of the networks for which it has a reason, and of no others.
+    pub(super) async fn reconcile(&self) -> Result<HostReport, ControllerError> {
+        match self.kernel.dataplane() {
+            Some(_) => Box::pin(self.reconcile_locked(&mut *self.state.lock().await)).await,
+            None => Ok(HostReport::default()),
+        }
+    }
+
+    async fn reconcile_locked(&self, state: &mut HostState) -> Result<HostReport, ControllerError> {
+        let handle = &self.kernel.handle;
+        let services = handle
+            .rows(SERVICES)
+            .await?
+            .into_iter()
+            .map(|row| row.record);
+        let mut published: Vec<_> = services.filter(|it| !it.spec.publish.is_empty()).collect();
+        let networks = handle
+            .rows(NETWORKS)
+            .await?
+            .into_iter()
+            .map(|row| row.record);
+        let networks: Vec<_> = networks.filter(|it| check_driver(it).is_ok()).collect();
+        let mut report = HostReport::default();
+        let members = self
+            .follow_reasons(&networks, &published, &mut report)
+            .await?;
+
+        published.retain(|it| members.iter().any(|(network, _)| network.id == it.network));
+        report.ports = state.ports.set(&published).await;
+        self.install_rules(&members, &state.ports, &mut report)
+            .await?;
+        self.serve_names(&mut state.dns, &members, &mut report)
+            .await;
+
+        let of_networks = networks.iter().filter_map(|network| {
+            let error = report.networks.get(&network.id)?;
+            Some(format!(
+                "this host is not a working member of network {}: {error}",
+                network.name
+            ))
+        });
+        let of_ports = report.ports.iter();
+        let of_ports = of_ports.map(|((_, name), error)| {
+            format!("service {name} is not published on this node: {error}")
+        });
+        let faults = Faults {
+            problems: of_networks.chain(of_ports).collect(),
+            warnings: report.warnings.clone(),
+        };
+        self.faults.report("hosts", faults);
+        self.compared.notify_one();
+        Ok(report)
+    }
+
+    /// Creates and removes the endpoints of the host. Returns those that exist.
+    async fn follow_reasons<'a>(
+        &self,
+        networks: &'a [NetworkRecord],
+        published: &[ServiceRecord],
+        report: &mut HostReport,
+    ) -> Result<Vec<(&'a NetworkRecord, StoredEndpoint)>, ControllerError> {
+        let labels = self.members.labels().await?;
+        let (mut members, mut routes) = (Vec::new(), None);
+        for network in networks {
+            let stored = self.stored(network.id).await?;
+            let is_wanted = stored
+                .as_ref()
+                .is_some_and(|it| record(it, HOSTS).is_some())
+                || hosts::is_selected(&network.options, &labels) == Ok(true)
+                || published.iter().any(|it| it.network == network.id);
+            let done = if is_wanted {
+                if routes.is_none() {
+                    routes = Some(host_routes().await.map_err(DriverError::from)?);
+                }
+                let entered = self.enter(network, &[], routes.as_deref().unwrap_or_default());
+                let entered = entered.await;
+                // An interface that exists keeps its rules.
+                let endpoint = entered
+                    .as_ref()
+                    .ok()
+                    .or(stored.as_ref().filter(|it| it.joined));
+                members.extend(endpoint.map(|endpoint| (network, endpoint.clone())));
+                entered.map(drop)
+            } else if let Some(stored) = stored {
+                let id = stored.record.id.to_string();
+                self.endpoints.remove(network.name.as_str(), &id).await
+            } else {
+                Ok(())
+            };
+            report
+                .networks
+                .extend(done.err().map(|error| (network.id, error)));
+        }
+        Ok(members)
+    }
+
+    /// Gives the host its interface in a network, unless it has one with its routes.
+    async fn enter(
+        &self,
+        network: &NetworkRecord,
+        wanted: &[IpAddr],
+        routes: &[HostRoute],
+    ) -> Result<StoredEndpoint, ControllerError> {
+        let (name, interface) = (network.name.as_str(), hosts::interface(network));
+        let is_routed = |address: IpAddr| {
+            let mut own = routes
+                .iter()
+                .filter(|it| it.interface.as_ref() == Some(&interface));
+            own.any(|it| it.destination.0.contains(&address))
+        };
+        let stored = self.stored(network.id).await?;
+        if let Some(stored) = &stored {
+            let has = |wanted: &IpAddr| stored.record.addresses().any(|it| it.0.addr() == *wanted);
+            if !wanted.iter().all(has) {
+                let text = format!(
+                    "is in network {name} with another address: run `weft host leave {name}` first"
+                );
+                return Err(ServiceError::Membership(text).into());
+            }
+            if stored.joined && gateways(network, stored).all(is_routed) {
+                return Ok(stored.clone());
+            }
+        }
+        if let Some((subnet, route)) = overlapping_route(network, routes, &self.guard) {
+            let network = network.name.clone();
+            return Err(ServiceError::Overlap {
+                network,
+                subnet,
+                route,
+            }
+            .into());
+        }
+        let id = self.endpoint(network.id);
+        if stored.is_none() {
+            let request = EndpointRequest {
+                name: self.context.own_name().clone(),
+                aliases: Vec::new(),
+                addresses: wanted.to_vec(),
+                mac: None,
+                id: Some(id),
+            };
+            Box::pin(self.endpoints.create_with(name, request)).await?;
+        }
+        let request = SandboxRequest {
+            place: SandboxPlace {
+                path: HOST_NAMESPACE.into(),
+                name: Some(interface),
+            },
+            has_default_route: false,
+        };
+        Box::pin(self.endpoints.enter(name, &id.to_string(), request)).await?;
+        let entered = self.stored(network.id).await?;
+        entered.ok_or_else(|| ControllerError::NoSuchNetwork(name.to_owned()))
+    }
+
+    async fn install_rules(
+        &self,
+        members: &[(&NetworkRecord, StoredEndpoint)],
+        ports: &PublishedPorts,
+        report: &mut HostReport,
+    ) -> Result<(), ControllerError> {
+        let mut rules = self.guard.rules.lock().await;
+        let names = self.interfaces_in_host().await?.into_iter();
+        // A member of a network with an unknown record stays closed.
+        let unknown = |is_member: bool| HostLink {
+            allowed: is_member.then(BTreeSet::new),
+            ..HostLink::default()
+        };
+        let mut links: BTreeMap<_, _> = names.map(|(name, it)| (name, unknown(it))).collect();
+        for (network, endpoint) in members {
+            let link = HostLink {
+                allowed: Some(record(endpoint, HOSTS).unwrap_or_default().allowed),
+                gateways: gateways(network, endpoint).collect(),
+                published: ports.of(network.id),
+            };
+            links.insert(hosts::interface(network), link);
+        }
+        let names: BTreeSet<String> = links.keys().cloned().collect();
+        if *self.guard.interfaces.borrow() != names {
+            self.guard.interfaces.send_replace(names);
+        }
+        if let Err(error) = rules
+            .set(links, &self.guard.outdated)
+            .await
+            .map_err(kernel_error)
+        {
+            report
+                .warnings
+                .extend(members.is_empty().then(|| error.to_string()));
+            let failed = members.iter().map(|(it, _)| (it.id, error.clone().into()));
+            report.networks.extend(failed);
+        }
+        Ok(())
+    }
+
+    /// Returns the interfaces of endpoints in the host's namespace, and whether each is that of a member.
+    async fn interfaces_in_host(&self) -> Result<Vec<(String, bool)>, ControllerError> {
+        let endpoints = self.store.access(|store| store.endpoints()).await?;
+        let networks: BTreeSet<_> = endpoints.iter().map(|it| it.record.network).collect();
+        let host = OpenSandbox::at(Path::new(HOST_NAMESPACE)).ok().flatten();
+        let Some((dataplane, host)) = self.kernel.dataplane().zip(host) else {
+            return Ok(Vec::new());
+        };
+        let placed = networks.into_iter().flat_map(|it| dataplane.remembered(it));
+        let placed = placed.filter(|it| it.sandbox == Some(host.id));
+        let named = placed.filter_map(|it| {
+            let is_member = hosts::is_host(self.context.node(), it.placement.endpoint);
+            Some((it.placement.name?, is_member))
+        });
+        Ok(named.collect())
+    }
+
+    async fn serve_names(
+        &self,
+        dns: &mut Option<GatewayDns>,
+        members: &[(&NetworkRecord, StoredEndpoint)],
+        report: &mut HostReport,
+    ) {
+        match dns {
+            Some(_) if members.is_empty() => *dns = None,
+            Some(dns) => dns.retain(|id| members.iter().any(|(it, _)| it.id == id)),
+            None => {}
+        }
+        for (network, endpoint) in members {
+            match self.serve_names_of(dns, network, endpoint).await {
+                Ok(is_resolved) => report.resolved.extend(is_resolved.then_some(network.id)),
+                Err(error) => report.warnings.push(format!(
+                    "this host cannot resolve the names of network {}: {error}",
+                    network.name
+                )),
+            }
+        }
+    }
+
+    /// Returns whether systemd-resolved uses the server.
+    async fn serve_names_of(
+        &self,
+        dns: &mut Option<GatewayDns>,
+        network: &NetworkRecord,
+        endpoint: &StoredEndpoint,
+    ) -> std::io::Result<bool> {
+        let KernelAccess {
+            handle,
+            routes,
+            settings,
+        } = &self.kernel;
+        let namespace = self.kernel.namespace(network.id)?;
+        let found = namespace
+            .zip(gateways(network, endpoint).next())
+            .zip(settings.get());
+        let ((namespace, gateway), (_, ttl)) = found.ok_or(std::io::ErrorKind::NotFound)?;
+        let dns = match dns {
+            Some(dns) => dns,
+            None => dns.insert(GatewayDns::new(handle, routes.clone(), *ttl).await?),
+        };
+        dns.serve(network.id, namespace, gateway).await?;
+        resolved::configure(&hosts::interface(network), &network.name, gateway).await
+    }
+
+    fn endpoint(&self, network: NetworkId) -> EndpointId {
+        hosts::endpoint(self.context.node(), network)
+    }
+
+    async fn stored(&self, network: NetworkId) -> Result<Option<StoredEndpoint>, ControllerError> {
+        self.store
+            .own_endpoint_by_id(network, self.endpoint(network))
+            .await
+    }
+
+    async fn set_record(
+        &self,
+        network: NetworkId,
+        record: Option<HostRecord>,
+    ) -> Result<(), ControllerError> {
+        let change = |endpoint: &mut _| set_record(endpoint, HOSTS, record.as_ref());
+        self.endpoints
+            .change_entries(network, self.endpoint(network), change)
+            .await
+    }
+}
+
+fn selects_hosts(event: RowEvent<NetworkId, NetworkRecord>) -> bool {
+    let rows = event.into_rows();
+    rows.iter()
+        .any(|it| it.record.options.contains_key(HOSTS_OPTION))
+}
+
+fn is_about<V>(node: NodeId, event: RowEvent<NodeId, V>) -> bool {
+    matches!(event, RowEvent::Removed { key, .. } if key == node)
+        || event.into_rows().iter().any(|it| it.key == node)
+}
+
+/// Returns the gateways of the subnets in which an endpoint has its addresses.
+fn gateways(network: &NetworkRecord, endpoint: &StoredEndpoint) -> impl Iterator<Item = IpAddr> {
+    endpoint.record.addresses().filter_map(|address| {
+        let mut subnets = network.subnets.iter();
+        Some(
+            subnets
+                .find(|it| it.prefix.0.contains(&address.0.addr()))?
+                .gateway,
+        )
+    })
+}

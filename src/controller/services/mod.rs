@@ -1,0 +1,514 @@
+//! Services: the leader stores them, and every node balances the connections of its own clients.
+
+mod balancers;
+mod discovery;
+mod effect;
+mod hosts;
+mod labelled;
+mod port_users;
+mod published;
+mod view;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+pub(crate) use self::effect::EffectQuery;
+pub use self::view::{
+    CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend,
+};
+use self::{balancers::Balancers, hosts::Hosts};
+use super::{
+    AddressLeases, Context, ControllerError, Dependencies, Endpoints, Faults, MemberDirectory,
+    ServiceError, UpdateEndpoint, addresses,
+    context::{local_store::LocalStore, propose},
+    endpoints::host_guard::HostGuard,
+    ipam::NetworkIpam,
+    members::faults::FaultTable,
+    status::OVERLAY,
+};
+use crate::{
+    core::{
+        allocator::{Action, AllocatorError, ServiceChange},
+        model::{
+            Name, NetworkId, NetworkRecord, NodeId, Port, PortProtocol, ServiceRecord, ServiceSpec,
+        },
+        netdb::SyncState,
+        overlay::{ComparedItem, TunnelSettings},
+        services::lower_case,
+        tables::SERVICES,
+        watch::EntryScope,
+    },
+    dataplane::{Dataplane, OpenSandbox},
+    dns::InstalledRoutes,
+    raft::Raft,
+    runtime::{Handle, streams::Dialer},
+};
+
+/// How long a node waits for the entries of other nodes, before it replaces the kernel state of its previous run.
+const SYNCED_WITHIN: Duration = Duration::from_secs(5);
+/// How long it waits for the committed state.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
+/// Number of proposals while other requests change the same service, or lease its address. Then the request fails.
+const ATTEMPTS: usize = 3;
+/// Interval at which the connections of a drained endpoint are counted. The first one lets other nodes change their maps.
+const COUNT_EVERY: Duration = Duration::from_millis(150);
+
+/// Creates, lists and removes services, and joins this host to networks.
+#[derive(Clone)]
+pub struct Services {
+    context: Context,
+    handle: Handle,
+    raft: Raft,
+    dialer: Dialer,
+    store: LocalStore,
+    members: Arc<MemberDirectory>,
+    addresses: Arc<AddressLeases>,
+    endpoints: Arc<Endpoints>,
+    kernel: KernelAccess,
+    pub(super) balancers: Arc<Balancers>,
+    pub(super) hosts: Arc<Hosts>,
+    /// The faults of labels.
+    faults: Arc<FaultTable>,
+}
+
+/// What the tasks that program the kernel read.
+#[derive(Clone)]
+struct KernelAccess {
+    /// With stale entries.
+    handle: Handle,
+    routes: watch::Receiver<InstalledRoutes>,
+    /// The data plane, and the time to live of DNS answers. Not set on a node without a data plane.
+    settings: Arc<OnceLock<(Arc<dyn Dataplane>, Duration)>>,
+}
+
+impl KernelAccess {
+    fn dataplane(&self) -> Option<&dyn Dataplane> {
+        self.settings.get().map(|(dataplane, _)| &**dataplane)
+    }
+
+    fn namespace(&self, network: NetworkId) -> io::Result<Option<OpenSandbox>> {
+        self.dataplane()
+            .map_or(Ok(None), |it| it.namespace(network))
+    }
+}
+
+impl Services {
+    pub(super) fn new(
+        parts: &Dependencies,
+        context: &Context,
+        members: &MemberDirectory,
+        addresses: &AddressLeases,
+        endpoints: &Endpoints,
+        guard: &HostGuard,
+        routes: watch::Receiver<InstalledRoutes>,
+    ) -> Self {
+        let store = LocalStore::new(&parts.store);
+        let kernel = KernelAccess {
+            handle: parts.handle.in_scope(EntryScope::WithStale),
+            routes,
+            settings: Arc::default(),
+        };
+        let hosts = Hosts::new(context, &store, members, endpoints, guard, &kernel);
+        Self {
+            context: context.clone(),
+            handle: parts.handle.clone(),
+            raft: parts.raft.clone(),
+            dialer: parts.dialer.clone(),
+            members: Arc::new(members.clone()),
+            addresses: Arc::new(addresses.clone()),
+            endpoints: Arc::new(endpoints.clone()),
+            balancers: Arc::new(Balancers::new(parts.node, &store, &kernel)),
+            hosts: Arc::new(hosts),
+            faults: Arc::default(),
+            store,
+            kernel,
+        }
+    }
+
+    /// Lets this node program the kernel. Must be called before the controller runs.
+    pub(crate) fn configure(&self, dataplane: Arc<dyn Dataplane>, dns_ttl: Duration) {
+        self.kernel.settings.get_or_init(|| (dataplane, dns_ttl));
+    }
+
+    /// Creates a service, and waits until it works on all live nodes. If it does not, removes it again.
+    pub async fn create(
+        &self,
+        network: &str,
+        request: CreateService,
+    ) -> Result<Service, ControllerError> {
+        let (this, network) = (self.clone(), self.context.network(network).await?);
+        let created = async move { this.create_now(&network, request).await };
+        self.context.run_to_completion(created).await
+    }
+
+    /// Lists the services of one network, or of all.
+    pub async fn list(&self, network: Option<&str>) -> Result<Vec<Service>, ControllerError> {
+        let networks = match network {
+            Some(network) => vec![self.context.network(network).await?],
+            None => self.context.network_list().await?,
+        };
+        let nodes = self.context.admitted_names().await?;
+        let mut services = Vec::new();
+        for row in self.handle.rows(SERVICES).await? {
+            if let Some(network) = networks.iter().find(|it| it.id == row.record.network) {
+                services.push(self.view(network, row.record, &nodes).await);
+            }
+        }
+        Ok(services)
+    }
+
+    /// Returns one service.
+    pub async fn inspect(&self, network: &str, name: &str) -> Result<Service, ControllerError> {
+        let network = self.context.network(network).await?;
+        let record = self.find(&network, name).await?;
+        Ok(self
+            .view(&network, record, &self.context.admitted_names().await?)
+            .await)
+    }
+
+    /// Removes a service, and waits until the live nodes have closed its ports.
+    pub async fn remove(&self, network: &str, name: &str) -> Result<(), ControllerError> {
+        let network = self.context.network(network).await?;
+        self.confirm().await?;
+        let record = self.find(&network, name).await?;
+        let removed = self.commit(&network, &record.name, Some(record.spec), None, &[]);
+        removed.await?;
+        let outcome = format!(
+            "service {} was removed, but not from all nodes yet",
+            record.name
+        );
+        let query = EffectQuery::Service((network.id, record.name), None);
+        self.ask_nodes(&query, || outcome).await
+    }
+
+    /// Stops new connections to an endpoint of this node, and waits at most `limit` until it has no open ones.
+    pub async fn drain(
+        &self,
+        network: &str,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<DrainedEndpoint, ControllerError> {
+        let deadline = Instant::now() + limit;
+        let update = UpdateEndpoint {
+            draining: Some(true),
+            ..UpdateEndpoint::default()
+        };
+        let record = self
+            .endpoints
+            .update(network, endpoint, update)
+            .await?
+            .record;
+        let applied = self.context.barrier(record.network, limit).await?;
+        let addresses: BTreeSet<IpAddr> = record.addresses().map(|it| it.0.addr()).collect();
+        loop {
+            sleep(COUNT_EVERY).await;
+            let open_connections = self.open_connections(record.network, &addresses).await?;
+            if open_connections == 0 || Instant::now() >= deadline {
+                return Ok(DrainedEndpoint {
+                    applied,
+                    open_connections,
+                });
+            }
+        }
+    }
+
+    /// Joins this host to a network, or changes the ports that containers may use.
+    pub async fn join_host(
+        &self,
+        network: &str,
+        request: JoinHost,
+    ) -> Result<JoinedHost, ControllerError> {
+        let network = self.context.ready_network(network).await?;
+        check_driver(&network)?;
+        self.check_own_ports(request.allow.iter().copied()).await?;
+        let hosts = self.hosts.clone();
+        let joined = async move { hosts.join(&network, request).await };
+        self.context.run_to_completion(joined).await
+    }
+
+    /// Removes this host from a network.
+    pub async fn leave_host(&self, network: &str) -> Result<(), ControllerError> {
+        let (hosts, network) = (self.hosts.clone(), self.context.network(network).await?);
+        let left = async move { hosts.leave(&network).await };
+        self.context.run_to_completion(left).await
+    }
+
+    /// Compares the rules of a network's services and of this host with the kernel, and starts a repair if they differ.
+    pub async fn compare(&self, network: NetworkId) -> Vec<ComparedItem> {
+        let of_services = self.balancers.compare(network).await;
+        let of_host = self.hosts.compare(network).await;
+        of_services.into_iter().chain(of_host).collect()
+    }
+
+    /// Returns the faults for the status.
+    pub(super) fn faults(&self) -> Faults {
+        let mut faults = self.hosts.faults.all();
+        faults.problems.extend(self.balancers.problems());
+        faults.warnings.extend(self.faults.all().warnings);
+        faults
+    }
+
+    async fn create_now(
+        &self,
+        network: &NetworkRecord,
+        request: CreateService,
+    ) -> Result<Service, ControllerError> {
+        let name = lower_case(request.name.as_str()).unwrap_or(request.name);
+        let spec = ServiceSpec {
+            ports: request.ports,
+            publish: request.publish,
+            on: request.on,
+            sticky: request.sticky,
+            from_labels: false,
+        };
+        let created = self.commit(network, &name, None, Some(spec), &request.addresses);
+        created.await?;
+        let record = self.find(network, name.as_str()).await?;
+        let key = (network.id, name.clone());
+        let query = EffectQuery::Service(key.clone(), Some(record.clone()));
+        let outcome = || format!("service {name} was not created");
+        if let Err(failure) = self.ask_nodes(&query, outcome).await {
+            if let Err(error) = self
+                .commit(network, &name, Some(record.spec), None, &[])
+                .await
+            {
+                let text = format!("{failure}; it could not be removed again: {error}");
+                let error = Box::new(error);
+                return Err(ControllerError::Named { text, error });
+            }
+            // The first failure is reported.
+            let _ = self
+                .ask_nodes(&EffectQuery::Service(key, None), outcome)
+                .await;
+            return Err(failure);
+        }
+        tracing::info!(network = %network.name, service = %name, "service created");
+        Ok(self
+            .view(network, record, &self.context.admitted_names().await?)
+            .await)
+    }
+
+    /// Proposes a change of a service, and waits until this node has received it.
+    async fn commit(
+        &self,
+        network: &NetworkRecord,
+        name: &Name,
+        was: Option<ServiceSpec>,
+        spec: Option<ServiceSpec>,
+        wanted: &[IpAddr],
+    ) -> Result<(), ControllerError> {
+        addresses::requests(network, wanted)?;
+        let mut change = ServiceChange {
+            network: network.id,
+            name: name.clone(),
+            was,
+            spec,
+            addresses: wanted.to_vec(),
+        };
+        for attempt in 1.. {
+            self.check(network, &change).await?;
+            match propose(&self.raft, Action::ChangeService(change.clone())).await {
+                Ok(_) => break,
+                // The next check names the conflict.
+                Err(ControllerError::Refused(AllocatorError::NetworkChanged(_)))
+                    if attempt < ATTEMPTS =>
+                {
+                    self.confirm().await?;
+                }
+                Err(ControllerError::Refused(AllocatorError::NetworkChanged(_))) => {
+                    return Err(ControllerError::Named {
+                        text: format!(
+                            "another request changed service {name} at the same time: try again"
+                        ),
+                        error: Box::new(ControllerError::Overtaken),
+                    });
+                }
+                Err(ControllerError::Refused(
+                    AllocatorError::NoFreeAddress(_) | AllocatorError::AddressLeased { .. },
+                )) if attempt < ATTEMPTS => {
+                    change.addresses = Box::pin(self.addresses.unlease(network, wanted)).await?;
+                }
+                Err(error) => return Err(self.context.with_names(error).await),
+            }
+        }
+        self.confirm().await
+    }
+
+    async fn check(
+        &self,
+        network: &NetworkRecord,
+        change: &ServiceChange,
+    ) -> Result<(), ControllerError> {
+        let Some(spec) = &change.spec else {
+            return Ok(());
+        };
+        check_driver(network)?;
+        if NetworkIpam::of(network).is_some() {
+            return Err(unsupported(
+                network,
+                "gets its addresses from an IPAM plugin, and services need those of the leader: use another network",
+            ));
+        }
+        spec.check().map_err(ServiceError::from)?;
+        let version = Action::ChangeService(change.clone()).version();
+        if let Err(older) = self.members.check_versions(version).await {
+            return Err(self.context.with_names(older).await);
+        }
+        let key = (network.id, change.name.clone());
+        if change.was.is_none() && self.handle.record(SERVICES, key.clone()).await?.is_some() {
+            let (network, name) = (network.name.clone(), key.1);
+            return Err(ServiceError::Exists { network, name }.into());
+        }
+        if spec.publish.is_empty() {
+            return Ok(());
+        }
+        self.check_own_ports(spec.publish.iter().map(|it| it.port))
+            .await?;
+        for other in self.handle.rows(SERVICES).await? {
+            if let Some(port) = other
+                .record
+                .spec
+                .shared_port(spec)
+                .filter(|_| other.key != key)
+            {
+                let of = self.context.network_by_id(other.key.0).await?.name;
+                let by = format!("service {} of network {of}", other.key.1);
+                return Err(ServiceError::PortInUse { port, by }.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects the ports of gossip and of tunnels. The kernel opens the second only while this host has endpoints.
+    async fn check_own_ports(
+        &self,
+        mut ports: impl Iterator<Item = Port>,
+    ) -> Result<(), ControllerError> {
+        let own = self.handle.own_state().await?.identity.addr.port();
+        let networks = self.context.network_list().await?;
+        let options = networks
+            .iter()
+            .filter_map(|it| it.options.get("vxlan_port"));
+        let tunnels = options.filter_map(|port| TunnelSettings::read_port(port));
+        let tunnels: BTreeSet<u16> = tunnels.chain([TunnelSettings::PORT]).collect();
+        let is_own = |port: &Port| {
+            port.number == own
+                || (port.protocol == PortProtocol::Udp && tunnels.contains(&port.number))
+        };
+        ports.find(is_own).map_or(Ok(()), |port| {
+            let by = "Weft itself".to_owned();
+            Err(ServiceError::PortInUse { port, by }.into())
+        })
+    }
+
+    async fn confirm(&self) -> Result<(), ControllerError> {
+        match self.context.confirm(CONFIRM_WITHIN).await?.is_confirmed() {
+            true => Ok(()),
+            false => Err(ControllerError::NoLeader),
+        }
+    }
+
+    async fn find(
+        &self,
+        network: &NetworkRecord,
+        name: &str,
+    ) -> Result<ServiceRecord, ControllerError> {
+        let found = match lower_case(name) {
+            Some(name) => self.handle.record(SERVICES, (network.id, name)).await?,
+            None => None,
+        };
+        let (network, name) = (network.name.clone(), name.to_owned());
+        Ok(found.ok_or(ServiceError::NotFound { network, name })?)
+    }
+
+    async fn view(
+        &self,
+        network: &NetworkRecord,
+        record: ServiceRecord,
+        nodes: &BTreeMap<NodeId, Name>,
+    ) -> Service {
+        let mut backends = Vec::new();
+        if let Some(of_network) = self.balancers.get(network.id) {
+            let state = of_network.state.lock().await;
+            backends.extend(
+                state
+                    .balancer
+                    .backends(&record.name)
+                    .map(|it| ServiceBackend {
+                        id: it.record.id,
+                        name: it.record.name.clone(),
+                        node: node_name(nodes, it.node),
+                        addresses: it.record.addresses().map(|it| it.0.addr()).collect(),
+                        healthy: !it.readiness.is_unhealthy,
+                        draining: it.readiness.is_draining,
+                    }),
+            );
+        }
+        backends.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
+        Service {
+            name: record.name,
+            network: network.name.clone(),
+            addresses: record.addresses,
+            spec: record.spec,
+            backends,
+        }
+    }
+
+    async fn open_connections(
+        &self,
+        network: NetworkId,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> Result<usize, ServiceError> {
+        let Some(of_network) = self.balancers.get(network) else {
+            return Ok(0);
+        };
+        let Some((kernel, _)) = &of_network.state.lock().await.kernel else {
+            return Ok(0);
+        };
+        let counted = kernel.open_connections(addresses).await;
+        counted.map_err(|error| ServiceError::Kernel {
+            what: "count the open connections".to_owned(),
+            reason: error.to_string(),
+            features: "nf_conntrack_netlink",
+        })
+    }
+}
+
+fn node_name(nodes: &BTreeMap<NodeId, Name>, node: NodeId) -> String {
+    nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), Name::to_string)
+}
+
+fn check_driver(network: &NetworkRecord) -> Result<(), ControllerError> {
+    match network.driver.as_str() {
+        OVERLAY => Ok(()),
+        _ => Err(unsupported(
+            network,
+            "has another driver than overlay, which services and hosts need: use another network",
+        )),
+    }
+}
+
+fn unsupported(network: &NetworkRecord, reason: &'static str) -> ControllerError {
+    let network = network.name.clone();
+    ServiceError::Unsupported { network, reason }.into()
+}
+
+/// Waits until this node has received the entries of a network or of the cluster, at most for [`SYNCED_WITHIN`].
+async fn until_synced(handle: &Handle, network: NetworkId) {
+    let mut states = handle.synced();
+    let synced = states.wait_for(|states| states.get(&network) == Some(&SyncState::Synced));
+    // A host that is alone has its stale entries.
+    let _late = timeout(SYNCED_WITHIN, synced).await.is_err();
+}

@@ -1,0 +1,403 @@
+//! Computes the entries of the kernel's maps for the services of one network. A change costs work only for the services that it affects.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use super::{SlotRange, hosts::is_host, slots};
+use crate::{
+    model::{
+        EndpointId, EndpointRecord, Family, Key, Mac, Name, NodeId, PortMapping, ReadinessRecord,
+        ServiceRecord, TableName, Value,
+    },
+    tables::{DNS_NAMES, ENDPOINTS, NAMES, READINESS, TableKey},
+};
+
+/// An entry of a set or map in the kernel.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum BalancerEntry {
+    /// The address of a service. A connection that no other entry translates is refused.
+    Service(IpAddr),
+    /// This service accepts all ports.
+    AllPorts(IpAddr),
+    /// A port of this service.
+    Port(IpAddr, PortMapping),
+    /// A port of all nodes that leads to this service.
+    Published(IpAddr, PortMapping),
+    /// A slot of a service.
+    Slot {
+        /// The address of the service.
+        service: IpAddr,
+        /// The number of the slot, in a [`SlotRange`].
+        number: u32,
+        /// The address of its backend.
+        backend: IpAddr,
+    },
+    /// A backend, ready or not. Its packets pass the connection tracking, which translates the replies.
+    Backend(IpAddr),
+    /// The endpoint of a host, through which clients of published ports arrive, and get their replies.
+    Host(IpAddr, Mac),
+}
+
+/// The difference between two sets of entries.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct BalancerChange {
+    /// The entries to remove first.
+    pub removed: BTreeSet<BalancerEntry>,
+    /// The entries to add.
+    pub added: BTreeSet<BalancerEntry>,
+    /// UDP flows to these addresses must be balanced again: former backends, and services that had none.
+    pub outdated: BTreeSet<IpAddr>,
+}
+
+/// An endpoint with the name of a service.
+#[derive(Clone, Copy, Debug)]
+pub struct Backend<'a> {
+    /// Its node.
+    pub node: NodeId,
+    /// The endpoint.
+    pub record: &'a EndpointRecord,
+    /// Whether it gets new connections.
+    pub readiness: ReadinessRecord,
+}
+
+/// The services and endpoints of one network. Its size is proportional to their number.
+#[derive(Debug, Default)]
+pub struct Balancer {
+    services: BTreeMap<Name, ServiceRecord>,
+    /// The services with published ports.
+    published: BTreeSet<Name>,
+    endpoints: BTreeMap<EndpointId, KnownEndpoint>,
+    /// Index of `endpoints` by their names in lower case.
+    by_name: BTreeMap<Name, BTreeSet<EndpointId>>,
+    hosts: BTreeMap<NodeId, EndpointRecord>,
+    /// The services that may differ from `applied`.
+    changed: BTreeSet<Name>,
+    have_hosts_changed: bool,
+    /// The state after the last [`Self::take_change`].
+    applied: BTreeMap<Name, AppliedService>,
+    applied_hosts: BTreeSet<BalancerEntry>,
+    /// The number of services of each backend.
+    applied_backends: BTreeMap<IpAddr, usize>,
+}
+
+#[derive(PartialEq, Eq, Debug, Default)]
+struct KnownEndpoint {
+    record: Option<(NodeId, EndpointRecord)>,
+    short_names: Vec<Name>,
+    long_names: Vec<Name>,
+    readiness: ReadinessRecord,
+}
+
+#[derive(Debug)]
+struct AppliedService {
+    record: ServiceRecord,
+    backends: BTreeSet<IpAddr>,
+    /// One for each address of the record.
+    slots: Vec<AppliedSlots>,
+}
+
+#[derive(Debug)]
+struct AppliedSlots {
+    service: IpAddr,
+    first: u32,
+    ready: BTreeSet<IpAddr>,
+    backends: Vec<IpAddr>,
+}
+
+impl Balancer {
+    /// Handles the record of a service; `None` after its removal.
+    pub fn handle_service(&mut self, name: Name, record: Option<ServiceRecord>) {
+        let had_published = self.has_published_ports();
+        match record
+            .as_ref()
+            .is_some_and(|it| !it.spec.publish.is_empty())
+        {
+            true => self.published.insert(name.clone()),
+            false => self.published.remove(&name),
+        };
+        self.have_hosts_changed |= had_published != self.has_published_ports();
+        match record {
+            Some(record) => self.services.insert(name.clone(), record),
+            None => self.services.remove(&name),
+        };
+        match self.services.contains_key(&name) || self.applied.contains_key(&name) {
+            true => self.changed.insert(name),
+            false => self.changed.remove(&name),
+        };
+    }
+
+    /// Handles an entry of any table of the network; `value` is `None` after its removal. An invalid entry counts as removed.
+    pub fn handle_entry(
+        &mut self,
+        owner: NodeId,
+        table: &TableName,
+        key: &Key,
+        value: Option<&Value>,
+    ) {
+        let Some(id) = EndpointId::from_bytes(key.as_bytes()) else {
+            return;
+        };
+        if ENDPOINTS.is(table) {
+            let record = value.and_then(|value| ENDPOINTS.read_record(value).ok());
+            self.handle_record(owner, id, record);
+        } else if NAMES.is(table) {
+            let record = value.and_then(|value| NAMES.read_record(value).ok());
+            let names = record.iter().flat_map(|it| &it.names);
+            let names = names.filter_map(|it| lower_case(it.as_str())).collect();
+            self.update(id, |endpoint| endpoint.short_names = names);
+        } else if DNS_NAMES.is(table) {
+            let record = value.and_then(|value| DNS_NAMES.read_record(value).ok());
+            let names = record.iter().flat_map(|it| &it.names);
+            let names = names.filter_map(|it| lower_case(it.as_str())).collect();
+            self.update(id, |endpoint| endpoint.long_names = names);
+        } else if READINESS.is(table) {
+            let record = value.and_then(|value| READINESS.read_record(value).ok());
+            self.update(id, |it| it.readiness = record.unwrap_or_default());
+        }
+    }
+
+    /// Removes all endpoints, before their entries are listed again.
+    pub fn clear_endpoints(&mut self) {
+        self.endpoints.clear();
+        self.by_name.clear();
+        self.hosts.clear();
+        self.have_hosts_changed = true;
+        self.changed.extend(self.services.keys().cloned());
+    }
+
+    /// Returns the services by name.
+    pub fn services(&self) -> &BTreeMap<Name, ServiceRecord> {
+        &self.services
+    }
+
+    /// Returns the services with published ports.
+    pub fn published(&self) -> impl Iterator<Item = &ServiceRecord> {
+        self.published.iter().filter_map(|it| self.services.get(it))
+    }
+
+    /// Returns whether a service has a published port.
+    pub fn has_published_ports(&self) -> bool {
+        !self.published.is_empty()
+    }
+
+    /// Returns the endpoint of a node's host.
+    pub fn host(&self, node: NodeId) -> Option<&EndpointRecord> {
+        self.hosts.get(&node)
+    }
+
+    /// Returns the endpoints with the name of a service.
+    pub fn backends(&self, service: &Name) -> impl Iterator<Item = Backend<'_>> {
+        let ids = self.by_name.get(service).into_iter().flatten();
+        ids.filter_map(|id| {
+            let endpoint = self.endpoints.get(id)?;
+            let (node, record) = endpoint.record.as_ref()?;
+            Some(Backend {
+                node: *node,
+                record,
+                readiness: endpoint.readiness,
+            })
+        })
+    }
+
+    /// Returns the services that may have changed since the last [`Self::take_change`].
+    pub fn changed(&self) -> &BTreeSet<Name> {
+        &self.changed
+    }
+
+    /// Returns the changes of the entries since the last call.
+    pub fn take_change(&mut self) -> BalancerChange {
+        let mut change = BalancerChange::default();
+        for name in std::mem::take(&mut self.changed) {
+            let before = self.applied.remove(&name);
+            let record = self.services.get(&name);
+            let after = record.map(|record| self.compute(record, before.as_ref()));
+            self.count_backends(before.as_ref(), after.as_ref(), &mut change);
+            change.add_outdated(before.as_ref(), after.as_ref());
+            let [old, new] = [&before, &after].map(|it| it.iter().flat_map(|it| it.entries()));
+            change.add_difference(&old.collect(), &new.collect());
+            self.applied.extend(after.map(|after| (name, after)));
+        }
+        if std::mem::take(&mut self.have_hosts_changed) {
+            let hosts = self.hosts.values().filter(|_| self.has_published_ports());
+            let hosts = hosts.flat_map(|host| {
+                let addresses = host.addresses();
+                addresses.map(|it| BalancerEntry::Host(it.0.addr(), host.mac))
+            });
+            let hosts = hosts.collect();
+            change.add_difference(&self.applied_hosts, &hosts);
+            self.applied_hosts = hosts;
+        }
+        change
+    }
+
+    /// Returns all entries after the last [`Self::take_change`].
+    pub fn entries(&self) -> BTreeSet<BalancerEntry> {
+        let of_services = self.applied.values().flat_map(AppliedService::entries);
+        let backends = self.applied_backends.keys().copied();
+        of_services
+            .chain(backends.map(BalancerEntry::Backend))
+            .chain(self.applied_hosts.iter().copied())
+            .collect()
+    }
+
+    fn handle_record(&mut self, owner: NodeId, id: EndpointId, record: Option<EndpointRecord>) {
+        if !is_host(owner, id) {
+            return self.update(id, |it| it.record = record.map(|record| (owner, record)));
+        }
+        match record {
+            Some(record) => self.hosts.insert(owner, record),
+            None => self.hosts.remove(&owner),
+        };
+        self.have_hosts_changed = true;
+    }
+
+    fn update(&mut self, id: EndpointId, change: impl FnOnce(&mut KnownEndpoint)) {
+        let mut endpoint = self.endpoints.remove(&id).unwrap_or_default();
+        let before = endpoint.names();
+        change(&mut endpoint);
+        let after = endpoint.names();
+        for name in before.union(&after) {
+            let named = self.by_name.entry(name.clone()).or_default();
+            match after.contains(name) {
+                true => named.insert(id),
+                false => named.remove(&id),
+            };
+            if named.is_empty() {
+                self.by_name.remove(name);
+            }
+            if self.services.contains_key(name) {
+                self.changed.insert(name.clone());
+            }
+        }
+        if endpoint != KnownEndpoint::default() {
+            self.endpoints.insert(id, endpoint);
+        }
+    }
+
+    fn compute(&self, record: &ServiceRecord, before: Option<&AppliedService>) -> AppliedService {
+        let backends: Vec<Backend<'_>> = self.backends(&record.name).collect();
+        let range = SlotRange::of(backends.len(), record.spec.sticky);
+        let addresses = |backend: &Backend<'_>| backend.record.addresses().map(|it| it.0.addr());
+        let slots = record.addresses.iter().map(|service| {
+            let ready = backends.iter();
+            let ready = ready.filter(|it| it.readiness == ReadinessRecord::default());
+            let ready = ready.flat_map(addresses);
+            let ready = ready.filter(|it| Family::of(*it) == Family::of(*service));
+            let ready: BTreeSet<IpAddr> = ready.collect();
+            let former = before.and_then(|before| before.slots_of(*service));
+            let former = former.map_or((&[][..], &ready), |it| (&it.backends[..], &it.ready));
+            AppliedSlots {
+                service: *service,
+                first: range.first,
+                backends: slots::assign(range.count, &ready, former),
+                ready,
+            }
+        });
+        AppliedService {
+            record: record.clone(),
+            backends: backends.iter().flat_map(addresses).collect(),
+            slots: slots.collect(),
+        }
+    }
+
+    fn count_backends(
+        &mut self,
+        before: Option<&AppliedService>,
+        after: Option<&AppliedService>,
+        change: &mut BalancerChange,
+    ) {
+        let none = BTreeSet::new();
+        let [before, after] = [before, after].map(|it| it.map_or(&none, |it| &it.backends));
+        for backend in before.symmetric_difference(after) {
+            let count = self.applied_backends.entry(*backend).or_default();
+            if after.contains(backend) {
+                *count += 1;
+                if *count == 1 {
+                    change.add(BalancerEntry::Backend(*backend));
+                }
+            } else {
+                *count -= 1;
+                if *count == 0 {
+                    self.applied_backends.remove(backend);
+                    change.remove(BalancerEntry::Backend(*backend));
+                }
+            }
+        }
+    }
+}
+
+impl KnownEndpoint {
+    /// Returns its names in lower case; empty until its record has arrived.
+    fn names(&self) -> BTreeSet<Name> {
+        let Some((_, record)) = &self.record else {
+            return BTreeSet::new();
+        };
+        let aliases = self.short_names.iter().chain(&self.long_names).cloned();
+        aliases.chain(lower_case(record.name.as_str())).collect()
+    }
+}
+
+impl AppliedService {
+    fn slots_of(&self, service: IpAddr) -> Option<&AppliedSlots> {
+        self.slots.iter().find(|it| it.service == service)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = BalancerEntry> {
+        let spec = &self.record.spec;
+        self.slots.iter().flat_map(move |slots| {
+            let service = slots.service;
+            let all_ports = spec.ports.is_empty();
+            let ports = spec.ports.iter();
+            let published = spec.publish.iter();
+            let numbered = (slots.first..).zip(&slots.backends);
+            [BalancerEntry::Service(service)]
+                .into_iter()
+                .chain(all_ports.then_some(BalancerEntry::AllPorts(service)))
+                .chain(ports.map(move |it| BalancerEntry::Port(service, *it)))
+                .chain(published.map(move |it| BalancerEntry::Published(service, *it)))
+                .chain(numbered.map(move |(number, backend)| BalancerEntry::Slot {
+                    service,
+                    number,
+                    backend: *backend,
+                }))
+        })
+    }
+}
+
+impl BalancerChange {
+    fn add(&mut self, entry: BalancerEntry) {
+        if !self.removed.remove(&entry) {
+            self.added.insert(entry);
+        }
+    }
+
+    fn remove(&mut self, entry: BalancerEntry) {
+        if !self.added.remove(&entry) {
+            self.removed.insert(entry);
+        }
+    }
+
+    fn add_difference(&mut self, old: &BTreeSet<BalancerEntry>, new: &BTreeSet<BalancerEntry>) {
+        old.difference(new).for_each(|entry| self.remove(*entry));
+        new.difference(old).for_each(|entry| self.add(*entry));
+    }
+
+    fn add_outdated(&mut self, before: Option<&AppliedService>, after: Option<&AppliedService>) {
+        let none = BTreeSet::new();
+        for old in before.iter().flat_map(|it| &it.slots) {
+            let new = after.and_then(|after| after.slots_of(old.service));
+            let ready = new.map_or(&none, |new| &new.ready);
+            self.outdated.extend(old.ready.difference(ready));
+            if old.ready.is_empty() && !ready.is_empty() {
+                self.outdated.insert(old.service);
+            }
+        }
+    }
+}
+
+/// Returns a name as services have it; `None` if no service can have it.
+pub fn lower_case(name: &str) -> Option<Name> {
+    Name::new(&name.to_ascii_lowercase()).ok()
+}

@@ -1,0 +1,49 @@
+//! Hosts as members of a network. Each has an ordinary endpoint, with its interface in the namespace of the host.
+
+use std::collections::BTreeMap;
+
+use crate::model::{EndpointId, LabelError, Labels, NetworkId, NetworkRecord, NodeId, mix};
+
+/// The option of a network that selects the hosts that join it: `all`, or a label `KEY=VALUE` of their nodes.
+pub const HOSTS_OPTION: &str = "weft.hosts";
+/// Names of other interfaces of Weft, after the prefix.
+const TAKEN: [&str; 2] = ["wg", "uplink"];
+/// Maximum length of a network's name in the name of an interface.
+const NAME_MAX: usize = 10;
+
+/// Returns the id of a host's endpoint. Its second half is derived from the first, so that every node can recognise it.
+pub fn endpoint(node: NodeId, network: NetworkId) -> EndpointId {
+    let first = mix(mix(node.0) ^ u64::from(network.0));
+    EndpointId(u128::from(first) << 64 | u128::from(mix(first ^ node.0)))
+}
+
+/// Returns whether an endpoint of a node is that of its host.
+pub fn is_host(node: NodeId, endpoint: EndpointId) -> bool {
+    endpoint.0 as u64 == mix((endpoint.0 >> 64) as u64 ^ node.0)
+}
+
+/// Returns the name of a host's interface: `weft-` and the name of the network, or its id if the name does not fit.
+pub fn interface(network: &NetworkRecord) -> String {
+    let name = network.name.as_str();
+    match name.len() <= NAME_MAX && !TAKEN.iter().any(|taken| name.starts_with(taken)) {
+        true => format!("weft-{name}"),
+        // No name begins with this character.
+        false => format!("weft-_{:x}", network.id.0),
+    }
+}
+
+/// Returns whether the options of a network select the host of a node with these labels.
+pub fn is_selected(
+    options: &BTreeMap<String, String>,
+    labels: &Labels,
+) -> Result<bool, LabelError> {
+    match options.get(HOSTS_OPTION).map(String::as_str) {
+        None => Ok(false),
+        Some(all) if all.eq_ignore_ascii_case("all") => Ok(true),
+        Some(label) => {
+            let wanted = Labels::new([label.parse()?])?;
+            let mut wanted = wanted.iter();
+            Ok(wanted.all(|(key, value)| labels.get(key) == Some(value)))
+        }
+    }
+}

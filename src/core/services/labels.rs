@@ -1,0 +1,163 @@
+//! Labels of containers: which of them other nodes receive, and the services that they define.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::balancer::lower_case;
+use crate::model::{ContainerLabels, Name, NetworkRecord, PortError, PortMapping, ServiceSpec};
+
+/// The name of the service of which the container is a backend.
+pub const SERVICE: &str = "weft.service";
+/// The published ports of that service, separated by commas.
+pub const PUBLISH: &str = "weft.publish";
+/// The ports of its address.
+pub const PORTS: &str = "weft.ports";
+/// Whether it is sticky.
+pub const STICKY: &str = "weft.sticky";
+/// The only network in which the labels apply, for a container in several.
+pub const NETWORK: &str = "weft.network";
+/// Replaces labels that exceed [`LABELS_MAX`].
+const TOO_LARGE: &str = "weft.too-large";
+/// The name of a container's service in its Compose file.
+const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+/// The option of a network with the prefixes of further labels to replicate, separated by commas. Others may contain secrets.
+pub const LABELS_OPTION: &str = "weft.labels";
+/// Maximum length of the replicated keys and values of a container, in bytes. Beyond it, none is replicated, and the status shows that.
+const LABELS_MAX: usize = 4_096;
+
+/// Why the labels of a container have no effect.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ContainerLabelError {
+    /// The name of the service is invalid.
+    #[error("the label {SERVICE} is {0:?}: use at most 63 letters, digits, '_', '.' and '-'")]
+    Name(String),
+    /// A port is invalid.
+    #[error(transparent)]
+    Port(#[from] PortError),
+    /// A value is neither true nor false.
+    #[error("the label {STICKY} is {0:?}: use true or false")]
+    Sticky(String),
+    /// The labels were not replicated.
+    #[error("its labels have more than {LABELS_MAX} bytes: remove some, or choose longer prefixes")]
+    TooLarge,
+}
+
+/// What a node must do for a service that labels define.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LabelStep<'a> {
+    /// No change.
+    Keep,
+    /// Create the service, or replace its properties.
+    Put(&'a ServiceSpec),
+    /// Report that a container of this node has other labels than the service.
+    Conflict,
+    /// No container has the labels any more.
+    Remove,
+}
+
+/// Returns the labels of a container that the nodes of a network receive.
+pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -> ContainerLabels {
+    if all
+        .get(NETWORK)
+        .is_some_and(|it| it != network.name.as_str())
+    {
+        return ContainerLabels::new();
+    }
+    let prefixes = network.options.get(LABELS_OPTION).into_iter();
+    let prefixes = prefixes.flat_map(|option| list(option));
+    let prefixes: Vec<String> = prefixes.map(str::to_ascii_lowercase).collect();
+    let mut chosen = ContainerLabels::new();
+    for (key, value) in all {
+        let lower = key.to_ascii_lowercase();
+        if [SERVICE, PUBLISH, PORTS, STICKY].contains(&lower.as_str()) {
+            chosen.insert(lower, value.trim().to_owned());
+        } else if prefixes.iter().any(|prefix| lower.starts_with(prefix)) {
+            chosen.insert(key.clone(), value.clone());
+        }
+    }
+    if [PUBLISH, PORTS, STICKY]
+        .iter()
+        .any(|it| chosen.contains_key(*it))
+    {
+        let default = all.get(COMPOSE_SERVICE).cloned();
+        let default = default.unwrap_or_else(|| name.to_string());
+        chosen.entry(SERVICE.to_owned()).or_insert(default);
+    }
+    let length: usize = chosen
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum();
+    match length <= LABELS_MAX {
+        true => chosen,
+        false => [(TOO_LARGE.to_owned(), String::new())].into(),
+    }
+}
+
+/// Returns the service that replicated labels define, if any.
+pub fn service(
+    labels: &ContainerLabels,
+) -> Result<Option<(Name, ServiceSpec)>, ContainerLabelError> {
+    if labels.contains_key(TOO_LARGE) {
+        return Err(ContainerLabelError::TooLarge);
+    }
+    let Some(name) = labels.get(SERVICE) else {
+        return Ok(None);
+    };
+    let name = lower_case(name).ok_or_else(|| ContainerLabelError::Name(name.clone()))?;
+    let ports = |key: &str| -> Result<BTreeSet<PortMapping>, PortError> {
+        let texts = labels.get(key).into_iter().flat_map(|value| list(value));
+        texts.map(str::parse).collect()
+    };
+    let sticky = labels.get(STICKY).map_or(Ok(false), |value| {
+        let sticky = value.to_ascii_lowercase().parse();
+        sticky.or(Err(ContainerLabelError::Sticky(value.clone())))
+    })?;
+    let spec = ServiceSpec {
+        ports: ports(PORTS)?,
+        publish: ports(PUBLISH)?,
+        on: BTreeSet::new(),
+        sticky,
+        from_labels: true,
+    };
+    spec.check()?;
+    Ok(Some((name, spec)))
+}
+
+/// Decides about one service. `labelled` has the labels of all its containers, and whether each is on this node.
+///
+/// The service keeps its properties while one container agrees with them, so nodes with contradictory labels do not replace them in turn.
+/// A container with only the name agrees with every service.
+pub fn decide<'a, K>(
+    existing: Option<&ServiceSpec>,
+    labelled: &'a BTreeMap<K, (bool, ServiceSpec)>,
+) -> LabelStep<'a> {
+    let all = || labelled.values().map(|(_, spec)| spec);
+    let mut own = labelled.values().filter(|(is_own, _)| *is_own);
+    let Some(existing) = existing else {
+        let first = own.next();
+        return first.map_or(LabelStep::Keep, |(_, spec)| LabelStep::Put(spec));
+    };
+    if labelled.is_empty() && existing.from_labels {
+        return LabelStep::Remove;
+    }
+    let agrees = |spec: &ServiceSpec| {
+        (&spec.ports, &spec.publish, spec.sticky)
+            == (&existing.ports, &existing.publish, existing.sticky)
+    };
+    let is_plain =
+        |spec: &ServiceSpec| spec.ports.is_empty() && spec.publish.is_empty() && !spec.sticky;
+    let is_replaceable = existing.from_labels && !all().any(|it| agrees(it) && !is_plain(it));
+    let is_differing = |spec: &ServiceSpec| {
+        !agrees(spec) && (!is_plain(spec) || (is_replaceable && all().all(is_plain)))
+    };
+    match own.find(|(_, spec)| is_differing(spec)) {
+        None => LabelStep::Keep,
+        Some((_, spec)) if is_replaceable => LabelStep::Put(spec),
+        Some(_) => LabelStep::Conflict,
+    }
+}
+
+/// Splits a value at commas and white space.
+pub(super) fn list(value: &str) -> impl Iterator<Item = &str> {
+    let parts = value.split(|c: char| c == ',' || c.is_whitespace());
+    parts.filter(|part| !part.is_empty())
+}

@@ -1,0 +1,25 @@
+//! Services: one address for all endpoints with a name, and ports that every node publishes for it.
+//!
+//! ```text
+//! records of services (Raft) ─────────────┐
+//! endpoints, their names and readiness ───┴─► Balancer ─► entries of the kernel's maps
+//! ```
+//!
+//! Each node balances the connections of its own clients. A new connection selects a slot of its service, and each slot belongs to a
+//! ready backend.
+//!
+//! **Invariant:** the entries depend only on the current records, not on their history. So all nodes compute the same ones.
+
+mod balancer;
+pub mod discovery;
+pub mod hosts;
+pub mod labels;
+mod slots;
+
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    balancer::{Backend, Balancer, BalancerChange, BalancerEntry, lower_case},
+    slots::SlotRange,
+};

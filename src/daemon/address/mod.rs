@@ -1,0 +1,351 @@
+//! The address that this node advertises: chosen at the start, then followed.
+//!
+//! An address from the configuration is fixed, and a name is followed. Otherwise a restarted node keeps its last address while the host
+//! has it. A new one is the source address of the route to a seed, to other members, to the last address, or to the default gateway,
+//! in the address family of the members.
+//!
+//! **Invariant:** a node gives up a missing address only for one from which it reaches the members. So it waits for a VPN that starts
+//! late, and does not send its tunnels along the default route.
+
+pub(super) mod monitor;
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use ipnet::IpNet;
+use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags, sys::socket::SockaddrStorage};
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+
+use super::member;
+use crate::{
+    config::{AdvertisedName, Config, Seed},
+    core::{
+        membership::{MemberStatus, MemberUpdate},
+        model::NodeId,
+    },
+    runtime::{
+        RetryLog,
+        host_address::{is_own, source_towards},
+    },
+};
+
+/// Documentation addresses (RFC 5737, RFC 3849). The route to them is the default route.
+const FAR: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
+];
+/// Maximum number of members to which the routes are compared.
+const MEMBERS_MAX: usize = 64;
+/// Names of interfaces that container engines and hypervisors create, by their beginning.
+const VIRTUAL: [&str; 10] = [
+    "weft", "docker", "br-", "veth", "cni", "podman", "virbr", "lxc", "flannel", "cali",
+];
+/// Interval of the checks.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Time limit of a connection that shows whether members are reached from a new address.
+const CONNECTED_WITHIN: Duration = Duration::from_millis(1_500);
+/// Maximum number of such connections.
+const CONNECTIONS_MAX: usize = 8;
+
+/// The advertised address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Advertised {
+    pub(super) address: SocketAddr,
+    /// The address of the last run.
+    pub(super) former: Option<SocketAddr>,
+    listening: SocketAddr,
+    /// The option that sets it, or `None` if it was chosen automatically.
+    fixed_by: Option<&'static str>,
+}
+
+impl Advertised {
+    /// Returns whether the address may belong to a NAT router instead of this host.
+    pub(super) fn may_be_translated(&self) -> bool {
+        self.fixed_by == Some("--advertise")
+    }
+
+    /// Returns whether a connection to `address` reaches this daemon.
+    pub(super) fn reaches_this_daemon(&self, address: SocketAddr) -> bool {
+        let ip = self.listening.ip();
+        let listens = ip == address.ip() || (ip.is_unspecified() && is_own(address.ip()));
+        address == self.address || (listens && address.port() == self.listening.port())
+    }
+}
+
+/// Chooses the address to advertise. Waits while the host has none.
+pub(super) async fn choose(
+    config: &Config,
+    listening: SocketAddr,
+    (node, remembered): (NodeId, &[MemberUpdate]),
+) -> Advertised {
+    let present = remembered
+        .iter()
+        .filter(|it| it.identity.node == node || it.state != MemberStatus::Left);
+    let (own, others): (Vec<_>, Vec<_>) = present
+        .map(|member| member.identity)
+        .partition(|identity| identity.node == node);
+    let former = own.first().map(|identity| identity.addr);
+    let advertised = |address, fixed_by| Advertised {
+        address,
+        former,
+        listening,
+        fixed_by,
+    };
+    if let Some(fixed) = config.advertise {
+        return advertised(fixed.with_port(listening.port()), Some("--advertise"));
+    }
+    let members: Vec<SocketAddr> = others.iter().map(|identity| identity.addr).collect();
+    if let Some(name) = &config.advertise_name {
+        let ip = address_of_name(name, listening, former, &members).await;
+        let port = name.port.unwrap_or(listening.port());
+        return advertised(SocketAddr::new(ip, port), Some("--advertise"));
+    }
+    if !listening.ip().is_unspecified() {
+        return advertised(listening, Some("--listen"));
+    }
+    let last = former.filter(|address| accepts(listening, address.ip()));
+    let (log, mut is_logged) = (RetryLog::default(), false);
+    let ip = loop {
+        // Release 0.2.0 may have selected IPv6 in a cluster that uses IPv4.
+        let has_wrong_family = |ip: &IpAddr| {
+            let is_routed = |to: &SocketAddr| to.is_ipv4() && source_towards(to.ip()).is_ok();
+            ip.is_ipv6() && !members.is_empty() && members.iter().all(is_routed)
+        };
+        let found = match last
+            .map(|it| it.ip())
+            .filter(|ip| is_own(*ip) && !has_wrong_family(ip))
+        {
+            Some(ip) => Some((ip, "the address of the last run")),
+            None => {
+                let seeds = member::resolve(&config.join, &log).await;
+                RouteTargets {
+                    listening,
+                    seeds,
+                    members: &members,
+                    last,
+                }
+                .select()
+                .await
+            }
+        };
+        if let Some((ip, reason)) = found {
+            tracing::info!(address = %ip, reason, "selected the address of this node");
+            if members.is_empty() && config.join.is_empty() {
+                name_alternatives(ip);
+            }
+            break ip;
+        }
+        if let Some(last) = last {
+            // The containers of this host work without the other nodes.
+            break last.ip();
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!("this host has no IP address yet; the node starts once there is one");
+        }
+        sleep(CHECK_EVERY).await;
+    };
+    advertised(SocketAddr::new(ip, listening.port()), None)
+}
+
+fn accepts(listening: SocketAddr, ip: IpAddr) -> bool {
+    ip.is_ipv4() || listening.is_ipv6()
+}
+
+/// Returns whether most members use IPv6.
+fn uses_ipv6(members: &[SocketAddr]) -> bool {
+    members.iter().filter(|member| member.is_ipv6()).count() * 2 > members.len()
+}
+
+/// Returns an address of the name: the last one, or else one in the family of the members. Waits only if there is no last address.
+async fn address_of_name(
+    name: &AdvertisedName,
+    listening: SocketAddr,
+    former: Option<SocketAddr>,
+    members: &[SocketAddr],
+) -> IpAddr {
+    let (log, former) = (RetryLog::default(), former.map(|address| address.ip()));
+    loop {
+        let found = resolve_name(name, listening, &log).await.into_iter();
+        let best = found.max_by_key(|ip| (Some(*ip) == former, ip.is_ipv6() == uses_ipv6(members)));
+        if let Some(ip) = best.or(former) {
+            return ip;
+        }
+        if log.is_new("no address") {
+            tracing::warn!(
+                name = name.host,
+                "the name in --advertise has no usable address; the node starts once it has one"
+            );
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Omits loopback addresses, which `/etc/hosts` often has for the name of the host.
+async fn resolve_name(name: &AdvertisedName, listening: SocketAddr, log: &RetryLog) -> Vec<IpAddr> {
+    let (host, port) = (name.host.clone(), name.port.unwrap_or(listening.port()));
+    let found = member::resolve(&[Seed { host, port }], log).await;
+    let is_usable = |ip: &IpAddr| {
+        let is_unicast = !ip.is_unspecified() && !ip.is_multicast();
+        is_unicast && accepts(listening, *ip) && (!ip.is_loopback() || listening.ip().is_loopback())
+    };
+    found.iter().map(SocketAddr::ip).filter(is_usable).collect()
+}
+
+/// The destinations that select a new address.
+struct RouteTargets<'a> {
+    listening: SocketAddr,
+    seeds: Vec<SocketAddr>,
+    members: &'a [SocketAddr],
+    last: Option<SocketAddr>,
+}
+
+impl RouteTargets<'_> {
+    /// Returns a new address with the reason. `None` if the host has none, or if it must wait for the network of its last address.
+    async fn select(&self) -> Option<(IpAddr, &'static str)> {
+        let is_v6 = uses_ipv6(self.members);
+        let mut found = self.route(|ip| ip.is_ipv6() == is_v6 && !self.members.is_empty());
+        found = found
+            .or_else(|| self.route(|_| true))
+            .or_else(|| self.any_address());
+        let is_member = self.last.is_some() && !self.members.is_empty();
+        match found {
+            Some((ip, _)) if is_member && !self.reaches_members_from(ip).await => None,
+            found => found,
+        }
+    }
+
+    fn source(&self, to: IpAddr) -> Option<IpAddr> {
+        let source = source_towards(to)
+            .ok()
+            .filter(|ip| accepts(self.listening, *ip))?;
+        // The host may have the former address of another member now.
+        (source != to || to.is_loopback()).then_some(source)
+    }
+
+    /// Returns the address from which the host reaches a seed, most members, or its last address.
+    fn route(&self, is_wanted: impl Fn(&IpAddr) -> bool) -> Option<(IpAddr, &'static str)> {
+        let source = |to: &SocketAddr| self.source(to.ip()).filter(&is_wanted);
+        if let Some(ip) = self.seeds.iter().find_map(source) {
+            return Some((ip, "it has the route to a member in --join"));
+        }
+        if let Some(ip) = most_frequent(self.members.iter().take(MEMBERS_MAX).filter_map(source)) {
+            return Some((ip, "it has the route to the other members"));
+        }
+        // Two hosts that have exchanged their addresses have no route to each other's former address, which is their own now.
+        Some((
+            source(&self.last?)?,
+            "it has the route to the address of the last run",
+        ))
+    }
+
+    fn any_address(&self) -> Option<(IpAddr, &'static str)> {
+        if let Some(ip) = FAR.into_iter().find_map(|far| self.source(far)) {
+            return Some((ip, "it has the default route"));
+        }
+        let mut all = host_addresses().into_iter().map(|(net, _)| net.addr());
+        Some((
+            all.find(|ip| accepts(self.listening, *ip))?,
+            "it is an address of this host",
+        ))
+    }
+
+    /// Returns whether one of the destinations is in the subnet of the address, or accepts a connection from it.
+    async fn reaches_members_from(&self, own: IpAddr) -> bool {
+        let all = self.seeds.iter().chain(&self.last).chain(self.members);
+        let targets: Vec<_> = all.filter(|to| self.source(to.ip()) == Some(own)).collect();
+        let is_near = |(net, _): &(IpNet, _)| {
+            net.addr() == own && targets.iter().any(|to| net.contains(&to.ip()))
+        };
+        if own.is_loopback() || host_addresses().iter().any(is_near) {
+            return true;
+        }
+        let connections = targets
+            .into_iter()
+            .take(CONNECTIONS_MAX)
+            .map(|to| TcpStream::connect(*to));
+        let connections: FuturesUnordered<_> = connections.collect();
+        // The last address may return while the connection to it is retried, and this daemon accepts it then.
+        let is_to_other =
+            |stream: TcpStream| stream.peer_addr().is_ok_and(|peer| !is_own(peer.ip()));
+        let is_accepted =
+            connections.any(|connection| std::future::ready(connection.is_ok_and(is_to_other)));
+        timeout(CONNECTED_WITHIN, is_accepted)
+            .await
+            .unwrap_or(false)
+    }
+}
+
+/// Returns the source address of the default route in the family of an address.
+fn default_source(family_of: IpAddr) -> Option<IpAddr> {
+    source_towards(FAR[usize::from(family_of.is_ipv6())]).ok()
+}
+
+fn most_frequent(addresses: impl Iterator<Item = IpAddr>) -> Option<IpAddr> {
+    let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for address in addresses {
+        *counts.entry(address).or_default() += 1;
+    }
+    let most = counts.into_iter().max_by_key(|(_, count)| *count);
+    most.map(|(address, _)| address)
+}
+
+/// Lists the addresses at which other hosts may reach this one, with their interfaces. Addresses for containers are omitted.
+fn host_addresses() -> Vec<(IpNet, String)> {
+    let Ok(interfaces) = getifaddrs() else {
+        return Vec::new();
+    };
+    let is_usable = |ip: &IpAddr| match ip {
+        IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
+    };
+    let ip_of = |address: SockaddrStorage| {
+        let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
+    };
+    let addresses = interfaces.filter_map(|interface| {
+        let ip = ip_of(interface.address?)?;
+        let net = IpNet::with_netmask(ip, ip_of(interface.netmask?)?).ok()?;
+        let name = interface.interface_name;
+        let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
+        let is_up = interface.flags.contains(InterfaceFlags::IFF_UP);
+        (is_up && !is_virtual && is_usable(&ip)).then_some((net, name))
+    });
+    addresses.collect()
+}
+
+/// Logs the other addresses of this host: the first node of a cluster cannot know from where the others will connect.
+fn name_alternatives(chosen: IpAddr) {
+    let mut others = host_addresses();
+    others.retain(|(net, _)| net.addr() != chosen && net.addr().is_ipv4() == chosen.is_ipv4());
+    if others.is_empty() {
+        return;
+    }
+    let others: Vec<String> = others
+        .iter()
+        .map(|(net, interface)| format!("--advertise {} ({interface})", net.addr()))
+        .collect();
+    tracing::info!(
+        "this host has several addresses, and other nodes must reach it at {chosen}; to select another one: {}",
+        others.join(", ")
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_with_routes_to_most_members_is_selected() {
+        let [a, b] = [1, 2].map(|last| IpAddr::from([192, 0, 2, last]));
+
+        assert_eq!(most_frequent([a, b, b].into_iter()), Some(b));
+        assert_eq!(most_frequent([].into_iter()), None);
+    }
+}

@@ -1,0 +1,287 @@
+//! Follows the address of this host while the daemon runs.
+//!
+//! Datagrams of other members confirm the address. Without any, a member is asked to connect to this node. If that fails at the
+//! advertised address and succeeds at another one, the node moves: the daemon restarts with the new address, because other nodes
+//! accept a new address only from a new start, and all tunnels must change.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, resolve_name};
+use crate::{
+    config::{AdvertisedName, Seed},
+    controller::{Controller, Faults},
+    core::{membership::MemberStatus, model::NodeId},
+    daemon::member,
+    runtime::{
+        Handle, RetryLog, Stopped,
+        clock::next_tick,
+        host_address::{is_own, source_towards},
+        streams::StreamError,
+    },
+};
+
+/// Interval at which the advertised name is resolved, and the routes to the members are compared.
+const FOLLOW_EVERY: Duration = Duration::from_secs(5);
+/// Interval at which members are asked while no datagrams arrive.
+const ASK_EVERY: Duration = Duration::from_secs(5);
+/// How long an address may be missing before another one is used although no member is alive. A DHCP client or a restart of
+/// the network service removes addresses for some seconds.
+const MISSING_MAX: Duration = Duration::from_secs(30);
+/// How long no other member responds before `weft status` advises to name one.
+const ISOLATED_WARNING_AFTER: Duration = Duration::from_secs(10);
+
+/// Follows the address of this host while the daemon runs.
+pub(in crate::daemon) struct AddressMonitor {
+    pub(in crate::daemon) advertised: Advertised,
+    pub(in crate::daemon) controller: Controller,
+    pub(in crate::daemon) handle: Handle,
+    /// How long no datagram may arrive before a member is asked.
+    pub(in crate::daemon) time_limit: Duration,
+    pub(in crate::daemon) seeds: Vec<Seed>,
+    /// The name in `--advertise`.
+    pub(in crate::daemon) name: Option<AdvertisedName>,
+}
+
+/// Evidence that other members reach this node.
+struct ReachabilityEvidence {
+    datagrams: u64,
+    last_datagram: Instant,
+    last_question: Option<Instant>,
+    last_presence: Instant,
+    /// Whether the host has had the address since the start.
+    was_present: bool,
+    log: RetryLog,
+    turn: usize,
+}
+
+/// Result of a check.
+enum AddressFinding {
+    /// No change.
+    Unknown,
+    /// The address works, or another part reports what is wrong.
+    Good,
+    /// The node must advertise this address.
+    Move(IpAddr),
+    Faulty(Faults),
+}
+
+impl AddressMonitor {
+    /// Runs until this node must advertise another address, and returns it.
+    pub(in crate::daemon) async fn run(self) -> Result<IpAddr, Stopped> {
+        let now = Instant::now();
+        let mut evidence = ReachabilityEvidence {
+            datagrams: 0,
+            last_datagram: now,
+            last_question: None,
+            last_presence: now,
+            was_present: false,
+            log: RetryLog::default(),
+            turn: 0,
+        };
+        let mut followed = now;
+        loop {
+            next_tick(CHECK_EVERY).await;
+            if followed.elapsed() >= FOLLOW_EVERY {
+                followed = Instant::now();
+                if let Some(ip) = self.better_address(&evidence.log).await? {
+                    return Ok(ip);
+                }
+            }
+            let faults = match self.check(&mut evidence).await? {
+                AddressFinding::Unknown => continue,
+                AddressFinding::Good => Faults::default(),
+                AddressFinding::Faulty(faults) => faults,
+                AddressFinding::Move(ip) => return Ok(ip),
+            };
+            self.controller
+                .reachability
+                .report_faults("own address", faults);
+        }
+    }
+
+    /// Returns the new address of the advertised name. Without a name, a node on the default route moves to another network, such as a
+    /// VPN, in which all other members are.
+    async fn better_address(&self, log: &RetryLog) -> Result<Option<IpAddr>, Stopped> {
+        let own = self.advertised.address.ip();
+        if let Some(name) = &self.name {
+            let found = resolve_name(name, self.advertised.listening, log).await;
+            let same_family = found.iter().find(|ip| ip.is_ipv4() == own.is_ipv4());
+            return Ok(same_family.filter(|_| !found.contains(&own)).copied());
+        }
+        if !self.is_automatic() {
+            return Ok(None);
+        }
+        let source = |to: SocketAddr| {
+            source_towards(to.ip())
+                .ok()
+                .filter(|it| it.is_ipv4() == own.is_ipv4())
+        };
+        let first = self
+            .handle
+            .live_member(0)
+            .await?
+            .and_then(|(_, addr)| source(addr));
+        let Some(other) = first.filter(|it| *it != own && default_source(own) == Some(own)) else {
+            return Ok(None);
+        };
+        let members = self.other_members().await?;
+        Ok(members
+            .into_iter()
+            .all(|addr| source(addr) == Some(other))
+            .then_some(other))
+    }
+
+    async fn other_members(&self) -> Result<Vec<SocketAddr>, Stopped> {
+        let members = self.handle.members().await?.into_iter();
+        let others = members.filter(|member| !member.ours && member.state != MemberStatus::Left);
+        Ok(others.map(|member| member.addr).collect())
+    }
+
+    async fn check(&self, evidence: &mut ReachabilityEvidence) -> Result<AddressFinding, Stopped> {
+        let datagrams = self.handle.datagrams_received();
+        // Members still send datagrams to a former address of this node. Therefore a datagram is no evidence for an
+        // advertised address that this host does not have.
+        let has_address = is_own(self.advertised.address.ip());
+        evidence.was_present |= has_address;
+        if datagrams != evidence.datagrams && has_address {
+            if evidence.datagrams == 0 {
+                let address = self.advertised.address;
+                tracing::info!(%address, "other members reach this node at its address");
+            }
+            evidence.datagrams = datagrams;
+            (evidence.last_datagram, evidence.last_presence) = (Instant::now(), Instant::now());
+            return Ok(AddressFinding::Good);
+        }
+        if has_address {
+            evidence.last_presence = Instant::now();
+        }
+        let is_asked = |at: Instant| at.elapsed() < ASK_EVERY;
+        if evidence.last_datagram.elapsed() < self.time_limit
+            || evidence.last_question.is_some_and(is_asked)
+        {
+            return Ok(AddressFinding::Unknown);
+        }
+        match self.handle.live_member(evidence.turn).await? {
+            Some(member) => {
+                evidence.turn += 1;
+                evidence.last_question = Some(Instant::now());
+                Ok(self.ask(member).await)
+            }
+            None => self.check_alone(evidence).await,
+        }
+    }
+
+    /// Asks a member that responds on streams, although no datagrams arrive.
+    async fn ask(&self, (node, addr): (NodeId, SocketAddr)) -> AddressFinding {
+        let advertised = self.advertised.address;
+        let answer = match self
+            .controller
+            .reachability
+            .check_reachability(node, addr)
+            .await
+        {
+            Ok(answer) => answer,
+            // Release 0.1.0 cannot check addresses. Its answers arrive at the source address.
+            Err(StreamError::NotOffered { .. }) => {
+                let source = source_towards(addr.ip()).ok();
+                let other = source.filter(|ip| *ip != advertised.ip());
+                return match other {
+                    Some(source) if self.is_automatic() => AddressFinding::Move(source),
+                    Some(source) => self.unreachable(source),
+                    None => AddressFinding::Good,
+                };
+            }
+            Err(_unclear) => return AddressFinding::Unknown,
+        };
+        let source = answer.source;
+        match answer.at_source {
+            _ if answer.at_advertised => AddressFinding::Good,
+            true if self.is_automatic() && is_own(source) => AddressFinding::Move(source),
+            _ => self.unreachable(source),
+        }
+    }
+
+    /// Called while no other member is known to be alive.
+    async fn check_alone(
+        &self,
+        evidence: &ReachabilityEvidence,
+    ) -> Result<AddressFinding, Stopped> {
+        let address = self.advertised.address.ip();
+        let is_other = |ip: &IpAddr| *ip != address && is_own(*ip);
+        if let Some(called) = self.controller.reachability.called_at().filter(is_other)
+            && self.is_automatic()
+        {
+            return Ok(AddressFinding::Move(called));
+        }
+        let missing = evidence.last_presence.elapsed();
+        if missing > CHECK_EVERY * 2 && !self.advertised.may_be_translated() {
+            // After a start without the address, there is no reason to wait for its return.
+            let may_move = self.is_automatic() && (missing > MISSING_MAX || !evidence.was_present);
+            if !may_move {
+                return Ok(self.missing());
+            }
+            let targets = RouteTargets {
+                listening: self.advertised.listening,
+                seeds: member::resolve(&self.seeds, &evidence.log).await,
+                members: &self.other_members().await?,
+                last: Some(self.advertised.address),
+            };
+            let other = targets.select().await.map(|(ip, _)| ip).filter(is_other);
+            return Ok(other.map_or_else(|| self.missing(), AddressFinding::Move));
+        }
+        let lost = self.handle.members().await?;
+        let is_lost = lost.iter().any(|member| member.state == MemberStatus::Down);
+        if !is_lost || evidence.last_datagram.elapsed() < ISOLATED_WARNING_AFTER {
+            return Ok(AddressFinding::Good);
+        }
+        let warning = "no other member responds at its last known address; if the addresses have changed, restart this node with --join ADDRESS, the current address of another member";
+        Ok(AddressFinding::Faulty(Faults {
+            problems: Vec::new(),
+            warnings: vec![warning.to_owned()],
+        }))
+    }
+
+    fn is_automatic(&self) -> bool {
+        self.advertised.fixed_by.is_none()
+    }
+
+    fn unreachable(&self, source: IpAddr) -> AddressFinding {
+        let address = self.advertised.address;
+        let cause = match self.advertised.fixed_by {
+            Some(option) => format!(" (set by {option})"),
+            None => String::new(),
+        };
+        let help = match source == address.ip() {
+            true => format!("open UDP and TCP port {} on this host", address.port()),
+            false => format!(
+                "its connections come from {source}; restart it with --advertise {source}, or with another address that they reach"
+            ),
+        };
+        problem(format!(
+            "other members do not reach this node at its address {address}{cause}: {help}"
+        ))
+    }
+
+    fn missing(&self) -> AddressFinding {
+        let address = self.advertised.address.ip();
+        let help = match self.advertised.fixed_by {
+            Some(option) => format!("add it, or change {option}"),
+            None => "waiting for it, or for an address from which a member is reached; if all addresses have changed, restart this node with --join ADDRESS".to_owned(),
+        };
+        problem(format!(
+            "no interface of this host has the address {address} of this node: {help}"
+        ))
+    }
+}
+
+fn problem(text: String) -> AddressFinding {
+    AddressFinding::Faulty(Faults {
+        problems: vec![text],
+        warnings: Vec::new(),
+    })
+}

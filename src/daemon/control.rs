@@ -1,0 +1,112 @@
+//! The control socket, from the beginning of the start. Until the daemon is up, status requests return what it waits for, and all
+//! other requests wait.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    response::{IntoResponse, Response},
+};
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+use tokio::{sync::watch, task::JoinSet, time::timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    api::http::{
+        self, UnixServer, UnixServerError,
+        types::{Code, Failure},
+    },
+    runtime::RetryLog,
+};
+
+/// How long a status request waits for the end of the start. Most starts take less.
+const UP_WITHIN: Duration = Duration::from_secs(1);
+/// The routes that are answered during the start.
+const STATUS_ROUTES: [&str; 2] = ["/v1/status", "/v1/healthz"];
+
+/// The current step of the start, with its failed attempts. All clones share it.
+#[derive(Clone, Default)]
+pub(super) struct StartProgress(watch::Sender<(String, Arc<RetryLog>)>);
+
+impl StartProgress {
+    /// Begins a step, and returns the log for its failures.
+    pub(super) fn begin(&self, step: impl Into<String>) -> Arc<RetryLog> {
+        let log = Arc::<RetryLog>::default();
+        self.0.send_replace((step.into(), log.clone()));
+        log
+    }
+
+    fn describe(&self) -> String {
+        let (step, log) = self.0.borrow().clone();
+        let failure = log.last().map(|failure| format!(": {failure}"));
+        format!(
+            "the node is starting: {step}{}",
+            failure.unwrap_or_default()
+        )
+    }
+}
+
+/// The server of the control socket. Dropping it removes the socket.
+pub(super) struct ControlServer {
+    path: PathBuf,
+    routes: watch::Sender<Option<Router>>,
+    stop: CancellationToken,
+    task: JoinSet<()>,
+}
+
+impl ControlServer {
+    pub(super) async fn open(
+        path: &Path,
+        progress: &StartProgress,
+    ) -> Result<Self, UnixServerError> {
+        let socket = UnixServer::open(path).await?;
+        let (routes, received) = watch::channel(None);
+        let (stop, mut task) = (CancellationToken::new(), JoinSet::new());
+        let all = Router::new()
+            .fallback(answer)
+            .with_state((received, progress.clone()));
+        task.spawn(http::serve_without_fallbacks(socket, all, stop.clone()));
+        Ok(Self {
+            path: path.to_owned(),
+            routes,
+            stop,
+            task,
+        })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Serves the control API until `stop`.
+    pub(super) async fn serve(mut self, routes: Router, stop: CancellationToken) {
+        // `with_state` prepares the routes once, instead of for each request.
+        self.routes
+            .send_replace(Some(http::with_fallbacks(routes).with_state(())));
+        stop.run_until_cancelled(self.task.join_next()).await;
+        self.stop.cancel();
+        self.task.join_next().await;
+    }
+}
+
+async fn answer(
+    State((mut routes, progress)): State<(watch::Receiver<Option<Router>>, StartProgress)>,
+    request: Request,
+) -> Response {
+    let limit = match STATUS_ROUTES.contains(&request.uri().path()) {
+        true => UP_WITHIN,
+        false => Duration::MAX,
+    };
+    let up = async { routes.wait_for(Option::is_some).await.ok()?.clone() };
+    let Ok(Some(routes)) = timeout(limit, up).await else {
+        return Failure::new(Code::NotReady, progress.describe()).into_response();
+    };
+    let Ok(response) = TowerToHyperService::new(routes).call(request).await;
+    response
+}

@@ -1,0 +1,38 @@
+//! Deliberate defects of the daemon, which prove that the checks of `weft chaos` can fail. `WEFT_DEFECTS` lists them.
+//!
+//! Only debug builds and builds with the feature `mutations` contain this module.
+
+use crate::{
+    core::model::{Mutated, Mutation},
+    store::{Store, StoreError},
+};
+
+/// Activates the defects of the store, at the start of the daemon.
+pub(super) fn damage(store: &Store) -> Result<(), StoreError> {
+    if is_active("lose-entry")
+        && let Some((network, entry)) = store.entries()?.first()
+    {
+        store.remove_entry(*network, &entry.table, &entry.key)?;
+    }
+    if is_active("lose-endpoints") {
+        for endpoint in store.endpoints()? {
+            store.remove_endpoint(endpoint.record.id)?;
+        }
+    }
+    if is_active("keep-removed-entries") {
+        store.keep_removed_entries();
+    }
+    Ok(())
+}
+
+/// Returns the defect of the network database.
+pub(super) fn of_netdb() -> Mutated {
+    match is_active("ignore-order") {
+        true => Mutated::by(Mutation::IgnoreOrder),
+        false => Mutated::default(),
+    }
+}
+
+fn is_active(defect: &str) -> bool {
+    std::env::var("WEFT_DEFECTS").is_ok_and(|list| list.split(',').any(|name| name == defect))
+}

@@ -1,0 +1,50 @@
+//! The names of the members, for the log. Most components know only the ids of nodes.
+
+use std::{collections::BTreeMap, sync::PoisonError};
+
+use tracing_mutex::stdsync::Mutex;
+
+use crate::{
+    core::{
+        model::{Name, NodeId},
+        tables::MEMBERS,
+    },
+    runtime::{Handle, Stopped},
+};
+
+/// Limit of known names. At the limit, the one with the lowest id is forgotten.
+const NAMES_MAX: usize = 16_384;
+/// Number of digits of an id.
+const ID_DIGITS: usize = 16;
+
+/// Global, like the log. Includes removed members: the last lines about a node follow its removal.
+static NAMES: Mutex<BTreeMap<NodeId, Name>> = Mutex::new(BTreeMap::new());
+
+/// Collects the names until the node stops.
+pub(super) async fn follow(handle: Handle) -> Result<(), Stopped> {
+    let mut members = handle.watch_table(MEMBERS);
+    loop {
+        let rows = members.next().await?.into_rows();
+        let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+        names.extend(rows.into_iter().map(|row| (row.key, row.record.name)));
+        while names.len() > NAMES_MAX {
+            names.pop_first();
+        }
+    }
+}
+
+/// Replaces the ids of known nodes by their names.
+pub(crate) fn replace_ids(text: &str) -> String {
+    let names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_separator = |c: char| !c.is_ascii_alphanumeric();
+    let mut replaced = String::new();
+    for part in text.split_inclusive(is_separator) {
+        let word = part.trim_end_matches(is_separator);
+        let node = (word.len() == ID_DIGITS)
+            .then(|| word.parse::<NodeId>().ok())
+            .flatten();
+        let name = node.and_then(|node| names.get(&node));
+        replaced.extend([name.map_or(word, Name::as_str), &part[word.len()..]]);
+    }
+    replaced
+}

@@ -1,0 +1,140 @@
+//! Reports the labels and the health of a Podman container, which its network plugins do not receive.
+//!
+//! Podman has no daemon to ask, and shows a container only after its plugins have ended. So the plugin starts this process, with
+//! Podman's environment. It ends after one inspection, unless the container has a health check.
+
+use std::{
+    io::{self, Write},
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::Stdio,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    process::Command,
+    time::sleep,
+};
+
+use crate::{
+    api::{
+        client::{Client, ClientError},
+        http::{Exit, services::UpdateEndpoint},
+    },
+    core::model::EndpointId,
+    runtime::clock::wall,
+};
+
+/// The only argument of the process. Its input is a [`FollowedContainer`].
+pub(crate) const ARGUMENT: &str = "--internal-podman-health";
+/// Number of attempts to report a state while the daemon is away, and their interval. Then the next result of the check is awaited.
+const RETRY: (usize, Duration) = (30, Duration::from_secs(1));
+
+/// A container and its endpoint.
+#[derive(Serialize, Deserialize)]
+pub(super) struct FollowedContainer {
+    pub(super) socket: PathBuf,
+    pub(super) network: String,
+    pub(super) endpoint: EndpointId,
+    pub(super) container: String,
+}
+
+/// Starts the process, and does not wait for it.
+pub(super) fn start(followed: &FollowedContainer) -> io::Result<()> {
+    let mut command = std::process::Command::new("/proc/self/exe");
+    command.arg0("weft").arg(ARGUMENT).process_group(0);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let mut input = command.spawn()?.stdin.ok_or(io::ErrorKind::BrokenPipe)?;
+    input.write_all(&serde_json::to_vec(followed)?)
+}
+
+/// Runs the process.
+pub(crate) fn follow() -> io::Result<()> {
+    let followed: FollowedContainer = serde_json::from_reader(io::stdin())?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime?.block_on(followed.run())
+}
+
+impl FollowedContainer {
+    async fn run(&self) -> io::Result<()> {
+        let begun = wall().0;
+        // Without an answer, the container counts as healthy.
+        let inspected = self.inspect().await.unwrap_or_default();
+        let config = &inspected[0]["Config"];
+        let has_check = config["Healthcheck"]["Test"][0]
+            .as_str()
+            .is_some_and(|it| it != "NONE");
+        let mut update = UpdateEndpoint {
+            labels: serde_json::from_value(config["Labels"].clone()).ok(),
+            healthy: Some(!has_check || inspected[0]["State"]["Health"]["Status"] == "healthy"),
+            draining: None,
+        };
+        if !self.report(&update).await || !has_check {
+            return Ok(());
+        }
+        let since = format!("--since={}.{:03}", begun / 1_000, begun % 1_000);
+        let filter = format!("--filter=container={}", self.container);
+        let mut events = podman(&["events", "--format=json", &since, &filter]).spawn()?;
+        let output = events.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        let mut lines = BufReader::new(output).lines();
+        while let Some(line) = lines.next_line().await? {
+            let event: Value = serde_json::from_str(&line).unwrap_or_default();
+            match event["Status"].as_str() {
+                Some("died" | "cleanup" | "remove") => return Ok(()),
+                Some("health_status") => {
+                    // The name of the field depends on the version.
+                    let fields = ["HealthStatus", "health_status"];
+                    update.healthy = Some(fields.iter().any(|field| event[field] == "healthy"));
+                    if !self.report(&update).await {
+                        return Ok(());
+                    }
+                }
+                _ => {}
+            }
+        }
+        // Podman logs no events, so the health is unknown.
+        update.healthy = Some(true);
+        self.report(&update).await;
+        Ok(())
+    }
+
+    async fn inspect(&self) -> io::Result<Value> {
+        let output = podman(&["container", "inspect", &self.container]).output();
+        Ok(serde_json::from_slice(&output.await?.stdout)?)
+    }
+
+    /// Returns `false` if the endpoint does not exist, or the daemon is of an older release.
+    async fn report(&self, update: &UpdateEndpoint) -> bool {
+        let (client, endpoint) = (Client::new(&self.socket), self.endpoint.to_string());
+        for _ in 0..RETRY.0 {
+            match client
+                .endpoint_update(&self.network, &endpoint, update)
+                .await
+            {
+                Ok(_) => break,
+                Err(ClientError::Refused(it)) if it.code.exit() != Exit::Unavailable => {
+                    return false;
+                }
+                Err(_) => sleep(RETRY.1).await,
+            }
+        }
+        true
+    }
+}
+
+fn podman(arguments: &[&str]) -> Command {
+    let mut command = Command::new("podman");
+    command
+        .args(arguments)
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
+    command
+}
