@@ -1,15 +1,20 @@
 //! The Compose file and the update commands of `docs/services.md`, on three hosts.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until, until_within};
+use futures_util::FutureExt;
 
 use super::{WEFT, step};
 
 const PAGE: &str = include_str!("../../../docs/services.md");
-/// Sends requests to two nodes until the file `stop` exists, and prints one line for each.
-const LOAD: &str = r#"while [ ! -e stop ]; do
+/// Sends requests to two nodes, and prints one line for each.
+const LOAD: &str = r#"for _ in $(seq 50); do
     for node in $NODES; do timeout 10 busybox wget -qO- "http://$node:8080/" 2>&1 || echo lost; done
 done"#;
 
@@ -65,14 +70,18 @@ async fn rolling_update_loses_no_request(engines: &Engines) -> anyhow::Result<()
         }
         anyhow::Ok(())
     };
-    let variables = [("NODES", nodes.as_str())];
+    let is_updated = AtomicBool::new(false);
+    // In parts, because a command has a time limit that the update exceeds on a busy machine.
+    let load = async {
+        let mut answers = String::new();
+        while !is_updated.load(Relaxed) {
+            answers += &client.shell(LOAD, &[("NODES", &nodes)]).await?;
+        }
+        anyhow::Ok(answers)
+    };
 
-    let (answers, updated) = tokio::join!(client.shell(LOAD, &variables), async {
-        let updated = updated.await;
-        std::fs::write(client.directory().join("stop"), "")
-            .context("cannot stop the load")
-            .and(updated)
-    });
+    let (answers, updated) =
+        tokio::join!(load, updated.inspect(|_| is_updated.store(true, Relaxed)));
 
     updated?;
     let answers = answers?;
