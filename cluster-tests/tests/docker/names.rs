@@ -349,8 +349,18 @@ async fn run(
 
 /// Resolves a name with the first query of a new container.
 async fn resolve(host: &EngineHost, network: &str, name: &str) -> anyhow::Result<BTreeSet<IpAddr>> {
-    let script = format!("nslookup -type=a {name} || true");
-    Ok(addresses(&run_in(host, network, &script).await?))
+    let script = format!("nslookup -type=a {name} 2>&1 || true");
+    let mut printed = run_in(host, network, &script).await?;
+    // `nslookup` always prints its server, so only the engine can have lost the output.
+    if printed.is_empty() {
+        printed = run_in(host, network, &script).await?;
+    }
+    let found = addresses(&printed);
+    anyhow::ensure!(
+        !found.is_empty() || printed.contains("NXDOMAIN") || printed.contains("REFUSED"),
+        "{name} in {network}: {printed:?}"
+    );
+    Ok(found)
 }
 
 /// Resolves a name in a running container.
