@@ -3,8 +3,10 @@
 use std::{collections::BTreeSet, net::IpAddr, path::Path, process::Stdio};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, Namespace, Observation, Release, Underlay, inside, until};
-use tokio::{io::AsyncWriteExt, process::Command};
+use cluster_tests::cluster::{
+    Cluster, DEADLINE, Namespace, Observation, Release, Underlay, inside, open_in, until,
+};
+use tokio::{io::AsyncWriteExt, net::TcpSocket, process::Command, time::timeout};
 use weft::api::http::services::UpdateEndpoint;
 
 use super::{
@@ -115,6 +117,36 @@ async fn service_reaches_its_ready_backends_in_an_encrypted_network() -> anyhow:
         until_served_by(from, (address, 81), &[&server]).await?;
         until_refused(from, (address, 80)).await?;
     }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn unanswered_connection_moves_from_a_removed_backend() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "").await?;
+    let service = addresses(&weft(&cluster[0], "service create app web").await?)?[0];
+    let client = join(&cluster, 0, "app", "client").await?;
+    let dead = Backend::start(&cluster[0], "dead").await?;
+    until_served_by(&client.sandbox, (service, 80), &["dead"]).await?;
+    let silent = "add table ip own; add chain ip own in { type filter hook input priority 0; }; add rule ip own in counter drop";
+    inside(&dead.sandbox.path(), &["nft", silent])?;
+    let socket = open_in(client.sandbox.path(), TcpSocket::new_v4)?;
+    let connected = timeout(DEADLINE, socket.connect((service, 80).into()));
+
+    let replaced = async {
+        until("the backend has dropped the SYN", async || {
+            let rules = inside(&dead.sandbox.path(), &["nft", "list", "table", "ip", "own"])?;
+            Ok(Observation::when(!rules.contains("packets 0"), || rules))
+        })
+        .await?;
+        let new = Backend::start(&cluster[0], "new").await?;
+        weft(&cluster[0], "endpoint rm app dead").await?;
+        anyhow::Ok(new)
+    };
+    let (connected, new) = tokio::join!(connected, replaced);
+
+    let (_new, _connected) = (new?, connected??);
     cluster.end().await
 }
 

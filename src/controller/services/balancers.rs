@@ -344,9 +344,7 @@ impl Balancers {
         if !kernel.has_layout(&layout) || kernel.change(&change).await.is_err() {
             kernel.install(&layout, &balancer.entries()).await?;
         }
-        if !change.outdated.is_empty() {
-            kernel.forget_udp_flows(&change.outdated).await?;
-        }
+        kernel.forget_connections(&change).await?;
         match state.are_routes_due {
             true => self.route_replies(state).await,
             false => Ok(()),

@@ -367,6 +367,17 @@ impl AppliedService {
 }
 
 impl BalancerChange {
+    /// Returns the addresses that are no longer a backend of any service.
+    pub fn removed_backends(&self) -> BTreeSet<IpAddr> {
+        let address = |entry: &BalancerEntry| {
+            if let BalancerEntry::Backend(address) = entry {
+                return Some(*address);
+            }
+            None
+        };
+        self.removed.iter().filter_map(address).collect()
+    }
+
     fn add(&mut self, entry: BalancerEntry) {
         if !self.removed.remove(&entry) {
             self.added.insert(entry);

@@ -32,6 +32,9 @@ const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 /// The TCP states from `SYN_SENT` to `CLOSE_WAIT`, in which one side can still send data.
 const OPEN: RangeInclusive<u8> = 1..=5;
+/// The states in which the kernel takes a new SYN for a part of the old connection, and that end only after minutes without an
+/// answer: `SYN_SENT`, `SYN_RECV`, `FIN_WAIT`, `CLOSE_WAIT` and `LAST_ACK`.
+const UNFINISHED: [u8; 5] = [1, 2, 4, 5, 6];
 
 /// A connection in the namespace of a table.
 struct TrackedConnection<'a> {
@@ -53,14 +56,17 @@ pub(in crate::linux) async fn count_open(
     Ok(open.filter(|it| servers.contains(&it.server)).count())
 }
 
-/// Deletes the UDP flows to these servers, so that their next packet is translated again.
-pub(in crate::linux) async fn delete_udp(
+/// Deletes the UDP flows to these servers, or the TCP connections that are being opened or closed. So the next packet from the same
+/// port of the client is translated again.
+pub(in crate::linux) async fn delete(
     table: &Table,
+    protocol: Protocol,
     servers: &BTreeSet<IpAddr>,
 ) -> io::Result<()> {
-    let listed = list(table, Protocol::UDP, servers).await?;
+    let listed = list(table, protocol, servers).await?;
     let all = listed.iter().filter_map(|bytes| read(bytes));
-    for flow in all.filter(|it| it.protocol == Protocol::UDP && servers.contains(&it.server)) {
+    let all = all.filter(|it| it.tcp_state.is_none_or(|state| UNFINISHED.contains(&state)));
+    for flow in all.filter(|it| it.protocol == protocol && servers.contains(&it.server)) {
         let nested = CTA_TUPLE_ORIG | libc::NLA_F_NESTED as u16;
         let tuple = Attributes::default().bytes(nested, flow.original);
         let request = netlink::encode(DELETE, libc::NLM_F_ACK, header(flow.server), &tuple);

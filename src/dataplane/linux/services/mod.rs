@@ -18,7 +18,7 @@ pub use self::{routes::route_replies, rules::BalancerLayout};
 use super::{
     OpenSandbox, link, name, namespace,
     netlink::{Netlink, NetlinkChange},
-    nft::{Address, Table, TableFamily, Transaction, conntrack},
+    nft::{Address, Protocol, Table, TableFamily, Transaction, conntrack},
 };
 use crate::core::{
     overlay::LinkId,
@@ -208,10 +208,11 @@ impl KernelBalancer {
         .await
     }
 
-    /// Lets the UDP flows to these addresses select a backend again.
-    pub async fn forget_udp_flows(&self, servers: &BTreeSet<IpAddr>) -> io::Result<()> {
+    /// Lets outdated UDP flows, and the unanswered TCP connections to removed backends, select a backend again.
+    pub async fn forget_connections(&self, change: &BalancerChange) -> io::Result<()> {
         let [table, ..] = self.tables();
-        conntrack::delete_udp(table, servers).await
+        conntrack::delete(table, Protocol::UDP, &change.outdated).await?;
+        conntrack::delete(table, Protocol::TCP, &change.removed_backends()).await
     }
 
     /// Returns the number of open TCP connections to these backends of this host.
