@@ -1,4 +1,4 @@
-//! JSON schemas of the types that are written as strings.
+//! The types that are written as strings in JSON: their conversion and their schemas.
 
 use std::borrow::Cow;
 
@@ -10,6 +10,24 @@ use super::{
 };
 
 const NAME: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$";
+
+/// Implements serde's traits with `Display` and `FromStr`.
+macro_rules! as_text {
+    ($($name:ident),*) => {$(
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_str(self)
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    )*};
+}
+pub(super) use as_text;
 
 macro_rules! strings {
     ($($name:ident: $description:literal, $pattern:expr;)*) => {$(

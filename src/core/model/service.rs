@@ -9,9 +9,9 @@ use std::{
 
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Serialize};
 
-use super::{Name, NetworkId};
+use super::{Name, NetworkId, schema::as_text};
 
 /// Maximum length of each list of a [`ServiceSpec`]. A service with a longer one is rejected.
 pub const PORTS_MAX: usize = 256;
@@ -219,22 +219,6 @@ impl fmt::Display for PortMapping {
         let Port { protocol, number } = self.port;
         write!(f, "{number}:{}/{protocol}", self.target)
     }
-}
-
-macro_rules! as_text {
-    ($($name:ident),*) => {$(
-        impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.collect_str(self)
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
-            }
-        }
-    )*};
 }
 
 as_text!(Port, PortMapping);
