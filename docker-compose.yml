@@ -67,6 +67,16 @@ services:
     restart: on-failure
     # Each check costs the engine more processor time than the node needs between two checks.
     healthcheck: { <<: *healthcheck, interval: 30s, timeout: 10s }
+  # The web page of node1, on the loopback address of this machine: docker-compose run --rm web
+  web:
+    image: ${WEFT_IMAGE:-weft}
+    profiles: [web]
+    command: ["web", "--socket", "/proc/1/root/run/weft/weft.sock"]
+    network_mode: host
+    # It reads the socket through the process of node1, which needs the same capabilities.
+    pid: service:node1
+    cap_add: [NET_ADMIN, SYS_ADMIN]
+    security_opt: ["apparmor:unconfined"]
 
 networks:
   underlay: {}

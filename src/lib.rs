@@ -54,6 +54,7 @@
 //! | [`core::ipam`], [`core::allocator`] | state replicated by Raft: networks, VNIs, pools, blocks, members |
 //! | [`core::prevote`] | leader election: when a voter becomes a candidate, and the pre-vote |
 //! | [`core::overlay`] | peer records → desired links, forwarding entries, neighbours |
+//! | [`core::diagnosis`] | facts of hosts, tunnels and sandboxes → causes of faults |
 //! | [`core::node`] | connects the modules above |
 //!
 //! The remaining modules belong to this package. Each uses only modules before it; `src/tidy.rs` checks that.

@@ -36,6 +36,7 @@ const ORDER: [(&str, &[&str]); 2] = [
             "overlay",
             "tables",
             "services",
+            "diagnosis",
             "allocator",
             "node",
         ],

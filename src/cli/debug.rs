@@ -4,8 +4,10 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use super::{
     args::DebugCommand,
+    bundle,
     error::CliError,
     output::{Listing, Output, Tone},
+    status_all::show_silent,
     transitions,
 };
 use crate::{
@@ -14,6 +16,7 @@ use crate::{
         http::{
             Exit,
             dataplane::{KernelObject, NetworkDataplane},
+            diagnosis::Verification,
             members::MembershipSettings,
             types::{Code, Failure},
         },
@@ -30,6 +33,8 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     match command {
         DebugCommand::Member { member } => transitions::inspect(client, output, &member).await,
+        DebugCommand::Verify => verify(client, output).await,
+        DebugCommand::Bundle { file } => bundle::run(client, output, file).await,
         DebugCommand::Membership => {
             let membership = client.membership().await?;
             Ok(output.answer(&membership, show_membership)?)
@@ -44,6 +49,41 @@ pub(super) async fn run(
             }
         }
     }
+}
+
+async fn verify(client: &Client, output: Output) -> Result<(), CliError> {
+    let result = client.verify().await?;
+    output.answer(&result, show_verification)?;
+    match (result.differences.is_empty(), result.silent.is_empty()) {
+        (false, _) => Err(CliError::Reported(Exit::Failed)),
+        (true, false) => Err(CliError::Reported(Exit::Unavailable)),
+        (true, true) => Ok(()),
+    }
+}
+
+fn show_verification(result: &Verification) -> String {
+    let mut listing = Listing::new(&["NODE", "NETWORK", "TABLE", "KEY", "DIFFERENCE"]);
+    for it in &result.differences {
+        let network = it.network.as_ref().map(Name::as_str);
+        let table = it.table.as_ref().map(|it| it.as_str());
+        let cells = [
+            Some(it.node.as_str()),
+            network,
+            table,
+            it.key.as_deref(),
+            Some(&it.text),
+        ];
+        listing.row(
+            Tone::Bad,
+            cells.map(|it| it.unwrap_or("-").to_owned()).into(),
+        );
+    }
+    let (nodes, entries) = (result.nodes, result.entries);
+    let compared = match result.differences.is_empty() {
+        true => format!("{nodes} nodes have the same {entries} entries, and kernels as desired\n"),
+        false => listing.render(),
+    };
+    compared + &show_silent(&result.silent)
 }
 
 /// Removes the kernel state that a stopped daemon, or one that now runs without a data plane, has left.

@@ -1,8 +1,9 @@
-//! Command line: one file for each group of commands. All commands except `init`, `up`, `cluster recover`, `docker`, `demo`,
+//! Command line: one file for each group of commands. All commands except `init`, `up`, `cluster recover`, `doctor`, `docker`, `demo`,
 //! `compose`, `chaos`, `sim`, `version`, `man` and `completion` are clients of the control API.
 
 mod args;
 mod bench;
+mod bundle;
 mod chaos;
 mod cluster;
 mod cni;
@@ -12,6 +13,7 @@ mod daemon_process;
 mod debug;
 mod demo;
 mod docker;
+mod doctor;
 mod driver;
 mod encryption;
 mod endpoint;
@@ -28,10 +30,13 @@ mod service;
 mod several;
 mod sim;
 mod status;
+mod status_all;
 mod table;
+mod trace;
 mod transitions;
 mod trust;
 mod up;
+mod web;
 
 use std::{io, path::PathBuf, process::ExitCode};
 
@@ -130,7 +135,11 @@ async fn dispatch(
         Command::Up(args) => up::run(*args, &global, output).await,
         Command::Leave { force } => status::leave(&client(), output, force).await,
         Command::Token { rotate } => status::token(&client(), output, rotate).await,
-        Command::Status { check } => status::status(&client(), output, check).await,
+        Command::Status { check, all: true } => status_all::run(&client(), output, check).await,
+        Command::Status { check, all: false } => status::status(&client(), output, check).await,
+        Command::Doctor { config } => doctor::run(&client(), output, config.as_deref()).await,
+        Command::Trace(args) => trace::run(&client(), output, args).await,
+        Command::Web(args) => web::run(client().with_wait_notice(None), output, args).await,
         Command::Members { watch: true, from } => transitions::watch(&client(), output, from).await,
         Command::Members { watch: false, .. } => members::list(&client(), output).await,
         Command::Network(command) => network::run(&client(), output, command).await,
@@ -152,7 +161,9 @@ async fn dispatch(
             bench::run(&client().with_wait_notice(None), output, command).await
         }
         Command::Sim(args) => sim::run(args, output).await,
-        Command::Demo { nodes, keep } => demo::run(output, nodes, keep, program?, isolated).await,
+        Command::Demo { nodes, keep, web } => {
+            demo::run(output, nodes, keep, web, program?, isolated).await
+        }
         Command::Compose(command) => compose::run(output, command, &program?).await,
         Command::Chaos(args) => chaos::run(output, args, program?, isolated).await,
         Command::Version => {

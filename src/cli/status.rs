@@ -30,7 +30,7 @@ const VOTERS_WITHIN: Duration = Duration::from_secs(1);
 pub(super) async fn status(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
     let status = match check {
         true => client.checked_status().await?,
-        false => client.status().await?,
+        false => client.status_with_host().await?,
     };
     let (names, voters) = if output.is_json() {
         (NodeNames::default(), None)

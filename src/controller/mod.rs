@@ -12,6 +12,7 @@ mod attachments;
 mod bench;
 mod context;
 mod decode;
+mod diagnosis;
 mod drivers;
 mod endpoints;
 mod error;
@@ -64,10 +65,15 @@ pub use bench::{
 };
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use decode::{MessageDirection, decode_any};
+pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges};
+pub(crate) use diagnosis::{
+    DaemonListeners, HostSetup, check_host, engine_findings, kernel_finding, run_program,
+};
 pub use endpoints::names::EndpointNames;
 pub use endpoints::properties::UpdateEndpoint;
 pub use error::{ControllerError, OwnerNode, ServiceError};
 pub use members::faults::Faults;
+pub(crate) use members::reachability::OWN_ADDRESS;
 pub use members::reachability::Reachability;
 pub use members::versions::reads_actions;
 pub use members::voters::{
@@ -78,6 +84,7 @@ pub use networks::default_pools::PoolInUse;
 pub use networks::update::{OutdatedNode, UpdateNetwork, UpdatedNetwork};
 pub use networks::usage::{BlockUsage, SubnetUsage};
 pub(crate) use restores::backup::Backup;
+pub(crate) use services::port_users;
 pub use services::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend, Services,
 };
@@ -177,6 +184,7 @@ pub struct Controller {
     pub(crate) restores: Arc<Restores>,
     /// The DNS servers in the sandboxes of endpoints.
     pub(crate) sandbox_dns: SandboxDns,
+    diagnosis: Arc<diagnosis::DiagnosisState>,
     left: CancellationToken,
 }
 
@@ -268,6 +276,7 @@ impl Controller {
             endpoints,
             tables,
             sandbox_dns,
+            diagnosis: Arc::default(),
             left: CancellationToken::new(),
         }
     }

@@ -1,16 +1,23 @@
 //! This node: its status, and leaving the cluster.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Controller, ControllerError, EngineView, StatusView,
+    Controller, ControllerError, EngineView, Faults, StatusView,
     networks::{encryption, mtu},
 };
 use crate::{
-    core::model::{Name, NetworkId},
+    core::{
+        model::{Name, NetworkId, NodeId},
+        overlay::ProbeDepth,
+    },
     driver::{DataplaneHealth, EncryptionView},
 };
 
@@ -78,7 +85,8 @@ impl Controller {
         let endpoints = self.store.access(|store| store.endpoints()).await?.len();
         let problems = self.networks.engine_problems();
         let networks = self.context.network_list().await?;
-        let mtus = mtu::faults(&self.context, &self.parts.handle, &networks).await?;
+        let mut faults = Faults::default();
+        faults.add(self.reported_faults(&networks).await?);
         let names: BTreeMap<NetworkId, Name> = networks
             .into_iter()
             .map(|network| (network.id, network.name))
@@ -89,15 +97,9 @@ impl Controller {
         let engine_problems = engine_problems.collect();
         let overlay = Name::new(OVERLAY).expect("letters are a name");
         let encryption = encryption::view(&self.parts.registry, &overlay).await;
-        let mut faults = self.reachability.faults();
         faults
             .problems
             .extend(encryption.as_ref().and_then(wireguard_problem));
-        for more in [mtus, self.drivers.faults(), self.services.faults()] {
-            faults.problems.extend(more.problems);
-            faults.warnings.extend(more.warnings);
-        }
-        faults.warnings.extend(self.context.disconnected());
         let overlay = self.parts.registry.driver(&overlay);
         let warnings = self.drivers.dataplane_warnings().await?;
         let health = overlay.and_then(|driver| driver.dataplane_health());
@@ -154,11 +156,9 @@ impl Controller {
 
     /// Sends probes through all tunnels. Returns the problem if a node does not respond.
     pub(crate) async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
-        let overlay = Name::new(OVERLAY).expect("letters are a name");
-        let nodes = match self.parts.registry.driver(&overlay) {
-            Some(driver) => driver.unreachable_nodes().await,
-            None => return Ok(None),
-        };
+        let measured = self.measure_tunnels(None, usize::MAX, ProbeDepth::Reachability);
+        let blocked = measured.await?.into_iter().filter(|it| it.is_blocked());
+        let nodes: BTreeSet<NodeId> = blocked.map(|it| it.node).collect();
         if nodes.is_empty() {
             return Ok(None);
         }

@@ -96,6 +96,9 @@ impl Controller {
             TrustRequest::Effect(query) => {
                 codec::encode(&Box::pin(self.services.until_in_effect(&query)).await)
             }
+            TrustRequest::Diagnose(query) => {
+                self.answer_diagnosis(&query).await.map_err(CallRejection)?
+            }
             TrustRequest::Bench(request) => {
                 codec::encode(&Box::pin(self.bench.answer(request)).await)
             }

@@ -286,6 +286,19 @@ pub struct StatusView {
     pub faults: Faults,
 }
 
+impl StatusView {
+    /// Returns the leader, unless it is down. Only voters detect missing heartbeats; other nodes keep the last leader until a new one
+    /// is elected.
+    pub(crate) fn live_leader(&self, members: &[NamedMember]) -> Option<NodeId> {
+        let is_down = |node: &NodeId| {
+            let mut down = members.iter().filter(|view| !view.member.state.is_alive());
+            down.any(|view| view.member.node == *node)
+        };
+        let is_voter = self.raft.voters.contains(&self.node);
+        self.leader.filter(|leader| is_voter || !is_down(leader))
+    }
+}
+
 /// The container engine of this node's host.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EngineView {

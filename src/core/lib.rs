@@ -4,6 +4,7 @@
 //! After any `handle_*`, drain the polls.
 
 pub mod allocator;
+pub mod diagnosis;
 pub mod ipam;
 pub mod membership;
 pub mod model;

@@ -42,7 +42,7 @@ use crate::{
         types::{Code, Failure},
     },
     config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected},
-    controller::{Controller, Dependencies, Lifetimes, RaftStreams},
+    controller::{Controller, DaemonListeners, Dependencies, Lifetimes, RaftStreams},
     core::{model::Hlc, netdb, node, tables::NODES, wire::renewal::CertificateStatus},
     dataplane::Kernel,
     dns::{self, Upstream},
@@ -219,6 +219,10 @@ impl Daemon {
             tls: tls.clone(),
             lifetimes: lifetimes(config),
             clock,
+        });
+        controller.set_listeners(DaemonListeners {
+            port: sockets.addr.port(),
+            dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
         });
         progress.begin("checking its certificate against the time of the other members");
         reject_expired_certificate(&tls, &controller, &raft).await?;

@@ -29,15 +29,16 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
 
 pub use self::error::DaemonError;
+pub(crate) use self::{
+    address::default_source,
+    daemon::{Daemon, ExitReason},
+    drivers::{namespaces, remove_stale_names},
+    threads::may_block,
+};
 use self::{
     control::{ControlServer, StartProgress},
     listeners::Listeners,
     member::LocalMember,
-};
-pub(crate) use self::{
-    daemon::{Daemon, ExitReason},
-    drivers::{namespaces, remove_stale_names},
-    threads::may_block,
 };
 use crate::{
     config::Config,

@@ -19,10 +19,11 @@ use futures_util::future::{self, BoxFuture};
 use serde::{Deserialize, Serialize};
 
 pub use linux::{
-    BalancerLayout, DnsRedirect, DnsServers, EchoListener, HostLink, HostRoute, HostRules, Kernel,
-    KernelBalancer, LinkEffect, LinkFault, Missing, MountChanges, OpenSandbox, RedirectRules,
-    VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind, connect_tcp, connect_udp,
-    echo_packet, host_routes, nft, route_replies, run_in_namespace, sandboxes_with_processes,
+    BalancerLayout, DnsRedirect, DnsServers, EchoListener, HostLink, HostRoute, HostRules,
+    Inspector, Kernel, KernelBalancer, LinkEffect, LinkFault, Missing, MountChanges, OpenSandbox,
+    Pinger, RedirectRules, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
+    connect_tcp, connect_udp, echo_packet, host_routes, nft, route_replies, run_in_namespace,
+    sandboxes_with_processes,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};

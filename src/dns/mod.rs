@@ -17,6 +17,7 @@ mod client;
 mod follower;
 mod gateway;
 pub(crate) mod process;
+pub(crate) mod query;
 mod rotation;
 mod run;
 mod sandbox;

@@ -4,7 +4,7 @@
 //! exist, join or leave again. A restarted node repeats all its calls.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
@@ -15,13 +15,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{DataplaneHealth, DataplaneView, EncryptionView};
+use super::{DataplaneHealth, DataplaneView, EncryptionView, TunnelRequest};
 use crate::{
     core::model::{
         EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, Prefix, Subnet,
         TableEntry, TableName, Value,
     },
-    core::watch::EntryScope,
+    core::{overlay::TunnelResult, watch::EntryScope},
     dataplane::DataplaneError,
 };
 
@@ -492,9 +492,10 @@ pub trait Driver: Send + Sync {
         None
     }
 
-    /// Tests the paths to the nodes that have endpoints in the same networks as this one. Returns those that packets do not reach.
-    fn unreachable_nodes(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
-        Box::pin(future::ready(BTreeSet::new()))
+    /// Measures the paths to the nodes that have endpoints in the same networks as this one. The result includes earlier healthy
+    /// measurements of the other paths.
+    fn measure_tunnels(&self, _request: TunnelRequest) -> BoxFuture<'_, Vec<TunnelResult>> {
+        Box::pin(future::ready(Vec::new()))
     }
 
     /// Returns the state of the driver's encryption on this node; `None` for a driver that has none.

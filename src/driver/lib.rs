@@ -39,6 +39,7 @@ pub use registry::{
 pub use remote::{Plugins, Remote, RemoteIpam};
 pub use view::{
     DataplaneHealth, DataplaneView, DataplaneWarning, EncryptionView, ReconcileCause, Reconciled,
+    TunnelRequest,
 };
 
 pub use crate::plugin::{PluginHealth, PluginListed, PluginOrigin};

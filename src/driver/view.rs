@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::core::{
-    model::NetworkId,
-    overlay::{ComparedItem, PeerStatus, Tunnel, TunnelFault},
+    model::{NetworkId, NodeId},
+    overlay::{ComparedItem, PeerStatus, ProbeDepth, Tunnel, TunnelFault},
 };
 use crate::dataplane::WireguardKind;
 
@@ -36,6 +36,19 @@ pub enum DataplaneWarning {
     NotRouted(NetworkId),
     /// A fault of the tunnels to another node.
     Tunnel(Tunnel, TunnelFault),
+}
+
+/// The tunnels to measure.
+#[derive(Clone, Copy, Debug)]
+pub struct TunnelRequest {
+    /// Only those to this node.
+    pub node: Option<NodeId>,
+    /// Their maximum number.
+    pub limit: usize,
+    /// What a healthy one must show.
+    pub depth: ProbeDepth,
+    /// The factor for waiting times while this node is overloaded.
+    pub slowdown: u32,
 }
 
 /// The encryption of container traffic on this node.

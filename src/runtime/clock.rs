@@ -46,11 +46,14 @@ impl Clock {
 
 /// Reads the wall clock. A time before 1970 is returned as 1970.
 pub fn wall() -> UnixMillis {
+    UnixMillis(u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX))
+}
+
+/// As [`wall`], with the full resolution.
+pub fn since_epoch() -> Duration {
     #[expect(clippy::disallowed_methods, reason = "this is the clock")]
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    UnixMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    let now = SystemTime::now();
+    now.duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Returns a random seed from the operating system.

@@ -5,6 +5,7 @@
 //! affected. Tests wait for conditions, not for fixed times; only a failure reaches the time limit. There are no fixed
 //! ports: the nodes of each cluster have their own loopback addresses or network namespaces ([`Underlay`]).
 
+mod browser;
 mod build;
 mod capture;
 mod checked_watch;
@@ -30,6 +31,7 @@ mod strace;
 mod underlay;
 mod until;
 
+pub use browser::{Browser, serve_page};
 pub use build::build_daemon;
 pub use capture::Capture;
 pub use checked_watch::CheckedWatch;

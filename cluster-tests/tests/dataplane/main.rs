@@ -4,6 +4,7 @@ mod away;
 mod blocked;
 mod changes;
 mod conntrack;
+mod diagnosis;
 mod encryption;
 mod families;
 mod hosts;
@@ -17,6 +18,7 @@ mod update;
 mod upgrade;
 mod userspace_wireguard;
 mod warnings;
+mod web;
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -2,6 +2,7 @@
 
 mod bench;
 mod cluster;
+mod diagnosis;
 mod members;
 mod services;
 mod trust;

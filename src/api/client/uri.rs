@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::api::http::types::{Blob, Encoding, JoinQuery, KeyQuery, WatchQuery};
+use crate::api::http::{
+    diagnosis::TraceQuery,
+    types::{Blob, Encoding, JoinQuery, KeyQuery, WatchQuery},
+};
 
 pub(super) fn network_uri(network: &str, rest: &str) -> String {
     let mut uri = String::from("/v1/networks/");
@@ -50,6 +53,16 @@ pub(super) fn member_removal_uri(member: &str, keep_token: bool) -> String {
 pub(super) fn member_watch_uri(from: Option<u64>) -> String {
     let from = from.map(|revision| revision.to_string());
     with_query("/v1/watch/members".to_owned(), &[("from", from.as_deref())])
+}
+
+pub(super) fn trace_uri(query: &TraceQuery) -> String {
+    let port = query.port.map(|port| port.to_string());
+    let parameters = [
+        ("source", Some(query.source.as_str())),
+        ("destination", Some(query.destination.as_str())),
+        ("port", port.as_deref()),
+    ];
+    with_query("/v1/trace".to_owned(), &parameters)
 }
 
 pub(super) fn table_uri(network: &str, table: &str) -> String {

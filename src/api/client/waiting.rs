@@ -107,6 +107,10 @@ pub(super) fn usual_wait(method: &Method, uri: &str) -> &'static str {
             "/v1/leave",
             "/v1/members",
             "/v1/bench",
+            "/v1/diagnosis",
+            "/v1/trace",
+            "/v1/cluster/status",
+            "/v1/cluster/verification",
         ])
     {
         "the other nodes"

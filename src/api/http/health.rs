@@ -16,6 +16,9 @@ pub(super) struct StatusQuery {
     /// Whether to also ask the leader and to send probes through all tunnels. If one fails, the answer takes some seconds.
     #[serde(default)]
     check: bool,
+    /// Whether to add the faults of the host, such as rules of its firewall, as warnings.
+    #[serde(default)]
+    host: bool,
 }
 
 pub(super) async fn status(
@@ -29,6 +32,12 @@ pub(super) async fn status(
     };
     let mut status = api.show_status().await?;
     status.problems.extend(leader.into_iter().chain(tunnels));
+    if query.host {
+        let findings = Box::pin(controller.check_own_host()).await?.findings;
+        status
+            .warnings
+            .extend(findings.iter().map(|it| it.in_one_line()));
+    }
     Ok(Json(status))
 }
 

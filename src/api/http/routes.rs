@@ -31,7 +31,7 @@ use super::{
     views::{self, NameIndex},
 };
 use crate::{
-    controller::{Controller, DataplaneReadiness, EndpointView},
+    controller::{Controller, EndpointView},
     core::{
         model::{Key, LimitError, TableEntry, TableName, Value, driver_name},
         services::hosts::HOSTS_OPTION,
@@ -55,7 +55,7 @@ pub(super) struct Api {
     tls: Tls,
     dns: Option<SocketAddr>,
     watchers: Arc<Semaphore>,
-    stop: CancellationToken,
+    pub(super) stop: CancellationToken,
 }
 
 /// Returns the routes of the control API. `dns` is the address of the node's DNS server. `stop` ends all watches.
@@ -123,6 +123,7 @@ pub(super) fn table() -> Routes {
         .merge(super::dataplane::routes())
         .merge(super::pools::routes())
         .merge(super::bench::routes())
+        .merge(super::diagnosis::routes())
 }
 
 impl FromRef<Api> for Controller {
@@ -168,22 +169,13 @@ impl Api {
     }
 
     pub(super) async fn show_status(&self) -> Result<Status, Failure> {
-        let view = self.controller.status().await?;
+        let mut view = self.controller.status().await?;
         let members = self.controller.members.list().await?;
+        let more = self.controller.member_faults(&view, &members);
+        view.faults.add(more);
         let mut status = views::status(view, &members, &self.tls.stats())?;
         status.dns = self.dns;
         status.names = self.controller.sandbox_dns.status(self.dns);
-        let problem = status.names.as_ref().and_then(|names| names.problem());
-        status.problems.extend(problem);
-        if status
-            .dataplane
-            .as_ref()
-            .is_some_and(|it| it.state != DataplaneReadiness::Disabled)
-        {
-            status
-                .problems
-                .extend(super::problems::other_family(status.address, &members));
-        }
         let wait = self.controller.members.voters_wait();
         status.raft.waits =
             wait.map(|wait| cluster::waits(wait, &NameIndex::of(&members, &[]).nodes));
@@ -418,7 +410,7 @@ async fn watch_members(
 }
 
 /// Reserves one of the watches until the permit is dropped.
-fn slot(api: &Api) -> Result<OwnedSemaphorePermit, Failure> {
+pub(super) fn slot(api: &Api) -> Result<OwnedSemaphorePermit, Failure> {
     let slot = Arc::clone(&api.watchers).try_acquire_owned();
     slot.map_err(|_none_left| {
         let message = format!("{WATCHERS_MAX} watches are running already: end one first");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{
     counters, encryption,
     error::{Code, Failure},
-    members, problems,
+    members,
     types::{
         Blob, Change, ChangeKind, ClockStatus, Endpoint, Entry, NetworkCounts, NetworkDetail,
         RaftSummary, Setup, Status, SyncCounts, SyncState,
@@ -52,13 +52,7 @@ pub(super) fn status(
     let counters = counters::of(&view.runtime, streams)
         .into_iter()
         .map(|count| (count.key(), count.value));
-    // Only voters detect missing heartbeats. Other nodes keep the last leader until a new one is elected.
-    let is_down = |node: &NodeId| {
-        let mut down = members.iter().filter(|view| !view.member.state.is_alive());
-        down.any(|view| view.member.node == *node)
-    };
-    let is_voter = view.raft.voters.contains(&view.node);
-    let leader = view.leader.filter(|leader| is_voter || !is_down(leader));
+    let leader = view.live_leader(members);
     let uptime = view.runtime.uptime.as_millis();
     Ok(Status {
         version: view.version.to_owned(),
@@ -89,17 +83,7 @@ pub(super) fn status(
             ahead_ms: view.runtime.stats.clocks.offset.map(i64::wrapping_neg),
             compared: view.runtime.stats.clocks.members as u64,
         }),
-        problems: view
-            .faults
-            .problems
-            .into_iter()
-            .chain(problems::of(
-                &view.runtime.stats,
-                streams,
-                ours.member.addr,
-                members,
-            ))
-            .collect(),
+        problems: view.faults.problems,
         encryption: view
             .encryption
             .map(|view| encryption::show(view, &NameIndex::of(members, &[]).nodes)),
@@ -107,9 +91,7 @@ pub(super) fn status(
         docker: view.docker,
         dns: None,
         names: None,
-        warnings: (view.faults.warnings.into_iter())
-            .chain(problems::away(members))
-            .collect(),
+        warnings: view.faults.warnings,
         counters: counters.collect(),
     })
 }
@@ -192,14 +174,7 @@ pub(super) fn change(revised: RevisedChange) -> Change {
     let RevisedChange { revision, change } = revised;
     Change {
         revision,
-        kind: match change.kind {
-            netdb::EntryChangeKind::Created => ChangeKind::Created,
-            netdb::EntryChangeKind::Updated => ChangeKind::Updated,
-            netdb::EntryChangeKind::Deleted(RemovalReason::Removed) => ChangeKind::Removed,
-            netdb::EntryChangeKind::Deleted(RemovalReason::OwnerLeft) => ChangeKind::OwnerLeft,
-            netdb::EntryChangeKind::Deleted(RemovalReason::OwnerDown) => ChangeKind::OwnerDown,
-            netdb::EntryChangeKind::Deleted(RemovalReason::Detached) => ChangeKind::Detached,
-        },
+        kind: change_kind(change.kind),
         network: change.network,
         table: change.table,
         key: Blob(change.key.into_bytes()),
@@ -208,5 +183,16 @@ pub(super) fn change(revised: RevisedChange) -> Change {
         owner: change.owner,
         written_ms: change.written.wall().0,
         ours: change.ours,
+    }
+}
+
+pub(super) fn change_kind(kind: netdb::EntryChangeKind) -> ChangeKind {
+    match kind {
+        netdb::EntryChangeKind::Created => ChangeKind::Created,
+        netdb::EntryChangeKind::Updated => ChangeKind::Updated,
+        netdb::EntryChangeKind::Deleted(RemovalReason::Removed) => ChangeKind::Removed,
+        netdb::EntryChangeKind::Deleted(RemovalReason::OwnerLeft) => ChangeKind::OwnerLeft,
+        netdb::EntryChangeKind::Deleted(RemovalReason::OwnerDown) => ChangeKind::OwnerDown,
+        netdb::EntryChangeKind::Deleted(RemovalReason::Detached) => ChangeKind::Detached,
     }
 }

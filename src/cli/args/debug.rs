@@ -1,5 +1,7 @@
 //! Arguments of `weft debug`.
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
@@ -23,6 +25,13 @@ Examples:
         /// Remove all kernel state that a stopped daemon has left; no daemon with a data plane may be running
         #[arg(long, conflicts_with = "network")]
         clean: bool,
+    },
+    /// Compare the replicas and the kernels of all nodes; exit 1 if they differ, 6 if a member does not answer
+    Verify,
+    /// Write an archive for a bug report, without keys, tokens, and the entries of users' tables
+    Bundle {
+        /// The new file [default: weft-bundle-TIME.tar.gz]
+        file: Option<PathBuf>,
     },
     /// Show a member and the history of its state, as recorded by this node
     #[command(after_help = "\

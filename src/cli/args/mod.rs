@@ -6,6 +6,7 @@ mod cluster;
 mod cni;
 mod compose;
 mod debug;
+mod diagnosis;
 mod docker;
 mod driver;
 mod network;
@@ -32,6 +33,7 @@ pub(super) use cluster::{ClusterCommand, RecoveryArgs};
 pub(super) use cni::CniCommand;
 pub(super) use compose::ComposeCommand;
 pub(super) use debug::DebugCommand;
+pub(super) use diagnosis::{TraceArgs, WebArgs};
 pub(super) use docker::DockerCommand;
 pub(super) use driver::{DriverCommand, PluginCommand};
 pub(super) use network::{
@@ -176,6 +178,7 @@ records that it has left: a restart does not join again, but `weft up --join` do
     #[command(after_help = "\
 Examples:
   weft status
+  weft status --all
   weft status --check     for health checks: exits 6 unless the node is ready, knows a leader, has free disk space and a
                           working data plane (or was started with --dataplane none), 5 if the host's Docker engine has a
                           conflicting configuration")]
@@ -183,7 +186,24 @@ Examples:
         /// Exit 6 unless the node is ready, knows a leader, has free disk space and a working data plane, 5 on a conflict with the Docker engine
         #[arg(long)]
         check: bool,
+        /// Ask all members, and list the problems of the cluster by cause; with --check, exit 6 if there is one
+        #[arg(long)]
+        all: bool,
     },
+    /// Check this host, also before it has a daemon or a cluster; exit 1 if it has a problem
+    #[command(after_help = "\
+Checks the kernel, ports, firewalls, limits, MTU, routes, clock, Docker engine, disk and certificate, and probes the tunnels to \
+other nodes. It changes no setting; it prints the commands that do. Without a daemon, run it as root.")]
+    Doctor {
+        /// Settings of the node, if no daemon runs [default: /etc/weft.toml]
+        #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
+        config: Option<PathBuf>,
+    },
+    /// Follow a connection between two containers, and mark the first step that fails; exit 1 then
+    #[command(after_help = diagnosis::TRACE_EXAMPLES)]
+    Trace(TraceArgs),
+    /// Serve a read-only web page of the cluster on this host, until ctrl-C
+    Web(WebArgs),
     /// List the members of the cluster, as this node sees them
     #[command(after_help = "\
 RTT is the smoothed round-trip time of probes. HEALTH is the percentage of the last 16 probes that were acknowledged directly. For suspected or down members, the reporting node is shown; `weft debug member` shows the history.
@@ -243,7 +263,7 @@ Examples:
     /// Configure the Docker engine of this host
     #[command(subcommand, arg_required_else_help = true)]
     Docker(DockerCommand),
-    /// Diagnose this node: kernel state, member history, failure detection
+    /// Diagnose: kernel state, replicas, member history, failure detection; collect a bug report
     #[command(subcommand, arg_required_else_help = true)]
     Debug(DebugCommand),
     /// Print the version of this program and its commit
@@ -289,6 +309,9 @@ Examples:
         /// Leave the nodes running, and print how to use and stop them
         #[arg(long)]
         keep: bool,
+        /// Then serve the web page of the cluster, until ctrl-C
+        #[arg(long, conflicts_with = "keep")]
+        web: bool,
     },
     /// Build the image, and start a cluster of containers on this machine
     #[command(subcommand, arg_required_else_help = true)]

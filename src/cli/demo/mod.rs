@@ -8,6 +8,7 @@ mod poll;
 mod report;
 mod scenario;
 pub(super) mod traffic;
+mod web;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -64,6 +65,7 @@ pub(super) async fn run(
     output: Output,
     count: u8,
     keep: bool,
+    web: bool,
     program: PathBuf,
     isolated: Result<(), String>,
 ) -> Result<(), CliError> {
@@ -95,8 +97,12 @@ pub(super) async fn run(
         }
         Some(Ok(Ok(()))) => {
             report.done()?;
+            let served = match web {
+                true => web::serve(&mut nodes, output).await,
+                false => Ok(()),
+            };
             nodes.stop().await;
-            Ok(())
+            served
         }
         Some(Ok(Err(error))) => {
             fail(&mut report, &mut nodes, &error.to_string()).await?;

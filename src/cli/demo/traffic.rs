@@ -1,21 +1,25 @@
 //! Traffic of containers: ICMP echo requests, DNS queries and HTTP requests from their network namespaces.
 
-use std::{io, net::Ipv4Addr, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
 
 use axum::{Router, routing::get};
-use hickory_proto::{
-    op::{Message, MessageType, OpCode, Query},
-    rr::{Name, RData, RecordType},
-};
-use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpSocket, UdpSocket},
+    net::{TcpListener, TcpSocket},
     task::JoinSet,
     time::timeout,
 };
 
-use crate::{cli::local::DNS, dataplane::VirtualHost};
+use crate::{
+    cli::local::DNS,
+    core::model::Family,
+    dataplane::{self, VirtualHost},
+    dns::query,
+};
 
 /// The port of the HTTP server.
 const HTTP: u16 = 80;
@@ -23,92 +27,33 @@ const HTTP: u16 = 80;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends ICMP echo requests from a container to one address.
-pub(in crate::cli) struct Pinger {
-    socket: UdpSocket,
-    sequence: u16,
-}
+pub(in crate::cli) struct Pinger(dataplane::Pinger);
 
 impl Pinger {
     pub(in crate::cli) async fn open(
         container: &VirtualHost,
         target: Ipv4Addr,
     ) -> io::Result<Self> {
-        let open = move || {
-            let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-            let icmp = SockProtocol::Icmp;
-            let raw = socket(AddressFamily::Inet, SockType::Raw, flags, icmp)?;
-            // It connects, sends and receives like a UDP socket, so the same type serves for it.
-            let raw = std::net::UdpSocket::from(raw);
-            raw.connect((target, 0))?;
-            UdpSocket::from_std(raw)
-        };
-        Ok(Self {
-            socket: container.run(open).await?,
-            sequence: 0,
-        })
+        container
+            .run(move || dataplane::Pinger::open(target.into()))
+            .await
+            .map(Self)
     }
 
     /// Sends a request and waits for the reply.
     pub(in crate::cli) async fn ping(&mut self) -> io::Result<()> {
-        self.sequence = self.sequence.wrapping_add(1);
-        self.socket.send(&echo_request(self.sequence)).await?;
-        let reply = async {
-            let mut packet = [0; 128];
-            loop {
-                let length = self.socket.recv(&mut packet).await?;
-                if is_reply(&packet[..length], self.sequence) {
-                    return Ok(());
-                }
-            }
-        };
-        within_limit("reply to a ping", reply).await
+        self.0.ping(0, RESPONSE_TIMEOUT).await.map(drop)
     }
-}
-
-/// Returns an echo request without data (RFC 792): type, code, checksum, identifier, sequence number.
-fn echo_request(sequence: u16) -> [u8; 8] {
-    const ECHO_REQUEST: u16 = 0x0800;
-    let (sum, carry) = ECHO_REQUEST.overflowing_add(sequence);
-    let [c0, c1] = (!(sum + u16::from(carry))).to_be_bytes();
-    let [s0, s1] = sequence.to_be_bytes();
-    [8, 0, c0, c1, 0, 0, s0, s1]
-}
-
-/// Returns whether an IPv4 packet is the reply to the request with this sequence number.
-fn is_reply(packet: &[u8], sequence: u16) -> bool {
-    const ECHO_REPLY: u8 = 0;
-    let header = packet
-        .first()
-        .map_or(0, |first| usize::from(first & 0xf) * 4);
-    let message = packet.get(header..header + 8);
-    message.is_some_and(|icmp| icmp[0] == ECHO_REPLY && icmp[6..8] == sequence.to_be_bytes())
 }
 
 /// Asks the DNS server of a node for the IPv4 address of a name. Returns `None` if the name does not exist.
 pub(super) async fn resolve(node: &VirtualHost, name: &str) -> io::Result<Option<Ipv4Addr>> {
-    let name = Name::from_ascii(name).map_err(io::Error::other)?;
-    let mut query = Message::new(1, MessageType::Query, OpCode::Query);
-    query.add_query(Query::query(name, RecordType::A));
-    let query = query.to_vec().map_err(io::Error::other)?;
-    let open = || {
-        let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-        socket.connect(DNS)?;
-        socket.set_nonblocking(true)?;
-        UdpSocket::from_std(socket)
-    };
-    let socket = node.run(open).await?;
-    let response = async {
-        let mut response = [0; 1500];
-        socket.send(&query).await?;
-        let length = socket.recv(&mut response).await?;
-        Message::from_vec(&response[..length]).map_err(io::Error::other)
-    };
-    let response = within_limit("response of the DNS server", response).await?;
-    Ok(response.answers.iter().find_map(|record| {
-        if let RData::A(address) = &record.data {
-            return Some(address.0);
-        }
-        None
+    let socket = node.run(|| query::connect(DNS)).await?;
+    let response = query::query(&socket, name, Family::V4);
+    let addresses = within_limit("response of the DNS server", response).await?;
+    Ok(addresses.into_iter().find_map(|address| match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
     }))
 }
 
@@ -156,35 +101,4 @@ async fn within_limit<T>(
         io::Error::new(io::ErrorKind::TimedOut, message)
     };
     timeout(RESPONSE_TIMEOUT, work).await.map_err(timed_out)?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn echo_request_has_a_valid_checksum() {
-        for sequence in [0, 1, 0x00ff, 0xf7ff, 0xf800, 0xffff] {
-            let request = echo_request(sequence);
-
-            let words = request
-                .chunks_exact(2)
-                .map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));
-            let sum: u32 = words.sum();
-            assert_eq!((sum & 0xffff) + (sum >> 16), 0xffff, "{sequence:#x}");
-        }
-    }
-
-    #[test]
-    fn only_the_reply_with_the_sequence_number_is_accepted() {
-        let mut packet = vec![0x45; 20];
-        packet.extend([0, 0, 0, 0, 0, 0, 1, 2]);
-
-        assert!(is_reply(&packet, 0x0102));
-        assert!(!is_reply(&packet, 0x0103));
-        assert!(!is_reply(&packet[..27], 0x0102));
-        packet[20] = 8;
-        assert!(!is_reply(&packet, 0x0102));
-        assert!(!is_reply(&[], 0));
-    }
 }

@@ -24,6 +24,8 @@ use tokio::{
 
 pub(super) use isolation::isolate;
 
+pub(super) use crate::core::diagnosis::quote;
+
 use crate::{
     api::client::Client,
     core::model::Prefix,
@@ -302,6 +304,11 @@ impl LocalCluster {
         address(UNDERLAY, index)
     }
 
+    /// Returns the process id of a node that runs.
+    pub(super) fn pid(&self, index: usize) -> Option<u32> {
+        self.nodes[index].child.as_ref()?.id()
+    }
+
     /// Returns the path of a node's log.
     pub(super) fn log(&self, index: usize) -> PathBuf {
         self.nodes[index].directory.join("log")
@@ -430,15 +437,6 @@ fn short_directory() -> io::Result<TempDir> {
     }
     let create = |parent: PathBuf| TempDir::with_prefix_in("weft-demo-", parent);
     create(parent).or_else(|error| create("/dev/shm".into()).or(Err(error)))
-}
-
-/// Quotes a word for a shell, if it needs that.
-pub(super) fn quote(path: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-    if path.chars().all(is_plain) {
-        return path.to_owned();
-    }
-    format!("'{}'", path.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

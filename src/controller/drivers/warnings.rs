@@ -8,6 +8,7 @@ use tokio::time::MissedTickBehavior;
 use crate::{
     controller::{ControllerError, DriverReports, status::OVERLAY},
     core::{
+        diagnosis::{Check, Finding},
         model::{Name, NetworkId, NodeId},
         overlay::{Tunnel, TunnelFault},
     },
@@ -44,15 +45,21 @@ impl DriverReports {
 
     /// Returns the current warnings. Without a data plane there are none.
     pub(crate) async fn dataplane_warnings(&self) -> Result<Vec<String>, ControllerError> {
+        let findings = self.dataplane_findings().await?;
+        Ok(findings.into_iter().map(|it| it.text).collect())
+    }
+
+    pub(crate) async fn dataplane_findings(&self) -> Result<Vec<Finding>, ControllerError> {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
         let overlay = self.registry.driver(&overlay);
         let health = overlay.and_then(|driver| driver.dataplane_health());
         let Some(DataplaneHealth::Active { warnings, .. }) = health else {
             return Ok(Vec::new());
         };
-        let mut texts = self.networks.route_overlaps();
+        let overlaps = self.networks.route_overlaps().into_iter();
+        let mut findings: Vec<_> = overlaps.map(|it| Check::Routes.warning(it)).collect();
         if warnings.is_empty() {
-            return Ok(texts);
+            return Ok(findings);
         }
         let networks = self.context.network_list().await?.into_iter();
         let names = WarningNames {
@@ -60,8 +67,11 @@ impl DriverReports {
             nodes: self.context.admitted_names().await?,
             networks: networks.map(|network| (network.id, network.name)).collect(),
         };
-        texts.extend(warnings.iter().map(|warning| names.describe(warning)));
-        Ok(texts)
+        findings.extend(warnings.iter().map(|warning| match warning {
+            DataplaneWarning::NotRouted(_) => Check::Kernel.warning(names.describe(warning)),
+            DataplaneWarning::Tunnel(..) => Check::Tunnels.warning(names.describe(warning)),
+        }));
+        Ok(findings)
     }
 }
 

@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, sync::PoisonError};
 
 use tracing_mutex::stdsync::Mutex;
 
+use crate::core::diagnosis::{Check, Finding, Severity};
+
 /// The current faults that one task has found. Each text states what failed and the command or setting that helps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Faults {
@@ -14,6 +16,21 @@ pub struct Faults {
 }
 
 impl Faults {
+    pub(crate) fn into_findings(self, check: Check) -> impl Iterator<Item = Finding> {
+        let problems = self.problems.into_iter().map(move |it| check.problem(it));
+        problems.chain(self.warnings.into_iter().map(move |it| check.warning(it)))
+    }
+
+    /// Adds the texts of findings.
+    pub(crate) fn add(&mut self, findings: Vec<Finding>) {
+        for finding in findings {
+            match finding.severity {
+                Severity::Problem => self.problems.push(finding.text),
+                Severity::Warning => self.warnings.push(finding.text),
+            }
+        }
+    }
+
     fn texts(&self) -> impl Iterator<Item = &String> {
         self.problems.iter().chain(&self.warnings)
     }
@@ -44,6 +61,13 @@ impl FaultTable {
         {
             tracing::info!("no longer the case: {text}");
         }
+    }
+
+    pub(crate) fn by_source(&self) -> BTreeMap<&'static str, Faults> {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Returns the faults of all tasks.

@@ -19,7 +19,12 @@ use tracing_mutex::stdsync::Mutex;
 
 use crate::{
     controller::{Context, Dependencies, Faults, members::faults::FaultTable},
-    core::{membership::MemberUpdate, model::NodeId, wire::codec},
+    core::{
+        diagnosis::{Check, Finding, host::UNREACHABLE},
+        membership::MemberUpdate,
+        model::NodeId,
+        wire::codec,
+    },
     runtime::{
         Handle, Stopped,
         clock::next_tick,
@@ -39,6 +44,9 @@ const RECENT: Duration = Duration::from_secs(15);
 const CHECKS_MAX: usize = 8;
 /// Maximum number of callers that are remembered. Further ones are not checked.
 const CALLERS_MAX: usize = 1_024;
+/// The sources of faults that concern addresses.
+pub(crate) const OWN_ADDRESS: &str = "own address";
+const OTHER_ADDRESSES: &str = "addresses of members";
 
 /// Asks a member whether it reaches the calling node.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
@@ -135,8 +143,21 @@ impl PeerReachability {
     }
 
     /// Returns the faults of all tasks.
-    pub(crate) fn faults(&self) -> Faults {
-        self.faults.all()
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (source, faults) in self.faults.by_source() {
+            let (check, explains) = match source {
+                OWN_ADDRESS => (Check::Address, &UNREACHABLE[..]),
+                OTHER_ADDRESSES => (Check::Address, &[][..]),
+                _ => (Check::State, &[][..]),
+            };
+            findings.extend(
+                faults
+                    .into_findings(check)
+                    .map(|it| it.explaining(explains)),
+            );
+        }
+        findings
     }
 
     pub(crate) fn record_caller(&self, caller: Caller) {
@@ -261,7 +282,7 @@ impl PeerReachability {
                 }
             }
             let problems = Vec::new();
-            self.report_faults("addresses of members", Faults { problems, warnings });
+            self.report_faults(OTHER_ADDRESSES, Faults { problems, warnings });
         }
     }
 

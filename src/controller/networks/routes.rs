@@ -70,7 +70,7 @@ impl Networks {
     }
 
     /// Compares the routes of this host with the networks, and returns the routes.
-    pub(super) async fn find_route_overlaps(&self) -> Vec<HostRoute> {
+    pub(crate) async fn find_route_overlaps(&self) -> Vec<HostRoute> {
         let mut routes = specific_routes().await;
         routes.retain(|route| !is_guarded(route, &self.host_guard));
         if let Ok(networks) = self.context.network_list().await {

@@ -5,7 +5,7 @@ mod discovery;
 mod effect;
 mod hosts;
 mod labelled;
-mod port_users;
+pub(crate) mod port_users;
 mod published;
 mod view;
 
@@ -251,7 +251,7 @@ impl Services {
     }
 
     /// Returns the faults for the status.
-    pub(super) fn faults(&self) -> Faults {
+    pub(crate) fn faults(&self) -> Faults {
         let mut faults = self.hosts.faults.all();
         faults.problems.extend(self.balancers.problems());
         faults.warnings.extend(self.faults.all().warnings);

@@ -54,6 +54,7 @@ impl Handler for Attacker {
             | TrustRequest::Trust(_)
             | TrustRequest::RotateCa { .. }
             | TrustRequest::Effect(_)
+            | TrustRequest::Diagnose(_)
             | TrustRequest::NetworkOptions(_)
             | TrustRequest::Bench(_)
             | TrustRequest::Compare(..)

@@ -44,6 +44,8 @@ pub(crate) enum TrustRequest {
     Relay(RelayedRequest),
     /// Asks whether a change of services or hosts is in effect on the member. The answer is a `Result<(), String>`.
     Effect(EffectQuery),
+    /// A question of a diagnosis. It and its answer are JSON.
+    Diagnose(Vec<u8>),
 }
 
 /// Answer to [`TrustRequest::Ring`] and [`TrustRequest::Authorities`]. Only voters have this data, and they

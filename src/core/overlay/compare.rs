@@ -40,6 +40,23 @@ impl ComparedItem {
         self.desired != self.actual
     }
 
+    /// Describes how it differs.
+    pub fn describe(&self) -> String {
+        let kind = match self.kind {
+            StateItemKind::Link => "link",
+            StateItemKind::Address => "gateway address",
+            StateItemKind::Fdb => "forwarding entry",
+            StateItemKind::Neighbour => "neighbour entry",
+            StateItemKind::VtepAllowlist => "filter",
+        };
+        let how = match (&self.desired, &self.actual) {
+            (Some(desired), Some(actual)) => format!("is `{actual}` instead of `{desired}`"),
+            (Some(_), None) => "is missing".to_owned(),
+            (None, _) => "should not exist".to_owned(),
+        };
+        format!("the {kind} `{}` {how}", self.name)
+    }
+
     /// Returns whether it belongs to an endpoint: its link, or an entry that points to it. The last word of the name identifies
     /// the endpoint.
     pub fn is_of(&self, endpoint: &EndpointRecord) -> bool {

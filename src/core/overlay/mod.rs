@@ -14,6 +14,7 @@ mod dataplane_state;
 mod encryption;
 mod mtu;
 mod probe_message;
+mod tunnel_measurement;
 mod tunnel_probes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ pub use encryption::{
 };
 pub use mtu::{MTU_OPTIONS, MtuFit, mtu_option};
 pub use probe_message::{ProbeKey, ProbeKind, ProbeMessage, UnderlayRecord};
+pub use tunnel_measurement::{ProbeDepth, TunnelMeasurement, TunnelResult};
 pub use tunnel_probes::{PacketSize, Probe, Tunnel, TunnelFault, TunnelProbes};
 
 use self::changes::{ChangedEndpoints, Usage, destinations};

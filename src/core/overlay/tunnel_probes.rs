@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
+use super::TunnelResult;
 use crate::model::{Instant, NodeId};
 
 /// How long a response may take.
@@ -27,14 +28,14 @@ const SETTLED_AFTER: Duration = Duration::from_secs(10);
 /// A fault that lasts this long is confirmed in spite of overload.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(120);
 /// Number of small packets of a thorough check.
-const ROUNDS: usize = 10;
+pub(super) const ROUNDS: usize = 10;
 const ROUND_EVERY: Duration = Duration::from_millis(200);
 /// Number of lost small packets of a thorough check that counts as packet loss.
-const LOST_MIN: usize = 2;
+pub(super) const LOST_MIN: usize = 2;
 /// Sizes of small packets on the underlay.
-const SMALL: u32 = 128;
+pub(super) const SMALL: u32 = 128;
 /// Path MTUs to try if packets of full size are lost: Ethernet, PPPoE, GRE, VXLAN, WireGuard, cloud networks, IPsec, IPv6's minimum.
-const PATH_MTUS: [u32; 8] = [1_500, 1_492, 1_476, 1_450, 1_420, 1_400, 1_350, 1_280];
+pub(super) const PATH_MTUS: [u32; 8] = [1_500, 1_492, 1_476, 1_450, 1_420, 1_400, 1_350, 1_280];
 
 /// The tunnels to a node that use the same UDP port.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -106,6 +107,8 @@ struct TunnelState {
     fault: Option<TunnelFinding>,
     /// The end of the first thorough check with a finding, and the numbers of the probes from that check to the last one.
     failing: Option<(Instant, RangeInclusive<u32>)>,
+    /// The last healthy check or measurement on request, and its time.
+    measured: Option<(Instant, TunnelResult)>,
 }
 
 /// Result of a thorough check.
@@ -163,6 +166,7 @@ impl TunnelProbes {
                 suspected: None,
                 fault: None,
                 failing: None,
+                measured: None,
             });
         }
         let is_known = |check: &TunnelCheck| self.tunnels.contains_key(&check.tunnel);
@@ -198,6 +202,14 @@ impl TunnelProbes {
         if let Some(sent) = sent {
             sent.is_answered = true;
             if !check.is_thorough {
+                let (tunnel, rtt) = (
+                    check.tunnel,
+                    (now + RESPONSE).saturating_duration_since(check.next),
+                );
+                if let Some(state) = self.tunnels.get_mut(&tunnel) {
+                    state.measured =
+                        Some((now, TunnelResult::new(tunnel, state.size, Some(rtt), None)));
+                }
                 self.finish(now, None);
             }
         }
@@ -280,6 +292,42 @@ impl TunnelProbes {
             };
             Some((*tunnel, fault))
         })
+    }
+
+    /// Stores a measurement on request. A healthy one ends a fault.
+    pub fn record(&mut self, now: Instant, tunnel: Tunnel, result: TunnelResult) {
+        if let Some(state) = self.tunnels.get_mut(&tunnel) {
+            if result.is_healthy() {
+                (state.suspected, state.fault, state.failing) = (None, None, None);
+            }
+            state.measured = Some((now, result));
+        }
+    }
+
+    /// Returns the last result of each tunnel that has one.
+    pub fn results(&self, now: Instant) -> Vec<TunnelResult> {
+        let results = self.tunnels.values().filter_map(|state| {
+            let (at, result) = state.measured.clone()?;
+            let age_s = now.saturating_duration_since(at).as_secs();
+            Some(TunnelResult { age_s, ..result })
+        });
+        results.collect()
+    }
+
+    /// Returns the tunnels in the order in which they need a measurement: those with a fault, then those with the oldest result.
+    /// Among equal ones, each node begins after its own id, so that all nodes together cover all others.
+    pub fn by_need(&self, own: NodeId) -> Vec<Tunnel> {
+        let mut all: Vec<_> = self.tunnels.iter().collect();
+        all.sort_by_key(|(tunnel, state)| {
+            let measured = state.measured.as_ref();
+            let is_healthy = state.fault.is_none() && measured.is_none_or(|it| it.1.is_healthy());
+            (
+                is_healthy,
+                measured.map(|it| it.0),
+                tunnel.node.0.wrapping_sub(own.0),
+            )
+        });
+        all.into_iter().map(|(tunnel, _)| *tunnel).collect()
     }
 
     /// Returns whether no other node responds.

@@ -283,7 +283,7 @@ impl RouteTargets<'_> {
 }
 
 /// Returns the source address of the default route in the family of an address.
-fn default_source(family_of: IpAddr) -> Option<IpAddr> {
+pub(crate) fn default_source(family_of: IpAddr) -> Option<IpAddr> {
     source_towards(FAR[usize::from(family_of.is_ipv6())]).ok()
 }
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, resolve_name};
 use crate::{
     config::{AdvertisedName, Seed},
-    controller::{Controller, Faults},
+    controller::{Controller, Faults, OWN_ADDRESS},
     core::{membership::MemberStatus, model::NodeId},
     daemon::member,
     runtime::{
@@ -100,7 +100,7 @@ impl AddressMonitor {
             };
             self.controller
                 .reachability
-                .report_faults("own address", faults);
+                .report_faults(OWN_ADDRESS, faults);
         }
     }
 

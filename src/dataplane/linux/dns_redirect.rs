@@ -68,6 +68,16 @@ pub enum DnsServers {
     Any,
 }
 
+impl DnsServers {
+    /// Returns one of them. `reachable` is any address to which the sandbox has a route.
+    pub fn address(self, reachable: IpAddr) -> SocketAddr {
+        match self {
+            Self::Engine => (ENGINE_RESOLVER, DNS_PORT).into(),
+            Self::Any => (reachable, DNS_PORT).into(),
+        }
+    }
+}
+
 /// The sockets that receive the queries of a sandbox. The address of a sender is that of the server that the query was meant for.
 ///
 /// Each of the three descriptors keeps the namespace alive.

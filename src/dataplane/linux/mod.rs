@@ -17,6 +17,7 @@ mod fdb;
 mod host_limits;
 mod host_routes;
 mod host_rules;
+mod inspect;
 mod link;
 mod link_faults;
 mod name;
@@ -25,6 +26,7 @@ mod neighbour;
 mod netlink;
 pub mod nft;
 mod notifications;
+mod ping;
 mod probe;
 mod sandbox;
 mod sandbox_path;
@@ -56,8 +58,10 @@ pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, conn
 pub use echoes::{EchoListener, echo_packet};
 pub use host_routes::{HostRoute, host_routes};
 pub use host_rules::{HostLink, HostRules};
+pub use inspect::Inspector;
 pub use link_faults::{LinkEffect, LinkFault};
 pub use namespace::inside as run_in_namespace;
+pub use ping::Pinger;
 pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
 pub use services::{BalancerLayout, KernelBalancer, route_replies};
@@ -168,6 +172,11 @@ impl Kernel {
             changed_networks,
             changed_bridges: ChangedNetworks::default(),
         })
+    }
+
+    /// Returns the requirements that this host lacks. It changes only a temporary namespace.
+    pub async fn missing() -> Vec<Missing> {
+        probe::detect_features().await.err().unwrap_or_default()
     }
 
     /// Returns the networks that have a namespace in `directory`, left by an earlier run.

@@ -36,13 +36,19 @@ pub(super) struct Features {
 
 /// Returns the optional features, or the missing requirements.
 pub(super) async fn detect(directory: &Path) -> Result<Features, Vec<Missing>> {
-    let mut missing = Vec::new();
-    if let Err(error) = fs::create_dir_all(directory) {
-        missing.push(Missing {
-            what: "a directory for network namespaces",
-            reason: format!("{}: {error}", directory.display()),
-        });
+    let created = fs::create_dir_all(directory).map_err(|error| Missing {
+        what: "a directory for network namespaces",
+        reason: format!("{}: {error}", directory.display()),
+    });
+    match (created, detect_features().await) {
+        (Ok(()), detected) => detected,
+        (Err(first), detected) => Err([vec![first], detected.err().unwrap_or_default()].concat()),
     }
+}
+
+/// As [`detect`], without the directory.
+pub(super) async fn detect_features() -> Result<Features, Vec<Missing>> {
+    let mut missing = Vec::new();
     let opened = namespace::in_new_namespace(|| {
         Ok((Netlink::open()?, [false, true].map(namespace::can_route)))
     });

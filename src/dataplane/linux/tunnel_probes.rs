@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// Maximum number of received probes that wait to be read. Others are dropped.
+/// Maximum number of received probes that wait to be read. Others wait in their sockets.
 pub(super) const RECEIVED_MAX: usize = 64;
 /// Pause before the socket is opened again, after its interface was removed or before it exists.
 const REOPEN: Duration = Duration::from_secs(1);
@@ -83,8 +83,8 @@ pub(super) async fn receive(network: NetworkId, namespace: File, received: mpsc:
         if let Ok(socket) = open(&namespace).await {
             let mut buffer = [0; ProbeMessage::LEN];
             while let Ok(length) = socket.recv(&mut buffer).await {
-                // If the queue is full, the probe counts as lost.
-                let _ = received.try_send((network, buffer[..length].to_vec()));
+                // Fails only while the data plane is dropped.
+                let _ = received.send((network, buffer[..length].to_vec())).await;
             }
         }
         tokio::time::sleep(REOPEN).await;

@@ -8,7 +8,7 @@ mod supervisor;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -92,6 +92,14 @@ impl SandboxDns {
         if endpoints.all.remove(&endpoint).is_some() {
             self.mark_changed(&mut endpoints, endpoint);
         }
+    }
+
+    /// Returns an address at which this node answers in the sandbox of an endpoint; `None` if it does not.
+    pub(crate) fn server(&self, endpoint: EndpointId, gateway: IpAddr) -> Option<SocketAddr> {
+        let endpoints = lock(&self.0.endpoints);
+        let found = endpoints.all.get(&endpoint)?;
+        let is_serving = matches!(*found.state.borrow(), ServerState::Serving(_));
+        is_serving.then(|| found.place.servers.address(gateway))
     }
 
     /// Returns `None` if the endpoint gets no server.

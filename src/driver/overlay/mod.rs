@@ -2,10 +2,10 @@
 //!
 //! VNIs, subnets and gateways come with the network; the leader's allocator assigns them.
 
-mod check;
 mod cluster_tables;
 mod echoes;
 mod encryption;
+mod measure;
 mod network;
 mod options;
 mod records;
@@ -40,7 +40,7 @@ use self::{
 use super::{
     Capability, DataplaneHealth, DataplaneView, DataplaneWarning, Driver, DriverError,
     EncryptionView, Joined, ReconcileCause, SandboxPlace, Scope, TableEvent, TableInterest,
-    sandbox,
+    TunnelRequest, sandbox,
 };
 use crate::{
     core::{
@@ -48,7 +48,10 @@ use crate::{
             EndpointId, EndpointRecord, Key, NetworkId, NetworkRecord, NodeId, Prefix, TableName,
             Value,
         },
-        overlay::{self, DataplaneState, LocalEndpoint, Underlay, is_encrypted, set_encrypted},
+        overlay::{
+            self, DataplaneState, LocalEndpoint, TunnelResult, Underlay, is_encrypted,
+            set_encrypted,
+        },
         tables::{OVERLAY_PEERS, TableKey},
         watch::EntryScope,
     },
@@ -69,7 +72,7 @@ pub struct Overlay {
     /// Returns the source address of this host's route to a destination.
     source_towards: fn(IpAddr) -> io::Result<IpAddr>,
     probing: TunnelProber,
-    check: check::TunnelCheck,
+    measurements: measure::Measurements,
     dataplane: Arc<dyn Dataplane>,
     /// Kernel features that the data plane needs and this host lacks. Empty if the data plane works or is disabled by
     /// configuration.
@@ -90,7 +93,7 @@ impl Overlay {
             mtu_limits_changed: Notify::new(),
             source_towards: |_| Err(io::ErrorKind::Unsupported.into()),
             probing: TunnelProber::default(),
-            check: check::TunnelCheck::default(),
+            measurements: measure::Measurements::default(),
             dataplane,
             missing: Vec::new(),
             networks: Mutex::default(),
@@ -587,8 +590,8 @@ impl Driver for Overlay {
         })
     }
 
-    fn unreachable_nodes(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
-        Box::pin(self.check_tunnels())
+    fn measure_tunnels(&self, request: TunnelRequest) -> BoxFuture<'_, Vec<TunnelResult>> {
+        Box::pin(self.measure(request))
     }
 
     fn encryption_view(&self) -> BoxFuture<'_, Option<EncryptionView>> {

@@ -178,12 +178,26 @@ struct ProbingState {
     away: BTreeSet<NodeId>,
     /// The time of the last update.
     now: model::Instant,
+    /// The time at which the clock of the probes was first read.
+    start: Option<Instant>,
 }
 
 impl TunnelProber {
     fn lock(&self) -> MutexGuard<'_, ProbingState> {
         // A panic can at most lose the result of a check, which is repeated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn now(&self) -> model::Instant {
+        model::Instant::from_start(self.start().elapsed())
+    }
+
+    fn start(&self) -> Instant {
+        *self.lock().start.get_or_insert_with(Instant::now)
+    }
+
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut TunnelProbes) -> T) -> T {
+        work(&mut self.lock().probes)
     }
 
     /// Returns this node, after it has published its key.
@@ -239,33 +253,34 @@ impl Overlay {
 
     /// Probes the tunnels to other nodes, and responds to their probes. Runs until it is dropped.
     pub(super) async fn probe_tunnels(&self) {
-        let start = Instant::now();
+        let start = self.probing.start();
         let mut update = tokio::time::interval(UPDATE_EVERY);
         update.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let next = self.probing.next_poll();
             let due = start + next.unwrap_or_default().since_start();
             tokio::select! {
-                _ = update.tick() => self.update_tunnels(),
+                _ = update.tick() => drop(self.update_tunnels()),
                 () = tokio::time::sleep_until(due), if next.is_some() => {}
                 (network, bytes) = self.dataplane.next_probe() => {
-                    let now = model::Instant::from_start(start.elapsed());
-                    self.handle_probe(now, network, &bytes);
+                    self.handle_probe(self.probing.now(), network, &bytes);
                 }
             }
-            self.send_probes(model::Instant::from_start(start.elapsed()));
+            self.send_probes(self.probing.now());
         }
     }
 
-    fn update_tunnels(&self) {
+    /// Returns the tunnels.
+    pub(super) fn update_tunnels(&self) -> BTreeMap<Tunnel, (ProbePath, PacketSize)> {
         let tunnels = self.list_tunnels();
         let sizes = tunnels.iter().map(|(tunnel, (_, size))| (*tunnel, *size));
         let mut state = self.probing.lock();
         state.probes.set_tunnels(&sizes.collect());
         state.paths = tunnels
-            .into_iter()
-            .map(|(tunnel, (path, _))| (tunnel, path))
+            .iter()
+            .map(|(tunnel, (path, _))| (*tunnel, *path))
             .collect();
+        tunnels
     }
 
     /// Lists the nodes that have endpoints in the same networks as this one, and respond to probes.
@@ -320,23 +335,25 @@ impl Overlay {
         let paths: Vec<(Probe, Option<ProbePath>)> = paths.collect();
         drop(state);
         for (probe, path) in paths {
-            let kind = match probe.is_thorough {
-                true => ProbeKind::ThoroughRequest,
-                false => ProbeKind::Request,
-            };
-            let message = ProbeMessage {
-                kind,
-                from: own,
-                to: probe.tunnel.node,
-                number: probe.number,
-            };
             if let Some(path) = path {
-                let size = probe
-                    .size
-                    .saturating_sub(self.wireguard_overhead(probe.tunnel));
-                self.send_message(&path, message, size);
+                self.send_probe(own, probe, &path);
             }
         }
+    }
+
+    pub(super) fn send_probe(&self, own: NodeId, probe: Probe, path: &ProbePath) {
+        let kind = match probe.is_thorough {
+            true => ProbeKind::ThoroughRequest,
+            false => ProbeKind::Request,
+        };
+        let message = ProbeMessage {
+            kind,
+            from: own,
+            to: probe.tunnel.node,
+            number: probe.number,
+        };
+        let overhead = self.wireguard_overhead(probe.tunnel);
+        self.send_message(path, message, probe.size.saturating_sub(overhead));
     }
 
     /// Handles a message of another node. Messages that are not authentic are ignored.
@@ -348,9 +365,9 @@ impl Overlay {
         let Some(message) = message.filter(|message| message.to == own) else {
             return;
         };
+        self.measurements.handle_message(now, message);
         let is_thorough = message.kind == ProbeKind::ThoroughRequest;
         if message.kind == ProbeKind::Response {
-            self.check.handle_response(message.from, message.number);
             let probes = &mut self.probing.lock().probes;
             probes.handle_response(now, message.from, message.number);
             return;

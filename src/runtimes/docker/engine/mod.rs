@@ -109,6 +109,26 @@ pub fn endpoint_id(engines: &str) -> Result<EndpointId, IdError> {
     engines.get(..32).unwrap_or(engines).parse()
 }
 
+/// Checks an engine for a host without a daemon. Returns `None` if the socket belongs to Podman.
+pub(crate) async fn inspect(socket: PathBuf, limit: Duration) -> Option<EngineView> {
+    let client = Client::new(PluginAddress::Unix(socket), limit);
+    let asked = tokio::join!(
+        client.get::<engine_checks::EngineVersion>("/version"),
+        client.get::<engine_checks::EngineInfo>("/info"),
+        client.get::<Vec<listing::EngineNetwork>>("/networks"),
+    );
+    let (Ok(version), info, networks) = asked else {
+        return Some(EngineView::default());
+    };
+    let swarm = info.ok().zip(networks.ok());
+    (!version.is_podman()).then(|| EngineView {
+        untested: version.untested(),
+        version: Some(version.version),
+        swarm_conflict: swarm.and_then(|(info, networks)| info.swarm_conflict(&networks, &[])),
+        ..EngineView::default()
+    })
+}
+
 /// Synchronises the engine until `stop`, and across its restarts.
 ///
 /// `clients` is for the DNS server, which listens on `dns`.

@@ -1,10 +1,11 @@
-//! Describes faults of the host or its network that an operator must correct, for `weft status`.
+//! The faults that gossip shows: blocked datagrams, wrong clocks, and members that cannot be reached.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use crate::{
     controller::NamedMember,
     core::{
+        diagnosis::{Check, Finding, host::UNREACHABLE},
         membership::MemberStatus,
         model::{Name, NodeId},
         node::{ClockComparison, NodeStats},
@@ -14,6 +15,7 @@ use crate::{
 
 /// Number of nodes that a message names.
 const NAMED_MAX: usize = 3;
+pub(super) const SET_CLOCK: &str = "timedatectl set-ntp true";
 
 /// Returns all known faults. `address` is the address of this node.
 pub(super) fn of(
@@ -21,7 +23,7 @@ pub(super) fn of(
     streams: &StreamStats,
     address: SocketAddr,
     members: &[NamedMember],
-) -> Vec<String> {
+) -> Vec<Finding> {
     let names = BorrowedNodeNames::of(members);
     let port = address.port();
     let mut problems = Vec::new();
@@ -38,16 +40,20 @@ pub(super) fn of(
             names.list(&blocked.from)
         ));
     }
+    let mut problems: Vec<_> = problems
+        .into_iter()
+        .map(|it| Check::Gossip.problem(it))
+        .collect();
     problems.extend(clocks(&stats.clocks, &names));
     if streams.is_time_disputed {
-        problems.push("this node and another one reject each other's connections, because a certificate has expired for one of them: compare the clocks of the hosts, and correct the wrong one".to_owned());
+        problems.push(Check::Clock.problem("this node and another one reject each other's connections, because a certificate has expired for one of them: compare the clocks of the hosts, and correct the wrong one").explaining(&UNREACHABLE));
     }
     problems
 }
 
 /// Returns the problem if members have addresses of the other family: no tunnel leads to them. A member that is down counts only on
 /// a node that is alone, because it may be down for this reason.
-pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<String> {
+pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<Finding> {
     let others = || {
         members
             .iter()
@@ -61,14 +67,14 @@ pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<S
         others().filter(|member| member.addr.is_ipv4() != own.is_ipv4() && counts(member.state));
     let nodes: Vec<NodeId> = foreign.map(|member| member.node).collect();
     let (ours, theirs) = if own.is_ipv4() { (4, 6) } else { (6, 4) };
-    (!nodes.is_empty()).then(|| format!(
+    (!nodes.is_empty()).then(|| Check::Address.problem(format!(
         "this node uses IPv{ours}, and {} IPv{theirs}, so their containers cannot reach each other: give all hosts an address of one family, and select it with --advertise",
         BorrowedNodeNames::of(members).list(&nodes)
-    ))
+    )))
 }
 
 /// Returns the warning for the members with stale entries, if there are any.
-pub(super) fn away(members: &[NamedMember]) -> Option<String> {
+pub(super) fn away(members: &[NamedMember]) -> Option<Finding> {
     let away: Vec<_> = members.iter().filter_map(|view| view.away).collect();
     let minutes = away
         .iter()
@@ -77,19 +83,19 @@ pub(super) fn away(members: &[NamedMember]) -> Option<String> {
         .as_secs()
         .div_ceil(60);
     let nodes: Vec<NodeId> = away.iter().map(|it| it.node).collect();
-    Some(format!(
+    Some(Check::Members.warning(format!(
         "the daemon of {} is away: its containers keep their routes and names for {minutes} min, and cannot reach new ones; start it, or run `weft node rm`",
         BorrowedNodeNames::of(members).list(&nodes)
-    ))
+    )))
 }
 
-fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<String> {
+fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<Finding> {
     let mut problems = Vec::new();
     if let Some(error) = clocks.own_error() {
-        problems.push(format!(
+        problems.push(Check::Clock.problem(format!(
             "the clock of this host is {} the other members: correct it, for example with NTP",
             difference(error)
-        ));
+        )).fixed_by(SET_CLOCK));
     }
     let known = if clocks.offset.is_some() {
         "the clocks of most members"
@@ -97,11 +103,11 @@ fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<String
         "the clock of this host"
     };
     for (node, error) in clocks.wrong.iter().take(NAMED_MAX) {
-        problems.push(format!(
+        problems.push(Check::Clock.problem(format!(
             "the clock of {} is {} {known}: correct the wrong one, for example with NTP",
             names.name_of(*node),
             difference(*error)
-        ));
+        )));
     }
     problems
 }
@@ -156,7 +162,7 @@ mod tests {
 
         assert_eq!(
             of(&NodeStats::default(), &StreamStats::default(), address, &[]),
-            Vec::<String>::new()
+            []
         );
     }
 
@@ -184,9 +190,19 @@ mod tests {
         );
 
         assert!(
-            problems[0].contains("and 2 other nodes do not arrive: open UDP port 9338 on this")
+            problems[0]
+                .text
+                .contains("and 2 other nodes do not arrive: open UDP port 9338 on this")
         );
-        assert!(problems[1].contains("this host is 2 h ahead of the other members"));
-        assert!(problems[2].contains("is 40 s behind the clocks of most members"));
+        assert!(
+            problems[1]
+                .text
+                .contains("this host is 2 h ahead of the other members")
+        );
+        assert!(
+            problems[2]
+                .text
+                .contains("is 40 s behind the clocks of most members")
+        );
     }
 }

@@ -1,0 +1,449 @@
+//! Faults in namespaces, and what `weft trace`, `weft doctor`, `weft status --all` and `weft debug` report for them.
+
+use std::{net::TcpListener, path::Path, process::Stdio, time::Duration};
+
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{
+    Cluster, FakeClock, Namespace, Node, Observation, Underlay, inside, open_in, run, until,
+};
+use serde_json::Value;
+use tokio::{io::AsyncWriteExt, process::Command};
+use weft::api::http::services::UpdateEndpoint;
+
+use super::{
+    WEFT, join,
+    servers::{Backend, create_network, weft},
+};
+
+/// The connection of most tests, from the first node to the second.
+const TO_SERVER: &str = "client server --port 80";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn trace_names_faults_of_containers_and_services() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    create_network(&cluster, "--ipv6").await?;
+    cluster.create_network(0, "other").await?;
+    let client = join(&cluster, 0, "app", "client").await?;
+    let server = Backend::start(&cluster[1], "server").await?;
+    let _stranger = join(&cluster, 0, "other", "stranger").await?;
+    weft(&cluster[0], "service create app web --port 81:80").await?;
+    let (asked, six) = (&cluster[2], server.addresses[1]);
+    for line in [
+        TO_SERVER,
+        "server client",
+        "client web --port 81",
+        "client server --port 80/udp",
+    ] {
+        until_passed(asked, line).await?;
+    }
+    until_passed(asked, &format!("client.app@n1 {six} --port 80")).await?;
+
+    let local = open_in(server.sandbox.path(), || TcpListener::bind("127.0.0.1:90"))?;
+    until_failed(
+        asked,
+        "client server --port 90",
+        "socket",
+        "only on 127.0.0.1:90",
+    )
+    .await?;
+    drop(local);
+    until_failed(asked, "client server --port 90", "socket", "no program").await?;
+    until_failed(asked, "stranger server", "name", "different networks").await?;
+    until_failed(asked, "client nobody", "name", "no running container").await?;
+    until_failed(
+        asked,
+        "client web --port 80",
+        "service",
+        "does not have port",
+    )
+    .await?;
+    asked
+        .run_line("trace nobody server")
+        .await?
+        .refused(4, &["nobody"])?;
+    weft(&cluster[1], "endpoint drain server").await?;
+    let undo = until_failed(asked, "client web", "service", "is drained").await?;
+    weft(&cluster[1], undo.trim_start_matches("weft ")).await?;
+    let unhealthy = UpdateEndpoint {
+        healthy: Some(false),
+        ..UpdateEndpoint::default()
+    };
+    (cluster[1]
+        .client()
+        .endpoint_update("app", "server", &unhealthy))
+    .await?;
+    until_failed(asked, "client web", "service", "is unhealthy").await?;
+
+    // The printed command corrects each of these.
+    let (to, from) = (server.addresses[0], client.address);
+    let closed = "nft 'add table ip own; add chain ip own in { type filter hook input priority 0; policy drop; }'";
+    for (sandbox, fault, step, cause) in [
+        (
+            &client.sandbox,
+            format!("ip route add {to} dev lo"),
+            "route",
+            "instead of eth0",
+        ),
+        (
+            &server.sandbox,
+            format!("ip route add unreachable {from}"),
+            "container",
+            "no route",
+        ),
+        (
+            &server.sandbox,
+            closed.to_owned(),
+            "container",
+            "drops the port",
+        ),
+        (
+            &client.sandbox,
+            "ip link set eth0 down".to_owned(),
+            "address",
+            "is down",
+        ),
+    ] {
+        shell(&sandbox.path(), &fault)?;
+        let fix = until_failed(asked, TO_SERVER, step, cause).await?;
+        shell(&sandbox.path(), &fix)?;
+        until_passed(asked, TO_SERVER).await?;
+    }
+
+    // The daemon would repair an entry that is deleted only once.
+    let network = format!("--net={}", cluster[0].namespaces().join("1").display());
+    let mut deleting = Command::new("nsenter");
+    deleting
+        .args([&network, "bridge", "-force", "-batch", "-"])
+        .kill_on_drop(true);
+    let mut deleting = deleting
+        .stdin(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()?;
+    let mut input = deleting.stdin.take().context("no input")?;
+    let mac = asked.client().endpoint("app", "server").await?.endpoint.mac;
+    let delete = async {
+        let line = format!("fdb del {mac} dev vx-4096 self\n");
+        while input.write_all(line.as_bytes()).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    let reported = async {
+        until_failed(asked, TO_SERVER, "forwarding", "forwarding entry").await?;
+        until_printed(
+            asked,
+            "debug verify",
+            1,
+            &["n1", "forwarding entry", "is missing"],
+        )
+        .await
+    };
+    tokio::select! {
+        () = delete => anyhow::bail!("bridge has ended"),
+        reported = reported => reported?,
+    }
+    until_printed(asked, "debug verify", 0, &["3 nodes have the same"]).await?;
+
+    // A daemon that is away does not disconnect its containers.
+    cluster[1].kill().await?;
+    let away = "daemon is away";
+    until_printed(&cluster[0], &format!("trace {TO_SERVER}"), 0, &[away]).await?;
+    until_printed(
+        &cluster[0],
+        "status --all --check",
+        6,
+        &["no answer from n2", away],
+    )
+    .await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and iptables"]
+async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    let _server = Backend::start(&cluster[1], "server").await?;
+    let (first, second) = (cluster.underlay()?.host(0), cluster.underlay()?.host(1));
+    let asked = &cluster[0];
+    until_printed(
+        asked,
+        "status --all --check",
+        0,
+        &["no faults found", "1450"],
+    )
+    .await?;
+
+    // On the wire, where no check can read the rule.
+    for (condition, cause) in [
+        ("", "from n1 do not arrive at n2"),
+        ("meta length gt 1400", "an MTU of 1350"),
+        ("numgen inc mod 2 0", "probes between"),
+    ] {
+        let chain = "add chain netdev wire in { type filter hook ingress device u0 priority 0; }";
+        let rule = format!("add rule netdev wire in udp dport 4789 {condition} drop");
+        shell(
+            &second.path(),
+            &format!("nft 'add table netdev wire; {chain}; {rule}'"),
+        )?;
+        until_failed(asked, TO_SERVER, "tunnel", cause).await?;
+        until_only(asked, "status --all", "tunnels", cause).await?;
+        shell(&second.path(), "nft delete table netdev wire")?;
+    }
+
+    let nftables = "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }; add rule inet own in udp dport 4000-5000 drop'";
+    for (fault, cause) in [
+        (nftables, "nftables (table inet own, chain in)"),
+        (
+            "iptables-nft -A INPUT -p udp --dport 4789 -j DROP",
+            "iptables-nft",
+        ),
+        (
+            "iptables-legacy -A INPUT -p udp --dport 4789 -j REJECT",
+            "iptables-legacy",
+        ),
+    ] {
+        shell(&second.path(), fault)?;
+        until_only(&cluster[1], "doctor", "firewall", cause).await?;
+        until_only(asked, "status --all", "firewall", cause).await?;
+        until_printed(&cluster[1], "status", 0, &[cause]).await?;
+        let fix = until_failed(asked, TO_SERVER, "filter", cause).await?;
+        shell(&second.path(), &fix)?;
+        until_passed(asked, TO_SERVER).await?;
+    }
+
+    shell(&first.path(), "ip route add 10.0.0.0/25 dev u0 table 52")?;
+    until_only(asked, "doctor", "routes", "overlaps the route").await?;
+    shell(&first.path(), "ip route flush table 52")?;
+
+    // The first host reaches the second over another link, and gets the answers on the usual one.
+    let other = second.path().display().to_string();
+    let link =
+        format!("ip link add side type veth peer name side netns {other}; ip link set side up");
+    shell(
+        &first.path(),
+        &format!("{link}; nsenter --net={other} ip link set side up"),
+    )?;
+    shell(&second.path(), "sysctl -w net.ipv4.conf.all.rp_filter=2")?;
+    let strict = "sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.u0.rp_filter=1";
+    shell(
+        &first.path(),
+        &format!("{strict}; ip route add 192.0.2.2 dev side"),
+    )?;
+    let fix = until_only(asked, "doctor", "rp_filter", "leads through side").await?;
+    shell(&first.path(), &format!("{fix}; ip link del side"))?;
+    until_printed(asked, "status --all --check", 0, &["no faults found"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and faketime"]
+async fn doctor_names_a_wrong_clock_and_a_wrong_address() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    let clock = FakeClock::install(&mut cluster[2])?;
+    cluster[2].restart_with(Path::new(WEFT)).await?;
+
+    clock.set(7_200)?;
+    until_only(&cluster[2], "doctor", "clock", "2 h ahead").await?;
+    clock.set(0)?;
+
+    cluster[2].stop().await?;
+    cluster[2].set("WEFT_ADVERTISE", "192.0.2.99");
+    cluster[2].start()?;
+    until_only(&cluster[2], "doctor", "address", "--advertise 192.0.2.3").await?;
+    cluster.stop_quietly();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and the programs of .ci/tools"]
+async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() -> anyhow::Result<()>
+{
+    // The files of both firewalls are laid over those of this machine, in a mount namespace.
+    let prepare = r#"
+        mount -t tmpfs lab /run; mkdir /run/etc /run/work /run/dbus /run/data
+        files=$(dirname "$(command -v traefik)")/firewalls
+        mount -t overlay lab -o "lowerdir=$files/etc:/etc,upperdir=/run/etc,workdir=/run/work" /etc
+        mount -t overlay lab -o "lowerdir=$files/usr:/usr" /usr
+        [ ! -d "$files/lib" ] || mount -t overlay lab -o "lowerdir=$files/lib:/lib" /lib
+        export WEFT_SOCKET=/run/none WEFT_CONFIG=/run/weft.toml
+        printf 'docker = "off"\ndata-dir = "/run/data/weft"\n' >$WEFT_CONFIG
+        fix() { "$WEFT" doctor >/run/shown || true; cat /run/shown; sed -n 's/^  fix: //p' /run/shown | sh -e; "$WEFT" doctor; }"#;
+    let ufw = "cp /usr/share/ufw/iptables/*.rules /usr/share/ufw/ufw.conf /etc/ufw; sed -i '/^IPT_SYSCTL/d' /etc/default/ufw; ufw --force enable; fix";
+    let firewalld = r#"
+        # This bus starts no services of the machine, such as polkit, which lacks the actions of an unpacked firewalld.
+        [ ! -d /usr/share/dbus-1/system-services ] || mount -t tmpfs lab /usr/share/dbus-1/system-services
+        dbus-daemon --system --fork --nopidfile >/dev/null
+        firewalld --nofork --nopid --log-file /run/log >/run/output 2>&1 &
+        for _ in $(seq 200); do nft list chain inet firewalld filter_IN_public >/dev/null 2>&1 && firewall-cmd -q --state && break; sleep 0.3; done
+        fix"#;
+    let host = "ip link set u0 mtu 1300; mount -t tmpfs -o ro lab /run/data; echo 'listen = \"192.0.2.1:9338\"' >>$WEFT_CONFIG; fix; [ ! -e /run/data/weft ]";
+    let port = "busybox nc -l -p 9338 -e true & until grep -q :247A /proc/net/tcp*; do sleep 0.1; done; ! \"$WEFT\" doctor";
+    let ports = "drops the packets of other nodes to 9338/tcp, 4789/udp, 9338/udp";
+
+    for (script, causes) in [
+        (ufw, &[&*format!("ufw {ports}")][..]),
+        (firewalld, &[&format!("firewalld {ports}")]),
+        (host, &["u0 has MTU 1300", "/run/data is read-only"]),
+        (port, &["uses port 9338/tcp"]),
+    ] {
+        let underlay = Underlay::create(1)?;
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", underlay.host(0).path().display()));
+        command.args([
+            "unshare",
+            "--mount",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+            "sh",
+            "-ec",
+        ]);
+        command
+            .arg(format!("{prepare}\n{script}"))
+            .env("WEFT", WEFT);
+
+        let ran = run(command, b"").await?;
+
+        let shown = ran.done()?;
+        let count = shown.matches("problem: ").count() + shown.matches("warning: ").count();
+        ensure!(
+            count == causes.len() && causes.iter().all(|it| shown.contains(it)),
+            "{shown}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn verify_names_a_differing_entry_and_the_bundle_has_no_secrets() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    create_network(&cluster, "").await?;
+    // With this defect, the third node keeps its own entry if another node has written the same key.
+    cluster[2].set("WEFT_DEFECTS", "ignore-order");
+    cluster[2].restart_with(Path::new(WEFT)).await?;
+    until_printed(&cluster[0], "debug verify", 0, &["3 nodes"]).await?;
+    cluster.underlay()?.plug(2, false)?;
+    for at in [2, 0] {
+        for key in 0..8 {
+            weft(
+                &cluster[at],
+                &format!("table put app notes private{key} secret-{at}"),
+            )
+            .await?;
+        }
+    }
+    cluster.underlay()?.plug(2, true)?;
+
+    until_printed(
+        &cluster[1],
+        "debug verify",
+        1,
+        &["n3", "notes", "private0", "another value"],
+    )
+    .await?;
+
+    let file = cluster.place().join("bundle.tar.gz").display().to_string();
+    weft(&cluster[1], &format!("debug bundle {file}")).await?;
+    let content = shell(&Namespace::create()?.path(), &format!("tar -xzOf {file}"))?;
+    let token = cluster[0].client().token().await?.token;
+    ensure!(content.contains("has another value") && content.contains("weft_"));
+    for secret in [token.as_str(), "secret-", "private0", "PRIVATE KEY"] {
+        ensure!(!content.contains(secret), "the bundle has {secret}");
+    }
+    cluster[1]
+        .run(&["debug", "bundle", &file])
+        .await?
+        .refused(1, &["exists"])?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn before_release_healthy_cluster_under_load_reports_no_fault() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(25)?, 25).await?;
+    create_network(&cluster, "--subnet 10.9.0.0/16").await?;
+    let mut members = Vec::new();
+    for at in 0..25 {
+        members.push(join(&cluster, at, "app", &format!("c{at}")).await?);
+    }
+    let mut traffic = Vec::new();
+    for pair in members.windows(2) {
+        pair[0].until_reaches(&pair[1]).await?;
+        traffic.push(super::Traffic::start(&pair[0], &pair[1])?);
+    }
+
+    for at in 0..10 {
+        for line in ["status --all", "doctor"] {
+            let found = weft(&cluster[at], line).await?;
+            ensure!(
+                found["findings"] == serde_json::json!([]),
+                "{}",
+                found["findings"]
+            );
+        }
+        weft(&cluster[at], &format!("trace c{at} c24")).await?;
+        weft(&cluster[at], "debug verify").await?;
+    }
+    cluster.end().await
+}
+
+async fn until_passed(node: &Node, line: &str) -> anyhow::Result<()> {
+    until_printed(node, &format!("trace {line}"), 0, &["ok      probe"]).await
+}
+
+/// Waits until a trace fails at a step, for a cause. Returns the command that it suggests.
+async fn until_failed(node: &Node, line: &str, step: &str, cause: &str) -> anyhow::Result<String> {
+    until(
+        &format!("trace {line} fails at {step}: {cause}"),
+        async || {
+            let ran = node.run_line(&format!("--json trace {line}")).await?;
+            let trace: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+            let last = trace["steps"]
+                .as_array()
+                .and_then(|it| it.last())
+                .context("no step")?;
+            ensure!(ran.code == Some(1) && last["step"] == step, "{trace}");
+            command_for(last, cause)
+        },
+    )
+    .await
+}
+
+/// Waits until a command has exactly one finding. Returns the command that it suggests.
+async fn until_only(node: &Node, line: &str, check: &str, cause: &str) -> anyhow::Result<String> {
+    until(&format!("{line} finds only {check}: {cause}"), async || {
+        let ran = node.run_line(&format!("--json {line}")).await?;
+        let found = &serde_json::from_str::<Value>(&ran.stdout).context(ran.stderr)?["findings"];
+        ensure!(found[0]["check"] == check && found[1].is_null(), "{found}");
+        command_for(&found[0], cause)
+    })
+    .await
+}
+
+fn command_for(found: &Value, cause: &str) -> anyhow::Result<Observation<String>> {
+    ensure!(
+        found["text"].as_str().is_some_and(|it| it.contains(cause)),
+        "{found}"
+    );
+    Ok(Observation::Satisfied(
+        found["command"].as_str().unwrap_or_default().to_owned(),
+    ))
+}
+
+async fn until_printed(node: &Node, line: &str, code: i32, parts: &[&str]) -> anyhow::Result<()> {
+    until(&format!("{line} prints {parts:?}"), async || {
+        let ran = node.run_line(line).await?;
+        let has_all = parts.iter().all(|part| ran.stdout.contains(part));
+        Ok(Observation::when(ran.code == Some(code) && has_all, || {
+            ran.stdout + &ran.stderr
+        }))
+    })
+    .await
+}
+
+pub(super) fn shell(namespace: &Path, script: &str) -> anyhow::Result<String> {
+    inside(namespace, &["sh", "-ec", script])
+}

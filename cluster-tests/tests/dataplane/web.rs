@@ -1,0 +1,90 @@
+//! `weft web` in a browser, against a cluster.
+
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Browser, Cluster, Underlay, serve_page};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+use super::{
+    WEFT,
+    diagnosis::shell,
+    join,
+    servers::{create_network, weft},
+};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and chromium-headless-shell"]
+async fn page_shows_faults_and_changes_and_passes_on_no_secret() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    create_network(&cluster, "").await?;
+    let _web = join(&cluster, 0, "app", "web").await?;
+    let db = join(&cluster, 1, "app", "db").await?;
+    let mut command = cluster[0].weft();
+    command.args(["--json", "web"]);
+    let (_server, url) = serve_page(command).await?;
+    let (address, token) = url["http://".len()..]
+        .split_once("/#")
+        .context("no token")?;
+
+    for (request, host, token, status) in [
+        ("GET /v1/members", "localhost:1", token, "200"),
+        ("GET /v1/members", address, "wrong", "401"),
+        ("GET /v1/members", "rebound.example", token, "403"),
+        ("GET /v1/token", address, token, "404"),
+        ("GET /v1/members/../token", address, token, "404"),
+        ("GET /v1/cluster/backup", address, token, "404"),
+        ("POST /v1/networks", address, token, "405"),
+    ] {
+        let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+        let head =
+            format!("{request} HTTP/1.0\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n\r\n");
+        stream.write_all(head.as_bytes()).await?;
+        stream.read_to_string(&mut response).await?;
+        ensure!(
+            response.split(' ').nth(1) == Some(status),
+            "{request}: {response}"
+        );
+    }
+    let public = cluster[0].run_line("web --listen 192.0.2.1:80").await?;
+    public.refused(2, &["loopback"])?;
+
+    let mut browser = Browser::start().await?;
+    browser.open(&url).await?;
+    browser.until_shown(&["No faults found", "3 of 3"]).await?;
+    browser.type_text(&format!("/{}", db.mac)).await?;
+    browser
+        .until_shown(&["Endpoints (1 of 2)", "db\tapp"])
+        .await?;
+
+    // The name of a table is a user's text in a finding.
+    let host = cluster.underlay()?.host(1).path();
+    let chain = r#"{"family": "ip", "table": "<b>x", "name": "in", "type": "filter", "hook": "input", "prio": 0}"#;
+    let drop = r#"{"family": "ip", "table": "<b>x", "chain": "in", "expr": [{"match": {"op": "==", "left": {"payload": {"protocol": "udp", "field": "dport"}}, "right": 4789}}, {"drop": null}]}"#;
+    let rules = format!(
+        r#"[{{"table": {{"family": "ip", "name": "<b>x"}}}}, {{"chain": {chain}}}, {{"rule": {drop}}}]"#
+    );
+    shell(
+        &host,
+        &format!(r#"echo '{{"nftables": {rules}}}' | nft -j -f -"#),
+    )?;
+    browser.evaluate("location.hash = '#/problems'").await?;
+    browser
+        .until_shown(&["firewall — n2", "table ip <b>x"])
+        .await?;
+    browser.evaluate("location.hash = '#/nodes'").await?;
+    browser.until_shown(&["✗ blocked"]).await?;
+
+    browser.evaluate("location.hash = '#/events'").await?;
+    weft(&cluster[2], "endpoint create app late --join").await?;
+    browser
+        .until_shown(&["endpoint late on n3\tcreated\t3 nodes in"])
+        .await?;
+    cluster[2].kill().await?;
+    browser.until_shown(&["node n3\t✗ down"]).await?;
+    cluster[2].start()?;
+    browser.until_shown(&["node n3\treturned"]).await?;
+    cluster[2].until_ready().await?;
+    cluster.end().await
+}

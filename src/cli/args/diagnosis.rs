@@ -1,0 +1,35 @@
+//! Arguments of `weft trace` and `weft web`.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use crate::core::model::Port;
+
+pub(super) const TRACE_EXAMPLES: &str = "\
+Works on any node. A container is NAME[.NETWORK][@NODE], an alias, the id of its endpoint, or its address. With a TCP port, the \
+source opens a connection and closes it without data; otherwise it sends pings.
+
+Examples:
+  weft trace web db --port 5432
+  weft trace web@n2 10.0.1.7
+  weft trace web dns --port 53/udp";
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct TraceArgs {
+    /// The container that connects
+    pub(in crate::cli) source: String,
+    /// The container or service that it connects to
+    pub(in crate::cli) destination: String,
+    /// The port of the destination
+    #[arg(long, value_name = "PORT[/udp]")]
+    pub(in crate::cli) port: Option<Port>,
+}
+
+#[derive(Debug, Default, clap::Args)]
+pub(in crate::cli) struct WebArgs {
+    /// A loopback address to listen on [default: 127.0.0.1, with a free port]
+    #[arg(long, value_name = "IP:PORT")]
+    pub(in crate::cli) listen: Option<SocketAddr>,
+    /// File with the token that the page needs [default: a random token, which is printed]
+    #[arg(long, value_name = "FILE")]
+    pub(in crate::cli) token_file: Option<PathBuf>,
+}

@@ -1,0 +1,191 @@
+//! `weft doctor`: the daemon runs the checks, or else this process runs those that need none.
+
+use std::{net::IpAddr, path::Path, time::Duration};
+
+use futures_util::future::OptionFuture;
+
+use super::{
+    error::CliError,
+    output::{Output, Tone},
+};
+use crate::{
+    api::{
+        client::{Client, ClientError},
+        http::Exit,
+    },
+    config::{Config, HostDefaults, Layer, is_docker_expected},
+    controller::{HostSetup, check_host, engine_findings, kernel_finding, port_users},
+    core::{
+        diagnosis::{Check, Diagnosis, Finding, Severity, label},
+        model::{Port, PortProtocol, printable},
+        overlay::TunnelSettings,
+    },
+    daemon::default_source,
+    dataplane::Kernel,
+    runtimes::docker::engine,
+};
+
+/// Time limit for the answers of the Docker engine.
+const ENGINE_WITHIN: Duration = Duration::from_secs(2);
+/// The checks that need a daemon.
+const OF_DAEMON: [Check; 12] = [
+    Check::Routes,
+    Check::Certificate,
+    Check::Address,
+    Check::Gossip,
+    Check::Members,
+    Check::Leader,
+    Check::State,
+    Check::Drivers,
+    Check::Dataplane,
+    Check::Tunnels,
+    Check::Names,
+    Check::Services,
+];
+
+pub(super) async fn run(
+    client: &Client,
+    output: Output,
+    config: Option<&Path>,
+) -> Result<(), CliError> {
+    let diagnosis = diagnose(client, config).await?;
+    output.answer(&diagnosis, show)?;
+    match diagnosis
+        .findings
+        .iter()
+        .any(|it| it.severity == Severity::Problem)
+    {
+        true => Err(CliError::Reported(Exit::Failed)),
+        false => Ok(()),
+    }
+}
+
+pub(super) async fn diagnose(
+    client: &Client,
+    config: Option<&Path>,
+) -> Result<Diagnosis, CliError> {
+    // Only the status is answered while the daemon starts.
+    let asked = async { client.status().await.map(|_| client.diagnosis()) };
+    let error = match asked.await {
+        Ok(diagnosis) => match diagnosis.await {
+            Ok(diagnosis) => return Ok(diagnosis),
+            Err(error) => error,
+        },
+        Err(error) => error,
+    };
+    let host = HostDefaults::here();
+    let config = Config::resolve(Layer::default().with_file(config, &host)?, &host)?;
+    let has_daemon = !matches!(error, ClientError::NoDaemon { .. });
+    let mut diagnosis = check_without_daemon(&config, &host, has_daemon).await;
+    if has_daemon {
+        let text = format!("the daemon cannot run its checks: {error}");
+        diagnosis.findings.push(Check::State.problem(text));
+    }
+    diagnosis.findings.sort();
+    Ok(diagnosis)
+}
+
+async fn check_without_daemon(config: &Config, host: &HostDefaults, has_daemon: bool) -> Diagnosis {
+    let seeds = config.join.iter().filter_map(|seed| seed.address());
+    let peers: Vec<IpAddr> = seeds.map(|it| it.ip()).collect();
+    let listen = Some(config.listen.ip()).filter(|it| !it.is_unspecified());
+    let routed = || default_source(peers.first().copied().unwrap_or([0; 4].into()));
+    let setup = HostSetup {
+        address: config.advertise.map(|it| it.ip).or(listen).or_else(routed),
+        port: config.listen.port(),
+        peers: peers.clone(),
+        tunnel_ports: [TunnelSettings::PORT].into(),
+        encrypted_ports: [].into(),
+        data: config.data_dir.clone(),
+    };
+    let socket = config.docker.as_ref().map(|it| it.engine.clone());
+    let socket = socket.filter(|it| is_docker_expected(it));
+    let (mut diagnosis, engine, missing) = tokio::join!(
+        check_host(&setup),
+        OptionFuture::from(socket.map(|it| engine::inspect(it, ENGINE_WITHIN))),
+        OptionFuture::from(host.is_root.then(Kernel::missing)),
+    );
+    match missing {
+        Some(missing) => {
+            (diagnosis.findings).extend(missing.iter().map(|it| kernel_finding(&it.to_string())));
+        }
+        None => diagnosis.skip(Check::Kernel, "needs root"),
+    }
+    match engine.flatten() {
+        Some(engine) => diagnosis.findings.extend(engine_findings(&engine)),
+        None => [Check::Engine, Check::Swarm]
+            .into_iter()
+            .for_each(|check| diagnosis.skip(check, "there is no Docker engine to serve")),
+    }
+    match (has_daemon, host.is_root) {
+        (true, _) => diagnosis.skip(Check::Ports, "the daemon has them"),
+        (false, false) => diagnosis.skip(Check::Ports, "needs root"),
+        (false, true) => diagnosis.findings.extend(used_ports(setup.port)),
+    }
+    for check in OF_DAEMON {
+        diagnosis.skip(check, "needs a running daemon");
+    }
+    diagnosis
+}
+
+fn used_ports(own: u16) -> impl Iterator<Item = Finding> {
+    let ports = [
+        (PortProtocol::Tcp, own),
+        (PortProtocol::Udp, own),
+        (PortProtocol::Udp, TunnelSettings::PORT),
+    ];
+    ports.into_iter().filter_map(move |(protocol, number)| {
+        let port = Port { protocol, number };
+        let user = port_users::find(port)?;
+        let option = if number == own {
+            "`listen`"
+        } else {
+            "the option `vxlan_port` of networks"
+        };
+        let text =
+            format!("{user} uses port {port}: stop it, or choose another port with {option}");
+        Some(Check::Ports.problem(text))
+    })
+}
+
+fn show(diagnosis: &Diagnosis) -> String {
+    let mut lines = String::new();
+    for check in Check::ALL {
+        let mut findings = diagnosis.findings.iter();
+        let state = match diagnosis.skipped.iter().find(|it| it.check == check) {
+            _ if findings.any(|it| it.check == check) => continue,
+            Some(skipped) => {
+                Tone::Faint.paint(&format!("not checked: {}", printable(&skipped.reason)))
+            }
+            None => Tone::Good.paint("ok"),
+        };
+        lines += &format!("{:<12} {state}\n", label(check));
+    }
+    for finding in &diagnosis.findings {
+        lines += &format!("\n{}", show_finding(finding, ""));
+    }
+    lines
+}
+
+/// Shows a finding and its command. `place` follows the name of the check.
+pub(super) fn show_finding(finding: &Finding, place: &str) -> String {
+    let tone = match finding.severity {
+        Severity::Problem => Tone::Bad,
+        Severity::Warning => Tone::Warning,
+    };
+    let title = format!(
+        "{}: {}{place}",
+        label(finding.severity),
+        label(finding.check)
+    );
+    let command = finding
+        .command
+        .iter()
+        .map(|it| format!("  fix: {}\n", printable(it)));
+    let command: String = command.collect();
+    format!(
+        "{}\n  {}\n{command}",
+        tone.paint(&title),
+        printable(&finding.text)
+    )
+}

@@ -1,0 +1,111 @@
+//! `weft status --all`.
+
+use std::collections::BTreeMap;
+
+use super::{
+    doctor::show_finding,
+    error::CliError,
+    output::{Listing, Output, Tone},
+};
+use crate::{
+    api::{client::Client, http::Exit},
+    core::{
+        diagnosis::{
+            Severity,
+            cluster::{ClusterStatus, SilentMember},
+            list,
+        },
+        model::printable,
+    },
+};
+
+/// Maximum number of tunnels in the table. With more, only their number is shown.
+const TUNNELS_MAX: usize = 20;
+
+pub(super) async fn run(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
+    let status = client.cluster_status().await?;
+    output.answer(&status, show)?;
+    let mut findings = status.findings.iter();
+    let has_problem = findings.any(|it| it.finding.severity == Severity::Problem);
+    match check && (has_problem || !status.silent.is_empty()) {
+        true => Err(CliError::Reported(Exit::Unavailable)),
+        false => Ok(()),
+    }
+}
+
+fn show(status: &ClusterStatus) -> String {
+    let (answered, all) = (status.nodes.len(), status.nodes.len() + status.silent.len());
+    let verdict = match status.findings.len() {
+        0 => Tone::Good.paint("no faults found"),
+        count => Tone::Bad.paint(&format!("faults: {count}")),
+    };
+    let mut text = format!("{answered} of {all} members have answered; {verdict}\n");
+    text += &show_silent(&status.silent);
+    for found in &status.findings {
+        text += "\n";
+        text += &show_finding(&found.finding, &format!(" on {}", list(&found.nodes)));
+    }
+    text + &show_tunnels(status)
+}
+
+/// Shows the members without an answer, one line for each reason.
+pub(super) fn show_silent(silent: &[SilentMember]) -> String {
+    let mut reasons = BTreeMap::<_, Vec<&str>>::new();
+    for member in silent {
+        reasons
+            .entry(&member.reason)
+            .or_default()
+            .push(member.name.as_str());
+    }
+    let lines = reasons.into_iter().map(|(reason, names)| {
+        let line = format!("no answer from {}: {}", names.join(", "), printable(reason));
+        Tone::Bad.paint(&line) + "\n"
+    });
+    lines.collect()
+}
+
+fn show_tunnels(status: &ClusterStatus) -> String {
+    let names: BTreeMap<_, _> = status.nodes.iter().map(|it| (it.node, &it.name)).collect();
+    let all = status
+        .nodes
+        .iter()
+        .flat_map(|from| from.tunnels.iter().map(move |it| (&from.name, it)));
+    let mut all: Vec<_> = all
+        .filter_map(|(from, it)| Some((from, *names.get(&it.node)?, it)))
+        .collect();
+    let (count, healthy) = (all.len(), all.iter().filter(|it| it.2.is_healthy()).count());
+    match count {
+        0 => return String::new(),
+        1..=TUNNELS_MAX => all.sort_by_key(|(from, to, _)| (*from, *to)),
+        _ => {
+            return format!(
+                "\n{healthy} of {count} measured tunnels are healthy; --json lists them\n"
+            );
+        }
+    }
+    let mut listing = Listing::new(&["FROM", "TO", "RTT", "LOSS", "MTU", "ENCRYPTED"]);
+    for (from, to, it) in all {
+        let cells = vec![
+            from.to_string(),
+            to.to_string(),
+            (it.rtt_us).map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1e3)),
+            format!("{} %", it.loss_percent),
+            it.path_mtu.unwrap_or(it.mtu).to_string(),
+            if it.wireguard_port.is_some() {
+                "yes"
+            } else {
+                "no"
+            }
+            .to_owned(),
+        ];
+        listing.row(
+            if it.is_healthy() {
+                Tone::Plain
+            } else {
+                Tone::Bad
+            },
+            cells,
+        );
+    }
+    format!("\n{}", listing.render())
+}

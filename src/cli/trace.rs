@@ -1,0 +1,51 @@
+//! `weft trace`.
+
+use super::{
+    args::TraceArgs,
+    error::CliError,
+    output::{Output, Tone},
+};
+use crate::{
+    api::{
+        client::Client,
+        http::{
+            Exit,
+            diagnosis::{StepResult, Trace, TraceQuery},
+        },
+    },
+    core::{diagnosis::label, model::printable},
+};
+
+pub(super) async fn run(client: &Client, output: Output, args: TraceArgs) -> Result<(), CliError> {
+    let query = TraceQuery {
+        source: args.source,
+        destination: args.destination,
+        port: args.port,
+    };
+    let trace = client.trace(&query).await?;
+    output.answer(&trace, show)?;
+    trace
+        .failure()
+        .map_or(Ok(()), |_| Err(CliError::Reported(Exit::Failed)))
+}
+
+fn show(trace: &Trace) -> String {
+    let lines = trace.steps.iter().map(|step| {
+        let result = match step.result {
+            StepResult::Passed => Tone::Good.paint("ok    "),
+            StepResult::Failed => Tone::Bad.paint("FAILED"),
+            StepResult::Skipped => Tone::Faint.paint("-     "),
+        };
+        let command = step
+            .command
+            .iter()
+            .map(|it| format!("{:<20}fix: {}\n", "", printable(it)));
+        let command: String = command.collect();
+        format!(
+            "{result}  {:<10}  {}\n{command}",
+            label(step.step),
+            printable(&step.text)
+        )
+    });
+    lines.collect()
+}

@@ -1,0 +1,150 @@
+//! Gathers the facts of this host. It needs no daemon.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use nix::sys::{
+    resource::{Resource, getrlimit},
+    statvfs::{FsFlags, statvfs},
+};
+use tokio::task::spawn_blocking;
+
+use super::firewall;
+use crate::{
+    core::{
+        diagnosis::{
+            Check, Diagnosis,
+            firewall::IncomingPacket,
+            host::{DiskFacts, HostFacts, LimitedTable, TableUsage},
+        },
+        model::{Family, Port, PortProtocol},
+    },
+    dataplane::{Inspector, WIREGUARD_INTERFACE},
+    runtime::clock,
+};
+
+/// What a node needs from its host.
+pub(crate) struct HostSetup {
+    /// Its advertised address, if known.
+    pub(crate) address: Option<IpAddr>,
+    /// The port of gossip and streams.
+    pub(crate) port: u16,
+    /// The addresses of other nodes.
+    pub(crate) peers: Vec<IpAddr>,
+    /// The UDP ports of VXLAN and WireGuard on the underlay, and those of VXLAN inside WireGuard.
+    pub(crate) tunnel_ports: BTreeSet<u16>,
+    pub(crate) encrypted_ports: BTreeSet<u16>,
+    /// The data directory, or a file in it.
+    pub(crate) data: PathBuf,
+}
+
+/// Runs the checks of the host.
+pub(crate) async fn check_host(setup: &HostSetup) -> Diagnosis {
+    let mut diagnosis = Diagnosis::default();
+    match gather(setup, &mut diagnosis).await {
+        Ok(facts) => diagnosis.findings = facts.findings(),
+        Err(error) => {
+            for check in [Check::Firewall, Check::RpFilter, Check::Limits, Check::Disk] {
+                diagnosis.skip(check, error.to_string());
+            }
+        }
+    }
+    if clock::wall() < clock::EARLIEST {
+        let behind = Check::Clock.problem("the clock of this host shows a time before 2026");
+        diagnosis
+            .findings
+            .push(behind.fixed_by(super::membership::SET_CLOCK));
+    }
+    diagnosis
+}
+
+async fn gather(setup: &HostSetup, diagnosis: &mut Diagnosis) -> io::Result<HostFacts> {
+    let inspector = Inspector::open(None).await?;
+    let underlay = match setup.address {
+        Some(own) => inspector.underlay(own, &setup.peers).await?,
+        None => None,
+    };
+    let packets = setup.packets(underlay.as_ref().map(|it| &it.interface));
+    let mut families = Vec::from(Family::BOTH);
+    families.retain(|family| packets.iter().any(|it| it.family == *family));
+    let firewall = firewall::read(&inspector, &families).await;
+    let firewall = firewall.map_err(|reason| diagnosis.skip(Check::Firewall, reason));
+    let data = setup.data.clone();
+    let (disk, files) = spawn_blocking(move || (disk(&data), open_files())).await?;
+    let mut tables = inspector.tables().await?;
+    tables.extend(files);
+    Ok(HostFacts {
+        firewall: firewall.unwrap_or_default(),
+        packets,
+        own_port: setup.port,
+        underlay,
+        tables,
+        disk,
+    })
+}
+
+impl HostSetup {
+    /// Returns the packets that other nodes send. `interface` has the address of this node.
+    fn packets(&self, interface: Option<&String>) -> Vec<IncomingPacket> {
+        let udp = |number: &u16| Port {
+            protocol: PortProtocol::Udp,
+            number: *number,
+        };
+        let tcp = Port {
+            protocol: PortProtocol::Tcp,
+            number: self.port,
+        };
+        // Nodes on one machine do not pass its firewall.
+        if self.address.is_some_and(|it| it.is_loopback()) {
+            return Vec::new();
+        }
+        let family = self.address.map_or(Family::V4, Family::of);
+        let peers = self.peers.iter().filter(|it| Family::of(**it) == family);
+        let mut sources: Vec<_> = peers.copied().map(Some).collect();
+        sources.resize(sources.len().max(1), None);
+        let ports = [&self.port].into_iter().chain(&self.tunnel_ports).map(udp);
+        let on_underlay = ports.chain([tcp]).flat_map(|port| {
+            sources.iter().map(move |source| IncomingPacket {
+                port,
+                family,
+                interface: interface.cloned(),
+                source: *source,
+                destination: self.address.filter(|_| interface.is_some()),
+            })
+        });
+        let in_wireguard = self.encrypted_ports.iter().map(|port| IncomingPacket {
+            port: udp(port),
+            family: Family::V6,
+            interface: Some(WIREGUARD_INTERFACE.to_owned()),
+            source: None,
+            destination: None,
+        });
+        on_underlay.chain(in_wireguard).collect()
+    }
+}
+
+fn disk(data: &Path) -> Option<DiskFacts> {
+    let directory = data.ancestors().find(|it| it.is_dir())?;
+    let found = statvfs(directory).ok()?;
+    Some(DiskFacts {
+        directory: directory.display().to_string(),
+        free: found
+            .blocks_available()
+            .saturating_mul(found.fragment_size()),
+        is_read_only: found.flags().contains(FsFlags::ST_RDONLY),
+    })
+}
+
+fn open_files() -> Option<TableUsage> {
+    Some(TableUsage {
+        table: LimitedTable::Files {
+            process: std::process::id(),
+        },
+        used: std::fs::read_dir("/proc/self/fd").ok()?.count() as u64,
+        limit: getrlimit(Resource::RLIMIT_NOFILE).ok()?.0,
+    })
+}

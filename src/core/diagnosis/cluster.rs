@@ -1,0 +1,256 @@
+//! Groups the findings of all nodes by their cause.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Check, Diagnosis, Finding, list};
+use crate::{
+    model::{Name, NodeId},
+    overlay::TunnelResult,
+};
+
+/// What one node has found.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct NodeReport {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: Name,
+    /// Its findings, without those of tunnels.
+    #[serde(flatten)]
+    pub diagnosis: Diagnosis,
+    /// Its tunnels that have a measurement.
+    pub tunnels: Vec<TunnelResult>,
+}
+
+/// A member without an answer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SilentMember {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: Name,
+    /// Why it has not answered.
+    pub reason: String,
+}
+
+/// One cause, and the nodes that have it or report it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterFinding {
+    /// The cause.
+    #[serde(flatten)]
+    pub finding: Finding,
+    /// The nodes. A command is meant for each of them.
+    pub nodes: Vec<Name>,
+}
+
+/// `GET /v1/cluster/status`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterStatus {
+    /// The faults, problems first.
+    pub findings: Vec<ClusterFinding>,
+    /// The members that have not answered.
+    pub silent: Vec<SilentMember>,
+    /// The answers of the others.
+    pub nodes: Vec<NodeReport>,
+}
+
+/// What is wrong with the tunnel of a pair of nodes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PairFault {
+    /// The packets from the first node to the second are dropped.
+    OneWay,
+    Blocked,
+    Loss,
+    Mtu,
+}
+
+/// The two nodes, and the ports of VXLAN and WireGuard.
+type PairKey = (NodeId, NodeId, (u16, Option<u16>));
+
+impl ClusterStatus {
+    /// Groups the answers.
+    pub fn new(nodes: Vec<NodeReport>, silent: Vec<SilentMember>) -> Self {
+        let mut grouped = BTreeMap::<&Finding, Vec<Name>>::new();
+        for report in &nodes {
+            for finding in &report.diagnosis.findings {
+                let nodes = grouped.entry(finding).or_default();
+                nodes.push(report.name.clone());
+            }
+        }
+        let grouped = grouped.into_iter().map(|(finding, nodes)| ClusterFinding {
+            finding: finding.clone(),
+            nodes,
+        });
+        // The tunnels of a node with a known cause, or without a daemon, say nothing new.
+        let is_unexplained = |report: &&NodeReport| {
+            let mut findings = report.diagnosis.findings.iter();
+            !findings.any(|it| it.explains.contains(&Check::Tunnels))
+        };
+        let unexplained = || nodes.iter().filter(is_unexplained);
+        let names = unexplained().map(|it| (it.node, it.name.clone())).collect();
+        let results = unexplained().flat_map(|it| it.tunnels.iter().map(|one| (it.node, one)));
+        let mut findings: Vec<_> = grouped.chain(tunnel_findings(results, &names)).collect();
+        findings.sort();
+        Self {
+            findings,
+            silent,
+            nodes,
+        }
+    }
+}
+
+/// Describes faulty tunnels, each given with the node that has measured it. Nodes without a name are left out.
+///
+/// The node with the most faulty pairs is taken for their cause, until none is left.
+pub fn tunnel_findings<'a>(
+    results: impl Iterator<Item = (NodeId, &'a TunnelResult)>,
+    names: &BTreeMap<NodeId, Name>,
+) -> Vec<ClusterFinding> {
+    let mut pairs = BTreeMap::<PairKey, (PairFault, &TunnelResult)>::new();
+    for (from, result) in results.filter(|(_, it)| !it.is_healthy() && names.contains_key(&it.node))
+    {
+        let fault = match result.loss_percent {
+            100 if result.is_one_way => PairFault::OneWay,
+            100 => PairFault::Blocked,
+            0 => PairFault::Mtu,
+            _ => PairFault::Loss,
+        };
+        let ports = (result.port, result.wireguard_port);
+        let reverse = (result.node, from, ports);
+        if pairs.get(&reverse).is_none_or(|(other, _)| *other > fault) {
+            pairs.remove(&reverse);
+            pairs.insert((from, result.node, ports), (fault, result));
+        }
+    }
+    let mut findings = Vec::new();
+    loop {
+        let mut counts = BTreeMap::<_, usize>::new();
+        for (&(from, to, ports), &(fault, _)) in &pairs {
+            *counts.entry((fault, ports, true, to)).or_default() += 1;
+            let is_receiver = fault != PairFault::OneWay;
+            *counts.entry((fault, ports, is_receiver, from)).or_default() += 1;
+        }
+        let most = counts
+            .into_iter()
+            .max_by_key(|(key, count)| (*count, key.2));
+        let Some(((fault, ports, is_receiver, centre), _)) = most else {
+            return findings;
+        };
+        let of_centre = pairs.extract_if(.., |&(from, to, of), &mut (kind, _)| {
+            let is_end = match fault {
+                PairFault::OneWay => centre == if is_receiver { to } else { from },
+                PairFault::Blocked | PairFault::Loss | PairFault::Mtu => {
+                    centre == from || centre == to
+                }
+            };
+            (kind, of) == (fault, ports) && is_end
+        });
+        let (mut others, mut results) = (BTreeSet::new(), Vec::new());
+        for ((from, to, _), (_, result)) in of_centre {
+            others.extend(names.get(if from == centre { &to } else { &from }));
+            results.push(result);
+        }
+        if let Some(name) = names.get(&centre) {
+            findings.push(ClusterFinding {
+                finding: describe((fault, is_receiver), name, &list(others), &results),
+                nodes: vec![name.clone()],
+            });
+        }
+    }
+}
+
+/// `results` is not empty, and has one pair of ports.
+fn describe(
+    (fault, is_receiver): (PairFault, bool),
+    node: &Name,
+    others: &str,
+    results: &[&TunnelResult],
+) -> Finding {
+    let port = results[0].wireguard_port.unwrap_or(results[0].port);
+    let open = format!(
+        "open UDP port {port} in the firewalls between them, such as the security groups of a cloud"
+    );
+    let between = format!("between {node} and {others}");
+    Check::Tunnels.problem(match fault {
+        PairFault::OneWay if is_receiver => {
+            format!("tunnel packets from {others} do not arrive at {node}: {open}")
+        }
+        PairFault::OneWay => {
+            format!("tunnel packets from {node} do not arrive at {others}: {open}")
+        }
+        PairFault::Blocked => format!("tunnel packets {between} do not arrive: {open}"),
+        PairFault::Loss => {
+            let lost = results.iter().map(|it| usize::from(it.loss_percent));
+            let lost = lost.sum::<usize>() / results.len();
+            format!(
+                "{lost} % of the tunnel probes {between} are lost: check the links and the load of these hosts"
+            )
+        }
+        PairFault::Mtu => {
+            let mtu = results.iter().filter_map(|it| it.path_mtu).min();
+            let mtu = mtu.unwrap_or_default();
+            let text = format!(
+                "large packets {between} do not arrive: the path allows networks an MTU of {mtu}, not {}; raise its MTU, or lower that of all overlay networks",
+                results[0].mtu
+            );
+            return (Check::Tunnels.problem(text))
+                .fixed_by(format!("weft network update NETWORK --option mtu={mtu}"));
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_blocked_node_among_many_is_one_finding() {
+        let status = ClusterStatus::new(reports(30, 7), Vec::new());
+
+        assert_eq!(status.findings.len(), 1);
+        let text = &status.findings[0].finding.text;
+        assert!(text.contains("and 26 more do not arrive at n7"), "{text}");
+    }
+
+    #[test]
+    fn known_cause_replaces_its_tunnels_and_equal_findings_are_grouped() {
+        let mut reports = reports(4, 2);
+        let firewall = Check::Firewall.problem("ufw").explaining(&[Check::Tunnels]);
+        for report in &mut reports[1..3] {
+            report.diagnosis.findings.push(firewall.clone());
+        }
+
+        let findings = ClusterStatus::new(reports, Vec::new()).findings;
+
+        assert_eq!(findings.len(), 1);
+        assert_eq!(list(&findings[0].nodes), "n2, n3");
+    }
+
+    /// Returns the reports of nodes of which one receives no tunnel packets.
+    fn reports(count: u64, deaf: u64) -> Vec<NodeReport> {
+        let result = |from, to| TunnelResult {
+            node: NodeId(to),
+            port: 4789,
+            wireguard_port: None,
+            rtt_us: None,
+            loss_percent: if from == deaf || to == deaf { 100 } else { 0 },
+            mtu: 1_450,
+            path_mtu: None,
+            is_one_way: to == deaf,
+            age_s: 0,
+        };
+        let report = |from| NodeReport {
+            node: NodeId(from),
+            name: Name::new(&format!("n{from}")).unwrap(),
+            diagnosis: Diagnosis::default(),
+            tunnels: (1..=count)
+                .filter(|to| *to != from)
+                .map(|to| result(from, to))
+                .collect(),
+        };
+        (1..=count).map(report).collect()
+    }
+}

@@ -1,0 +1,131 @@
+//! Reads the output of `iptables-save`.
+
+use std::collections::BTreeMap;
+
+use super::{Condition, Firewall, FirewallOwner, FirewallRule, PacketField, RuleAction, RuleTable};
+use crate::model::Family;
+
+/// Targets after which the packet continues with the next rule.
+const CONTINUING: [&str; 9] = [
+    "AUDIT", "CONNMARK", "CT", "LOG", "MARK", "NFLOG", "SET", "TCPMSS", "TRACE",
+];
+/// Matches that have no condition apart from their options.
+const KNOWN_MATCHES: [&str; 8] = [
+    "addrtype",
+    "comment",
+    "conntrack",
+    "iprange",
+    "multiport",
+    "state",
+    "tcp",
+    "udp",
+];
+
+impl Firewall {
+    /// Adds the tables that `PROGRAM-save` has printed.
+    pub fn add_iptables(&mut self, program: &str, family: Family, saved: &str) {
+        let mut tables: Vec<(&str, RuleTable)> = Vec::new();
+        for line in saved.lines() {
+            if let Some(name) = line.strip_prefix('*') {
+                let table = RuleTable {
+                    family: Some(family),
+                    inputs: Vec::new(),
+                    chains: BTreeMap::new(),
+                };
+                tables.push((name, table));
+            }
+            let Some((name, table)) = tables.last_mut() else {
+                continue;
+            };
+            match words(line).as_slice() {
+                [chain, policy, ..] if chain.starts_with(':') => {
+                    table.chains.insert(chain[1..].to_owned(), Vec::new());
+                    if *chain == ":INPUT" {
+                        let (program, name) = (program.to_owned(), (*name).to_owned());
+                        let owner = FirewallOwner::Iptables {
+                            program,
+                            table: name,
+                        };
+                        (table.inputs).push(("INPUT".to_owned(), owner, *policy == "ACCEPT"));
+                    }
+                }
+                ["-A", chain, options @ ..] => {
+                    let rule = read_rule(options, table);
+                    let rules = table.chains.entry((*chain).to_owned()).or_default();
+                    rules.extend(rule);
+                }
+                _ => {}
+            }
+        }
+        (self.tables).extend(tables.into_iter().map(|(_, table)| table));
+    }
+}
+
+/// Splits a line at spaces. A quoted text, which only comments and log prefixes have, becomes an empty word.
+fn words(line: &str) -> Vec<&str> {
+    let (mut words, mut rest) = (Vec::new(), line.trim());
+    while !rest.is_empty() {
+        let mut is_escaped = false;
+        let is_end = |c| {
+            let was_escaped = is_escaped;
+            is_escaped = c == '\\' && !was_escaped;
+            c == '"' && !was_escaped
+        };
+        let (word, after) = match rest.strip_prefix('"') {
+            Some(quoted) => ("", quoted.split_once(is_end).unwrap_or_default().1),
+            None => rest.split_once(' ').unwrap_or((rest, "")),
+        };
+        words.push(word);
+        rest = after.trim_start();
+    }
+    words
+}
+
+/// Returns `None` for a rule without a verdict.
+fn read_rule(options: &[&str], table: &RuleTable) -> Option<FirewallRule> {
+    let (mut conditions, mut is_negated) = (Vec::new(), false);
+    let mut options = options.iter().copied();
+    let action = loop {
+        let field = match options.next()? {
+            "!" => {
+                is_negated = true;
+                continue;
+            }
+            "-g" => break RuleAction::Goto(options.next()?.to_owned()),
+            "-j" => match options.next()? {
+                "DROP" | "REJECT" => break RuleAction::Drop,
+                "RETURN" => break RuleAction::Return,
+                chain if table.chains.contains_key(chain) => {
+                    break RuleAction::Jump(chain.to_owned());
+                }
+                target if CONTINUING.contains(&target) => return None,
+                _ => break RuleAction::Accept,
+            },
+            "-m" if KNOWN_MATCHES.contains(&options.next()?) => continue,
+            "--comment" => {
+                options.next();
+                continue;
+            }
+            "-p" => PacketField::Protocol,
+            "-i" => PacketField::Interface,
+            "-s" | "--src-range" => PacketField::Source,
+            "-d" | "--dst-range" => PacketField::Destination,
+            "--dport" | "--dports" => PacketField::Port,
+            "--state" | "--ctstate" | "--dst-type" => PacketField::Kind,
+            _ => {
+                is_negated = false;
+                conditions.push(Condition::unknown());
+                continue;
+            }
+        };
+        let mut values = options.next()?.to_owned();
+        if field == PacketField::Port {
+            values = values.replace(':', "-");
+        }
+        conditions.push(Condition {
+            is_negated: std::mem::take(&mut is_negated),
+            ..Condition::new(field, values.split(','))
+        });
+    };
+    Some(FirewallRule { conditions, action })
+}

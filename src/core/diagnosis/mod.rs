@@ -1,0 +1,236 @@
+//! Finds the causes of faults: on one host, between nodes, and on the path of a connection.
+//!
+//! The nodes gather facts, and these modules decide what they mean. [`Check`] is the one list of checks that `weft status`,
+//! `weft doctor` and the web page share.
+
+pub mod cluster;
+pub mod firewall;
+pub mod host;
+pub mod replicas;
+pub mod trace;
+
+use std::{collections::BTreeSet, fmt::Display};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Number of items that a text names.
+const NAMED_MAX: usize = 3;
+
+/// A subject that is checked, in the order from causes to their effects.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Check {
+    /// Features of the kernel, and the permissions to use them.
+    Kernel,
+    /// Other programs on Weft's ports.
+    Ports,
+    /// Rules of nftables, iptables, ufw and firewalld.
+    Firewall,
+    /// The reverse path filter.
+    RpFilter,
+    /// The tables of neighbours and of tracked connections, and open files.
+    Limits,
+    /// The MTU of the underlay.
+    Mtu,
+    /// Routes that overlap a network.
+    Routes,
+    /// The wall clock.
+    Clock,
+    /// The Docker engine.
+    Engine,
+    /// A swarm that uses the same port for its tunnels.
+    Swarm,
+    /// The disk with the data directory.
+    Disk,
+    /// The certificate of the node.
+    Certificate,
+    /// The advertised addresses.
+    Address,
+    /// The UDP port of gossip.
+    Gossip,
+    /// Members that are down.
+    Members,
+    /// The Raft leader.
+    Leader,
+    /// Stored state, for example after a restore.
+    State,
+    /// Plugins.
+    Drivers,
+    /// The kernel state of networks.
+    Dataplane,
+    /// The tunnels to other nodes.
+    Tunnels,
+    /// DNS in containers.
+    Names,
+    /// Services, published ports and hosts in networks.
+    Services,
+    /// A check of a newer version.
+    #[serde(other)]
+    Other,
+}
+
+/// The effect of a fault.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// A function of the node does not work.
+    Problem,
+    /// The node tolerates it, or another node has it.
+    Warning,
+}
+
+/// A fault.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Finding {
+    /// Its effect.
+    pub severity: Severity,
+    /// The check that has found it.
+    pub check: Check,
+    /// What is wrong, and what to do unless `command` does it.
+    pub text: String,
+    /// The shell command that corrects it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+    /// The checks that fail because of it. Their findings are left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub explains: Vec<Check>,
+}
+
+/// A check that could not run.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SkippedCheck {
+    /// The check.
+    pub check: Check,
+    /// Why it could not run.
+    pub reason: String,
+}
+
+/// `GET /v1/diagnosis`: the result of all checks of a host.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Diagnosis {
+    /// The faults.
+    pub findings: Vec<Finding>,
+    /// The checks that could not run. All others without a finding have passed.
+    pub skipped: Vec<SkippedCheck>,
+}
+
+impl Check {
+    /// All checks of this version.
+    pub const ALL: [Self; 22] = [
+        Self::Kernel,
+        Self::Ports,
+        Self::Firewall,
+        Self::RpFilter,
+        Self::Limits,
+        Self::Mtu,
+        Self::Routes,
+        Self::Clock,
+        Self::Engine,
+        Self::Swarm,
+        Self::Disk,
+        Self::Certificate,
+        Self::Address,
+        Self::Gossip,
+        Self::Members,
+        Self::Leader,
+        Self::State,
+        Self::Drivers,
+        Self::Dataplane,
+        Self::Tunnels,
+        Self::Names,
+        Self::Services,
+    ];
+
+    /// Returns a problem that this check has found.
+    pub fn problem(self, text: impl Into<String>) -> Finding {
+        Finding {
+            severity: Severity::Problem,
+            check: self,
+            text: text.into(),
+            command: None,
+            explains: Vec::new(),
+        }
+    }
+
+    /// Returns a warning of this check.
+    pub fn warning(self, text: impl Into<String>) -> Finding {
+        Finding {
+            severity: Severity::Warning,
+            ..self.problem(text)
+        }
+    }
+}
+
+impl Finding {
+    /// Adds the command that corrects it.
+    #[must_use]
+    pub fn fixed_by(mut self, command: impl Into<String>) -> Self {
+        self.command = Some(command.into());
+        self
+    }
+
+    /// Adds checks that fail because of it.
+    #[must_use]
+    pub fn explaining(mut self, checks: &[Check]) -> Self {
+        self.explains.extend(checks);
+        self
+    }
+
+    /// Returns the text with the command, in one line.
+    pub fn in_one_line(&self) -> String {
+        match &self.command {
+            Some(command) => format!("{}: run `{command}`", self.text),
+            None => self.text.clone(),
+        }
+    }
+}
+
+impl Diagnosis {
+    /// Records that a check could not run.
+    pub fn skip(&mut self, check: Check, reason: impl Into<String>) {
+        let reason = reason.into();
+        self.skipped.push(SkippedCheck { check, reason });
+    }
+
+    /// Removes the findings that others explain, and sorts the remaining ones.
+    pub fn keep_causes(&mut self) {
+        let explained = self.findings.iter().flat_map(|it| it.explains.clone());
+        let explained: BTreeSet<Check> = explained.collect();
+        self.findings.retain(|it| !explained.contains(&it.check));
+        self.findings.sort();
+        for check in explained {
+            self.skip(check, "depends on another finding");
+        }
+    }
+}
+
+/// Returns the first items, and the number of the others.
+pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let mut items = items.into_iter();
+    let named = items.by_ref().take(NAMED_MAX).map(|it| it.to_string());
+    let named = named.collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+/// Quotes a word for a shell, if it needs that.
+pub fn quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+    match word.chars().all(is_plain) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+/// Returns the name of a variant in JSON.
+pub fn label(variant: impl Serialize) -> String {
+    let value = serde_json::to_value(variant).unwrap_or_default();
+    value.as_str().unwrap_or_default().to_owned()
+}
