@@ -238,7 +238,6 @@ impl Cluster {
     /// Adds a node without starting it, and returns its index.
     pub fn add(&mut self) -> anyhow::Result<usize> {
         let at = self.nodes.len();
-        ensure!(at < NODES_MAX || self.underlay.is_none(), "too many nodes");
         let number = at + 1;
         let address = match &self.underlay {
             Some(underlay) => underlay.address(at),

@@ -84,8 +84,21 @@ impl Controller {
             tunnels: (CLUSTER_TUNNELS.0 / count).max(CLUSTER_TUNNELS.1),
             depth: depth(count * count),
         };
-        let (reports, silent) = Self::ask_all(&members, |it| self.ask(it, &query)).await;
-        Ok(ClusterStatus::new(reports.into_values().collect(), silent))
+        let ask = |member| self.ask::<NodeReport>(member, &query);
+        let (mut reports, silent) = Self::ask_all(&members, ask).await;
+        let status = ClusterStatus::new(reports.values().cloned().collect(), silent);
+        if (status.findings.iter()).all(|it| it.finding.check != Check::Tunnels) {
+            return Ok(status);
+        }
+        // The probes of all nodes at once may have overloaded one. So only the nodes that saw a fault measure again.
+        let has_fault = |report: &NodeReport| report.tunnels.iter().any(|it| !it.is_healthy());
+        let mut again = self.asked_members().await?;
+        again.retain(|node, _| reports.get(node).is_some_and(has_fault));
+        reports.extend(Self::ask_all(&again, |it| self.ask(it, &query)).await.0);
+        Ok(ClusterStatus::new(
+            reports.into_values().collect(),
+            status.silent,
+        ))
     }
 
     /// Runs the checks of the host, which `weft status` needs on top of [`Self::status`].

@@ -161,7 +161,9 @@ impl TunnelMeasurement {
             return Vec::new();
         }
         let mut sizes = vec![SMALL];
-        if self.depth != ProbeDepth::Reachability && self.largest() < self.full() {
+        // Large probes would fill the socket of a node that does not answer because it is overloaded.
+        let needs_large = self.largest() < self.full() && (round == 0 || self.largest() > 0);
+        if needs_large && self.depth != ProbeDepth::Reachability {
             let smaller = PATH_MTUS.into_iter().chain(TINY_MTUS);
             let mut smaller = smaller.filter(|size| *size < self.full());
             sizes.push(self.full());

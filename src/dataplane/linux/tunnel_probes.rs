@@ -31,6 +31,8 @@ use crate::{
 
 /// Maximum number of received probes that wait to be read. Others wait in their sockets.
 pub(super) const RECEIVED_MAX: usize = 64;
+/// Size of the receive buffer in bytes: enough for the probes of all members while this daemon waits for a processor.
+const RECEIVE_BUFFER: usize = 1 << 20;
 /// Pause before the socket is opened again, after its interface was removed or before it exists.
 const REOPEN: Duration = Duration::from_secs(1);
 /// Nearest bridge group address.
@@ -105,6 +107,8 @@ async fn open(namespace: &File) -> io::Result<UdpSocket> {
         let protocol = Protocol::from(i32::from(ETHERTYPE.to_be()));
         let socket = Socket::new(Domain::from(libc::AF_PACKET), Type::DGRAM, Some(protocol))?;
         socket.set_nonblocking(true)?;
+        // In a user namespace the default size remains.
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER);
         bind(socket.as_raw_fd(), &address)?;
         // Reading works as for any datagram socket.
         UdpSocket::from_std(std::net::UdpSocket::from(OwnedFd::from(socket)))
