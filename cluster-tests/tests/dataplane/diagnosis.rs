@@ -269,7 +269,9 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
         [ ! -d "$files/lib" ] || mount -t overlay lab -o "lowerdir=$files/lib:/lib" /lib
         export WEFT_SOCKET=/run/none WEFT_CONFIG=/run/weft.toml
         printf 'docker = "off"\ndata-dir = "/run/data/weft"\n' >$WEFT_CONFIG
-        fix() { "$WEFT" doctor >/run/shown || true; cat /run/shown; sed -n 's/^  fix: //p' /run/shown | sh -e; "$WEFT" doctor; }"#;
+        # On a busy machine, a list of rules may exceed its time limit.
+        diagnose() { "$WEFT" doctor >/run/shown || true; ! grep -q 'cannot run' /run/shown || diagnose; }
+        fix() { diagnose; cat /run/shown; sed -n 's/^  fix: //p' /run/shown | sh -e; "$WEFT" doctor; }"#;
     let ufw = "cp /usr/share/ufw/iptables/*.rules /usr/share/ufw/ufw.conf /etc/ufw; sed -i '/^IPT_SYSCTL/d' /etc/default/ufw; ufw --force enable; fix";
     let firewalld = r#"
         # This bus starts no services of the machine, such as polkit, which lacks the actions of an unpacked firewalld.

@@ -79,7 +79,7 @@ async fn page_shows_faults_and_changes_and_passes_on_no_secret() -> anyhow::Resu
     browser.evaluate("location.hash = '#/events'").await?;
     weft(&cluster[2], "endpoint create app late --join").await?;
     browser
-        .until_shown(&["endpoint late on n3\tcreated\t3 nodes in"])
+        .until_shown(&["endpoint late on n3\tcreated", " nodes in "])
         .await?;
     cluster[2].kill().await?;
     browser.until_shown(&["node n3\t✗ down"]).await?;

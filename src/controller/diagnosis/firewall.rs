@@ -22,11 +22,21 @@ pub(super) async fn read(inspector: &Inspector, families: &[Family]) -> Result<F
         // The kernel may have no nftables.
         has_chains => has_chains.unwrap_or_default(),
     };
-    let (mut firewall, mut is_read, mut failure) = (Firewall::default(), false, None);
-    let mut list = async |line: String| {
-        let listed = run_program(Some(inspector), &line).await;
-        is_read |= listed.is_ok();
-        listed.map_err(|error| failure = Some(format!("cannot run `{line}`: {error}")))
+    let (mut firewall, mut is_read, mut missing) = (Firewall::default(), false, None);
+    // A host needs only the program that has written its rules.
+    let mut list = async |line: String| match run_program(Some(inspector), &line).await {
+        Ok(listed) => {
+            is_read = true;
+            Ok(Some(listed))
+        }
+        Err(error) => {
+            let reason = format!("cannot run `{line}`: {error}");
+            if error.kind() != io::ErrorKind::NotFound {
+                return Err(reason);
+            }
+            missing = Some(reason);
+            Ok(None)
+        }
     };
     for family in families {
         let iptables = if *family == Family::V4 {
@@ -40,16 +50,16 @@ pub(super) async fn read(inspector: &Inspector, families: &[Family]) -> Result<F
         ];
         for (backend, _) in backends.into_iter().filter(|(_, has_rules)| *has_rules) {
             let program = format!("{iptables}-{backend}");
-            if let Ok(saved) = list(format!("{program}-save")).await {
+            if let Some(saved) = list(format!("{program}-save")).await? {
                 firewall.add_iptables(&program, *family, &saved);
             }
         }
     }
-    if has_chains && let Ok(listed) = list("nft --json list ruleset".to_owned()).await {
+    if has_chains && let Some(listed) = list("nft --json list ruleset".to_owned()).await? {
         let added = firewall.add_nftables(&listed);
         added.map_err(|error| format!("the output of nft is invalid: {error}"))?;
     }
-    failure.filter(|_| !is_read).map_or(Ok(firewall), Err)
+    missing.filter(|_| !is_read).map_or(Ok(firewall), Err)
 }
 
 /// Runs a command of words without spaces, in a namespace or on the host. Returns its output.
