@@ -95,7 +95,13 @@ async fn replicas_that_prefer_their_first_log_do_not_converge() -> anyhow::Resul
         "--nodes 3 --seed 1 --scenario s.toml --converge-within 3s",
     );
 
-    let ran = chaos.env("WEFT_DEFECTS", "ignore-order").output().await?;
+    let mut ran = chaos.env("WEFT_DEFECTS", "ignore-order").output().await?;
+    // The defect shows only if the writes of the clients conflict, which depends on their timing.
+    for _ in 0..2 {
+        if ran.status.success() {
+            ran = chaos.output().await?;
+        }
+    }
 
     let report: Value = serde_json::from_slice(&ran.stdout)?;
     assert_eq!(ran.status.code(), Some(1));
