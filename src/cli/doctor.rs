@@ -23,6 +23,7 @@ use crate::{
     daemon::default_source,
     dataplane::Kernel,
     runtimes::docker::engine,
+    store::FILE_NAME,
 };
 
 /// Time limit for the answers of the Docker engine.
@@ -65,22 +66,36 @@ pub(super) async fn diagnose(
     config: Option<&Path>,
 ) -> Result<Diagnosis, CliError> {
     // Only the status is answered while the daemon starts.
-    let asked = async { client.status().await.map(|_| client.diagnosis()) };
-    let error = match asked.await {
-        Ok(diagnosis) => match diagnosis.await {
+    let (version, error) = match client.status().await {
+        Ok(status) => match client.diagnosis().await {
             Ok(diagnosis) => return Ok(diagnosis),
-            Err(error) => error,
+            Err(error) => (Some(status.version), error),
         },
-        Err(error) => error,
+        Err(error) => (None, error),
     };
     let host = HostDefaults::here();
     let config = Config::resolve(Layer::default().with_file(config, &host)?, &host)?;
     let has_daemon = !matches!(error, ClientError::NoDaemon { .. });
     let mut diagnosis = check_without_daemon(&config, &host, has_daemon).await;
-    if has_daemon {
-        let text = format!("the daemon cannot run its checks: {error}");
-        diagnosis.findings.push(Check::State.problem(text));
-    }
+    let own = env!("CARGO_PKG_VERSION");
+    diagnosis.findings.extend(match version {
+        Some(version) if version != own => {
+            let text = format!("the daemon runs another release, and its checks need weft {own}");
+            Some(
+                Check::State
+                    .warning(text)
+                    .fixed_by("systemctl restart weft"),
+            )
+        }
+        _ if has_daemon => {
+            Some(Check::State.problem(format!("the daemon cannot run its checks: {error}")))
+        }
+        _ => config.data_dir.join(FILE_NAME).exists().then(|| {
+            let (data, socket) = (config.data_dir.display(), client.socket().display());
+            let text = format!("{data} has the data of a node, but no daemon answers at {socket}");
+            Check::State.problem(text).fixed_by("systemctl start weft")
+        }),
+    });
     diagnosis.findings.sort();
     Ok(diagnosis)
 }

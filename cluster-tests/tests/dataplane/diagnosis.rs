@@ -4,7 +4,8 @@ use std::{net::TcpListener, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, FakeClock, Namespace, Node, Observation, Underlay, inside, open_in, run, until,
+    Cluster, FakeClock, Namespace, Node, Observation, Release, Underlay, inside, open_in, run,
+    until,
 };
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt, process::Command};
@@ -238,6 +239,87 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and the program of the previous release"]
+async fn trace_follows_an_encrypted_network_and_names_an_older_node() -> anyhow::Result<()> {
+    let mut cluster = super::encryption::start(Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "--encrypted").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    let _server = Backend::start(&cluster[1], "server").await?;
+    let (second, trace) = (
+        cluster.underlay()?.host(1).path(),
+        format!("trace {TO_SERVER}"),
+    );
+    until_printed(&cluster[0], &trace, 0, &[" encrypted, UDP port 9339"]).await?;
+
+    // The port of WireGuard, and that of VXLAN inside it.
+    for port in [9339, 4789] {
+        let chain = "add chain inet own in { type filter hook input priority 0; }";
+        let rule = format!("add rule inet own in udp dport {port} drop");
+        shell(
+            &second,
+            &format!("nft 'add table inet own; {chain}; {rule}'"),
+        )?;
+        let cause = format!("to {port}/udp");
+        let fix = until_failed(&cluster[0], TO_SERVER, "filter", &cause).await?;
+        shell(&second, &fix)?;
+        until_passed(&cluster[0], TO_SERVER).await?;
+    }
+
+    let previous = Release::PREVIOUS.program()?;
+    cluster[1].restart_with(Path::new(&previous)).await?;
+    let older = "it runs weft 0.2.0";
+    until_printed(&cluster[0], &trace, 0, &[older, "ok      probe"]).await?;
+    until_printed(&cluster[0], "status --all --check", 6, &[older]).await?;
+    let mut doctor = Command::new(WEFT);
+    doctor.arg("--socket").arg(cluster[1].client().socket());
+    doctor.arg("doctor");
+    let shown = run(doctor, b"").await?.stdout;
+    ensure!(
+        shown.contains("warning: state\n  the daemon runs another release"),
+        "{shown}"
+    );
+    cluster.end().await
+}
+
+/// The limit applies to all namespaces of a kernel, so the test repeats itself in a guest.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and the packages of cluster-tests/guest"]
+async fn before_release_full_neighbour_table_is_named() -> anyhow::Result<()> {
+    if std::env::var_os("IN_GUEST").is_none() {
+        let mut guest = Command::new("./guest");
+        guest.arg(std::env::current_exe()?);
+        guest.args(["--ignored", "full_neighbour_table"]);
+        ensure!(guest.status().await?.success());
+        return Ok(());
+    }
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let client = join(&cluster, 0, "app", "client").await?;
+    let _server = Backend::start(&cluster[1], "server").await?;
+    until_passed(&cluster[0], TO_SERVER).await?;
+    // The nodes stay connected, so that only the containers have the fault.
+    for at in 0..2 {
+        let pin = "ip neighbour show dev u0 | while read -r to _ mac _; do ip neighbour replace $to lladdr $mac dev u0; done";
+        shell(&cluster.underlay()?.host(at).path(), pin)?;
+    }
+    client.sandbox.ip(&["neighbour", "flush", "all"])?;
+    // The kernel evicts no entry that is still being resolved.
+    let crowd = Namespace::create()?;
+    let fill = "ip link add a up type veth peer name b; ip link set b up; ip address add 10.99.0.1/16 dev a
+        sysctl -w net.ipv4.neigh.a.retrans_time_ms=600000
+        bash -c 'for to in 10.99.{1..5}.{1..250}; do echo >/dev/udp/$to/9; done || true' 2>/dev/null";
+
+    shell(&crowd.path(), fill)?;
+
+    let cause = "the neighbour table is full";
+    until_failed(&cluster[0], TO_SERVER, "probe", cause).await?;
+    let fix = until_only(&cluster[0], "doctor", "limits", cause).await?;
+    shell(Path::new("/proc/1/ns/net"), &fix)?;
+    until_passed(&cluster[0], TO_SERVER).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and faketime"]
 async fn doctor_names_a_wrong_clock_and_a_wrong_address() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
@@ -282,6 +364,14 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
         fix"#;
     let host = "ip link set u0 mtu 1300; mount -t tmpfs -o ro lab /run/data; echo 'listen = \"192.0.2.1:9338\"' >>$WEFT_CONFIG; fix; [ ! -e /run/data/weft ]";
     let port = "busybox nc -l -p 9338 -e true & until grep -q :247A /proc/net/tcp*; do sleep 0.1; done; ! \"$WEFT\" doctor";
+    let stopped = r#"mkdir /run/data/weft; touch /run/data/weft/weft.redb; ! "$WEFT" doctor"#;
+    // iptables cannot list the first rule, and is not asked for the second.
+    let mixed = "nft 'add table ip filter; add chain ip filter INPUT { type filter hook input priority 0; }; add rule ip filter INPUT udp dport { 1, 4789 } drop'; fix";
+    let without_nft = r#"
+        iptables-nft -A INPUT -j ACCEPT
+        nft 'add table inet own; add chain inet own in { type filter hook input priority 0; policy drop; }'
+        mount --bind /dev/null "$(command -v nft)"
+        "$WEFT" doctor | grep 'firewall *not checked'"#;
     let ports = "drops the packets of other nodes to 9338/tcp, 4789/udp, 9338/udp";
 
     for (script, causes) in [
@@ -289,6 +379,9 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
         (firewalld, &[&format!("firewalld {ports}")]),
         (host, &["u0 has MTU 1300", "/run/data is read-only"]),
         (port, &["uses port 9338/tcp"]),
+        (stopped, &["no daemon answers"]),
+        (mixed, &["to 4789/udp"]),
+        (without_nft, &[]),
     ] {
         let underlay = Underlay::create(1)?;
         let mut command = Command::new("nsenter");

@@ -94,6 +94,12 @@ async fn address_is_kept(host: &mut EngineHost) -> anyhow::Result<()> {
         }
     }
     host.stop_engine()?;
+    until("doctor reports the engine", async || {
+        let shown = host.weft(&["doctor"]).await?.stdout;
+        let is_reported = shown.contains("fix: systemctl start docker");
+        Ok(Observation::when(is_reported, || shown))
+    })
+    .await?;
     host.start_engine()?;
     host.until_engine().await?;
     let after_restart = address(host).await?;

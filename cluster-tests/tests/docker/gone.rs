@@ -19,6 +19,8 @@ pub(super) async fn conflicting_swarm_is_reported(engines: &Engines) -> anyhow::
     }
     let checked = third.weft(&["status", "--check"]).await?;
     anyhow::ensure!(checked.code == Some(5), "{checked:?}");
+    let diagnosed = third.weft(&["doctor"]).await?.stdout;
+    anyhow::ensure!(diagnosed.contains("problem: swarm"), "{diagnosed}");
     third.docker(&["swarm", "leave", "--force"]).await?.done()?;
     Ok(())
 }

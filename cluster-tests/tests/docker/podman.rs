@@ -45,11 +45,22 @@ async fn labels_and_health_define_a_service(engines: &Engines) -> anyhow::Result
     let (other, host) = (&engines.hosts()[0], &engines.hosts()[1]);
     // Without systemd, Podman runs a check only on request.
     let run = "podman run --detach --network app --name api1 --label weft.service=api \\
+        --label weft.sticky=true --label weft.ports=81:80 \\
         --health-cmd 'cat /ready' --health-retries 1 box sleep 900";
 
     host.podman(run, "").await?;
 
     until_ready(other, 0).await?;
+    let spec = other.client().service("app", "api").await?.spec;
+    ensure!(spec.sticky && spec.ports == ["81:80".parse()?].into());
+    let traced = other
+        .weft(&["trace", "api1", "web", "--port", "80"])
+        .await?;
+    ensure!(traced.done()?.contains("ok      probe"), "{traced:?}");
+    let traced = other
+        .weft(&["trace", "web", "api1", "--port", "80"])
+        .await?;
+    ensure!(traced.stdout.contains("no program in api1"), "{traced:?}");
     for (change, ready) in [("touch", 1), ("rm", 0)] {
         let check = format!(
             "podman exec api1 busybox {change} /ready; podman healthcheck run api1 || true"

@@ -104,6 +104,11 @@ async fn unhealthy_container_gets_no_requests(engines: &Engines) -> anyhow::Resu
 
     until_ready(&engines.hosts()[0], 2).await?;
     ensure!(answers(engines).await?.len() == 2);
+    let trace = ["trace", "shop_web_1@h3", "web", "--port", "80"];
+    let traced = engines.hosts()[0].weft(&trace).await?;
+    for part in ["web resolves to", "on h2 is unhealthy", "to the service in"] {
+        ensure!(traced.done()?.contains(part), "{traced:?}");
+    }
     rename("/page", "/www/index.html").await?;
     until_served_by_all(engines).await
 }

@@ -101,6 +101,22 @@ async fn node_with_expired_certificate_rejoins_with_a_token() -> anyhow::Result<
 
 #[tokio::test]
 #[ignore = "slow; .ci/run runs it"]
+async fn doctor_names_a_certificate_that_no_leader_renews() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_with_env(WEFT, 2, SHORT_LIVED).await?;
+
+    cluster[0].kill().await?;
+
+    until("doctor reports the certificate", async || {
+        let shown = cluster[1].run(&["doctor"]).await?.stdout;
+        Ok(Observation::when(shown.contains(": certificate"), || shown))
+    })
+    .await?;
+    cluster.stop_quietly();
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow; .ci/run runs it"]
 async fn cluster_starts_after_all_certificates_have_expired() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_with_env(WEFT, 3, SHORT_LIVED).await?;
     let expires = certificate(&cluster[2]).await?.expires;

@@ -12,54 +12,61 @@ use crate::{
 /// Time limit of a program, and the maximum length of its output. At either limit, it is killed.
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
 const OUTPUT_MAX: u64 = 32 << 20;
+/// Part of the comment that iptables prints instead of a table with rules of `nft`.
+const INCOMPATIBLE: &str = "incompatible";
 
-/// Returns the rules for these families, or why they cannot be read. Without rules, no program runs.
-pub(super) async fn read(inspector: &Inspector, families: &[Family]) -> Result<Firewall, String> {
-    let has_chains = match inspector.has_input_chains().await {
+/// Returns the rules for these families, and why some of them cannot be read. Without rules, no program runs.
+pub(super) async fn read(inspector: &Inspector, families: &[Family]) -> (Firewall, Option<String>) {
+    let mut firewall = Firewall::default();
+    let read = read_into(&mut firewall, inspector, families).await;
+    (firewall, read.err())
+}
+
+async fn read_into(
+    firewall: &mut Firewall,
+    inspector: &Inspector,
+    families: &[Family],
+) -> Result<(), String> {
+    let chains = match inspector.input_chains(families).await {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err("needs root".to_owned());
         }
         // The kernel may have no nftables.
-        has_chains => has_chains.unwrap_or_default(),
+        chains => chains.unwrap_or_default(),
     };
-    let (mut firewall, mut is_read, mut missing) = (Firewall::default(), false, None);
-    // A host needs only the program that has written its rules.
-    let mut list = async |line: String| match run_program(Some(inspector), &line).await {
-        Ok(listed) => {
-            is_read = true;
-            Ok(Some(listed))
-        }
-        Err(error) => {
-            let reason = format!("cannot run `{line}`: {error}");
-            if error.kind() != io::ErrorKind::NotFound {
-                return Err(reason);
-            }
-            missing = Some(reason);
-            Ok(None)
-        }
+    let list = async |line: &str| {
+        let listed = run_program(Some(inspector), line).await;
+        listed.map_err(|error| format!("cannot run `{line}`: {error}"))
     };
+    let (mut needs_nft, mut outcome) = (chains.contains(&None), Ok(()));
     for family in families {
-        let iptables = if *family == Family::V4 {
-            "iptables"
-        } else {
-            "ip6tables"
+        let iptables = match family {
+            Family::V4 => "iptables",
+            Family::V6 => "ip6tables",
         };
-        let backends = [
-            ("nft", has_chains),
-            ("legacy", inspector.has_legacy_tables(*family).await),
-        ];
-        for (backend, _) in backends.into_iter().filter(|(_, has_rules)| *has_rules) {
-            let program = format!("{iptables}-{backend}");
-            if let Some(saved) = list(format!("{program}-save")).await? {
-                firewall.add_iptables(&program, *family, &saved);
+        if chains.contains(&Some(*family)) {
+            let program = format!("{iptables}-nft");
+            match list(&format!("{program}-save")).await {
+                Ok(saved) => {
+                    needs_nft |= saved.contains(INCOMPATIBLE);
+                    firewall.add_iptables(&program, *family, &saved);
+                }
+                Err(_) => needs_nft = true,
+            }
+        }
+        if inspector.has_legacy_tables(*family).await {
+            let program = format!("{iptables}-legacy");
+            match list(&format!("{program}-save")).await {
+                Ok(saved) => firewall.add_iptables(&program, *family, &saved),
+                Err(reason) => outcome = Err(reason),
             }
         }
     }
-    if has_chains && let Some(listed) = list("nft --json list ruleset".to_owned()).await? {
-        let added = firewall.add_nftables(&listed);
+    if needs_nft {
+        let added = firewall.add_nftables(&list("nft --json list ruleset").await?);
         added.map_err(|error| format!("the output of nft is invalid: {error}"))?;
     }
-    missing.filter(|_| !is_read).map_or(Ok(firewall), Err)
+    outcome
 }
 
 /// Runs a command of words without spaces, in a namespace or on the host. Returns its output.

@@ -71,14 +71,16 @@ async fn gather(setup: &HostSetup, diagnosis: &mut Diagnosis) -> io::Result<Host
     let packets = setup.packets(underlay.as_ref().map(|it| &it.interface));
     let mut families = Vec::from(Family::BOTH);
     families.retain(|family| packets.iter().any(|it| it.family == *family));
-    let firewall = firewall::read(&inspector, &families).await;
-    let firewall = firewall.map_err(|reason| diagnosis.skip(Check::Firewall, reason));
+    let (firewall, unread) = firewall::read(&inspector, &families).await;
+    if let Some(reason) = unread {
+        diagnosis.skip(Check::Firewall, reason);
+    }
     let data = setup.data.clone();
     let (disk, files) = spawn_blocking(move || (disk(&data), open_files())).await?;
     let mut tables = inspector.tables().await?;
     tables.extend(files);
     Ok(HostFacts {
-        firewall: firewall.unwrap_or_default(),
+        firewall,
         packets,
         own_port: setup.port,
         underlay,

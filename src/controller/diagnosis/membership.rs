@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use crate::{
     controller::NamedMember,
     core::{
-        diagnosis::{Check, Finding, host::UNREACHABLE},
+        diagnosis::{Check, Finding, host::UNREACHABLE, list},
         membership::MemberStatus,
         model::{Name, NodeId},
         node::{ClockComparison, NodeStats},
@@ -142,12 +142,7 @@ impl<'a> BorrowedNodeNames<'a> {
     }
 
     fn list(&self, nodes: &[NodeId]) -> String {
-        let named = nodes.iter().take(NAMED_MAX).map(|node| self.name_of(*node));
-        let named = named.collect::<Vec<_>>().join(", ");
-        match nodes.len().saturating_sub(NAMED_MAX) {
-            0 => named,
-            more => format!("{named} and {more} other nodes"),
-        }
+        list(nodes.iter().map(|node| self.name_of(*node)))
     }
 }
 
@@ -192,7 +187,7 @@ mod tests {
         assert!(
             problems[0]
                 .text
-                .contains("and 2 other nodes do not arrive: open UDP port 9338 on this")
+                .contains("and 2 more do not arrive: open UDP port 9338 on this")
         );
         assert!(
             problems[1]

@@ -122,14 +122,15 @@ impl Controller {
             setup.tunnel_ports.insert(TunnelSettings::PORT);
         }
         for network in networks {
+            let port = TunnelSettings::port_of(&network);
             match is_encrypted(&network.options) {
                 true => {
                     setup
                         .tunnel_ports
                         .extend(wireguard.as_ref().map(|it| it.endpoint.port()));
-                    setup.encrypted_ports.insert(tunnel_port(&network))
+                    setup.encrypted_ports.insert(port)
                 }
-                false => setup.tunnel_ports.insert(tunnel_port(&network)),
+                false => setup.tunnel_ports.insert(port),
             };
         }
         Ok(check_host(&setup).await)
@@ -311,11 +312,6 @@ pub(crate) fn engine_findings(engine: &EngineView) -> Vec<Finding> {
                 .map(|it| Check::Swarm.problem(it)),
         )
         .collect()
-}
-
-pub(super) fn tunnel_port(network: &NetworkRecord) -> u16 {
-    let option = network.options.get("vxlan_port");
-    (option.and_then(|port| TunnelSettings::read_port(port))).unwrap_or(TunnelSettings::PORT)
 }
 
 fn depth(tunnels: usize) -> ProbeDepth {

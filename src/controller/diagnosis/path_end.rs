@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{firewall, node::tunnel_port};
+use super::firewall;
 use crate::{
     controller::{Controller, ControllerError},
     core::{
@@ -22,7 +22,7 @@ use crate::{
             trace::{EndFacts, EndQuery, KernelFacts, ProbeQuery, SandboxFacts},
         },
         model::{Family, NetworkRecord, Port, PortProtocol},
-        overlay::{ComparedItem, ProbeDepth, StateItemKind, is_encrypted},
+        overlay::{ComparedItem, ProbeDepth, StateItemKind, TunnelSettings, is_encrypted},
     },
     dataplane::{Inspector, OpenSandbox, Pinger},
     dns,
@@ -66,7 +66,10 @@ impl Controller {
             self.measure_tunnels(Some(query.peer_node), usize::MAX, ProbeDepth::Thorough),
             Box::pin(self.check_own_host()),
         )?;
-        let used = (tunnel_port(&network), is_encrypted(&network.options));
+        let used = (
+            TunnelSettings::port_of(&network),
+            is_encrypted(&network.options),
+        );
         let mut tunnels = tunnels.into_iter();
         Ok(EndFacts {
             tunnel: tunnels
@@ -193,8 +196,8 @@ async fn inspect(
             source: Some(peer),
             destination: Some(own),
         };
-        let firewall = firewall::read(&inspector, &[packet.family]).await;
-        let owner = firewall.unwrap_or_default().dropping(&packet).pop();
+        let (firewall, _unread) = firewall::read(&inspector, &[packet.family]).await;
+        let owner = firewall.dropping(&packet).pop();
         facts.firewall = owner.map(|it| (it.describe(), it.command([port].into_iter())));
     }
     Ok(facts)

@@ -396,10 +396,7 @@ impl Services {
     ) -> Result<(), ControllerError> {
         let own = self.handle.own_state().await?.identity.addr.port();
         let networks = self.context.network_list().await?;
-        let options = networks
-            .iter()
-            .filter_map(|it| it.options.get("vxlan_port"));
-        let tunnels = options.filter_map(|port| TunnelSettings::read_port(port));
+        let tunnels = networks.iter().map(TunnelSettings::port_of);
         let tunnels: BTreeSet<u16> = tunnels.chain([TunnelSettings::PORT]).collect();
         let is_own = |port: &Port| {
             port.number == own

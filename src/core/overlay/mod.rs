@@ -35,7 +35,7 @@ pub use tunnel_measurement::{ProbeDepth, TunnelMeasurement, TunnelResult};
 pub use tunnel_probes::{PacketSize, Probe, Tunnel, TunnelFault, TunnelProbes};
 
 use self::changes::{ChangedEndpoints, Usage, destinations};
-use super::model::{EndpointId, Mac, PeerRecord, Prefix, Subnet, Vni, Vtep};
+use super::model::{EndpointId, Mac, NetworkRecord, PeerRecord, Prefix, Subnet, Vni, Vtep};
 
 /// Settings of a network's tunnels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +59,8 @@ impl TunnelSettings {
     pub const MTU_MIN: u32 = 1280;
     /// Maximum MTU of an Ethernet-like link.
     pub const MTU_MAX: u32 = 65_535 - Self::OVERHEAD;
+    /// The option of a network with its port.
+    pub const PORT_OPTION: &str = "vxlan_port";
     /// Ports that a user can choose: neither privileged nor ephemeral ports (RFC 6335 §6).
     const PORTS: RangeInclusive<u16> = 1_024..=49_151;
 
@@ -68,6 +70,12 @@ impl TunnelSettings {
             0 => Some(Self::PORT),
             port => Self::PORTS.contains(&port).then_some(port),
         }
+    }
+
+    /// Returns the VXLAN port of a network.
+    pub fn port_of(network: &NetworkRecord) -> u16 {
+        let option = network.options.get(Self::PORT_OPTION);
+        (option.and_then(|port| Self::read_port(port))).unwrap_or(Self::PORT)
     }
 }
 

@@ -34,6 +34,8 @@ use crate::core::{
 };
 
 const LOOPBACK: &str = "lo";
+/// The tables of iptables with the chain `INPUT`.
+const IPTABLES_TABLES: [&str; 4] = ["filter", "mangle", "nat", "security"];
 /// The files of the calling thread's network namespace.
 const NET: &str = "/proc/thread-self/net";
 
@@ -138,12 +140,25 @@ impl Inspector {
         Ok(tables)
     }
 
-    /// Returns whether a table of another program has a chain for incoming packets in nftables.
-    pub async fn has_input_chains(&self) -> io::Result<bool> {
+    /// Returns an item for each chain of another program in nftables that incoming packets of these families pass: the family if
+    /// iptables can list the chain, and otherwise `None`.
+    pub async fn input_chains(&self, families: &[Family]) -> io::Result<Vec<Option<Family>>> {
         let table = Table::in_namespace(self.namespace.try_clone()?, TableFamily::Inet, "");
-        let tables = table.with_input_chains().await;
+        let mut chains = Vec::new();
+        for family in families.iter().copied().map(Some).chain([None]) {
+            let listed = table.input_chains(match family {
+                Some(Family::V4) => TableFamily::Ip,
+                Some(Family::V6) => TableFamily::Ip6,
+                None => TableFamily::Inet,
+            });
+            let listed = listed.await?.into_iter();
+            let foreign = listed.filter(|(table, _)| !table.starts_with("weft"));
+            chains.extend(foreign.map(|(table, chain)| {
+                family.filter(|_| chain == "INPUT" && IPTABLES_TABLES.contains(&table.as_str()))
+            }));
+        }
         namespace::close_in_background(table);
-        Ok(tables?.iter().any(|name| !name.starts_with("weft")))
+        Ok(chains)
     }
 
     /// Returns whether the former implementation of iptables has tables of a family.

@@ -221,7 +221,7 @@ impl Directory {
         let failure = match theirs.first().zip(source) {
             Some((network, source)) => TraceStage::Name
                 .failed(format!(
-                    "the containers are in different networks: {name} is in {}, and {} in {own}",
+                    "the containers are in different networks: {name} is in {}, and {} in {own}; connect it there, with Docker or Podman",
                     list(&theirs),
                     source.describe()
                 ))
@@ -329,7 +329,7 @@ fn check_service(
     let container = &first.record.name;
     Err(match first.readiness.is_unhealthy {
         true => TraceStage::Service.failed(format!(
-            "{text}; `docker inspect {container}` on its node shows the output of its health check"
+            "{text}; on its node, `docker inspect {container}` or the same with `podman` shows the output of its health check"
         )),
         false => (TraceStage::Service.failed(text))
             .fixed_by(format!("weft endpoint drain {container} --undo")),

@@ -30,7 +30,7 @@ use super::{
         self, Attributes, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS,
         NFTA_SET_ELEM_LIST_SET, NFTA_SET_NAME, NFTA_TABLE,
     },
-    transaction::{NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM},
+    transaction::{NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_HOOK_HOOKNUM},
 };
 use crate::run_in_namespace;
 
@@ -166,20 +166,21 @@ impl Table {
         Ok(listener)
     }
 
-    /// Returns the names of all tables in the namespace that have a chain for incoming IP packets.
-    pub(in crate::linux) async fn with_input_chains(&self) -> io::Result<Vec<String>> {
-        let (mut names, input) = (Vec::new(), libc::NF_INET_LOCAL_IN.to_be_bytes());
-        for family in [TableFamily::Ip, TableFamily::Ip6, TableFamily::Inet] {
-            let all = Attributes::default();
-            let request = netlink::request(libc::NFT_MSG_GETCHAIN, libc::NLM_F_DUMP, family, &all);
-            for chain in self.exchange(&request).await? {
-                let hook = netlink::attribute(&chain, NFTA_CHAIN_HOOK);
-                if hook.and_then(|it| netlink::attribute(it, NFTA_HOOK_HOOKNUM)) == Some(&input) {
-                    names.extend(netlink::text(&chain, NFTA_TABLE).map(str::to_owned));
-                }
-            }
-        }
-        Ok(names)
+    /// Returns the names of the tables and chains for incoming packets, of one family in the whole namespace.
+    pub(in crate::linux) async fn input_chains(
+        &self,
+        family: TableFamily,
+    ) -> io::Result<Vec<(String, String)>> {
+        let (all, input) = (Attributes::default(), libc::NF_INET_LOCAL_IN.to_be_bytes());
+        let request = netlink::request(libc::NFT_MSG_GETCHAIN, libc::NLM_F_DUMP, family, &all);
+        let listed = self.exchange(&request).await?;
+        let names = listed.iter().filter_map(|chain| {
+            let hook = netlink::attribute(chain, NFTA_CHAIN_HOOK)?;
+            netlink::attribute(hook, NFTA_HOOK_HOOKNUM).filter(|it| *it == input)?;
+            let name = |kind| netlink::text(chain, kind).map(str::to_owned);
+            name(NFTA_TABLE).zip(name(NFTA_CHAIN_NAME))
+        });
+        Ok(names.collect())
     }
 
     /// Returns only the socket that owns the table after [`Transaction::add_owned_table`].

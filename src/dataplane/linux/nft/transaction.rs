@@ -12,7 +12,7 @@ use super::{
     },
 };
 
-const NFTA_CHAIN_NAME: u16 = 3;
+pub(super) const NFTA_CHAIN_NAME: u16 = 3;
 pub(super) const NFTA_CHAIN_HOOK: u16 = 4;
 const NFTA_CHAIN_TYPE: u16 = 7;
 pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
@@ -192,15 +192,24 @@ impl<'a> Transaction<'a> {
 
     /// Creates an empty set or map, unless it exists.
     pub fn add_set<K: Value, V: Value>(&mut self, set: &Map<K, V>) -> &mut Self {
+        self.add_set_with(set, if V::LENGTH > 0 { libc::NFT_SET_MAP } else { 0 })
+    }
+
+    /// Creates an empty set to which rules add elements, unless it exists.
+    pub fn add_dynamic_set<K: Value>(&mut self, set: &Set<K>) -> &mut Self {
+        self.add_set_with(set, libc::NFT_SET_EVAL)
+    }
+
+    fn add_set_with<K: Value, V: Value>(&mut self, set: &Map<K, V>, flags: i32) -> &mut Self {
         let mut attributes = (self.table.attributes())
             .text(NFTA_SET_NAME, &set.name)
+            .number(NFTA_SET_FLAGS, flags as u32)
             // The kernel requires a number, although all references use the name.
             .number(NFTA_SET_ID, self.changes.len() as u32)
             .number(NFTA_SET_KEY_TYPE, K::TYPE)
             .number(NFTA_SET_KEY_LEN, K::LENGTH as u32);
         if V::LENGTH > 0 {
             attributes = attributes
-                .number(NFTA_SET_FLAGS, libc::NFT_SET_MAP as u32)
                 .number(NFTA_SET_DATA_TYPE, V::TYPE)
                 .number(NFTA_SET_DATA_LEN, V::LENGTH as u32);
         }

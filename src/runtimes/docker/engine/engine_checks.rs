@@ -21,7 +21,7 @@ const TESTED_ENGINES: &str = "20.10 to 28.5 (API 1.41 to 1.51)";
 /// The option of a swarm's network with its VXLAN ids.
 const SWARM_VNIS: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// The option of a network of Weft that chooses its port.
-const PORT_OPTION: &str = "vxlan_port";
+const PORT_OPTION: &str = TunnelSettings::PORT_OPTION;
 
 /// A version of the API, for example `1.41`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -169,13 +169,8 @@ impl EngineInfo {
 
 /// Returns the port of a network's tunnels, if it has any.
 fn port_of(network: &NetworkRecord) -> Option<u16> {
-    if network.subnets.iter().all(|subnet| subnet.vni.is_none()) {
-        return None;
-    }
-    match network.options.get(PORT_OPTION) {
-        Some(port) => TunnelSettings::read_port(port),
-        None => Some(TunnelSettings::PORT),
-    }
+    let has_tunnels = network.subnets.iter().any(|subnet| subnet.vni.is_some());
+    has_tunnels.then(|| TunnelSettings::port_of(network))
 }
 
 fn vnis_of_swarm(listed: &[EngineNetwork]) -> BTreeMap<Vni, &str> {
