@@ -6,8 +6,9 @@ use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
     Cluster, DEADLINE, Namespace, Observation, Release, Underlay, inside, open_in, until,
 };
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::{io::AsyncWriteExt, net::TcpSocket, process::Command, time::timeout};
-use weft::api::http::services::UpdateEndpoint;
+use weft::api::http::{services::UpdateEndpoint, types::CreateEndpoint};
 
 use super::{
     WEFT, join,
@@ -116,6 +117,33 @@ async fn service_reaches_its_ready_backends_in_an_encrypted_network() -> anyhow:
         let server = connect(from, (address, 81))?.0.server;
         until_served_by(from, (address, 81), &[&server]).await?;
         until_refused(from, (address, 80)).await?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn first_udp_flow_moves_after_changes_that_found_none() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "--ipv6").await?;
+    let service = addresses(&weft(&cluster[0], "service create app web").await?)?;
+    let client = join(&cluster, 0, "app", "client").await?;
+    let _old = Backend::start(&cluster[0], "old").await?;
+    let _new = Backend::start(&cluster[0], "new").await?;
+    weft(&cluster[0], "endpoint drain new --wait").await?;
+    let mut flows = Vec::new();
+    for address in service {
+        until_served_by(&client.sandbox, (address, 80), &["old"]).await?;
+        let flow = flow(&client.sandbox, (address, 80))?;
+        assert_eq!(ask(&flow, 1).await?.server, "old");
+        flows.push(flow);
+    }
+
+    weft(&cluster[0], "endpoint drain new --undo").await?;
+    weft(&cluster[0], "endpoint drain old --wait").await?;
+
+    for flow in &flows {
+        assert_eq!(ask(flow, 1).await?.server, "new");
     }
     cluster.end().await
 }
@@ -241,6 +269,72 @@ async fn service_takes_a_leased_address_and_conflicts_change_nothing() -> anyhow
         .await?
         .refused(6, &["no free address"])?;
     assert_eq!(cluster[0].client().services(None).await?.len(), 59);
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn restore_returns_to_the_services_of_the_backup() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let _backend = Backend::start(&cluster[1], "far").await?;
+    let client = join(&cluster, 1, "app", "client").await?;
+    let web = weft(&cluster[0], "service create app web --publish 8080:80").await?;
+    let file = cluster.place().join("backup").display().to_string();
+    weft(&cluster[0], &format!("cluster backup {file}")).await?;
+    weft(&cluster[0], "service rm app web").await?;
+    weft(&cluster[0], "service create app far --publish 8081:80").await?;
+
+    cluster[0].kill().await?;
+    cluster[0].lose_data()?;
+    let data = cluster[0].data_dir().display().to_string();
+    let restore = format!("cluster restore {file} --data-dir {data} --yes");
+    cluster[0].run_line(&restore).await?.done()?;
+    cluster[0].start()?;
+
+    let (underlay, survivor) = (cluster.underlay()?, &cluster[1]);
+    for at in 0..2 {
+        until_served_by(underlay.host(2), (underlay.address(at), 8080), &["far"]).await?;
+        until_refused(underlay.host(2), (underlay.address(at), 8081)).await?;
+    }
+    until_served_by(&client.sandbox, (addresses(&web)?[0], 80), &["far"]).await?;
+    assert_eq!(survivor.client().services(None).await?.len(), 1);
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn each_of_a_thousand_backends_has_slots_in_the_kernel() -> anyhow::Result<()> {
+    // The backends need no interfaces, so their node has no data plane.
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    cluster[1].set("WEFT_DATAPLANE", "none");
+    cluster[1].restart_with(Path::new(WEFT)).await?;
+    create_network(&cluster, "--subnet 10.7.0.0/16").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    weft(&cluster[0], "service create app web").await?;
+    let client = cluster[1].client();
+
+    let backends = stream::iter(0..1_000).map(async |number| {
+        let name = format!("b{number}");
+        let requested = CreateEndpoint {
+            aliases: vec!["web".parse()?],
+            ..CreateEndpoint::new(name.parse()?)
+        };
+        client.endpoint_create("app", &requested).await?;
+        anyhow::Ok(client.endpoint_join("app", &name).await.map(drop)?)
+    });
+    backends.buffer_unordered(8).try_collect::<()>().await?;
+
+    let place = cluster[0].namespaces().join("1");
+    until("the slots lead to all backends", async || {
+        let map = inside(&place, &["nft", "list map ip weft-services slots"])?;
+        let slots = map.split(" : 10.").skip(1);
+        let backends = slots.filter_map(|it| it.split([',', ' ']).next());
+        let count = backends.collect::<BTreeSet<_>>().len();
+        Ok(Observation::when(count == 1_000, || count.to_string()))
+    })
+    .await?;
+    until_as_desired(&cluster).await?;
     cluster.end().await
 }
 

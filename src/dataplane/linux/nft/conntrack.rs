@@ -57,12 +57,12 @@ pub(in crate::linux) async fn count_open(
 }
 
 /// Deletes the UDP flows to these servers, or the TCP connections that are being opened or closed. So the next packet from the same
-/// port of the client is translated again.
+/// port of the client is translated again. Returns whether their families had any connection of this protocol.
 pub(in crate::linux) async fn delete(
     table: &Table,
     protocol: Protocol,
     servers: &BTreeSet<IpAddr>,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     let listed = list(table, protocol, servers).await?;
     let all = listed.iter().filter_map(|bytes| read(bytes));
     let all = all.filter(|it| it.tcp_state.is_none_or(|state| UNFINISHED.contains(&state)));
@@ -75,7 +75,7 @@ pub(in crate::linux) async fn delete(
             Ok(_) | Err(_) => {}
         }
     }
-    Ok(())
+    Ok(!listed.is_empty())
 }
 
 /// Lists the connections of a protocol, in the families of these servers. Linux before 5.8 also returns those of other protocols.

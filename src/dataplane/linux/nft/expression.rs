@@ -16,6 +16,9 @@ const NFTA_CT_SREG: u16 = 4;
 const NFTA_DATA_VERDICT: u16 = 2;
 const NFTA_DUP_SREG_ADDR: u16 = 1;
 const NFTA_DUP_SREG_DEV: u16 = 2;
+const NFTA_DYNSET_SET_NAME: u16 = 1;
+const NFTA_DYNSET_OP: u16 = 3;
+const NFTA_DYNSET_SREG_KEY: u16 = 4;
 const NFTA_EXPR_NAME: u16 = 1;
 const NFTA_EXPR_DATA: u16 = 2;
 const NFTA_FIB_DREG: u16 = 1;
@@ -115,6 +118,8 @@ pub(super) enum Expression {
         set: String,
         is_negated: bool,
     },
+    /// Adds the key in the register to a set.
+    AddToSet(String),
     Counter,
     /// `NF_ACCEPT` or `NF_DROP`.
     Verdict(i32),
@@ -206,6 +211,13 @@ impl Expression {
                     .number(NFTA_LOOKUP_SREG, first)
                     .number(NFTA_LOOKUP_FLAGS, flags);
                 ("lookup", data)
+            }
+            Self::AddToSet(set) => {
+                let data = data
+                    .text(NFTA_DYNSET_SET_NAME, set)
+                    .number(NFTA_DYNSET_OP, libc::NFT_DYNSET_OP_ADD as u32)
+                    .number(NFTA_DYNSET_SREG_KEY, first);
+                ("dynset", data)
             }
             Self::Counter => ("counter", data),
             Self::Verdict(code) => {

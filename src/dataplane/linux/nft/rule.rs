@@ -90,6 +90,12 @@ impl Rule {
             .if_equal(operand::transport_header(0), [kind])
     }
 
+    /// `add @set { operand }`, for a set of [`Transaction::add_dynamic_set`](super::Transaction::add_dynamic_set).
+    pub fn add_to<T: Value>(self, set: &Set<T>, operand: Operand<T>) -> Self {
+        let loaded = self.load(operand);
+        loaded.then(Expression::AddToSet(set.name.clone()))
+    }
+
     /// `counter`
     pub fn count(self) -> Self {
         self.then(Expression::Counter)

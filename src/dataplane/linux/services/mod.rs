@@ -21,6 +21,7 @@ use super::{
     nft::{Address, Protocol, Table, TableFamily, Transaction, conntrack},
 };
 use crate::core::{
+    model::Family,
     overlay::LinkId,
     services::{BalancerChange, BalancerEntry},
 };
@@ -32,6 +33,13 @@ const INTERFACE_SYSCTLS: [(&str, &str, &str); 3] = [
     ("ipv4", "rp_filter", "0"),
     ("ipv4", "arp_ignore", "0"),
     ("ipv6", "proxy_ndp", "1"),
+];
+/// Settings for the neighbours of the bridge. A new backend gets connections before the engine has set its interface up, and by
+/// default the next request for its MAC address would follow after a second.
+const NEIGHBOUR_SYSCTLS: [(&str, &str); 3] = [
+    ("proxy_delay", "0"),
+    ("retrans_time_ms", "40"),
+    ("mcast_solicit", "75"),
 ];
 /// The other settings. Refusals need the mark of their request. A segment outside of the tracked window must be translated, too.
 const SYSCTLS: [(&str, &str); 5] = [
@@ -52,6 +60,8 @@ pub struct KernelBalancer {
     tables: Vec<Table>,
     /// The layout and the number of rules after the last complete installation.
     installed: Option<(BalancerLayout, usize)>,
+    /// The kinds of connections that a search since then has found none of.
+    absent: Vec<(Family, Protocol)>,
     listeners: Vec<JoinSet<()>>,
 }
 
@@ -80,6 +90,7 @@ impl KernelBalancer {
             bridge: (bridge.index, mac),
             bridge_name: bridge.name,
             installed: None,
+            absent: Vec::new(),
             listeners: Vec::new(),
         }))
     }
@@ -104,6 +115,7 @@ impl KernelBalancer {
         entries: &BTreeSet<BalancerEntry>,
     ) -> io::Result<()> {
         self.installed = None;
+        self.absent.clear();
         let loopback = LinkUnspec::new_with_index(routes::LOOPBACK_INDEX).up();
         link::set(&self.netlink, loopback.build()).await?;
         let [v4, v6, bridge] = self.tables();
@@ -209,16 +221,41 @@ impl KernelBalancer {
     }
 
     /// Lets outdated UDP flows, and the unanswered TCP connections to removed backends, select a backend again.
-    pub async fn forget_connections(&self, change: &BalancerChange) -> io::Result<()> {
-        let [table, ..] = self.tables();
-        conntrack::delete(table, Protocol::UDP, &change.outdated).await?;
-        conntrack::delete(table, Protocol::TCP, &change.removed_backends()).await
+    pub async fn forget_connections(&mut self, change: &BalancerChange) -> io::Result<()> {
+        for family in [Family::V4, Family::V6] {
+            (self.forget(family, Protocol::UDP, change.outdated.clone())).await?;
+            (self.forget(family, Protocol::TCP, change.removed_backends())).await?;
+        }
+        Ok(())
     }
 
     /// Returns the number of open TCP connections to these backends of this host.
     pub async fn open_connections(&self, backends: &BTreeSet<IpAddr>) -> io::Result<usize> {
         let [table, ..] = self.tables();
         conntrack::count_open(table, backends).await
+    }
+
+    /// Leaves out a search that cannot find a connection, because for each the kernel reads the table of the whole host.
+    async fn forget(
+        &mut self,
+        family: Family,
+        protocol: Protocol,
+        mut servers: BTreeSet<IpAddr>,
+    ) -> io::Result<()> {
+        servers.retain(|it| Family::of(*it) == family);
+        let ([v4, v6, _], kind) = (self.tables(), (family, protocol));
+        let table = if family == Family::V4 { v4 } else { v6 };
+        let is_absent = self.absent.contains(&kind);
+        if servers.is_empty()
+            || (is_absent
+                && !(table.entries(&rules::used_protocols()).await?).contains(&(protocol, ())))
+        {
+            return Ok(());
+        }
+        if !conntrack::delete(table, protocol, &servers).await? && !is_absent {
+            self.absent.push(kind);
+        }
+        Ok(())
     }
 
     fn tables(&self) -> &[Table; 3] {
@@ -258,7 +295,10 @@ impl KernelBalancer {
     async fn configure(&self, layout: &BalancerLayout) -> io::Result<()> {
         let bridge = &self.bridge_name;
         let mut settings = Vec::from(SYSCTLS.map(|(path, value)| (path.to_owned(), value)));
-        settings.push((format!("ipv6/neigh/{bridge}/proxy_delay"), "0"));
+        for (name, value) in NEIGHBOUR_SYSCTLS {
+            let paths = ["ipv4", "ipv6"].map(|family| format!("{family}/neigh/{bridge}/{name}"));
+            settings.extend(paths.map(|path| (path, value)));
+        }
         for (family, name, value) in INTERFACE_SYSCTLS {
             let paths = ["all", bridge].map(|link| format!("{family}/conf/{link}/{name}"));
             settings.extend(paths.map(|path| (path, value)));

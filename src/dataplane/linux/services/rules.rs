@@ -163,7 +163,10 @@ impl<A: Address + Copy> FamilyMaps<A> {
         let port = || operand::protocol().and(operand::destination_port());
         let host = layout.host.filter(|_| layout.has_published_ports);
         let from_host = host.map(|mac| Rule::new().if_equal(connection_mark(), mark_of(mac)));
-        transaction.add_chain(&DNAT);
+        let note_protocol = Rule::new().add_to(&used_protocols(), operand::protocol());
+        (transaction.add_dynamic_set(&used_protocols()))
+            .add_chain(&DNAT)
+            .add_rule(&DNAT, note_protocol);
         if let Some(from_host) = from_host.clone() {
             // The connection keeps the address of the host, which the replies get as their source.
             let to_service = from_host.set_destination(port().map(&self.published));
@@ -231,6 +234,11 @@ impl<A: Address + Copy> FamilyMaps<A> {
             .add_rule(&MARK, published.set_mark(PUBLISHED_MARK))
             .add_rule(&REPLIES, reply.drop());
     }
+}
+
+/// Returns the set with the protocols of all connections since the table of a family was installed.
+pub(super) fn used_protocols() -> Set<Protocol> {
+    Set::new("used_protocols")
 }
 
 /// Adds the rule that gives the packets of published ports the MAC address of this host.
