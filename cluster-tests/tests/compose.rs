@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use anyhow::Context;
-use cluster_tests::cluster::{Compose, Docker, Observation, Service, run, until};
+use cluster_tests::cluster::{Browser, Compose, Docker, Observation, Service, run, until};
 use serde_json::Value;
 use tokio::process::Command;
 use weft::api::http::{
@@ -19,13 +19,14 @@ const N3: Service = Service(2);
 const PEERS: [&str; 4] = ["table", "ls", "app", "overlay_peers"];
 
 #[tokio::test]
-#[ignore = "needs Docker and Compose"]
+#[ignore = "needs Docker, Compose and chromium-headless-shell"]
 async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()> {
     let docker = Docker::find().await?;
     let mut cluster = Compose::up(docker, WEFT).await?;
     until_alive(&cluster, &[N1, N2, N3], 3).await?;
 
     cluster.demo().await?.done()?;
+    page_shows_the_cluster(&mut cluster).await?;
     containers_beside_nodes_find_each_other_by_name(&mut cluster).await?;
     endpoint_joins_and_leaves(&cluster).await?;
     keys_rotate_under_load(&cluster).await?;
@@ -79,6 +80,13 @@ async fn five_commands_give_a_report_of_convergence_under_loss() -> anyhow::Resu
     measured.and(removed)?;
     assert!(std::fs::read_to_string(place.path().join("loss.html"))?.contains("<svg"));
     Ok(())
+}
+
+async fn page_shows_the_cluster(cluster: &mut Compose) -> anyhow::Result<()> {
+    let mut browser = Browser::start().await?;
+    browser.open(&cluster.start_page().await?).await?;
+    browser.until_shown(&["No faults found", "3 of 3"]).await?;
+    cluster.stop_background().await
 }
 
 async fn encrypted_network_carries_traffic(cluster: &mut Compose) -> anyhow::Result<()> {

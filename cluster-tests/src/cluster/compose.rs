@@ -212,7 +212,23 @@ impl Compose {
         Ok(())
     }
 
-    /// Stops the containers started by [`Self::start_in_background`].
+    /// Starts the service `web`, and returns the address of its page.
+    pub async fn start_page(&mut self) -> anyhow::Result<String> {
+        let started = self.compose(&["run", "--detach", "web"]).await?;
+        let id = started.trim();
+        self.beside.push(id.to_owned());
+        until("the address is printed", async || {
+            let log = docker(&["logs", id]).await?;
+            let url = log.split_whitespace().find(|it| it.starts_with("http://"));
+            Ok(match url {
+                Some(url) => Observation::Satisfied(url.to_owned()),
+                None => Observation::NotYet(log),
+            })
+        })
+        .await
+    }
+
+    /// Stops the containers started by [`Self::start_in_background`] and [`Self::start_page`].
     pub async fn stop_background(&mut self) -> anyhow::Result<()> {
         while let Some(id) = self.beside.pop() {
             docker(&["rm", "--force", &id]).await?;

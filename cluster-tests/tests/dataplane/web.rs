@@ -2,9 +2,14 @@
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{Browser, Cluster, Underlay, serve_page};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    process::Command,
 };
 
 use super::{
@@ -86,5 +91,45 @@ async fn page_shows_faults_and_changes_and_passes_on_no_secret() -> anyhow::Resu
     cluster[2].start()?;
     browser.until_shown(&["node n3\treturned"]).await?;
     cluster[2].until_ready().await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs chromium-headless-shell"]
+async fn demo_serves_the_page_of_its_cluster() -> anyhow::Result<()> {
+    let mut demo = Command::new(WEFT);
+    demo.args(["--json", "demo", "--web"]);
+
+    let (mut demo, url) = serve_page(demo).await?;
+
+    let mut browser = Browser::start().await?;
+    browser.open(&url).await?;
+    browser.until_shown(&["3 of 3"]).await?;
+    let pid = demo.id().context("the demo has ended")?;
+    kill(Pid::from_raw(pid.try_into()?), Signal::SIGTERM)?;
+    demo.wait().await?;
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs chromium-headless-shell"]
+async fn token_of_a_file_opens_the_page_and_is_not_printed() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let (file, token) = (cluster.place().join("page-token"), "0123456789-abcdef");
+    let path = file.to_string_lossy();
+    let arguments = ["--json", "web", "--token-file", &path];
+    std::fs::write(&file, "short")?;
+    let short = cluster[0].run(&arguments[1..]).await?;
+    short.refused(2, &["16 to"])?;
+    std::fs::write(&file, format!("\u{feff}{token}\r\n"))?;
+    let mut command = cluster[0].weft();
+    command.args(arguments);
+
+    let (_server, url) = serve_page(command).await?;
+
+    ensure!(!url.contains(token));
+    let mut browser = Browser::start().await?;
+    browser.open(&url.replace("TOKEN", token)).await?;
+    browser.until_shown(&["1 of 1"]).await?;
     cluster.end().await
 }

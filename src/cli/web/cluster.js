@@ -20,6 +20,8 @@ const CHANGES_MAX = 200;
 /** Intervals in milliseconds: of the checks of all nodes, and before the stream is opened again. */
 const CHECK_EVERY = 10000;
 const RECONNECT_AFTER = 1000;
+/** Milliseconds after a change at which the nodes are asked when they had it. A failure takes seconds to reach all. */
+const SPREAD_AFTER = [300, 4000];
 /** @type {Object<string, string>} */
 const WORDS = {
     created: "created", updated: "changed", removed: "removed", owner_left: "removed with its node", owner_down: "hidden: its node is down",
@@ -139,7 +141,7 @@ export class Cluster {
         const noun = event.event === "member" ? "node" : event.event.replace("readiness", "endpoint");
         this.changes.unshift({ at: Date.now(), id: event.id, subject: `${noun} ${name}`, what });
         this.changes.splice(CHANGES_MAX);
-        setTimeout(this.loadSpreads, 300);
+        SPREAD_AFTER.forEach((delay) => setTimeout(this.loadSpreads, delay));
     }
 
     /** @param {string} id */

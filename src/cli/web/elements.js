@@ -37,3 +37,12 @@ export function duration(microseconds) {
 
 /** Orders `n9` before `n10`. */
 export const byName = new Intl.Collator("en", { numeric: true }).compare;
+
+/**
+ * Returns the first names in order, and the number of the others.
+ * @param {string[]} all
+ */
+export function names(all) {
+    const first = [...all].sort(byName).slice(0, 8).join(", ");
+    return all.length > 8 ? `${first} and ${all.length - 8} more` : first;
+}

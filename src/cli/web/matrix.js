@@ -1,18 +1,19 @@
 // The tunnels between pairs of nodes.
 
-import { byName, duration, element, marked, table } from "./elements.js";
+import { byName, duration, element, marked, names, table } from "./elements.js";
 
 /** @typedef {import("./cluster.js").Tunnel} Tunnel */
 
-/** Number of nodes up to which each has a row. More are grouped, and the faulty pairs are listed. */
+/** Number of nodes up to which each has a row. More form groups, which have wider titles. */
 const ROWS_MAX = 12;
+const GROUPS_MAX = 8;
 
 /** @param {import("./cluster.js").Cluster} cluster */
 export function matrix(cluster) {
     const reports = (cluster.report ? cluster.report.nodes : []).filter((it) => it.tunnels.length > 0);
     if (reports.length === 0) return [element("p.faint", "No measurements: tunnels exist between nodes with containers in one network.")];
     reports.sort((one, other) => byName(one.name, other.name));
-    const size = Math.ceil(reports.length / ROWS_MAX);
+    const size = reports.length > ROWS_MAX ? Math.ceil(reports.length / GROUPS_MAX) : 1;
     const groupOf = new Map(reports.map((it, at) => [it.node, Math.floor(at / size)]));
     const groups = Array.from({ length: Math.ceil(reports.length / size) }, (_, at) => reports.slice(at * size, (at + 1) * size));
     const titles = groups.map((it) => (it.length > 1 ? `${it[0].name}–${it[it.length - 1].name}` : it[0].name));
@@ -22,12 +23,28 @@ export function matrix(cluster) {
         return element("tr", element("th", titles[row]), ...cells.map((it) => element("td", it)));
     });
     const head = element("tr", element("th", "from ↓ to →"), ...titles.map((it) => element("th", it)));
-    const shown = [element("table.matrix", head, ...rows), element("p.faint", "Round-trip time. E: encrypted. A dot: not measured.")];
-    const faulty = reports.flatMap((from) => from.tunnels.filter(fault).map((tunnel) => ({ from, tunnel })));
-    if (size > 1 && faulty.length > 0) {
-        shown.push(table(["From", "To", "Fault"], faulty, (it) => [it.from.name, cluster.nodeName(it.tunnel.node), summary([it.tunnel])]));
+    const value = size > 1 ? "Median round-trip time between groups of nodes, or their faulty pairs" : "Round-trip time";
+    const shown = [element("table.matrix", head, ...rows), element("p.faint", `${value}. E: encrypted. A dot: not measured.`)];
+    const faulty = reports.flatMap((from) => from.tunnels.filter(fault).map((it) => ({ ends: [from.name, cluster.nodeName(it.node)], fault: fault(it) })));
+    return size > 1 && faulty.length > 0 ? [byNode(faulty), ...shown] : shown;
+}
+
+/**
+ * Lists each faulty tunnel under the end that has more of them.
+ * @param {{ends: string[], fault: string}[]} faulty
+ */
+function byNode(faulty) {
+    const counts = new Map();
+    faulty.flatMap((it) => it.ends).forEach((name) => counts.set(name, (counts.get(name) || 0) + 1));
+    /** @type {Map<string, {node: string, fault: string, others: Set<string>}>} */
+    const rows = new Map();
+    for (const { ends, fault } of faulty) {
+        const [node, other] = ends.sort((one, two) => counts.get(two) - counts.get(one) || byName(one, two));
+        const row = rows.get(`${node} ${fault}`) || { node, fault, others: new Set() };
+        row.others.add(other);
+        rows.set(`${node} ${fault}`, row);
     }
-    return shown;
+    return table(["Node", "Fault", "Tunnels to or from"], [...rows.values()], (it) => [it.node, marked("bad", it.fault), names([...it.others])]);
 }
 
 /** @param {Tunnel} tunnel */

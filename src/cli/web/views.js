@@ -1,6 +1,6 @@
 // The four views. Each returns its elements.
 
-import { byName, duration, element, marked, table } from "./elements.js";
+import { byName, duration, element, marked, names, table } from "./elements.js";
 import { matrix } from "./matrix.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
@@ -29,14 +29,12 @@ export function problems(cluster) {
     const tiles = [
         [`${members.filter((it) => it.state === "alive").length} of ${members.length}`, "nodes alive"],
         [leader ? leader.name : "none", "leader"],
-        [cluster.networks.size, "networks"],
-        [cluster.services.length, "services"],
-        [cluster.endpoints.size, "endpoints"],
+        counted(cluster.networks.size, "network"),
+        counted(cluster.services.length, "service"),
+        counted(cluster.endpoints.size, "endpoint"),
     ];
     const cards = found.map((it) => {
-        const nodes = [...it.nodes].sort(byName);
-        const place = nodes.length > 8 ? `${nodes.slice(0, 8).join(", ")} and ${nodes.length - 8} more` : nodes.join(", ");
-        const title = marked(it.severity === "problem" ? "bad" : "warn", `${it.check} — ${place}`);
+        const title = marked(it.severity === "problem" ? "bad" : "warn", `${it.check} — ${names(it.nodes)}`);
         return element(`article.${it.severity}`, element("h2", title), element("p", it.text), it.command ? element("pre", it.command) : "");
     });
     const verdict = found.length > 0 ? marked("bad", `Faults: ${found.length}`) : marked("good", "No faults found");
@@ -117,4 +115,9 @@ export function events(cluster) {
 /** @param {Cluster} cluster */
 function present(cluster) {
     return [...cluster.members.values()].filter((it) => it.state !== "left");
+}
+
+/** @param {number} count @param {string} noun */
+function counted(count, noun) {
+    return [count, count === 1 ? noun : `${noun}s`];
 }
