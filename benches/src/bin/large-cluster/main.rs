@@ -12,6 +12,7 @@
     reason = "it is a command line tool"
 )]
 
+mod diagnosis;
 mod lab;
 mod observations;
 mod report;

@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use crate::{
-    Run,
+    Run, diagnosis,
     lab::{self, Host, Lab},
     observations::{Item, Observations},
     report::Figure,
@@ -32,6 +32,7 @@ use crate::{
     traffic::Mesh,
 };
 
+const OVERLAY: &str = "overlay";
 /// Number of writes for each loss rate, and the time between them.
 const WRITES: u32 = 20;
 const WRITE_EVERY: Duration = Duration::from_millis(300);
@@ -58,6 +59,9 @@ pub(crate) enum Workload {
     Partition,
     /// Each node creates an endpoint in a network with the default subnet
     Subnet,
+    /// `doctor`, `trace`, `status --all` and the web page, with 50 more endpoints on each node. Runs only if it is named, and needs
+    /// `endpoints`, release 0.3.0 and `chromium-headless-shell`
+    Diagnosis,
 }
 
 /// Runs the join and the selected workloads.
@@ -78,7 +82,8 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
     }
     for workload in Workload::value_variants() {
         let selected = &cluster.run.workloads;
-        if !selected.is_empty() && !selected.contains(workload) {
+        let is_default = selected.is_empty() && *workload != Workload::Diagnosis;
+        if !is_default && !selected.contains(workload) {
             continue;
         }
         match (workload, cluster.is_weft()) {
@@ -89,6 +94,7 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
             (Workload::Restart, true) => cluster.restart().await?,
             (Workload::Partition, true) => cluster.partition().await?,
             (Workload::Subnet, true) => cluster.subnet().await?,
+            (Workload::Diagnosis, true) => cluster.diagnosis().await?,
             (_, false) => {}
         }
     }
@@ -139,7 +145,7 @@ impl MeasuredCluster {
     async fn write_own_entries(&mut self) -> anyhow::Result<()> {
         let mark = self.mark()?;
         let subnets = json!([{ "prefix": "10.64.0.0/16" }]);
-        self.create_network(NETWORK, subnets).await?;
+        self.create_network(NETWORK, OVERLAY, subnets).await?;
         self.finish("create a network", &mark).await?;
         for (host, (_, tasks)) in &mut self.daemons {
             tasks.spawn(system::follow_entries(*host, self.seen.clone()));
@@ -278,17 +284,30 @@ impl MeasuredCluster {
     }
 
     async fn subnet(&mut self) -> anyhow::Result<()> {
-        self.create_network("small", json!([])).await?;
+        self.create_network("small", OVERLAY, json!([])).await?;
         let title = "each node creates an endpoint in a /24";
         self.create_endpoints(title, "small", "s").await
     }
 
-    async fn create_network(&self, name: &str, subnets: Value) -> anyhow::Result<()> {
-        let options = match self.run.encrypted {
+    async fn diagnosis(&mut self) -> anyhow::Result<()> {
+        let System::Weft(program) = self.run.system.clone() else {
+            return Ok(());
+        };
+        let (mark, subnets) = (self.mark()?, json!([{ "prefix": "10.65.0.0/16" }]));
+        (self.create_network(diagnosis::CROWDED, "null", subnets)).await?;
+        diagnosis::create_endpoints(self.run.nodes).await?;
+        self.finish("each node creates 50 endpoints", &mark).await?;
+        diagnosis::measure_commands(&program, self.run.nodes).await?;
+        diagnosis::measure_page(&program, self.run.nodes).await
+    }
+
+    async fn create_network(&self, name: &str, driver: &str, subnets: Value) -> anyhow::Result<()> {
+        let options = match self.run.encrypted && driver == OVERLAY {
             true => json!({ "encrypted": "true" }),
             false => json!({}),
         };
-        let network = json!({ "name": name, "subnets": subnets, "options": options });
+        let network =
+            json!({ "name": name, "driver": driver, "subnets": subnets, "options": options });
         repeated(1, "POST", "networks", network).await?;
         let path = format!("networks/{name}?wait_ms=30000");
         let hosts = self.lab.hosts();
@@ -453,7 +472,7 @@ impl MeasuredCluster {
 }
 
 /// Repeats a request until it succeeds. Returns the answer and the number of failures.
-async fn repeated(
+pub(crate) async fn repeated(
     host: Host,
     method: &str,
     path: &str,
@@ -475,12 +494,12 @@ async fn repeated(
     }
 }
 
-fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
+pub(crate) fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.sort();
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-fn print(title: &str, value: f64) {
+pub(crate) fn print(title: &str, value: f64) {
     let title = title.to_owned();
     println!("{}", json!(Figure { title, value }));
 }

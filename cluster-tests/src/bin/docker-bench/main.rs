@@ -79,6 +79,9 @@ struct Args {
     /// Number of services among which a backend changes
     #[arg(long, default_value_t = 5_000)]
     services: usize,
+    /// Time after which a request counts as lost in the row `services`; more on an emulated processor
+    #[arg(long, default_value_t = 20, value_name = "MILLISECONDS")]
+    request_limit: u64,
     /// Print JSON: one object for each line of the table
     #[arg(long)]
     json: bool,
@@ -163,6 +166,10 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::External => external::measure(&engines.hosts()[1], args.queries, report).await?,
             Row::Footprint => footprint::measure(&engines.hosts()[1], args.others, report).await?,
             Row::Services => services::measure(engines.hosts(), args, report).await?,
+            Row::Replacement => services::measure_replacement(engines.hosts(), report).await?,
+            Row::ManyServices => {
+                services::many::measure(engines.hosts(), args.services, report).await?;
+            }
             Row::Away | Row::Creation | Row::Entries => {}
         }
     }

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 /// The measurements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum Row {
     /// Creation and removal of a container, seen from another host
     Appear,
@@ -32,6 +32,10 @@ pub(crate) enum Row {
     Footprint,
     /// Addresses and published ports of services
     Services,
+    /// Lost requests while the backends of a service are replaced
+    Replacement,
+    /// Memory and processor time with many services
+    ManyServices,
     /// Traffic and names while daemons are stopped, killed or frozen
     Away,
     /// Many hosts create a network with the same name at the same time
@@ -41,7 +45,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 14] = [
+    pub(crate) const ALL: [Self; 16] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -53,6 +57,8 @@ impl Row {
         Self::External,
         Self::Footprint,
         Self::Services,
+        Self::Replacement,
+        Self::ManyServices,
         Self::Away,
         Self::Creation,
         Self::Entries,

@@ -167,8 +167,10 @@ impl Path {
             gigabits: Vec::new(),
             trips: Vec::new(),
         };
-        // The first packets establish the path.
-        path.ask("--ping").await?;
+        // The first packets establish the path. A flow that begins before the rules of Swarm's mesh is never translated.
+        if path.ask("--ping").await.is_err() {
+            path.ask("--ping").await?;
+        }
         Ok(path)
     }
 
