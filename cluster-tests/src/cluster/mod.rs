@@ -14,6 +14,7 @@ mod compose;
 mod engines;
 
 mod fake_clock;
+mod guest;
 mod host_mounts;
 mod host_processes;
 mod image;
@@ -40,6 +41,7 @@ pub use compose::{Compose, Docker, Service, TableWatch};
 pub use engines::{EngineHost, Engines, PublicDns};
 
 pub use fake_clock::FakeClock;
+pub use guest::repeat_in_guest;
 pub use image::IMAGE;
 pub use load::{Answers, Load, LoadEndpoint, LoadReport, resolve};
 pub use node::{Node, OnDisk};

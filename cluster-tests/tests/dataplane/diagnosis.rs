@@ -4,8 +4,8 @@ use std::{net::TcpListener, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, FakeClock, Namespace, Node, Observation, Release, Underlay, inside, open_in, run,
-    until,
+    Cluster, FakeClock, Namespace, Node, Observation, Release, Underlay, inside, open_in,
+    repeat_in_guest, run, until,
 };
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt, process::Command};
@@ -285,11 +285,7 @@ async fn trace_follows_an_encrypted_network_and_names_an_older_node() -> anyhow:
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and the packages of cluster-tests/guest"]
 async fn before_release_full_neighbour_table_is_named() -> anyhow::Result<()> {
-    if std::env::var_os("IN_GUEST").is_none() {
-        let mut guest = Command::new("./guest");
-        guest.arg(std::env::current_exe()?);
-        guest.args(["--ignored", "full_neighbour_table"]);
-        ensure!(guest.status().await?.success());
+    if repeat_in_guest("full_neighbour_table").await? {
         return Ok(());
     }
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
@@ -305,8 +301,8 @@ async fn before_release_full_neighbour_table_is_named() -> anyhow::Result<()> {
     client.sandbox.ip(&["neighbour", "flush", "all"])?;
     // The kernel evicts no entry that is still being resolved.
     let crowd = Namespace::create()?;
-    let fill = "ip link add a up type veth peer name b; ip link set b up; ip address add 10.99.0.1/16 dev a
-        sysctl -w net.ipv4.neigh.a.retrans_time_ms=600000
+    let fill = "ip link add one up type veth peer name two; ip link set two up; ip address add 10.99.0.1/16 dev one
+        sysctl -w net.ipv4.neigh.one.retrans_time_ms=600000
         bash -c 'for to in 10.99.{1..5}.{1..250}; do echo >/dev/udp/$to/9; done || true' 2>/dev/null";
 
     shell(&crowd.path(), fill)?;

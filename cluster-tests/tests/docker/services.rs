@@ -7,7 +7,9 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until, until_within};
+use cluster_tests::cluster::{
+    DEADLINE, EngineHost, Engines, IMAGE, Observation, repeat_in_guest, until, until_within,
+};
 use futures_util::FutureExt;
 
 use super::{WEFT, step};
@@ -29,7 +31,7 @@ async fn application_of_the_documentation_is_updated_without_a_lost_request() ->
         // The image of the tests has only some links to its program.
         host.compose(
             "shop",
-            &block("yaml")?.replace("mkdir", "busybox mkdir"),
+            &block("yaml", 0)?.replace("mkdir", "busybox mkdir"),
             "up --detach",
         )
         .await?;
@@ -43,12 +45,39 @@ async fn application_of_the_documentation_is_updated_without_a_lost_request() ->
     engines.end()
 }
 
+/// Swarm needs IPVS for it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and the packages of cluster-tests/guest"]
+async fn before_release_replaced_stack_serves_the_same_port() -> anyhow::Result<()> {
+    if repeat_in_guest("replaced_stack").await? {
+        return Ok(());
+    }
+    let engines = Engines::start(WEFT, 1).await?;
+    engines.start_swarm().await?;
+    let host = &engines.hosts()[0];
+    host.docker(&["tag", IMAGE, "busybox"]).await?.done()?;
+    let stack = block("yaml", 1)?.replace("mkdir", "busybox mkdir");
+    let deploy = r#"echo "$STACK" | docker stack deploy --resolve-image never -c - shop"#;
+
+    let variables = [("STACK", &*stack), ("DOCKER_HOST", &host.engine_socket())];
+    host.shell(deploy, &variables).await?;
+
+    until_within(DEADLINE * 4, "three tasks answer", async || {
+        let answers = answers(&engines).await?;
+        Ok(Observation::when(answers.len() == 3, || {
+            format!("{answers:?}")
+        }))
+    })
+    .await?;
+    engines.end()
+}
+
 async fn rolling_update_loses_no_request(engines: &Engines) -> anyhow::Result<()> {
     let [first, second, client] = engines.hosts() else {
         anyhow::bail!("there must be three hosts")
     };
     let nodes = format!("{} {}", first.address(), second.address());
-    let update = block("sh")?.replace(
+    let update = block("sh", 0)?.replace(
         "docker compose",
         "docker-compose --project-name shop --file shop.yml",
     );
@@ -166,7 +195,8 @@ async fn until_served_by_all(engines: &Engines) -> anyhow::Result<()> {
 async fn answers(engines: &Engines) -> anyhow::Result<BTreeSet<String>> {
     let script = r#"for _ in $(seq 50); do timeout 5 busybox wget -qO- "http://$NODE:8080/" || exit 1; done"#;
     let variables = [("NODE", engines.hosts()[0].address())];
-    let pages = engines.hosts()[2].shell(script, &variables).await?;
+    let client = engines.hosts().last().context("no host")?;
+    let pages = client.shell(script, &variables).await?;
     Ok(pages.lines().map(str::to_owned).collect())
 }
 
@@ -184,10 +214,9 @@ pub(super) async fn until_ready(host: &EngineHost, count: usize) -> anyhow::Resu
     .await
 }
 
-/// Returns the first block of the page in this language.
-fn block(language: &str) -> anyhow::Result<&'static str> {
-    let (_, rest) = PAGE
-        .split_once(&format!("```{language}\n"))
-        .context("no such block")?;
+/// Returns a block of the page in this language, counted from 0.
+fn block(language: &str, number: usize) -> anyhow::Result<&'static str> {
+    let rest = PAGE.split(&format!("```{language}\n")).nth(number + 1);
+    let rest = rest.context("no such block")?;
     rest.split("```").next().context("the block has no end")
 }
