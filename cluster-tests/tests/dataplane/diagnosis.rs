@@ -308,7 +308,7 @@ async fn before_release_full_neighbour_table_is_named() -> anyhow::Result<()> {
     shell(&crowd.path(), fill)?;
 
     let cause = "the neighbour table is full";
-    until_failed(&cluster[0], TO_SERVER, "probe", cause).await?;
+    until_failed(&cluster[0], TO_SERVER, "name", cause).await?;
     let fix = until_only(&cluster[0], "doctor", "limits", cause).await?;
     shell(Path::new("/proc/1/ns/net"), &fix)?;
     until_passed(&cluster[0], TO_SERVER).await?;

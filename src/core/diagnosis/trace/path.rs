@@ -64,7 +64,11 @@ impl TracedPath<'_> {
             }
             Ok(all) if all.is_empty() => "no address".to_owned(),
             Ok(all) => list(all),
-            Err(error) => error.clone(),
+            // Loopback needs a neighbour entry, too.
+            Err(error) => match self.cause(Stage::Name, |it| it.check == Check::Limits) {
+                Some(failed) => return failed,
+                None => error.clone(),
+            },
         };
         Stage::Name.failed(format!(
             "{name} is {meaning}, but the DNS query of {source} has the result: {found}; see `weft doctor` on that node"
