@@ -7,13 +7,13 @@
 //! ```text
 //!  UDP, TCP                                                                              kernel
 //!     │                                                                                    ▲
-//!  runtime ─► core::wire ─► core::membership ─┐                                            │
+//! transport ► core::wire ─► core::membership ─┐                                            │
 //!     ▲      decrypt, decode   up, down       ├─► core::netdb ─► core::watch ─► driver ─► dataplane
 //!     │                                       │     apply          notify      desired   steps(actual, desired)
 //!     └── core::node::poll_transmit ◄── push ─┘       ▲                           ▲
 //!                                                     │ table entries             │ join
 //!                                                     └────────── endpoint ◄──────┤
-//!  CLI, HTTP, Docker, CNI ─► api ─► controller ─► runtime::Handle ─► core::node
+//!  CLI, HTTP, Docker, CNI ─► api ─► controller ─► transport::Handle ─► core::node
 //!                                       └───────► raft ─► core::allocator ─► cluster log in core::netdb
 //! ```
 //!
@@ -28,20 +28,30 @@
 //! randomness are arguments, so the same [`core::node::Node`] runs under tokio in the daemon and in virtual time in the
 //! simulator ([`sim`]).
 //!
-//! These folders of `src` are packages of their own, re-exported here. Cargo enforces which package uses which.
+//! Each folder of `src` is a package, and uses only packages before it in this table. This package re-exports the linked ones.
 //!
 //! | package | purpose |
 //! |---|---|
 //! | [`core`] | decisions of a node, in the modules below |
 //! | [`sim`] | simulator: many nodes in virtual time, reproducible by seed |
 //! | [`store`] | the data file: endpoints, entries and identity of this node |
-//! | [`runtime`] | event loop, UDP datagrams, TLS streams, certificates, join handshake |
+//! | [`transport`] | event loop, UDP datagrams, TLS streams, certificates, join handshake |
 //! | [`raft`] | consensus: openraft on the data file, voters, elections |
-//! | [`weft_wireguard`] | WireGuard process for kernels without WireGuard |
+//! | `privileges` | drops the privileges of the DNS and WireGuard processes |
+//! | `wireguard` | WireGuard process for kernels without WireGuard |
 //! | [`dataplane`] | reconciles links, forwarding entries and filters in the kernel |
-//! | [`weft_resolver`] | lookup of host names without the NSS modules of the C library |
+//! | `lookup` | lookup of host names without the NSS modules of the C library |
 //! | [`plugin`] | client for Docker plugins |
 //! | [`driver`] | driver contract, registry, overlay driver, plugin drivers |
+//! | [`dns`] | DNS servers for endpoints and containers |
+//! | [`controller`] | operations on networks, endpoints, addresses and services |
+//! | [`api`] | HTTP API and its client |
+//! | [`containers`] | Docker (plugin protocols, networks and names of the engine), CNI and Podman |
+//! | [`daemon`] | start and stop of the daemon, and its settings ([`config`]) |
+//! | `output` | text, tables and JSON on the terminal |
+//! | `lab` | local clusters, demo, chaos tests, benchmarks, and their reports ([`report`]) |
+//! | [`cli`] | arguments of all commands, and the commands that are not in `lab` |
+//! | `commit` | the commit that `weft version` prints |
 //!
 //! | module of [`core`] | purpose |
 //! |---|---|
@@ -54,21 +64,13 @@
 //! | [`core::ipam`], [`core::allocator`] | state replicated by Raft: networks, VNIs, pools, blocks, members |
 //! | [`core::prevote`] | leader election: when a voter becomes a candidate, and the pre-vote |
 //! | [`core::overlay`] | peer records → desired links, forwarding entries, neighbours |
+//! | `core::names` | index of endpoints by name, alias and address, with their readiness |
+//! | [`core::services`] | services, their backends and ports → desired balancing rules |
+//! | [`core::stale`] | entries that are kept for members that are away |
 //! | [`core::diagnosis`] | facts of hosts, tunnels and sandboxes → causes of faults |
 //! | [`core::node`] | connects the modules above |
 //!
-//! The remaining modules belong to this package. Each uses only modules before it; `src/tidy.rs` checks that.
-//!
-//! | module | purpose |
-//! |---|---|
-//! | [`report`] | HTML reports of benchmarks and chaos tests |
-//! | [`controller`] | operations on networks, endpoints and addresses |
-//! | [`dns`] | DNS server for endpoints and containers |
-//! | [`api`] | HTTP API and its client |
-//! | [`runtimes`] | Docker (plugin protocols, networks and names of the engine), CNI and Podman |
-//! | [`config`] | settings from flags, environment and file |
-//! | [`daemon`] | start and stop of the daemon |
-//! | [`cli`] | command line |
+//! Items with `#[doc(hidden)]` are public only for the other packages, and may change in any release.
 //!
 //! # Invariants
 //!
@@ -99,26 +101,33 @@
 //! - **Signed head**: position and hash of an owner's log with the owner's signature. Replicas apply log entries only up to one.
 //! - **Synced**: a node has received all entries that a network had when the node attached to it.
 
+pub use weft_cli as cli;
+pub use weft_containers as containers;
+pub use weft_controller as controller;
 pub use weft_core as core;
+pub use weft_daemon as daemon;
+pub use weft_daemon::config;
 pub use weft_dataplane as dataplane;
+pub use weft_dns as dns;
 pub use weft_driver as driver;
+pub use weft_lab::report;
 pub use weft_plugin as plugin;
 pub use weft_raft as raft;
-pub use weft_runtime as runtime;
 pub use weft_sim as sim;
 pub use weft_store as store;
+pub use weft_transport as transport;
 
-pub mod api;
-pub mod cli;
-pub mod config;
-pub mod controller;
-pub mod daemon;
-pub mod dns;
-pub mod report;
-pub mod runtimes;
+/// The HTTP API and its client.
+pub mod api {
+    pub use weft_api::*;
+    // The paths of release 0.2.0.
+    pub use weft_containers::{cni, podman};
+}
 
-// The path of release 0.2.0.
-pub use runtimes::docker;
+// The paths of earlier releases.
+pub use weft_containers as runtimes;
+pub use weft_containers::docker;
+pub use weft_transport as runtime;
 
 #[cfg(test)]
 mod tidy;

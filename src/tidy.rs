@@ -8,39 +8,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Modules within one package, in order. A module uses only modules before it, so there are no cycles.
-const ORDER: [(&str, &[&str]); 2] = [
-    (
-        "src",
-        &[
-            "report",
-            "dns",
-            "controller",
-            "api",
-            "runtimes",
-            "config",
-            "daemon",
-            "cli",
-        ],
-    ),
-    (
-        "src/core",
-        &[
-            "model",
-            "wire",
-            "membership",
-            "netdb",
-            "watch",
-            "ipam",
-            "prevote",
-            "overlay",
-            "tables",
-            "services",
-            "diagnosis",
-            "allocator",
-            "node",
-        ],
-    ),
+/// The modules of `core`, in order. A module uses only modules before it, so there are no cycles.
+const CORE_MODULES: [&str; 14] = [
+    "model",
+    "wire",
+    "membership",
+    "netdb",
+    "watch",
+    "ipam",
+    "prevote",
+    "overlay",
+    "tables",
+    "names",
+    "services",
+    "diagnosis",
+    "allocator",
+    "node",
 ];
 
 /// Entries of the top level, apart from dotfiles and the files that `.gitignore` names.
@@ -60,18 +43,31 @@ const TOP_LEVEL: [&str; 12] = [
 ];
 
 #[test]
-fn modules_use_only_modules_before_them() {
+fn modules_of_core_use_only_modules_before_them() {
     let mut faults = Vec::new();
-    for (package, order) in ORDER {
-        for (at, module) in order.iter().enumerate() {
-            for path in rust_files(&format!("{package}/{module}")) {
-                let text = fs::read_to_string(&path).unwrap();
-                let later = order[at + 1..].iter().filter(|later| uses(&text, later));
-                faults.extend(later.map(|later| format!("{}: uses {later}", path.display())));
-            }
+    for (at, module) in CORE_MODULES.iter().enumerate() {
+        for path in rust_files(&format!("src/core/{module}")) {
+            let text = fs::read_to_string(&path).unwrap();
+            let later = CORE_MODULES[at + 1..]
+                .iter()
+                .filter(|later| uses(&text, later));
+            faults.extend(later.map(|later| format!("{}: uses {later}", path.display())));
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn each_folder_of_src_is_a_package_of_the_map() {
+    let map = include_str!("lib.rs");
+    let entries = fs::read_dir(root().join("src")).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path());
+
+    for folder in paths.filter(|path| path.is_dir()) {
+        let name = folder.file_name().unwrap().to_str().unwrap();
+        assert!(folder.join("Cargo.toml").is_file(), "{name} is no package");
+        assert!(map.contains(&format!("`{name}`")), "lib.rs lacks {name}");
+    }
 }
 
 #[test]
