@@ -5,22 +5,29 @@ use std::path::Path;
 use anyhow::ensure;
 use cluster_tests::cluster::{Capture, Cluster, Observation, Profile, Release, Underlay, until};
 
-use super::{Member, Traffic, WEFT, away, join, leave_all};
+use super::{Member, Traffic, WEFT, away, join, leave_all, names::until_found};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, tcpdump and the program of the previous release"]
 async fn upgrade_and_rollback_lose_no_packets_of_a_plain_network() -> anyhow::Result<()> {
-    upgrade_and_roll_back(false).await
+    upgrade_and_roll_back(Release::PREVIOUS, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, tcpdump and the program of the previous release"]
 async fn upgrade_and_rollback_lose_no_packets_of_an_encrypted_network() -> anyhow::Result<()> {
-    upgrade_and_roll_back(true).await
+    upgrade_and_roll_back(Release::PREVIOUS, true).await
 }
 
-async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
-    let previous = Release::PREVIOUS.program()?;
+/// That release has no DNS process, so the one of the current version must end by itself.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, tcpdump and the program of release 0.2.0"]
+async fn before_release_upgrade_from_0_2_0_and_rollback_lose_no_packets() -> anyhow::Result<()> {
+    upgrade_and_roll_back(Release("0.2.0"), true).await
+}
+
+async fn upgrade_and_roll_back(release: Release, is_encrypted: bool) -> anyhow::Result<()> {
+    let previous = release.program()?;
     let underlay = Underlay::create(2)?;
     let capture = Capture::start(&underlay.host(0).path(), "u0").await?;
     // On a busy machine a restart takes seconds. A node that is considered down loses its routes.
@@ -47,6 +54,10 @@ async fn upgrade_and_roll_back(is_encrypted: bool) -> anyhow::Result<()> {
         let new = join(&cluster, at, "app", "new").await?;
         until_connected(&new, &here).await?;
         until_connected(&new, &there).await?;
+        if program == WEFT || release.0 == Release::PREVIOUS.0 {
+            // The new DNS process has taken over the sandbox.
+            until_found([&here.sandbox, &there.sandbox][at], "new", &new).await?;
+        }
         cluster[at].client().endpoint_remove("app", "new").await?;
     }
     traffic.until_sent(1_000).await?;

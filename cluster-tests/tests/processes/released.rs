@@ -6,10 +6,10 @@ use anyhow::{Context, ensure};
 use cluster_tests::cluster::{Cluster, Node, Observation, Profile, Release, run, until};
 use serde_json::{Value, json};
 
-use crate::WEFT;
+use crate::{WEFT, restore::restore};
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Tables of a user in the data of 0.2.0, with names that a built-in table might want.
+/// Tables of a user in the data of 0.2.0 and 0.3.0, with names that a built-in table might want.
 const USER_TABLES: [&str; 6] = [
     "services",
     "labels",
@@ -55,8 +55,63 @@ async fn data_of_0_2_0_opens_completely() -> anyhow::Result<()> {
     // Only n3 lists its endpoint that has not joined.
     let cluster = open(Release("0.2.0"), 2).await?;
 
+    check_data_since_0_2_0(&cluster, "10.10.1.0/24").await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn data_of_0_3_0_opens_completely() -> anyhow::Result<()> {
+    let cluster = open(Release("0.3.0"), 2).await?;
+
+    check_data_since_0_2_0(&cluster, "10.10.2.0/24").await?;
+    check_services_of_0_3_0(&cluster[1]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn backup_of_0_3_0_is_restored() -> anyhow::Result<()> {
+    let release = Release("0.3.0");
+    let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
+    let at = cluster.add()?;
+    let mut listed = listed(release)?;
+    // The endpoints of the other nodes are not in the backup.
+    for service in listed["services"].as_array_mut().context("no services")? {
+        service["backends"] = json!([]);
+    }
+
+    let restored = restore(&cluster[at], &release.file("cluster.backup"), true).await?;
+    restored.done()?;
+    cluster[at].start()?;
+    cluster[at].until_ready().await?;
+
+    until("the networks and services are listed", async || {
+        let networks = list(&cluster[at], "network").await?;
+        let mut services = list(&cluster[at], "service").await?;
+        for service in services.as_array_mut().context("no services")? {
+            service["backends"] = json!([]);
+        }
+        let is_complete =
+            contains(&networks, &listed["networks"]) && contains(&services, &listed["services"]);
+        Ok(Observation::when(is_complete, || {
+            format!("{networks:#} {services:#}")
+        }))
+    })
+    .await?;
+    cluster.end().await
+}
+
+/// The addresses and ports of the services are still allocated.
+async fn check_services_of_0_3_0(node: &Node) -> anyhow::Result<()> {
+    let address = "endpoint create wide second --address 10.77.8.200";
+    node.run_line(address).await?.refused(5, &["10.77.8.200"])?;
+    let port = node.run_line("service create app second --publish 18087:80");
+    port.await?.refused(5, &["service both"])
+}
+
+/// Checks the tables of users, the defaults of the cluster, and transferred addresses.
+async fn check_data_since_0_2_0(cluster: &Cluster, next_subnet: &str) -> anyhow::Result<()> {
     for table in USER_TABLES {
-        until_entries(&cluster, "app", table, &["mine=user data"]).await?;
+        until_entries(cluster, "app", table, &["mine=user data"]).await?;
         cluster[0]
             .run(&["table", "put", "app", table, "new", "value"])
             .await?
@@ -65,32 +120,48 @@ async fn data_of_0_2_0_opens_completely() -> anyhow::Result<()> {
             .run(&["table", "put", "app", table, "mine", "changed"])
             .await?
             .done()?;
-        until_entries(&cluster, "app", table, &["mine=changed", "new=value"]).await?;
+        until_entries(cluster, "app", table, &["mine=changed", "new=value"]).await?;
         cluster[1]
             .run(&["table", "rm", "app", table, "mine"])
             .await?
             .done()?;
-        until_entries(&cluster, "app", table, &["new=value"]).await?;
+        until_entries(cluster, "app", table, &["new=value"]).await?;
     }
     // The default pool and the default encryption of the cluster.
     let created: Value = cluster[0]
         .run(&["--json", "network", "create", "new"])
         .await?
         .json()?;
-    assert_eq!(created["subnets"][0]["prefix"], "10.10.1.0/24");
+    assert_eq!(created["subnets"][0]["prefix"], next_subnet);
     assert_eq!(created["options"]["encrypted"], "true");
     // These addresses were transferred between nodes, before and after the snapshot.
     for address in ["10.0.0.7", "10.0.0.20"] {
         let create = ["endpoint", "create", "app", "second", "--address", address];
         cluster[1].run(&create).await?.refused(5, &[address])?;
     }
-    cluster.end().await
+    Ok(())
 }
 
 #[tokio::test]
 #[ignore = "needs the program of the previous release"]
 async fn nodes_of_the_previous_release_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
     mixed_cluster_works(Release::PREVIOUS, async |node| {
+        for line in [
+            "network encrypt net2",
+            "network update net1 --option mtu=1400",
+            "service create net0 web --port 80:8080",
+        ] {
+            node.run_line(line).await?.done()?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs the program of release 0.2.0"]
+async fn before_release_nodes_of_0_2_0_and_current_nodes_form_one_cluster() -> anyhow::Result<()> {
+    mixed_cluster_works(Release("0.2.0"), async |node| {
         node.run(&["network", "encrypt", "net2"]).await?.done()?;
         Ok(())
     })
@@ -98,8 +169,9 @@ async fn nodes_of_the_previous_release_and_current_nodes_form_one_cluster() -> a
 }
 
 #[tokio::test]
-#[ignore = "needs the program of the previous release"]
-async fn network_update_is_rejected_while_any_node_would_ignore_it() -> anyhow::Result<()> {
+#[ignore = "needs the program of release 0.2.0"]
+async fn before_release_network_update_is_rejected_while_any_node_would_ignore_it()
+-> anyhow::Result<()> {
     let mut cluster = Cluster::start(WEFT, 3).await?;
     cluster.create_network(0, "app").await?;
     cluster
@@ -111,7 +183,7 @@ async fn network_update_is_rejected_while_any_node_would_ignore_it() -> anyhow::
         })
         .await?;
     let older = cluster.add()?;
-    cluster[older].run_program(Path::new(&Release::PREVIOUS.program()?));
+    cluster[older].run_program(Path::new(&Release("0.2.0").program()?));
     cluster.join_at(older, 0).await?;
     cluster.until_members(4).await?;
     let endpoint = cluster.create_endpoint(older, "app", "web").await?;
@@ -174,14 +246,14 @@ async fn open(release: Release, lister: usize) -> anyhow::Result<Cluster> {
     cluster.until_members(3).await?;
     cluster.until_leader().await?;
 
-    let listed: Value = serde_json::from_slice(&fs::read(release.file("listed.json"))?)?;
+    let listed = listed(release)?;
     cluster
         .until_on(&[lister], "all data is listed", async |node| {
-            let list = async |noun| node.run(&["--json", noun, "ls"]).await?.json::<Value>();
             let found = json!({
-                "networks": list("network").await?,
-                "endpoints": list("endpoint").await?,
-                "members": list("node").await?,
+                "networks": list(node, "network").await?,
+                "endpoints": list(node, "endpoint").await?,
+            "services": list(node, "service").await?,
+                "members": list(node, "node").await?,
             });
             Ok(Observation::when(contains(&found, &listed), || {
                 format!("{found:#}")
@@ -204,6 +276,16 @@ async fn open(release: Release, lister: usize) -> anyhow::Result<Cluster> {
     );
     cluster.until_peer(&[1, 2], "app", new.id, true).await?;
     Ok(cluster)
+}
+
+/// Returns what the nodes of a release listed.
+fn listed(release: Release) -> anyhow::Result<Value> {
+    let file = fs::read(release.file("listed.json"))?;
+    Ok(serde_json::from_slice(&file)?)
+}
+
+async fn list(node: &Node, noun: &str) -> anyhow::Result<Value> {
+    node.run(&["--json", noun, "ls"]).await?.json()
 }
 
 /// Waits until a table has these entries, as `key=value`, on the first two nodes.

@@ -247,7 +247,7 @@ async fn lose_voters(cluster: &mut Cluster, file: &Path) -> anyhow::Result<()> {
     cluster[0].start()
 }
 
-async fn restore(node: &Node, file: &Path, yes: bool) -> anyhow::Result<CommandOutput> {
+pub(crate) async fn restore(node: &Node, file: &Path, yes: bool) -> anyhow::Result<CommandOutput> {
     let (file, directory) = (file.to_string_lossy(), node.data_dir());
     let directory = directory.to_string_lossy();
     let mut command = vec!["cluster", "restore", &file, "--data-dir", &directory];

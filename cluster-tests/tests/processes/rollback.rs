@@ -64,6 +64,12 @@ async fn operate(cluster: &mut Cluster, round: u8) -> anyhow::Result<()> {
         0 table put {network} notes removed value
         0 table rm {network} notes removed
         0 node label round={round}
+        0 network create inner{round} --internal
+        0 network update {network} -o mtu=1380
+        0 service create {network} web --port 80:8080 --sticky
+        0 service create {network} removed
+        0 service rm {network} removed
+        2 endpoint drain {network} db
         0 token --rotate
         0 keys rotate"
     );
@@ -117,6 +123,12 @@ async fn state(cluster: &Cluster) -> anyhow::Result<Vec<Value>> {
         let endpoints = client.endpoints(None).await?;
         for own in endpoints.iter().filter(|endpoint| endpoint.node == id) {
             state.push(serde_json::to_value(own)?);
+        }
+        let services = cluster[at].run(&["--json", "service", "ls"]).await?;
+        for mut service in services.json::<Vec<Value>>()? {
+            // Newer releases may list more fields.
+            let fields = ["name", "network", "addresses", "ports", "sticky"];
+            state.extend(fields.map(|field| service[field].take()));
         }
         state.push(serde_json::to_value(client.labels().await?)?);
         state.push(serde_json::to_value(client.default_pools().await?)?);
