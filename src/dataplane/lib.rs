@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 pub use linux::{
     BalancerLayout, DnsRedirect, DnsServers, EchoListener, HostLink, HostRoute, HostRules,
     Inspector, Kernel, KernelBalancer, LinkEffect, LinkFault, Missing, MountChanges, OpenSandbox,
-    Pinger, RedirectRules, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
-    connect_tcp, connect_udp, echo_packet, host_routes, nft, route_replies, run_in_namespace,
-    sandboxes_with_processes,
+    Pinger, RedirectRules, TunnelGuard, VirtualHost, WIREGUARD_INTERFACE, WireguardInterface,
+    WireguardKind, connect_tcp, connect_udp, echo_packet, host_routes, isolate_if_bridged,
+    listen_for_addresses, nft, route_replies, run_in_namespace, sandboxes_with_processes,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};
@@ -160,6 +160,16 @@ pub trait Dataplane: Send + Sync {
         _networks: &'a BTreeSet<NetworkId>,
     ) -> BoxFuture<'a, Result<(), DataplaneError>> {
         Box::pin(future::ready(Ok(())))
+    }
+
+    /// Removes all state, because this host is no member any more.
+    fn clear(&self) -> BoxFuture<'_, Result<(), DataplaneError>> {
+        Box::pin(async { self.keep_only(&BTreeSet::new()).await })
+    }
+
+    /// Returns the rules that let only the host itself send to a tunnel, if this data plane has any.
+    fn tunnel_guard(&self) -> Option<&TunnelGuard> {
+        None
     }
 
     /// Returns whether this data plane transports packets, so that a link can be moved into a sandbox.

@@ -11,6 +11,7 @@ use std::{
 
 use serde_json::{Map, Value, json};
 use tokio::{io::AsyncWriteExt, process::Command, time::timeout};
+use weft_dataplane::isolate_if_bridged;
 
 /// The attachment with this interface gets the uplink. A container in several networks needs only one.
 pub(super) const FIRST: &str = "eth0";
@@ -87,7 +88,7 @@ impl Uplink<'_> {
             for plugin in self.plugins {
                 result = self.run("ADD", plugin, &result).await?;
             }
-            isolate(&result).map_err(UplinkError::Isolation)
+            isolate(&result).await.map_err(UplinkError::Isolation)
         };
         let Err(error) = added.await else {
             return Ok(result);
@@ -177,15 +178,12 @@ impl Uplink<'_> {
 
 /// Isolates the host's ends of the interfaces if they are ports of a bridge: containers of different networks share it, and must not
 /// reach each other.
-fn isolate(result: &Value) -> std::io::Result<()> {
+async fn isolate(result: &Value) -> std::io::Result<()> {
     let interfaces = result["interfaces"].as_array().into_iter().flatten();
     let on_host =
         interfaces.filter(|interface| interface["sandbox"].as_str().is_none_or(str::is_empty));
     for name in on_host.filter_map(|interface| interface["name"].as_str()) {
-        let port = Path::new("/sys/class/net").join(name).join("brport");
-        if port.exists() {
-            std::fs::write(port.join("isolated"), "1")?;
-        }
+        isolate_if_bridged(name).await?;
     }
     Ok(())
 }
@@ -249,7 +247,7 @@ if rm fails 2> /dev/null; then
     echo '{"code": 100, "msg": "busy", "details": "old lease"}'
     exit 1
 fi
-echo '{"interfaces": [{"name": "uplink0"}], "ips": []}'
+echo '{"interfaces": [{"name": "uplink0", "sandbox": "/run/netns/c1"}], "ips": []}'
 "#;
 
     #[tokio::test]

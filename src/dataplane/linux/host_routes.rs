@@ -2,17 +2,27 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
 };
 
 use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
-use rtnetlink::packet_route::{
-    AddressFamily, RouteNetlinkMessage,
-    route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType},
+use rtnetlink::{
+    MulticastGroup,
+    packet_route::{
+        AddressFamily, RouteNetlinkMessage,
+        address::AddressScope,
+        route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType},
+    },
 };
+use tokio::{sync::Notify, task::JoinSet};
 
-use super::netlink::{Netlink, refused};
+use super::{
+    netlink::{Netlink, refused},
+    notifications,
+};
 use crate::{DataplaneError, core::model::Prefix};
 
 /// A route of the host.
@@ -45,6 +55,18 @@ pub async fn host_routes() -> Result<Vec<HostRoute>, DataplaneError> {
         listed.await?;
     }
     Ok(routes)
+}
+
+/// Notifies `changed` after the host has got an address that other machines can reach, until the returned set is dropped.
+pub fn listen_for_addresses(changed: Arc<Notify>) -> io::Result<JoinSet<()>> {
+    let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+    let is_global = |message: &RouteNetlinkMessage| matches!(message, RouteNetlinkMessage::NewAddress(new) if new.header.scope == AddressScope::Universe);
+    let handle = move |message: Option<&_>| {
+        if message.is_none_or(is_global) {
+            changed.notify_one();
+        }
+    };
+    notifications::listen_to(&groups, |_| false, handle)
 }
 
 /// Decodes a route. `interfaces` caches names by index: a list of all links is expensive on a host with many containers.

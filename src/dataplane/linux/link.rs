@@ -219,6 +219,16 @@ pub(super) async fn isolate(netlink: &Netlink, port: u32) -> io::Result<()> {
     netlink.execute(NetlinkChange::existing(port)).await
 }
 
+/// Isolates an interface of the host from the other isolated ports of its bridge, if it has a bridge.
+pub async fn isolate_if_bridged(name: &str) -> io::Result<()> {
+    let host = Netlink::open()?;
+    let found = find(&host, name).await.map_err(io::Error::other)?;
+    match found.filter(|link| link.bridge != 0) {
+        Some(port) => isolate(&host, port.index).await,
+        None => Ok(()),
+    }
+}
+
 impl LinkFactory<'_> {
     /// Creates a link.
     pub(super) async fn add(&self, id: LinkId, link: &Link) -> Result<(), DataplaneError> {

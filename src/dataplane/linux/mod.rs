@@ -33,6 +33,7 @@ mod sandbox_path;
 mod sandbox_records;
 mod services;
 mod tap;
+mod tunnel_guard;
 mod tunnel_probes;
 mod underlay;
 mod unmanaged;
@@ -56,15 +57,17 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};
 pub use echoes::{EchoListener, echo_packet};
-pub use host_routes::{HostRoute, host_routes};
+pub use host_routes::{HostRoute, host_routes, listen_for_addresses};
 pub use host_rules::{HostLink, HostRules};
 pub use inspect::Inspector;
+pub use link::isolate_if_bridged;
 pub use link_faults::{LinkEffect, LinkFault};
 pub use namespace::inside as run_in_namespace;
 pub use ping::Pinger;
 pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
 pub use services::{BalancerLayout, KernelBalancer, route_replies};
+pub use tunnel_guard::TunnelGuard;
 pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 
@@ -99,6 +102,7 @@ pub struct Kernel {
     underlay: underlay::UnderlayWatch,
     remembered: SandboxRecords,
     allowlists: Arc<VtepAllowlists>,
+    guard: TunnelGuard,
     _watcher: JoinSet<()>,
     names: LinkNames,
     spaces: Mutex<BTreeMap<NetworkId, Arc<NetworkNamespace>>>,
@@ -166,12 +170,20 @@ impl Kernel {
             features,
             underlay,
             allowlists,
+            guard: TunnelGuard::new(),
             _watcher: watcher,
             names: LinkNames::default(),
             spaces: Mutex::default(),
             changed_networks,
             changed_bridges: ChangedNetworks::default(),
         })
+    }
+
+    /// Starts the [`TunnelGuard`] of the node with this address. Call it before any other method.
+    pub async fn start_guard(&self, vtep: Vtep) -> Result<(), DataplaneError> {
+        let tunnels = self.allowlists.tunnels().await?;
+        self.guard.start(vtep.0, tunnels).await;
+        Ok(())
     }
 
     /// Returns the requirements that this host lacks. It changes only a temporary namespace.
@@ -198,7 +210,7 @@ impl Kernel {
         for network in found {
             if !networks.contains(&network) {
                 tracing::info!(%network, "removing the stale namespace of a network");
-                self.clear(network).await?;
+                self.clear_network(network).await?;
             } else if let Some(space) = self.find(network).await? {
                 // Register the existing names before a link is created, so that no name is used twice.
                 self.record_names(network, &link::list(&space.netlink).await?);
@@ -209,12 +221,17 @@ impl Kernel {
             let cleared = host_rules::clear().await;
             cleared.map_err(refused("remove the rules of host members"))?;
         }
+        for (vni, (network, _)) in self.allowlists.tunnels().await? {
+            if !networks.contains(&network) {
+                self.guard.set_tunnel(network, vni, None).await;
+            }
+        }
         self.allowlists.keep_only(networks).await?;
         wireguard::remove_if_unused(&self.host, &self.directory, &self.allowlists).await
     }
 
     /// Removes all links of a network and its namespace.
-    async fn clear(&self, network: NetworkId) -> Result<(), DataplaneError> {
+    async fn clear_network(&self, network: NetworkId) -> Result<(), DataplaneError> {
         // Without registered names, links are found by the part of the id in their name.
         self.names.note(network, []);
         if let Some(space) = self.find(network).await? {
@@ -377,10 +394,16 @@ impl Kernel {
         let ends = space.map(|space| self.link_factory(network, space));
         match (step, ends) {
             (Step::SetAllowlist { vni, allowlist }, _) => {
+                let port = allowlist.port;
                 let allowlist = Some(allowlist.clone());
-                self.allowlists.set(network, *vni, allowlist).await
+                self.allowlists.set(network, *vni, allowlist).await?;
+                self.guard.set_tunnel(network, *vni, Some(port)).await;
+                Ok(())
             }
-            (Step::RemoveAllowlist(vni), _) => self.allowlists.set(network, *vni, None).await,
+            (Step::RemoveAllowlist(vni), _) => {
+                self.guard.set_tunnel(network, *vni, None).await;
+                self.allowlists.set(network, *vni, None).await
+            }
             (Step::AddLink(id, link), Some(ends)) => ends.add(*id, link).await,
             (Step::UpdateLink(id, link), Some(ends)) => ends.finish(*id, link).await,
             (Step::RemoveLink(id), Some(ends)) => ends.remove(*id).await,
@@ -464,6 +487,8 @@ impl Kernel {
         });
         let (netlink, mut listener) = opened.await.map_err(refused(failed))?;
         let again = namespace.try_clone().map_err(refused(failed))?;
+        self.guard.protect_network(network, again).await;
+        let again = namespace.try_clone().map_err(refused(failed))?;
         listener.spawn(tunnel_probes::receive(network, again, self.probes.clone()));
         let again = namespace.try_clone().map_err(refused(failed))?;
         listener.spawn(async move {
@@ -530,6 +555,17 @@ impl Dataplane for Kernel {
         networks: &'a BTreeSet<NetworkId>,
     ) -> BoxFuture<'a, Result<(), DataplaneError>> {
         Box::pin(self.keep_only_now(networks))
+    }
+
+    fn clear(&self) -> BoxFuture<'_, Result<(), DataplaneError>> {
+        Box::pin(async {
+            self.keep_only_now(&BTreeSet::new()).await?;
+            self.guard.remove().await
+        })
+    }
+
+    fn tunnel_guard(&self) -> Option<&TunnelGuard> {
+        Some(&self.guard)
     }
 
     fn has_links(&self) -> bool {

@@ -26,6 +26,8 @@ const NFTA_FIB_RESULT: u16 = 2;
 const NFTA_FIB_FLAGS: u16 = 3;
 pub(super) const NFTA_FIB_F_SADDR: u32 = 1;
 pub(super) const NFTA_FIB_F_DADDR: u32 = 2;
+pub(super) const NFTA_FIB_F_IIF: u32 = 8;
+const NFT_FIB_RESULT_OIF: u32 = 1;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 const NFTA_HASH_SREG: u16 = 1;
 const NFTA_HASH_DREG: u16 = 2;
@@ -43,6 +45,7 @@ const NFT_LOOKUP_F_INV: u32 = 1;
 const NFTA_META_DREG: u16 = 1;
 const NFTA_META_KEY: u16 = 2;
 const NFTA_META_SREG: u16 = 3;
+pub(super) const NFT_META_IIFKIND: i32 = 26;
 const NFTA_NAT_TYPE: u16 = 1;
 const NFTA_NAT_FAMILY: u16 = 2;
 const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
@@ -98,6 +101,8 @@ pub(super) enum Source {
     Connection(i32),
     /// The route type, one of `RTN_*`, of the address that one of `NFTA_FIB_F_*` selects.
     AddressType(u32),
+    /// The index of the input interface if the route to the address that one of `NFTA_FIB_F_*` selects uses it, otherwise zero.
+    RouteInterface(u32),
     /// A random number in a range.
     Random(Range<u32>),
     /// A number in a range that depends only on this many bytes in the register.
@@ -312,6 +317,13 @@ impl Source {
                     .number(NFTA_FIB_DREG, register)
                     .number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE)
                     .number(NFTA_FIB_FLAGS, *address);
+                ("fib", data)
+            }
+            Self::RouteInterface(address) => {
+                let data = data
+                    .number(NFTA_FIB_DREG, register)
+                    .number(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIF)
+                    .number(NFTA_FIB_FLAGS, address | NFTA_FIB_F_IIF);
                 ("fib", data)
             }
             Self::Random(range) => {

@@ -6,7 +6,7 @@ use nix::libc;
 
 use super::{
     Address, InterfaceName, Map, Protocol, Value,
-    expression::{Field, Header, Register, Source},
+    expression::{Field, Header, NFT_META_IIFKIND, Register, Source},
     value::padded_length,
 };
 use crate::core::model::{Family, Mac};
@@ -99,6 +99,26 @@ pub fn input_interface() -> Operand<InterfaceName> {
     Operand::new(Source::Meta(libc::NFT_META_IIFNAME))
 }
 
+/// `meta iifkind`. The rule skips packets from physical interfaces, which have no kind.
+pub(in crate::linux) fn input_interface_kind() -> Operand<InterfaceName> {
+    Operand::new(Source::Meta(NFT_META_IIFKIND))
+}
+
+/// `meta iiftype`: one of `ARPHRD_*`, in the byte order of the host.
+pub(in crate::linux) fn input_interface_type() -> Operand<[u8; 2]> {
+    Operand::new(Source::Meta(libc::NFT_META_IIFTYPE))
+}
+
+/// `meta pkttype`: one of `PACKET_*`.
+pub(in crate::linux) fn packet_type() -> Operand<[u8; 1]> {
+    Operand::new(Source::Meta(libc::NFT_META_PKTTYPE))
+}
+
+/// `iif`: zero for a packet of a local socket.
+pub(in crate::linux) fn input_interface_index() -> Operand<u32> {
+    Operand::new(Source::Meta(libc::NFT_META_IIF))
+}
+
 /// `oifname`
 pub fn output_interface() -> Operand<InterfaceName> {
     Operand::new(Source::Meta(libc::NFT_META_OIFNAME))
@@ -112,6 +132,16 @@ pub fn output_interface_prefix<const N: usize>() -> Operand<[u8; N]> {
 /// `meta mark`
 pub fn mark() -> Operand<u32> {
     Operand::new(Source::Meta(libc::NFT_META_MARK))
+}
+
+/// `meta priority`
+pub(in crate::linux) fn priority() -> Operand<u32> {
+    Operand::new(Source::Meta(libc::NFT_META_PRIORITY))
+}
+
+/// `meta skuid`. The rule skips packets without a socket of this namespace.
+pub(in crate::linux) fn socket_user() -> Operand<u32> {
+    Operand::new(Source::Meta(libc::NFT_META_SKUID))
 }
 
 /// `ether saddr`

@@ -4,7 +4,10 @@ use nix::libc;
 
 use super::{
     Address, Operand, Protocol, Set, TableFamily, Value,
-    expression::{Expression, Field, Header, NFTA_FIB_F_DADDR, NFTA_FIB_F_SADDR, Register, Source},
+    expression::{
+        Expression, Field, Header, NFTA_FIB_F_DADDR, NFTA_FIB_F_IIF, NFTA_FIB_F_SADDR, Register,
+        Source,
+    },
     netlink::Attributes,
     operand::{self, constant},
     value::padded_length,
@@ -68,6 +71,39 @@ impl Rule {
         self.if_local(NFTA_FIB_F_SADDR)
     }
 
+    /// `fib saddr type != local`
+    pub(in crate::linux) fn if_source_is_not_local(self) -> Self {
+        let kind = Operand::new(Source::AddressType(NFTA_FIB_F_SADDR));
+        self.if_not_equal(kind, u32::from(libc::RTN_LOCAL))
+    }
+
+    /// `fib daddr type != multicast`
+    pub(in crate::linux) fn if_destination_is_not_multicast(self) -> Self {
+        let kind = Operand::new(Source::AddressType(NFTA_FIB_F_DADDR));
+        self.if_not_equal(kind, u32::from(libc::RTN_MULTICAST))
+    }
+
+    /// `fib daddr . iif type local`
+    pub(in crate::linux) fn if_input_interface_has_destination(self) -> Self {
+        self.if_local(NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF)
+    }
+
+    /// `fib saddr . iif oif 0`: no route to the source uses the input interface.
+    pub(in crate::linux) fn if_no_reverse_path(self) -> Self {
+        self.if_equal(
+            Operand::new(Source::RouteInterface(NFTA_FIB_F_SADDR)),
+            0_u32,
+        )
+    }
+
+    /// `fib daddr type unicast fib daddr . iif oif != 0`: the packet would leave through the interface on which it has arrived.
+    pub(in crate::linux) fn if_destination_is_behind_input_interface(self) -> Self {
+        let kind = Operand::new(Source::AddressType(NFTA_FIB_F_DADDR));
+        let interface = Operand::new(Source::RouteInterface(NFTA_FIB_F_DADDR));
+        self.if_equal(kind, u32::from(libc::RTN_UNICAST))
+            .if_not_equal(interface, 0_u32)
+    }
+
     /// `ct direction reply`, or `ct direction original`
     pub fn if_reply(self, is_reply: bool) -> Self {
         let direction = Operand::new(Source::Connection(libc::NFT_CT_DIRECTION));
@@ -76,8 +112,7 @@ impl Rule {
 
     /// `meta pkttype other`: a unicast frame for another interface than the one that has received it.
     pub fn if_for_other_host(self) -> Self {
-        let kind = Operand::new(Source::Meta(libc::NFT_META_PKTTYPE));
-        self.if_equal(kind, [libc::PACKET_OTHERHOST])
+        self.if_equal(operand::packet_type(), [libc::PACKET_OTHERHOST])
     }
 
     /// `icmp type kind` or `icmpv6 type kind`
@@ -155,6 +190,12 @@ impl Rule {
     pub fn set_mark(self, mark: u32) -> Self {
         let loaded = self.load(constant(mark));
         loaded.then(Expression::SetMeta(libc::NFT_META_MARK))
+    }
+
+    /// `meta priority set priority`
+    pub(in crate::linux) fn set_priority(self, priority: u32) -> Self {
+        let loaded = self.load(constant(priority));
+        loaded.then(Expression::SetMeta(libc::NFT_META_PRIORITY))
     }
 
     /// `ct mark set mark`

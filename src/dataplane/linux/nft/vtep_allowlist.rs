@@ -24,7 +24,7 @@ use crate::{
         model::{NetworkId, Vni, Vtep},
         overlay::VtepAllowlist,
     },
-    linux::netlink::refused,
+    linux::{netlink::refused, tunnel_guard::Tunnels},
 };
 
 const TABLE: &str = "weft";
@@ -33,7 +33,7 @@ const PRIORITY: i32 = -10;
 const INPUT: Chain = Chain::filter("input", Hook::Input, PRIORITY);
 const OUTPUT: Chain = Chain::filter("output", Hook::Postrouting, PRIORITY);
 /// Position of the VNI from the start of the UDP header, in bytes (RFC 7348 §5).
-const VNI_OFFSET: u32 = 12;
+pub(in crate::linux) const VNI_OFFSET: u32 = 12;
 /// The end of the set names of an encrypted network.
 const ENCRYPTED_SUFFIX: &str = "-encrypted";
 /// Minimum time between two reads of the table.
@@ -93,6 +93,14 @@ impl VtepAllowlists {
     pub(crate) async fn has_encrypted(&self) -> Result<bool, DataplaneError> {
         let mut cached = self.cached.lock().await;
         Ok(encrypted_count(self.cached_or_read(&mut cached).await?) > 0)
+    }
+
+    /// Returns the tunnels that have a filter.
+    pub(in crate::linux) async fn tunnels(&self) -> Result<Tunnels, DataplaneError> {
+        let mut cached = self.cached.lock().await;
+        let filters = self.cached_or_read(&mut cached).await?.iter();
+        let tunnels = filters.map(|(id, filter)| (id.vni, (id.network, filter.port)));
+        Ok(tunnels.collect())
     }
 
     /// Returns the filters of a network by VNI.
