@@ -5,11 +5,11 @@
 
 use std::{
     convert::Infallible,
-    fs::{self, Permissions},
+    fs::{self, File, Permissions},
     io::{self, BufReader, Read, Write},
     net::IpAddr,
     os::unix::{
-        fs::PermissionsExt,
+        fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
         net::{UnixListener, UnixStream},
     },
     path::PathBuf,
@@ -17,6 +17,7 @@ use std::{
 };
 
 use nix::{
+    libc::O_PATH,
     sys::socket::{getsockopt, sockopt::PeerCredentials},
     unistd::geteuid,
 };
@@ -61,7 +62,10 @@ pub struct DeviceStatus {
 
 pub(crate) struct Listener {
     socket: UnixListener,
-    path: PathBuf,
+    /// The file of the socket. Without privileges, the process may not be able to search its directory.
+    file: File,
+    /// The user of the daemon.
+    owner: u32,
 }
 
 impl Listener {
@@ -71,12 +75,19 @@ impl Listener {
         }
         let socket = UnixListener::bind(&path)?;
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
-        Ok(Self { socket, path })
+        Ok(Self {
+            socket,
+            file: File::options().read(true).custom_flags(O_PATH).open(path)?,
+            owner: geteuid().as_raw(),
+        })
     }
 
     /// Fails if the socket was removed: then no daemon could remove a peer.
     pub(crate) fn check_exists(&self) -> io::Result<()> {
-        fs::metadata(&self.path).map(drop)
+        if self.file.metadata()?.nlink() == 0 {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        Ok(())
     }
 }
 
@@ -90,7 +101,7 @@ pub(crate) fn serve(device: &Device) -> io::Result<Infallible> {
 
 fn respond(device: &Device, mut stream: UnixStream) -> io::Result<()> {
     // A client may have connected before the permissions were set.
-    if getsockopt(&stream, PeerCredentials)?.uid() != geteuid().as_raw() {
+    if getsockopt(&stream, PeerCredentials)?.uid() != device.control.owner {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     stream.set_read_timeout(Some(TIMEOUT))?;

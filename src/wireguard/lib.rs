@@ -1,7 +1,7 @@
 //! WireGuard in userspace, for kernels without it. The protocol is that of the crate `gotatun`.
 //!
 //! It runs in a process of its own, so that packets flow while the daemon restarts. The daemon configures it through a
-//! [socket](control). The process ends when its interface or that socket is removed.
+//! [socket](control). The process ends when its interface or that socket is removed. It has no privileges once both exist.
 
 pub mod control;
 mod forward;
@@ -18,6 +18,7 @@ use std::{
 };
 
 use tun_rs::{DeviceBuilder, SyncDevice};
+use weft_privileges::CapabilitySet;
 
 use self::{
     control::{Listener, StartConfig},
@@ -80,13 +81,15 @@ impl Device {
         nix::unistd::setsid()?;
         nix::sys::prctl::set_name(c"weft-wireguard")?;
         let offloads = Offloads::of_this_kernel();
-        Ok(Self {
+        let device = Self {
             socket: BatchSocket::bind(start.port, offloads.segments_on_send)?,
             tun: create_tun(&start.interface)?,
             control: Listener::bind(start.socket)?,
             peers: PeerTable::new(&start.key, start.advertised),
             offloads,
-        })
+        };
+        weft_privileges::restrict(CapabilitySet::empty(), None)?;
+        Ok(device)
     }
 
     /// Sends the handshakes and keep-alive packets that are due.

@@ -3,14 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, bail, ensure};
-use cluster_tests::cluster::{Cluster, Underlay};
+use cluster_tests::cluster::{Cluster, DEADLINE, Underlay};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{
-    SOON,
-    encryption::{connect, shell, start, tcp_connection, transfer, until_connected},
-};
+use super::encryption::{connect, shell, start, tcp_connection, transfer, until_connected};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
@@ -99,7 +96,7 @@ async fn ipv6_datagram_with_a_checksum_of_zero_arrives() -> anyhow::Result<()> {
 
     socket.send_to(&payload, there.echo).await?;
 
-    timeout(SOON, socket.recv(&mut [0; 2]))
+    timeout(DEADLINE, socket.recv(&mut [0; 2]))
         .await
         .context("no response")??;
     cluster.end().await

@@ -1,9 +1,43 @@
-//! The scripts of the Debian package, with Debian's helpers and a `systemctl` that records its calls.
+//! The systemd unit, and the scripts of the Debian package.
 
 use std::process::Command;
 
 use cluster_tests::cluster::run;
 
+use crate::WEFT;
+
+const UNIT: &str = include_str!("../../../packaging/weft.service");
+/// Settings for which systemd creates no mount namespace; see systemd.exec(5). Check that before you add one.
+const WITHOUT_MOUNT_NAMESPACE: [&str; 26] = [
+    "After",
+    "Before",
+    "CapabilityBoundingSet",
+    "Description",
+    "DeviceAllow",
+    "DevicePolicy",
+    "ExecStart",
+    "KillMode",
+    "LockPersonality",
+    "MemoryDenyWriteExecute",
+    "NoNewPrivileges",
+    "Restart",
+    "RestartPreventExitStatus",
+    "RestartSec",
+    "RestrictAddressFamilies",
+    "RestrictNamespaces",
+    "RestrictRealtime",
+    "RestrictSUIDSGID",
+    "StartLimitIntervalSec",
+    "SystemCallArchitectures",
+    "SystemCallErrorNumber",
+    "SystemCallFilter",
+    "Type",
+    "WantedBy",
+    "Wants",
+    "WatchdogSec",
+];
+
+/// Runs the scripts with Debian's helpers and a `systemctl` that records its calls.
 const SCRIPT: &str = r#"
 mount -t tmpfs tmpfs /run; mkdir -p /run/systemd/system /run/bin /run/sbin /run/work
 mount -t overlay overlay -o lowerdir=/usr/sbin,upperdir=/run/sbin,workdir=/run/work /usr/sbin
@@ -30,5 +64,35 @@ async fn scripts_obey_the_policy_survive_failures_and_keep_the_unit_enabled() ->
     let ran = run(command.into(), b"").await?;
 
     assert_eq!(ran.done()?, "policy 101\npolicy 0\nrestart\nstop\n");
+    Ok(())
+}
+
+#[test]
+fn unit_has_no_setting_that_implies_a_mount_namespace() {
+    let lines = UNIT.lines().filter(|line| !line.starts_with('#'));
+
+    for (setting, _) in lines.filter_map(|line| line.split_once('=')) {
+        assert!(WITHOUT_MOUNT_NAMESPACE.contains(&setting), "{setting}");
+    }
+}
+
+#[test]
+fn installation_guide_has_the_unit_of_the_packages() {
+    assert!(include_str!("../../../docs/installation.md").contains(UNIT));
+}
+
+#[test]
+#[ignore = "needs root, systemd-nspawn, busybox, ip and nft"]
+fn daemon_does_its_job_with_the_privileges_of_the_unit() -> anyhow::Result<()> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/test-unit");
+
+    let ran = Command::new(script).arg(WEFT).output()?;
+
+    let printed = [ran.stdout, ran.stderr].concat();
+    anyhow::ensure!(
+        ran.status.success(),
+        "{}",
+        String::from_utf8_lossy(&printed)
+    );
     Ok(())
 }
