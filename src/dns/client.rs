@@ -12,8 +12,7 @@ use std::{
 
 use ipnet::IpNet;
 use tokio::{sync::watch, time::timeout};
-
-use crate::core::model::NetworkId;
+use weft_core::model::NetworkId;
 
 /// Maximum duration of a lookup. Resolvers repeat a query after 2 s or later.
 const LOOKUP_MAX: Duration = Duration::from_secs(1);
@@ -116,12 +115,14 @@ impl DnsClients {
     }
 
     /// Returns the addresses that queries wait for.
-    pub(crate) fn requested_now(&self) -> BTreeSet<IpAddr> {
+    #[doc(hidden)]
+    pub fn requested_now(&self) -> BTreeSet<IpAddr> {
         self.table.borrow().requested.clone()
     }
 
     /// Waits until a query requests a lookup, and returns the addresses. They are requested until [`Self::replace`] names them.
-    pub(crate) async fn requested(&self) -> BTreeSet<IpAddr> {
+    #[doc(hidden)]
+    pub async fn requested(&self) -> BTreeSet<IpAddr> {
         let mut table = self.table.subscribe();
         // The channel cannot close: `self` has the sender.
         let requested = table.wait_for(|table| !table.requested.is_empty()).await;
@@ -129,7 +130,8 @@ impl DnsClients {
     }
 
     /// Replaces the table. `looked_up` are requested addresses: those that no container has resolve names of no network.
-    pub(crate) fn replace(
+    #[doc(hidden)]
+    pub fn replace(
         &self,
         mut containers: BTreeMap<IpAddr, BTreeSet<NetworkId>>,
         bridges: Vec<Bridge>,
@@ -151,7 +153,8 @@ impl DnsClients {
     }
 
     /// Keeps the known containers and stops lookups: the engine is not running, so no container starts.
-    pub(crate) fn stop_lookups(&self) {
+    #[doc(hidden)]
+    pub fn stop_lookups(&self) {
         self.table.send_modify(|table| {
             table.bridges.clear();
             table.requested.clear();

@@ -16,8 +16,12 @@ mod answer;
 mod client;
 mod follower;
 mod gateway;
-pub(crate) mod process;
-pub(crate) mod query;
+mod limits;
+mod owner;
+#[doc(hidden)]
+pub mod process;
+#[doc(hidden)]
+pub mod query;
 mod rotation;
 mod run;
 mod sandbox;
@@ -29,22 +33,32 @@ use std::{collections::BTreeMap, sync::PoisonError};
 
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
+#[doc(hidden)]
+pub use access::has_guests;
 pub use answer::{QueryContext, QueryOutcome, TTL, Transport, answer};
 pub use client::{Bridge, DnsClient, DnsClients};
-pub(crate) use follower::{NameChange, NameFollower};
-pub(crate) use gateway::{GatewayDns, resolved};
-pub(crate) use process::protocol::{ProcessConfig, SandboxedPlace};
+#[doc(hidden)]
+pub use follower::{NameChange, NameFollower};
+#[doc(hidden)]
+pub use gateway::{GatewayDns, resolved};
+#[doc(hidden)]
+pub use limits::DnsLimit;
+#[doc(hidden)]
+pub use process::protocol::{ProcessConfig, SandboxedPlace};
 pub use rotation::Rotation;
 pub use run::run;
-pub(crate) use run::{HostServer, run_all};
+#[doc(hidden)]
+pub use run::{HostServer, run_all};
 pub use sandbox::{NameMethod, NamesStatus};
-pub(crate) use sandbox::{SandboxDns, SandboxSettings};
+#[doc(hidden)]
+pub use sandbox::{SandboxDns, SandboxSettings};
 pub use server::{DnsService, serve};
 pub use table::NameTable;
-pub(crate) use upstream::second_resolver;
+#[doc(hidden)]
+pub use upstream::second_resolver;
 pub use upstream::{Resolvers, Upstream};
 
-use crate::core::model::NetworkId;
+use weft_core::model::NetworkId;
 
 /// For each network, the revision of this node's history up to which the driver has installed routes to other hosts' endpoints. Networks
 /// whose drivers install no routes are missing.

@@ -10,11 +10,10 @@ use hickory_proto::{
     rr::{Name, RecordType},
 };
 use tokio::net::UdpSocket;
-
-use crate::core::model::Family;
+use weft_core::model::Family;
 
 /// Opens a socket for [`query`] in the namespace of the calling thread.
-pub(crate) fn connect(server: SocketAddr) -> io::Result<UdpSocket> {
+pub fn connect(server: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = match server {
         SocketAddr::V4(_) => [0; 4].into(),
         SocketAddr::V6(_) => [0; 16].into(),
@@ -26,11 +25,7 @@ pub(crate) fn connect(server: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Returns the addresses of a name; empty if it does not exist. It has no time limit.
-pub(crate) async fn query(
-    socket: &UdpSocket,
-    name: &str,
-    family: Family,
-) -> io::Result<Vec<IpAddr>> {
+pub async fn query(socket: &UdpSocket, name: &str, family: Family) -> io::Result<Vec<IpAddr>> {
     let kind = match family {
         Family::V4 => RecordType::A,
         Family::V6 => RecordType::AAAA,

@@ -5,6 +5,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use weft_transport::{Handle, Sockets, Stopped};
 
 use super::{
     DnsClients, DnsService, InstalledRoutes, NameTable, SandboxDns, Upstream,
@@ -12,18 +13,18 @@ use super::{
     follower::NameFollower,
     server::{Senders, serve_senders},
 };
-use crate::runtime::{Handle, Sockets, Stopped};
 
 /// The server on an address of the host.
-pub(crate) struct HostServer {
-    pub(crate) sockets: Sockets,
-    pub(crate) clients: DnsClients,
-    pub(crate) upstream: Upstream,
-    pub(crate) ttl: Duration,
+#[doc(hidden)]
+pub struct HostServer {
+    pub sockets: Sockets,
+    pub clients: DnsClients,
+    pub upstream: Upstream,
+    pub ttl: Duration,
     /// Senders with public addresses that get answers.
-    pub(crate) allowed: Vec<IpNet>,
+    pub allowed: Vec<IpNet>,
     /// Whether this node follows a Docker engine, which writes `clients`.
-    pub(crate) has_engine: bool,
+    pub has_engine: bool,
 }
 
 /// Runs the DNS server on an address of the host until `stop`, or until the node stops.
@@ -46,7 +47,7 @@ pub async fn run(
 }
 
 /// Runs the DNS servers of a node until `stop`, or until the node stops.
-pub(crate) async fn run_all(
+pub async fn run_all(
     handle: Handle,
     server: Option<HostServer>,
     sandboxes: SandboxDns,
@@ -92,6 +93,7 @@ async fn serve_host(
         access: access.clone(),
         sandboxes: sandboxes.clone(),
         has_engine: server.has_engine,
+        network: None,
     };
     let Sockets { udp, tcp, .. } = server.sockets;
     tokio::select! {

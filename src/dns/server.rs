@@ -1,6 +1,7 @@
 //! Serves DNS queries on an address of the host, over UDP and TCP.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -10,31 +11,33 @@ use std::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::{Semaphore, watch},
-    task::JoinSet,
+    sync::watch,
+    task::{JoinSet, coop::consume_budget, yield_now},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
+use weft_core::model::NetworkId;
+use weft_transport::RetryLog;
 
 use super::{
     DnsClient, DnsClients, NameTable, QueryContext, QueryOutcome, Rotation, SandboxDns, Transport,
     Upstream,
     access::{Access, SenderKind},
     answer,
-    answer::{failed, refused},
+    answer::{failed, is_oversized, refused},
+    limits::{DnsLimit, FairQueue, QUERY_MAX, Slot, Slots, TURN, Turns, WAITING_MAX},
+    owner::{LOOPBACK, SenderGroup, SenderOwner},
+    upstream::SERVERS_MAX,
 };
 
-/// Maximum length of a query, in bytes. A longer datagram is cut, so it is malformed.
-pub(super) const QUERY_MAX: usize = 4096;
+/// Maximum number of TCP connections. See [`Slots`].
+const CONNECTIONS_MAX: usize = 128;
 
-/// Maximum number of TCP connections. A further connection waits until another one ends, at most for [`IDLE_MAX`].
-pub(super) const CONNECTIONS_MAX: usize = 64;
+/// Maximum number of queries that wait for any of the resolvers or for the engine. One that is refused or evicted gets SERVFAIL.
+const PENDING_MAX: usize = WAITING_MAX * (SERVERS_MAX + 1);
 
-/// Maximum number of queries that wait for a resolver or for the engine. Further ones are answered with SERVFAIL.
-pub(super) const WAITING_MAX: usize = 256;
-
-/// Maximum number of datagrams that are read before their answers are sent. A busy client is then woken once for many answers.
-const BATCH_MAX: usize = 32;
+/// Maximum number of datagrams that were read but not answered yet. A further one evicts the oldest of the sender that has the most.
+const BACKLOG_MAX: usize = 512;
 
 /// Maximum time for the next query on a TCP connection, and for sending its answer.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -61,13 +64,35 @@ pub(super) struct Senders {
     pub(super) sandboxes: SandboxDns,
     /// Whether this node follows a Docker engine.
     pub(super) has_engine: bool,
+    /// The network of all senders, for a server inside it. They can use any of its addresses.
+    pub(super) network: Option<NetworkId>,
+}
+
+/// The slots of one or several servers.
+#[derive(Clone)]
+pub(super) struct SenderSlots {
+    pending: Slots<SenderOwner>,
+    lookups: Slots<SenderOwner>,
+    connections: Slots<SenderOwner>,
+}
+
+impl Default for SenderSlots {
+    fn default() -> Self {
+        Self {
+            pending: Slots::new(PENDING_MAX, DnsLimit::WaitingQueries),
+            lookups: Slots::new(WAITING_MAX, DnsLimit::WaitingQueries),
+            connections: Slots::new(CONNECTIONS_MAX, DnsLimit::Connections),
+        }
+    }
 }
 
 struct Server {
     service: DnsService,
     senders: Senders,
     rotation: Rotation,
-    waiting: Semaphore,
+    slots: SenderSlots,
+    /// For the queries of all connections.
+    turns: Turns,
 }
 
 /// Answers queries until `shutdown`. Each query uses the names as they are when it is read. Senders with a public address are refused.
@@ -88,11 +113,23 @@ pub(super) async fn serve_senders(
     service: DnsService,
     senders: Senders,
 ) {
+    serve_in_slots(udp, tcp, service, senders, SenderSlots::default()).await;
+}
+
+/// As [`serve_senders`], with limits that other servers share.
+pub(super) async fn serve_in_slots(
+    udp: UdpSocket,
+    tcp: TcpListener,
+    service: DnsService,
+    senders: Senders,
+    slots: SenderSlots,
+) {
     let server = Arc::new(Server {
         service,
         senders,
         rotation: Rotation::default(),
-        waiting: Semaphore::new(WAITING_MAX),
+        slots,
+        turns: Turns::default(),
     });
     let udp = Arc::new(udp);
     tokio::join!(serve_udp(&udp, &server), serve_tcp(&tcp, &server));
@@ -101,6 +138,9 @@ pub(super) async fn serve_senders(
 impl Server {
     /// Answers a query, as far as that is possible without waiting.
     fn answer(&self, query: &[u8], from: IpAddr, transport: Transport) -> QueryOutcome {
+        if is_oversized(query) {
+            DnsLimit::MessageSize.count();
+        }
         match self.client(from.to_canonical()) {
             Some(client) => self.answer_client(query, client, transport),
             None => refused(query).map_or(QueryOutcome::Ignore, QueryOutcome::Reply),
@@ -109,6 +149,9 @@ impl Server {
 
     /// Returns the sender with this address; `None` if it may not use the server.
     fn client(&self, from: IpAddr) -> Option<DnsClient> {
+        if let Some(network) = self.senders.network {
+            return Some(DnsClient::Container([network].into()));
+        }
         let listed = self.service.clients.get(from);
         if let DnsClient::Container(_) = listed {
             return Some(listed);
@@ -121,8 +164,43 @@ impl Server {
         match self.senders.access.kind_of(from) {
             SenderKind::Foreign => None,
             SenderKind::Machine => Some(listed),
+            // It may be a new container on a bridge of the engine with a chosen name.
+            SenderKind::Unidentified if listed == DnsClient::Pending => Some(listed),
+            SenderKind::Unidentified => Some(DnsClient::Container(BTreeSet::new())),
             SenderKind::EngineContainer | SenderKind::OtherContainer => Some(DnsClient::Pending),
         }
+    }
+
+    /// Returns the owner of a datagram in the backlog. Unlike [`Self::owner`], it costs less than reading the datagram.
+    fn backlog_owner(&self, from: IpAddr) -> SenderOwner {
+        let from = from.to_canonical();
+        match self.service.clients.get(from) {
+            DnsClient::Container(_) => (SenderGroup::Container(from), from),
+            DnsClient::Other | DnsClient::Pending if from.is_loopback() => LOOPBACK,
+            DnsClient::Pending => (SenderGroup::Bridges, from),
+            DnsClient::Other => (SenderGroup::Other, from),
+        }
+    }
+
+    /// Returns the owner of a sender's slots.
+    fn owner(&self, from: IpAddr) -> SenderOwner {
+        let (group, from) = self.backlog_owner(from);
+        if group != SenderGroup::Other {
+            return (group, from);
+        }
+        let names = self.service.names.borrow().names(from, &DnsClient::Other);
+        if names.is_some_and(|names| !names.is_empty()) {
+            return (SenderGroup::Container(from), from);
+        }
+        let is_on_bridge = self.senders.network.is_none()
+            && matches!(
+                self.senders.access.kind_of(from),
+                SenderKind::EngineContainer | SenderKind::OtherContainer
+            );
+        if is_on_bridge {
+            return (SenderGroup::Bridges, from);
+        }
+        (group, from)
     }
 
     /// Finds the networks of a sender: the engine knows them, or a sandbox of this node has the address.
@@ -154,19 +232,35 @@ impl Server {
         answer(query, &self.service.names.borrow(), &context)
     }
 
+    /// Completes an answer in a slot of its sender.
+    async fn complete_in_slot(
+        &self,
+        query: &[u8],
+        outcome: QueryOutcome,
+        from: IpAddr,
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let owner = self.owner(from);
+        let completed = self.complete(query, outcome, from, owner, transport);
+        let completed = self.slots.pending.run(owner, completed).await;
+        completed.unwrap_or_else(|| failed(query))
+    }
+
     /// Completes an answer that needs the engine or a resolver. If one of them fails, the answer is SERVFAIL, and the client tries
     /// again.
     async fn complete(
         &self,
         query: &[u8],
         mut outcome: QueryOutcome,
-        (from, transport): (IpAddr, Transport),
+        from: IpAddr,
+        owner: SenderOwner,
+        transport: Transport,
     ) -> Option<Vec<u8>> {
-        let Ok(_permit) = self.waiting.try_acquire() else {
-            return failed(query);
-        };
         if outcome == QueryOutcome::LookUpClient {
-            let client = self.look_up(from.to_canonical()).await;
+            let looked_up = self.look_up(from.to_canonical());
+            let Some(client) = self.slots.lookups.run(owner, looked_up).await else {
+                return failed(query);
+            };
             outcome = self.answer_client(query, client, transport);
         }
         let (to, fallback) = match outcome {
@@ -178,7 +272,12 @@ impl Server {
             }
             QueryOutcome::Forward { to, fallback } => (to, fallback),
         };
-        match self.service.upstream.forward(query, transport, to).await {
+        match self
+            .service
+            .upstream
+            .forward(query, transport, to, owner)
+            .await
+        {
             None => Some(fallback),
             Some(Ok(answer)) => Some(answer),
             Some(Err(error)) => {
@@ -189,47 +288,75 @@ impl Server {
     }
 }
 
+/// Reading a datagram costs much less than answering it. So all that have arrived are read, and their senders are answered in turn.
+/// Otherwise one sender could fill the socket's buffer, and the kernel would drop the queries of all.
 async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
-    let (mut buffer, mut answers) = ([0; QUERY_MAX], Vec::new());
-    // Bounded by the semaphore: a task without a permit ends at once.
+    let (mut buffer, mut backlog) = ([0; QUERY_MAX], FairQueue::new());
+    let mut answers = Vec::new();
+    let log = RetryLog::default();
+    // Bounded by the slots: a task without one ends at once.
     let mut waiting = JoinSet::new();
     loop {
-        let first = tokio::select! {
-            received = socket.recv_from(&mut buffer) => received,
-            Some(_ended) = waiting.join_next() => continue,
-        };
-        let mut next = match first {
-            Ok(received) => Some(received),
-            Err(error) => {
-                tracing::warn!(%error, "cannot receive DNS queries");
-                sleep(ERROR_PAUSE).await;
-                continue;
+        if backlog.len() > 0 {
+            yield_now().await;
+        } else {
+            tokio::select! {
+                // The next read reports an error.
+                _ready = socket.readable() => consume_budget().await,
+                Some(_ended) = waiting.join_next() => continue,
             }
-        };
-        for left in (0..BATCH_MAX).rev() {
-            let Some((len, from)) = next else { break };
-            let query = &buffer[..len];
-            match server.answer(query, from.ip(), Transport::Udp) {
+        }
+        while waiting.try_join_next().is_some() {}
+        if let Err(error) = read_datagrams(socket, server, &mut buffer, &mut backlog) {
+            if log.is_new(&error) {
+                tracing::warn!(%error, "cannot receive DNS queries");
+            }
+            sleep(ERROR_PAUSE).await;
+        }
+        for (query, from) in std::iter::from_fn(|| backlog.pop_next()).take(TURN) {
+            match server.answer(&query, from.ip(), Transport::Udp) {
                 QueryOutcome::Ignore => {}
                 QueryOutcome::Reply(bytes) => answers.push((bytes, from)),
                 outcome @ (QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient) => {
-                    let (socket, server, query) = (socket.clone(), server.clone(), query.to_vec());
+                    let socket = socket.clone();
+                    let server = server.clone();
                     waiting.spawn(async move {
-                        let sender = (from.ip(), Transport::Udp);
-                        if let Some(bytes) = server.complete(&query, outcome, sender).await {
+                        let completed =
+                            server.complete_in_slot(&query, outcome, from.ip(), Transport::Udp);
+                        if let Some(bytes) = completed.await {
                             send(&socket, &bytes, from).await;
                         }
                     });
                 }
             }
-            next = (left > 0)
-                .then(|| socket.try_recv_from(&mut buffer).ok())
-                .flatten();
         }
+        // A busy client is woken once for many answers.
         for (answer, to) in answers.drain(..) {
             send(socket, &answer, to).await;
         }
     }
+}
+
+/// Moves the datagrams that have arrived to the backlog. One that is longer than the buffer is cut, so it is malformed.
+fn read_datagrams(
+    socket: &UdpSocket,
+    server: &Server,
+    buffer: &mut [u8],
+    backlog: &mut FairQueue<SenderOwner, (Vec<u8>, SocketAddr)>,
+) -> io::Result<()> {
+    for _ in 0..BACKLOG_MAX {
+        let (len, from) = match socket.try_recv_from(buffer) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+            received => received?,
+        };
+        let owner = server.backlog_owner(from.ip());
+        if backlog.len() == BACKLOG_MAX {
+            backlog.pop_oldest(backlog.largest(owner));
+            DnsLimit::Backlog.count();
+        }
+        backlog.push(owner, (buffer[..len].to_vec(), from));
+    }
+    Ok(())
 }
 
 pub(super) async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
@@ -240,43 +367,64 @@ pub(super) async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
 
 async fn serve_tcp(listener: &TcpListener, server: &Arc<Server>) {
     let mut connections = JoinSet::new();
+    let log = RetryLog::default();
+    // Evicted connections are closed before many more are accepted.
+    let turns = Turns::default();
     loop {
-        while connections.len() >= CONNECTIONS_MAX {
-            connections.join_next().await;
-        }
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => {
-                    connections.spawn(serve_connection(stream, from.ip(), server.clone()));
+        let accepted = tokio::select! {
+            biased;
+            Some(_ended) = connections.join_next() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            // A refused connection is closed. If it waited, those of other senders would wait behind it.
+            Ok((stream, from)) => {
+                if let Some(slot) = server.slots.connections.acquire(server.owner(from.ip())) {
+                    connections.spawn(serve_connection(stream, from.ip(), server.clone(), slot));
                 }
-                Err(error) => {
+            }
+            Err(error) => {
+                if log.is_new(&error) {
                     tracing::warn!(%error, "cannot accept DNS connections");
-                    sleep(ERROR_PAUSE).await;
                 }
-            },
-            Some(_ended) = connections.join_next() => {}
+                sleep(ERROR_PAUSE).await;
+            }
         }
+        turns.wait().await;
     }
 }
 
-/// Serves a connection until the client closes it, is idle for too long, or sends a malformed query.
-async fn serve_connection(mut stream: TcpStream, from: IpAddr, server: Arc<Server>) {
-    while let Ok(Ok(())) = timeout(IDLE_MAX, serve_one(&mut stream, from, &server)).await {}
+/// Serves a connection until the client closes it, is idle for too long, or sends a malformed query, or until it is evicted.
+async fn serve_connection(
+    mut stream: TcpStream,
+    from: IpAddr,
+    server: Arc<Server>,
+    slot: Slot<SenderOwner>,
+) {
+    while let Some(Ok(Ok(()))) = slot
+        .run(timeout(IDLE_MAX, serve_one(&mut stream, from, &server)))
+        .await
+    {
+        slot.renew();
+    }
 }
 
 async fn serve_one(stream: &mut TcpStream, from: IpAddr, server: &Server) -> io::Result<()> {
     let len = usize::from(stream.read_u16().await?);
     if len > QUERY_MAX {
+        DnsLimit::MessageSize.count();
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut query = vec![0; len];
     stream.read_exact(&mut query).await?;
+    server.turns.wait().await;
     let bytes = match server.answer(&query, from, Transport::Tcp) {
         QueryOutcome::Ignore => None,
         QueryOutcome::Reply(bytes) => Some(bytes),
         outcome @ (QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient) => {
-            let sender = (from, Transport::Tcp);
-            server.complete(&query, outcome, sender).await
+            server
+                .complete_in_slot(&query, outcome, from, Transport::Tcp)
+                .await
         }
     };
     let bytes = bytes.ok_or(io::ErrorKind::InvalidData)?;
@@ -292,10 +440,10 @@ mod tests {
         op::{Message, MessageType, OpCode, Query, ResponseCode},
         rr::{Name as DnsName, RecordType},
     };
+    use weft_core::model::{EndpointId, EndpointRecord, Name, NetworkRecord, Prefix};
 
     use super::*;
-    use crate::core::model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, Prefix};
-    use crate::dns::Bridge;
+    use crate::Bridge;
 
     /// Differs from the default.
     const TTL_OF_TESTS: Duration = Duration::from_secs(7);
@@ -405,6 +553,42 @@ mod tests {
         });
 
         assert_eq!(answer.answers.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn sender_with_many_addresses_does_not_evict_the_work_of_a_container() {
+        let mut names = NameTable::default();
+        add_web(&mut names);
+        let server = Server {
+            service: service(watch::channel(names).1),
+            senders: Senders {
+                network: Some(NetworkId(1)),
+                ..Senders::default()
+            },
+            rotation: Rotation::default(),
+            slots: SenderSlots::default(),
+            turns: Turns::default(),
+        };
+        let owner = |address: &str| server.owner(address.parse().unwrap());
+
+        for prefix in [
+            "127.9.0.",
+            "::ffff:127.9.0.",
+            "10.9.0.",
+            "fd00:9::",
+            "fe80::",
+        ] {
+            let slots = Slots::new(8, DnsLimit::WaitingQueries);
+            let held = [(); 3].map(|()| slots.acquire(owner("10.0.0.2")).unwrap());
+
+            let others = (1..100).map(|last| slots.acquire(owner(&format!("{prefix}{last}"))));
+            let _others: Vec<_> = others.collect();
+
+            for slot in held {
+                assert_eq!(slot.run(async {}).await, Some(()), "{prefix}");
+            }
+        }
+        assert_eq!(owner("127.9.0.1"), owner("::1"));
     }
 
     fn add_web(table: &mut NameTable) {

@@ -1,14 +1,22 @@
-//! Index of all endpoint names, built from the records in the network database.
+//! The names that a client may resolve: those of the networks, the services and the [endpoints](weft_core::names).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    ops::RangeInclusive,
 };
 
 use serde::{Deserialize, Serialize};
+use weft_core::{
+    model::{
+        EndpointId, EndpointRecord, NetworkId, NetworkRecord, NodeId, ReadinessRecord,
+        ServiceRecord,
+    },
+    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
+    services::claims::ServiceClaim,
+};
 
 use super::DnsClient;
-use crate::core::model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord, ServiceRecord};
 
 /// The domain of all networks. Hosts need it, because the name of a network may be a public top-level domain.
 pub(super) const DOMAIN: &str = ".weft.internal";
@@ -23,31 +31,13 @@ pub struct NameTable {
     networks: BTreeMap<NetworkId, NetworkRecord>,
     /// The names of two networks may differ only in case.
     by_network_name: BTreeMap<String, BTreeSet<NetworkId>>,
-    endpoints: BTreeMap<EndpointId, EndpointRecord>,
-    /// Further names of endpoints. They may arrive before or after the endpoint.
-    aliases: BTreeMap<(EndpointId, AliasKind), Vec<NameKey>>,
-    by_name: BTreeMap<NameKey, BTreeSet<EndpointId>>,
-    by_address: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
-    /// The addresses of services.
-    services: BTreeMap<NameKey, Vec<IpAddr>>,
-    /// The endpoints that are unhealthy or draining.
-    unready: BTreeSet<EndpointId>,
-}
-
-/// The table of the network database that an alias is from.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum AliasKind {
-    /// `names`, which all versions read.
-    Short,
-    /// `weft.dns-names`: names that do not fit the first.
-    Long,
+    endpoints: EndpointNameIndex,
+    services: BTreeMap<NameKey, ServiceRecord>,
 }
 
 /// The aliases of an endpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Aliases {
-    /// The network of the endpoint.
-    pub network: NetworkId,
     /// The endpoint.
     pub endpoint: EndpointId,
     /// The aliases.
@@ -72,56 +62,40 @@ impl NameTable {
         }
     }
 
-    /// Adds or updates an endpoint.
+    /// Adds or updates the endpoint of a container.
     pub fn put_endpoint(&mut self, record: EndpointRecord) {
-        self.remove_endpoint(record.id);
-        let key = name_key(record.network, record.name.as_str());
-        self.by_name.entry(key).or_default().insert(record.id);
-        for address in addresses(&record) {
-            let endpoints = self.by_address.entry(address).or_default();
-            endpoints.insert(record.id);
+        self.endpoints.put_record(None, record);
+    }
+
+    /// Adds or updates endpoints, each with its node. With `are_all`, removes the others.
+    pub(super) fn put_endpoints(&mut self, records: Vec<(NodeId, EndpointRecord)>, are_all: bool) {
+        if are_all {
+            self.for_each_endpoint(EndpointNameIndex::remove_record);
         }
-        self.endpoints.insert(record.id, record);
+        for (node, record) in records {
+            self.endpoints.put_record(Some(node), record);
+        }
     }
 
     /// Removes an endpoint. Its aliases remain until they are removed, but are not found.
     pub fn remove_endpoint(&mut self, id: EndpointId) {
-        let Some(record) = self.endpoints.remove(&id) else {
-            return;
-        };
-        let key = name_key(record.network, record.name.as_str());
-        self.remove_unused(id, vec![key]);
-        for address in addresses(&record) {
-            remove_from(&mut self.by_address, &address, id);
-        }
+        self.endpoints.remove_record(id);
     }
 
     /// Replaces the aliases of an endpoint that are of this kind.
     pub fn put_aliases(&mut self, kind: AliasKind, aliases: Aliases) {
-        let id = aliases.endpoint;
-        self.remove_aliases(kind, id);
-        let names = aliases.names.iter();
-        let keys: Vec<NameKey> = names.map(|name| name_key(aliases.network, name)).collect();
-        for key in &keys {
-            self.by_name.entry(key.clone()).or_default().insert(id);
-        }
-        self.aliases.insert((id, kind), keys);
+        self.endpoints
+            .set_aliases(aliases.endpoint, kind, &aliases.names);
     }
 
     /// Removes the aliases of an endpoint that are of this kind.
     pub fn remove_aliases(&mut self, kind: AliasKind, id: EndpointId) {
-        if let Some(keys) = self.aliases.remove(&(id, kind)) {
-            self.remove_unused(id, keys);
-        }
+        self.endpoints.remove_aliases(id, kind);
     }
 
     /// Replaces all aliases of this kind.
     pub fn set_aliases(&mut self, kind: AliasKind, all: Vec<Aliases>) {
-        let before = self.aliases.keys().filter(|(_, of)| *of == kind);
-        let before: Vec<EndpointId> = before.map(|(id, _)| *id).collect();
-        for id in before {
-            self.remove_aliases(kind, id);
-        }
+        self.for_each_endpoint(|index, id| index.remove_aliases(id, kind));
         for aliases in all {
             self.put_aliases(kind, aliases);
         }
@@ -138,10 +112,7 @@ impl NameTable {
 
     /// Replaces all endpoints.
     pub fn set_endpoints(&mut self, records: Vec<EndpointRecord>) {
-        let before: Vec<EndpointId> = self.endpoints.keys().copied().collect();
-        for id in before {
-            self.remove_endpoint(id);
-        }
+        self.for_each_endpoint(EndpointNameIndex::remove_record);
         for record in records {
             self.put_endpoint(record);
         }
@@ -154,7 +125,7 @@ impl NameTable {
         }
         for record in records {
             let key = name_key(record.network, record.name.as_str());
-            self.services.insert(key, record.addresses);
+            self.services.insert(key, record);
         }
     }
 
@@ -162,21 +133,40 @@ impl NameTable {
         self.services.remove(&name_key(network, name));
     }
 
-    /// Adds endpoints that are not ready. With `are_all`, the others are ready.
-    pub(super) fn put_unready(&mut self, endpoints: Vec<EndpointId>, are_all: bool) {
-        if are_all {
-            self.unready.clear();
+    /// Replaces all claims.
+    pub(super) fn set_claims(&mut self, all: Vec<(EndpointId, ServiceClaim)>) {
+        self.for_each_endpoint(|index, id| index.set_claim(id, None));
+        for (endpoint, claim) in all {
+            self.put_claim(endpoint, Some(claim));
         }
-        self.unready.extend(endpoints);
     }
 
-    pub(super) fn remove_unready(&mut self, endpoint: EndpointId) {
-        self.unready.remove(&endpoint);
+    /// Replaces or removes the claim of an endpoint.
+    pub(super) fn put_claim(&mut self, endpoint: EndpointId, claim: Option<ServiceClaim>) {
+        self.endpoints.set_claim(endpoint, claim);
+    }
+
+    /// Replaces the readiness of all endpoints. Those that are not listed are ready.
+    pub(super) fn set_readiness(&mut self, all: Vec<(EndpointId, ReadinessRecord)>) {
+        self.for_each_endpoint(|index, id| index.set_readiness(id, ReadinessRecord::default()));
+        for (endpoint, readiness) in all {
+            self.put_readiness(endpoint, readiness);
+        }
+    }
+
+    pub(super) fn put_readiness(&mut self, endpoint: EndpointId, readiness: ReadinessRecord) {
+        self.endpoints.set_readiness(endpoint, readiness);
     }
 
     /// Returns whether a network has this name, which is in lower case.
     pub fn has_network(&self, name: &str) -> bool {
         self.by_network_name.contains_key(name)
+    }
+
+    /// Returns whether the client sees a network with this name, which is in lower case.
+    pub(super) fn shows_network(&self, name: &str, client: &DnsClient) -> bool {
+        let mut networks = self.by_network_name.get(name).into_iter().flatten();
+        networks.any(|id| self.visible(*id, client).is_some())
     }
 
     /// Returns the network that an address belongs to.
@@ -189,7 +179,7 @@ impl NameTable {
     /// Returns the addresses of the service or the endpoints with this name, which is in lower case; `None` if the client sees none.
     ///
     /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots, and `.weft.internal` may follow.
-    /// `tasks.<name>` has all endpoints with the name, ready or not, as in Docker Swarm.
+    /// `tasks.<name>` has all backends of a service, or all endpoints with the name, ready or not, as in Docker Swarm.
     pub fn resolve(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
         let resolve = |name: &str| {
             self.resolve_exactly(name, client, false)
@@ -215,13 +205,13 @@ impl NameTable {
         if in_network.is_some() || (*client == DnsClient::Other && name.contains('.')) {
             return in_network;
         }
-        self.find(name, client, NetworkId(0)..=NetworkId(u32::MAX), wants_all)
+        self.find(name, client, ALL_NETWORKS, wants_all)
     }
 
     /// Returns the names `<endpoint>.<network>` with this address; `None` if the client sees no network that it belongs to.
     pub fn names(&self, address: IpAddr, client: &DnsClient) -> Option<Vec<String>> {
-        let endpoints = self.by_address.get(&address).into_iter().flatten();
-        let records = endpoints.filter_map(|id| self.endpoints.get(id));
+        let endpoints = self.endpoints.with_address(address).into_iter();
+        let records = endpoints.map(|endpoint| endpoint.record);
         let names = records.filter_map(|record| {
             let network = self.visible(record.network, client)?;
             Some(format!("{}.{}", record.name, network.name))
@@ -243,30 +233,34 @@ impl NameTable {
         &self,
         name: &str,
         client: &DnsClient,
-        networks: std::ops::RangeInclusive<NetworkId>,
+        networks: RangeInclusive<NetworkId>,
         wants_all: bool,
     ) -> Option<Vec<IpAddr>> {
-        let (first, last) = networks.into_inner();
-        let keys = (name.to_owned(), first)..=(name.to_owned(), last);
-        let is_visible = |(_, network): &NameKey| self.visible(*network, client).is_some();
-        let services = self.services.range(keys.clone());
-        let services = services.filter(|(key, _)| !wants_all && is_visible(key));
-        let mut found: Vec<IpAddr> = services.flat_map(|(_, it)| it).copied().collect();
-        let named = self
-            .by_name
-            .range(keys)
-            .filter(|(key, _)| is_visible(key) && (wants_all || !self.services.contains_key(key)));
-        let endpoints = named.flat_map(|(_, endpoints)| endpoints);
-        let records = endpoints.filter_map(|id| self.endpoints.get(id));
-        if found.is_empty() {
-            records.clone().next()?;
+        let is_visible = |network| self.visible(network, client).is_some();
+        let keys = (name.to_owned(), *networks.start())..=(name.to_owned(), *networks.end());
+        let services = self.services.range(keys).map(|(_, service)| service);
+        let services = services.filter(|service| is_visible(service.network));
+        let services: BTreeMap<_, _> = services.map(|service| (service.network, service)).collect();
+        let has_no_service = |network| is_visible(network) && !services.contains_key(&network);
+        let mut endpoints = self.endpoints.with_name(name, networks, has_no_service);
+        remove_hidden_hosts(&mut endpoints, !services.is_empty());
+        let mut found = Vec::new();
+        for service in services.values() {
+            if wants_all {
+                endpoints.extend(self.endpoints.backends(service));
+            } else {
+                found.extend_from_slice(&service.addresses);
+            }
         }
-        let is_ready = |record: &EndpointRecord| !self.unready.contains(&record.id);
-        let wants_all = wants_all || !records.clone().any(is_ready);
-        let records = records.filter(|record| {
-            wants_all || is_ready(record) || record.name.as_str().eq_ignore_ascii_case(name)
-        });
-        found.extend(records.flat_map(addresses));
+        if found.is_empty() && endpoints.is_empty() {
+            return None;
+        }
+        if !wants_all && endpoints.iter().any(IndexedEndpoint::is_ready) {
+            endpoints.retain(|endpoint| {
+                endpoint.is_ready() || endpoint.record.name.as_str().eq_ignore_ascii_case(name)
+            });
+        }
+        found.extend(endpoints.iter().flat_map(IndexedEndpoint::addresses));
         Some(found)
     }
 
@@ -279,20 +273,9 @@ impl NameTable {
         }
     }
 
-    /// Removes an endpoint from the index under these names, except for names that it still has.
-    fn remove_unused(&mut self, id: EndpointId, keys: Vec<NameKey>) {
-        for key in keys {
-            let record = self.endpoints.get(&id);
-            let is_name =
-                record.is_some_and(|record| name_key(record.network, record.name.as_str()) == key);
-            let mut kinds = [AliasKind::Short, AliasKind::Long].into_iter();
-            let is_alias = kinds.any(|kind| {
-                let aliases = self.aliases.get(&(id, kind));
-                aliases.is_some_and(|aliases| aliases.contains(&key))
-            });
-            if !is_name && !is_alias {
-                remove_from(&mut self.by_name, &key, id);
-            }
+    fn for_each_endpoint(&mut self, change: impl Fn(&mut EndpointNameIndex, EndpointId)) {
+        for id in self.endpoints.ids() {
+            change(&mut self.endpoints, id);
         }
     }
 }
@@ -306,10 +289,6 @@ fn has_address(network: &NetworkRecord, address: IpAddr) -> bool {
     subnets.any(|subnet| subnet.prefix.0.contains(&address))
 }
 
-fn addresses(record: &EndpointRecord) -> impl Iterator<Item = IpAddr> + use<> {
-    record.addresses().map(|prefix| prefix.0.addr())
-}
-
 fn remove_from<K: Ord, Id: Ord>(index: &mut BTreeMap<K, BTreeSet<Id>>, key: &K, id: Id) {
     if let Some(ids) = index.get_mut(key) {
         ids.remove(&id);
@@ -321,11 +300,19 @@ fn remove_from<K: Ord, Id: Ord>(index: &mut BTreeMap<K, BTreeSet<Id>>, key: &K, 
 
 #[cfg(test)]
 mod tests {
+    use weft_core::{
+        model::{Mac, Name, Prefix, ServiceSpec, Subnet},
+        services::hosts,
+    };
+
     use super::*;
-    use crate::core::model::{Mac, Name, Prefix, Subnet};
 
     const ONE: NetworkId = NetworkId(1);
     const TWO: NetworkId = NetworkId(2);
+    const UNHEALTHY: ReadinessRecord = ReadinessRecord {
+        is_unhealthy: true,
+        is_draining: false,
+    };
 
     #[test]
     fn endpoints_with_one_name_are_found_together_and_removed_separately() {
@@ -376,12 +363,12 @@ mod tests {
     #[test]
     fn alias_is_found_while_its_endpoint_exists_in_either_order_of_arrival() {
         let mut table = table(&[(1, "app")]);
-        table.put_aliases(AliasKind::Short, aliases(1, 1, "Db"));
+        table.put_aliases(AliasKind::Short, aliases(1, "Db"));
 
         assert_eq!(table.resolve("db.app", &DnsClient::Other), None);
         table.put_endpoint(endpoint(1, 1, "pg-1", "10.0.1.2/24"));
         table.put_endpoint(endpoint(2, 1, "pg-2", "10.0.1.3/24"));
-        table.put_aliases(AliasKind::Short, aliases(2, 1, "db"));
+        table.put_aliases(AliasKind::Short, aliases(2, "db"));
         assert_eq!(resolved(&table, "db.app").len(), 2);
         table.remove_aliases(AliasKind::Short, EndpointId(1));
         assert_eq!(resolved(&table, "db.app"), ["10.0.1.3"]);
@@ -396,10 +383,10 @@ mod tests {
         let mut table = table(&[(1, "app")]);
         let long = format!("{}.{}", "x".repeat(63), "y".repeat(63));
         table.put_endpoint(endpoint(1, 1, "web", "10.0.1.2/24"));
-        table.put_aliases(AliasKind::Short, aliases(1, 1, "www"));
-        table.put_aliases(AliasKind::Long, aliases(1, 1, &long));
+        table.put_aliases(AliasKind::Short, aliases(1, "www"));
+        table.put_aliases(AliasKind::Long, aliases(1, &long));
 
-        table.set_aliases(AliasKind::Short, vec![aliases(1, 1, "api")]);
+        table.set_aliases(AliasKind::Short, vec![aliases(1, "api")]);
 
         assert_eq!(resolved(&table, &format!("{long}.app")), ["10.0.1.2"]);
         assert_eq!(resolved(&table, "api"), ["10.0.1.2"]);
@@ -430,7 +417,7 @@ mod tests {
     fn alias_does_not_replace_a_public_name_outside_its_network() {
         let mut table = table(&[(1, "app")]);
         table.put_endpoint(endpoint(1, 1, "proxy", "10.0.1.2/24"));
-        table.put_aliases(AliasKind::Short, aliases(1, 1, "auth.example.com"));
+        table.put_aliases(AliasKind::Short, aliases(1, "auth.example.com"));
         let resolve = |client: &DnsClient| table.resolve("auth.example.com", client);
 
         assert_eq!(resolve(&DnsClient::Other), None);
@@ -483,16 +470,54 @@ mod tests {
         let mut table = table(&[(1, "app")]);
         for (id, name, address) in [(1, "a", "10.0.1.2/24"), (2, "b", "10.0.1.3/24")] {
             table.put_endpoint(endpoint(id, 1, name, address));
-            table.put_aliases(AliasKind::Short, aliases(id, 1, "db"));
+            table.put_aliases(AliasKind::Short, aliases(id, "db"));
         }
 
-        table.put_unready(vec![EndpointId(1)], false);
+        table.put_readiness(EndpointId(1), UNHEALTHY);
 
         assert_eq!(resolved(&table, "db.app.weft.internal"), ["10.0.1.3"]);
         assert_eq!(resolved(&table, "a"), ["10.0.1.2"]);
         assert_eq!(resolved(&table, "tasks.db").len(), 2);
-        table.put_unready(vec![EndpointId(2)], false);
+        table.put_readiness(EndpointId(2), UNHEALTHY);
         assert_eq!(resolved(&table, "db").len(), 2);
+    }
+
+    #[test]
+    fn host_does_not_take_the_name_of_a_container_that_the_client_sees() {
+        let mut table = table(&[(1, "app"), (2, "shop")]);
+        put_host(&mut table, "db", "10.0.1.9/24");
+        table.put_endpoint(endpoint(1, 2, "db", "10.0.2.2/24"));
+
+        assert_eq!(resolved(&table, "db"), ["10.0.2.2"]);
+        assert_eq!(resolved(&table, "db.app"), ["10.0.1.9"]);
+        table.put_endpoint(endpoint(2, 1, "db", "10.0.1.2/24"));
+        table.put_readiness(EndpointId(2), UNHEALTHY);
+        assert_eq!(resolved(&table, "db.app"), ["10.0.1.2"]);
+        assert_eq!(resolved(&table, "tasks.db.app"), ["10.0.1.2"]);
+    }
+
+    #[test]
+    fn host_is_no_task_of_a_service_with_its_name() {
+        let mut table = table(&[(1, "app")]);
+        put_host(&mut table, "db", "10.0.1.9/24");
+        let service = ServiceRecord {
+            network: ONE,
+            name: Name::new("db").unwrap(),
+            addresses: vec!["10.0.1.100".parse().unwrap()],
+            spec: ServiceSpec::default(),
+        };
+
+        table.put_services(vec![service], false);
+
+        assert_eq!(resolved(&table, "db"), ["10.0.1.100"]);
+        assert_eq!(table.resolve("tasks.db", &DnsClient::Other), None);
+    }
+
+    /// Adds a host to the first network.
+    fn put_host(table: &mut NameTable, name: &str, address: &str) {
+        let node = NodeId(7);
+        let record = endpoint(hosts::endpoint(node, ONE).0, 1, name, address);
+        table.put_endpoints(vec![(node, record)], false);
     }
 
     fn table(networks: &[(u32, &str)]) -> NameTable {
@@ -524,9 +549,8 @@ mod tests {
         }
     }
 
-    fn aliases(endpoint: u128, network: u32, name: &str) -> Aliases {
+    fn aliases(endpoint: u128, name: &str) -> Aliases {
         Aliases {
-            network: NetworkId(network),
             endpoint: EndpointId(endpoint),
             names: vec![name.to_owned()],
         }

@@ -1,24 +1,32 @@
 //! Forwards queries to the host's resolvers and returns their answers unchanged.
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
 use tokio::time::timeout;
-use weft_resolver::{
+use tracing_mutex::stdsync::Mutex;
+use weft_lookup::{
     ResolvConf,
     exchange::{over_tcp, over_udp},
 };
 
-use super::Transport;
+use super::{
+    Transport,
+    limits::{DnsLimit, Slots, WAITING_MAX},
+    lock,
+    owner::SenderOwner,
+};
 
 /// Maximum time for the answer of one resolver.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of resolvers that receive a query, one after the other.
-const SERVERS_MAX: usize = 3;
+pub(super) const SERVERS_MAX: usize = 3;
 /// Response codes of a resolver that cannot answer, while the next one may: SERVFAIL, NOTIMP and REFUSED (RFC 1035 §4.1.1).
 const RETRYABLE_RCODES: [u8; 3] = [2, 4, 5];
 
@@ -46,6 +54,8 @@ pub struct Upstream {
     servers: Servers,
     /// The address of this server. Queries are not forwarded to it.
     own: SocketAddr,
+    /// The queries that wait for each server, by their senders.
+    waiting: Arc<Mutex<BTreeMap<SocketAddr, Slots<SenderOwner>>>>,
 }
 
 #[derive(Clone, Debug)]
@@ -58,17 +68,24 @@ enum Servers {
 impl Upstream {
     /// Forwards to these servers. `own` is the address of this server.
     pub fn fixed(servers: Vec<SocketAddr>, own: SocketAddr) -> Self {
-        let servers = Servers::Fixed(servers);
-        Self { servers, own }
+        Self::new(Servers::Fixed(servers), own)
     }
 
     /// Forwards to the resolvers of this host. `own` is the address of this server.
     pub fn of_host(own: SocketAddr) -> Self {
-        let servers = Servers::File("/etc/resolv.conf".into());
-        Self { servers, own }
+        Self::new(Servers::File("/etc/resolv.conf".into()), own)
     }
 
-    /// Forwards a query to one server after the other until one answers it; `None` if there is no server.
+    fn new(servers: Servers, own: SocketAddr) -> Self {
+        Self {
+            servers,
+            own,
+            waiting: Arc::default(),
+        }
+    }
+
+    /// Forwards a query to one server after the other until one answers it; `None` if there is no server. A query that gets no slot
+    /// at a server, or is evicted there, goes to the next one.
     ///
     /// If all servers fail, the result is the first answer that reports a failure, or else the last error.
     pub(super) async fn forward(
@@ -76,14 +93,16 @@ impl Upstream {
         query: &[u8],
         transport: Transport,
         to: Resolvers,
+        sender: SenderOwner,
     ) -> Option<io::Result<Vec<u8>>> {
         let mut servers = match &self.servers {
             Servers::Fixed(servers) => servers.clone(),
             Servers::File(path) => {
-                let text = weft_resolver::read_or_empty(path).await;
+                let text = weft_lookup::read_or_empty(path).await;
                 ResolvConf::parse(&text).into_servers()
             }
         };
+        lock(&self.waiting).retain(|server, _| servers.contains(server));
         servers.retain(|server| !self.is_own(*server) && to.include(server.ip()));
         let mut failure = None;
         for server in servers.into_iter().take(SERVERS_MAX) {
@@ -93,9 +112,11 @@ impl Upstream {
                     Transport::Tcp => over_tcp(server, query).await,
                 }
             };
-            let answer = match timeout(ANSWER_MAX, answered).await {
-                Ok(answer) => answer,
-                Err(elapsed) => Err(elapsed.into()),
+            let slots = self.slots_of(server);
+            let answer = match slots.run(sender, timeout(ANSWER_MAX, answered)).await {
+                Some(Ok(answer)) => answer,
+                Some(Err(elapsed)) => Err(elapsed.into()),
+                None => Err(io::ErrorKind::ResourceBusy.into()),
             };
             match answer {
                 Ok(answer) if !is_failure(&answer) => {
@@ -111,6 +132,14 @@ impl Upstream {
         failure
     }
 
+    fn slots_of(&self, server: SocketAddr) -> Slots<SenderOwner> {
+        let new = || Slots::new(WAITING_MAX, DnsLimit::WaitingQueries);
+        lock(&self.waiting)
+            .entry(server)
+            .or_insert_with(new)
+            .clone()
+    }
+
     fn is_own(&self, server: SocketAddr) -> bool {
         let same_host = server.ip() == self.own.ip()
             || (self.own.ip().is_unspecified() && server.ip().is_loopback());
@@ -119,7 +148,7 @@ impl Upstream {
 }
 
 /// Returns the first resolver of this host that containers can reach, other than Weft's `own` address.
-pub(crate) fn second_resolver(own: IpAddr) -> Option<IpAddr> {
+pub fn second_resolver(own: IpAddr) -> Option<IpAddr> {
     // The first file has the real servers if systemd-resolved runs.
     let files = ["/run/systemd/resolve/resolv.conf", "/etc/resolv.conf"].into_iter();
     let texts = files.filter_map(|file| std::fs::read(file).ok());
@@ -158,6 +187,7 @@ mod tests {
 
     const QUERY: &[u8] = b"\0\x07\x01\0\0\0\0\0\0\0\0\0";
     const OWN: &str = "127.0.0.1:1";
+    const SENDER: SenderOwner = crate::owner::LOOPBACK;
 
     #[test]
     fn query_is_not_forwarded_to_this_server() {
@@ -197,7 +227,7 @@ mod tests {
             let upstream = Upstream::fixed(servers, OWN.parse().unwrap());
 
             let answer = upstream
-                .forward(QUERY, Transport::Udp, Resolvers::All)
+                .forward(QUERY, Transport::Udp, Resolvers::All, SENDER)
                 .await;
 
             assert_eq!(response_code(&answer.unwrap().unwrap()), 3);
@@ -211,7 +241,7 @@ mod tests {
         let upstream = Upstream::fixed(servers, OWN.parse().unwrap());
 
         let answer = upstream
-            .forward(QUERY, Transport::Udp, Resolvers::All)
+            .forward(QUERY, Transport::Udp, Resolvers::All, SENDER)
             .await;
 
         assert_eq!(response_code(&answer.unwrap().unwrap()), 5);
@@ -230,10 +260,26 @@ mod tests {
             socket.send_to(&buffer[..len], from).await.unwrap();
         };
 
-        let forwarded = upstream.forward(QUERY, Transport::Udp, Resolvers::All);
+        let forwarded = upstream.forward(QUERY, Transport::Udp, Resolvers::All, SENDER);
         let (forwarded, ()) = tokio::join!(forwarded, answer);
 
         assert!(forwarded.unwrap().is_ok());
+    }
+
+    #[tokio::test]
+    async fn dead_resolver_without_a_free_slot_is_skipped() {
+        let mut tasks = JoinSet::new();
+        let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let servers = vec![dead.local_addr().unwrap(), resolver(3, &mut tasks).await];
+        let upstream = Upstream::fixed(servers.clone(), OWN.parse().unwrap());
+        let slots = upstream.slots_of(servers[0]);
+        let _waiting: Vec<_> = (0..WAITING_MAX).map(|_| slots.acquire(SENDER)).collect();
+
+        let answer = upstream
+            .forward(QUERY, Transport::Udp, Resolvers::All, SENDER)
+            .await;
+
+        assert_eq!(response_code(&answer.unwrap().unwrap()), 3);
     }
 
     /// Starts a resolver that sends this response code for every query.

@@ -8,9 +8,10 @@ use hickory_proto::{
         DNSClass, Name, RData, Record, RecordType,
         rdata::{A, AAAA, PTR},
     },
+    serialize::binary::{BinDecodable, BinDecoder},
 };
 
-use super::{DnsClient, NameTable, Resolvers, Rotation, table::DOMAIN};
+use super::{DnsClient, NameTable, Resolvers, Rotation, limits::QUERY_MAX, table::DOMAIN};
 
 /// Default time for which a resolver may cache an answer. It is short because an address is reused after its endpoint is removed.
 pub const TTL: Duration = Duration::from_secs(5);
@@ -22,8 +23,15 @@ const UDP_MAX: u16 = 1232;
 /// sent.
 const RECORDS_MAX: usize = 2048;
 
+/// Maximum number of questions and records in a query that is decoded. A client sends one question, and at most EDNS and a signature.
+/// Each further one costs a few bytes to send, but a long name to decode.
+const QUERY_ENTRIES_MAX: usize = 4;
+
 /// Length of an A record with a compressed name, in bytes.
 const RECORD_MIN: usize = 16;
+
+/// Length of the header of a message, in bytes.
+const HEADER_LEN: usize = 12;
 
 /// How a query arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,7 +75,7 @@ pub enum QueryOutcome {
 
 /// Answers one query. A response gets no answer, so two servers cannot send each other messages forever.
 pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> QueryOutcome {
-    let Ok(request) = Message::from_vec(query) else {
+    let Some(request) = decode(query) else {
         return malformed(query).map_or(QueryOutcome::Ignore, QueryOutcome::Reply);
     };
     if request.metadata.message_type != MessageType::Query {
@@ -94,6 +102,10 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
                     response.metadata.authoritative = true;
                     ResponseCode::NXDomain
                 }
+                Resolution::Reserved(code) => {
+                    response.metadata.authoritative = true;
+                    code
+                }
                 Resolution::Forward(Resolvers::All) => {
                     forward_to = Some(Resolvers::All);
                     ResponseCode::Refused
@@ -119,19 +131,48 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
     }
 }
 
-/// Answers a query if it is for the name or the address of an endpoint that the client sees.
+/// Answers a query if it is for the name or the address of an endpoint that the client sees, or for a name that no other server
+/// may answer.
 pub(super) fn answer_if_known(
     query: &[u8],
     names: &NameTable,
     context: &QueryContext<'_>,
 ) -> Option<Vec<u8>> {
-    let request = standard_query(query)?;
-    let Resolution::Records(records) = resolve(request.queries.first()?, names, context) else {
-        return None;
+    let Some(request) = standard_query(query) else {
+        return reject_if_reserved(query, names, context);
+    };
+    let (code, records) = match resolve(request.queries.first()?, names, context) {
+        Resolution::Records(records) => (ResponseCode::NoError, records),
+        Resolution::Reserved(code) => (code, Vec::new()),
+        Resolution::NetworkName
+        | Resolution::NoSuchName
+        | Resolution::Forward(_)
+        | Resolution::UnknownClient => return None,
     };
     let mut response = final_response(&request);
+    response.metadata.response_code = code;
     response.add_answers(records);
     encode(response, &request, context.transport)
+}
+
+/// Returns the error for an unsupported message if its first question must not be forwarded. Another server might accept the message.
+fn reject_if_reserved(
+    query: &[u8],
+    names: &NameTable,
+    context: &QueryContext<'_>,
+) -> Option<Vec<u8>> {
+    let mut decoder = BinDecoder::new(query);
+    decoder.read_slice(HEADER_LEN).ok()?;
+    let question = Query::read(&mut decoder).ok()?;
+    if !is_in_domain(question.name())
+        && !matches!(resolve(&question, names, context), Resolution::Reserved(_))
+    {
+        return None;
+    }
+    match answer(query, names, context) {
+        QueryOutcome::Reply(error) => Some(error),
+        QueryOutcome::Ignore | QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient => None,
+    }
 }
 
 /// Answers "no such name" if the query may be the name of an endpoint with a search domain. For a client that no resolver can answer:
@@ -150,9 +191,25 @@ pub(super) fn end_of_search(
     response.to_vec().ok()
 }
 
+/// Returns whether a message is not decoded, because that could take much longer than for a query.
+pub(super) fn is_oversized(message: &[u8]) -> bool {
+    let (counts, _) = message.get(4..HEADER_LEN).unwrap_or_default().as_chunks();
+    let counts = counts
+        .iter()
+        .map(|count| usize::from(u16::from_be_bytes(*count)));
+    message.len() > QUERY_MAX || counts.sum::<usize>() > QUERY_ENTRIES_MAX
+}
+
+fn decode(message: &[u8]) -> Option<Message> {
+    if is_oversized(message) {
+        return None;
+    }
+    Message::from_vec(message).ok()
+}
+
 /// Decodes an ordinary query with one question.
 fn standard_query(query: &[u8]) -> Option<Message> {
-    Message::from_vec(query).ok().filter(|request| {
+    decode(query).filter(|request| {
         let metadata = &request.metadata;
         (metadata.message_type, metadata.op_code) == (MessageType::Query, OpCode::Query)
             && request.version() == 0
@@ -205,8 +262,8 @@ pub(super) fn refused(query: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn with_code(query: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
-    let request = Message::from_vec(query).ok();
-    let request = request.filter(|request| request.metadata.message_type == MessageType::Query)?;
+    let request =
+        decode(query).filter(|request| request.metadata.message_type == MessageType::Query)?;
     let mut response = empty_response(&request);
     response.metadata.response_code = code;
     response.queries = request.queries.clone();
@@ -227,7 +284,7 @@ fn empty_response(request: &Message) -> Message {
 
 /// Answers a query that cannot be decoded with its id and "format error". The answer is never longer than the query.
 fn malformed(query: &[u8]) -> Option<Vec<u8>> {
-    let [high, low, flags, ..] = *query.get(..12)? else {
+    let [high, low, flags, ..] = *query.get(..HEADER_LEN)? else {
         return None;
     };
     let is_query = flags & 0x80 == 0;
@@ -246,13 +303,20 @@ enum Resolution {
     NetworkName,
     /// The name does not exist, and no resolver can know it.
     NoSuchName,
+    /// A name of Weft without records for this client. It is never passed on: the host's resolver knows the names of the networks
+    /// that the host has joined.
+    Reserved(ResponseCode),
     Forward(Resolvers),
     UnknownClient,
 }
 
 fn resolve(question: &Query, names: &NameTable, context: &QueryContext<'_>) -> Resolution {
-    if question.query_class() != DNSClass::IN {
-        return Resolution::Forward(Resolvers::All);
+    if !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
+        return if is_in_domain(question.name()) {
+            Resolution::Reserved(ResponseCode::NXDomain)
+        } else {
+            Resolution::Forward(Resolvers::All)
+        };
     }
     let found = match question.name().parse_arpa_name() {
         Ok(prefix) if prefix.prefix_len() == prefix.max_prefix_len() => {
@@ -282,7 +346,12 @@ fn forward(
     names: &NameTable,
     context: &QueryContext<'_>,
 ) -> Result<Vec<RData>, Resolution> {
-    let name = lower_case(question.name()).ok_or(Resolution::Forward(Resolvers::All))?;
+    let is_reserved = is_in_domain(question.name());
+    let name = lower_case(question.name()).ok_or(if is_reserved {
+        Resolution::Reserved(ResponseCode::NXDomain)
+    } else {
+        Resolution::Forward(Resolvers::All)
+    })?;
     let kind = question.query_type();
     if let Some(addresses) = names.resolve(&name, &context.client) {
         let data = addresses.into_iter().map(record);
@@ -293,10 +362,14 @@ fn forward(
         }
         return Ok(data);
     }
-    if let Some(inside) = name.strip_suffix(DOMAIN) {
-        return Err(match names.has_network(inside) {
-            true => Resolution::NetworkName,
-            false => Resolution::Forward(Resolvers::Local),
+    if is_reserved {
+        // The domain itself and the networks in it exist, because names below them do (RFC 8020).
+        let network = name.strip_suffix(DOMAIN);
+        let exists = network.is_none_or(|network| names.shows_network(network, &context.client));
+        return Err(match (exists, &context.client) {
+            (false, _) => Resolution::Reserved(ResponseCode::NXDomain),
+            (true, DnsClient::Pending) => Resolution::UnknownClient,
+            (true, _) => Resolution::Reserved(ResponseCode::NoError),
         });
     }
     // A resolver that validates signatures requests other types of top-level domains.
@@ -305,6 +378,17 @@ fn forward(
         true if names.has_network(&name) => Resolution::NetworkName,
         true => Resolution::Forward(Resolvers::Local),
         false => Resolution::Forward(Resolvers::All),
+    })
+}
+
+/// Returns whether a name is [`DOMAIN`] or below it.
+fn is_in_domain(name: &Name) -> bool {
+    let mut labels = name.iter().rev();
+    let mut expected = DOMAIN.trim_start_matches('.').rsplit('.');
+    expected.all(|ours| {
+        labels
+            .next()
+            .is_some_and(|label| label.eq_ignore_ascii_case(ours.as_bytes()))
     })
 }
 
@@ -328,9 +412,16 @@ fn reverse(
     names: &NameTable,
     client: &DnsClient,
 ) -> Result<Vec<RData>, Resolution> {
-    match names.names(address, client) {
+    // Not the whole subnet of another network: the client may use the same addresses in a bridge network or in the LAN.
+    let is_endpoint = || {
+        names
+            .names(address, &DnsClient::Other)
+            .is_some_and(|all| !all.is_empty())
+    };
+    match names.names(address, client).as_deref() {
+        None | Some([]) if is_endpoint() => Err(Resolution::Reserved(ResponseCode::NXDomain)),
         None => Err(Resolution::Forward(Resolvers::All)),
-        Some(found) if found.is_empty() => Err(Resolution::NoSuchName),
+        Some([]) => Err(Resolution::NoSuchName),
         Some(found) => {
             let targets = found.iter();
             let targets = targets.filter_map(|name| Name::from_utf8(format!("{name}.")).ok());

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 
 use hickory_proto::rr::rdata::NULL;
 use proptest::prelude::*;
+use weft_core::model::{
+    EndpointId, EndpointRecord, Name as EndpointName, NetworkId, NetworkRecord, Prefix, Subnet,
+};
+use weft_core::names::AliasKind;
 
 use super::*;
-use crate::{
-    core::model::{
-        EndpointId, EndpointRecord, Name as EndpointName, NetworkId, NetworkRecord, Prefix, Subnet,
-    },
-    dns::table::{AliasKind, Aliases},
-};
+use crate::table::Aliases;
 
 const APP: NetworkId = NetworkId(1);
 const DOTTED: NetworkId = NetworkId(2);
@@ -95,6 +94,62 @@ fn container_of_another_network_gets_no_answer_from_this_one() {
     );
     assert!(matches!(inside, QueryOutcome::Reply(_)), "{inside:?}");
     assert_eq!(outcome(DnsClient::Pending), QueryOutcome::LookUpClient);
+}
+
+#[test]
+fn names_of_other_networks_are_not_passed_on() {
+    let reverse = format!("2.{}0.0.d.f.ip6.arpa.", "0.".repeat(27));
+    let hidden = [
+        "web.app.weft.internal.",
+        "Gone.APP.Weft.Internal.",
+        "app.weft.internal.",
+        "2.0.0.10.in-addr.arpa.",
+        &reverse,
+    ];
+
+    for name in hidden {
+        for kind in [
+            RecordType::A,
+            RecordType::AAAA,
+            RecordType::PTR,
+            RecordType::TXT,
+            RecordType::ANY,
+        ] {
+            for class in [DNSClass::IN, DNSClass::ANY] {
+                let mut query = query(name, kind);
+                query.queries[0].set_query_class(class);
+                assert_eq!(
+                    codes_in_dotted(&query),
+                    [Some(ResponseCode::NXDomain); 2],
+                    "{query}"
+                );
+            }
+        }
+        let mut loaded = query(name, RecordType::A);
+        let record = Record::from_rdata(Name::root(), 0, RData::NULL(NULL::with(vec![1])));
+        loaded.add_additionals(vec![record; QUERY_ENTRIES_MAX]);
+        assert_eq!(
+            codes_in_dotted(&loaded),
+            [Some(ResponseCode::FormErr); 2],
+            "{name}"
+        );
+    }
+    for name in ["weft.internal.", "example.com.weft.internal."] {
+        let codes = codes_in_dotted(&query(name, RecordType::A));
+        assert_eq!(codes, [Some(ResponseCode::NoError); 2], "{name}");
+    }
+    for name in [
+        "internal.",
+        "db.myweft.internal.",
+        "weft.internal.example.",
+        "3.0.0.10.in-addr.arpa.",
+    ] {
+        assert_eq!(
+            codes_in_dotted(&query(name, RecordType::PTR)),
+            [None; 2],
+            "{name}"
+        );
+    }
 }
 
 #[test]
@@ -218,6 +273,17 @@ fn unsupported_messages_are_refused_or_ignored() {
 }
 
 #[test]
+fn query_with_many_records_is_not_decoded() {
+    let mut loaded = query("web.app.", RecordType::A);
+    let record = Record::from_rdata(Name::root(), 0, RData::NULL(NULL::with(vec![1])));
+    loaded.add_additionals(vec![record; QUERY_ENTRIES_MAX]);
+
+    let response = ask(&loaded, Transport::Udp);
+
+    assert_eq!(response.metadata.response_code, ResponseCode::FormErr);
+}
+
+#[test]
 fn additional_records_of_a_query_are_not_returned() {
     let mut loaded = query("example.org.", RecordType::A);
     loaded.add_additional(Record::from_rdata(
@@ -275,7 +341,6 @@ fn names() -> NameTable {
         let addresses = (addresses.0.as_str(), Some(addresses.1.as_str()));
         table.put_endpoint(endpoint(id, APP, &name, addresses));
         let aliases = Aliases {
-            network: APP,
             endpoint: EndpointId(id),
             names: vec!["many".to_owned()],
         };
@@ -329,6 +394,23 @@ fn bytes(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
             fallback: bytes, ..
         } => Some(bytes),
     }
+}
+
+/// Returns the response codes for a container of `example.com`, inside it and on the host; `None` if the query is passed on.
+fn codes_in_dotted(query: &Message) -> [Option<ResponseCode>; 2] {
+    let query = query.to_vec().unwrap();
+    let names = names();
+    let rotation = Rotation::default();
+    let context = QueryContext {
+        client: DnsClient::Container([DOTTED].into()),
+        ..context(Transport::Udp, &rotation)
+    };
+    let on_host = match answer(&query, &names, &context) {
+        QueryOutcome::Reply(bytes) => Some(bytes),
+        QueryOutcome::Ignore | QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient => None,
+    };
+    [answer_if_known(&query, &names, &context), on_host]
+        .map(|bytes| Some(Message::from_vec(&bytes?).unwrap().metadata.response_code))
 }
 
 fn forwarded(name: &str, kind: RecordType) -> Option<Resolvers> {

@@ -1,5 +1,5 @@
 //! Updates the names from the network database: the networks and services of the cluster, and the endpoints of each network that this
-//! node is attached to, with their names and readiness.
+//! node is attached to, with their names, labels and readiness.
 //!
 //! **Invariant:** the names depend on the visible and the stale entries only, not on the sequence of changes. The first event is a snapshot, and after
 //! lost changes there is another one. Only new endpoints without a route are queued.
@@ -8,32 +8,30 @@ mod pending;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use weft_core::{
+    model::{
+        ContainerLabels, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
+        NetworkRecord, NodeId, ReadinessRecord, ServiceRecord,
+    },
+    names::AliasKind,
+    services::claims::ServiceClaim,
+    tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, READINESS, Row, SERVICES},
+    watch::EntryScope,
+};
+use weft_transport::{Handle, RowEvent, Stopped, TableWatcher};
 
 use self::pending::PendingEndpoints;
-use super::{
-    InstalledRoutes, NameTable,
-    table::{AliasKind, Aliases},
-};
-use crate::{
-    core::{
-        model::{
-            DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
-            NetworkRecord, ReadinessRecord, ServiceRecord,
-        },
-        tables::{DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, READINESS, Row, SERVICES},
-        watch::EntryScope,
-    },
-    runtime::{Handle, RowEvent, Stopped, TableWatcher},
-};
+use super::{InstalledRoutes, NameTable, table::Aliases};
 
 /// A change of a [`NameTable`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum NameChange {
+#[doc(hidden)]
+pub enum NameChange {
     SetNetworks(Vec<NetworkRecord>),
     PutNetwork(NetworkRecord),
     RemoveNetwork(NetworkId),
-    SetEndpoints(Vec<EndpointRecord>),
-    PutEndpoints(Vec<EndpointRecord>),
+    SetEndpoints(Vec<(NodeId, EndpointRecord)>),
+    PutEndpoints(Vec<(NodeId, EndpointRecord)>),
     RemoveEndpoint(EndpointId),
     SetAliases(AliasKind, Vec<Aliases>),
     PutAliases(AliasKind, Aliases),
@@ -41,9 +39,10 @@ pub(crate) enum NameChange {
     SetServices(Vec<ServiceRecord>),
     PutService(ServiceRecord),
     RemoveService(NetworkId, Name),
-    SetUnready(Vec<EndpointId>),
-    PutUnready(EndpointId),
-    RemoveUnready(EndpointId),
+    SetClaims(Vec<(EndpointId, ServiceClaim)>),
+    PutClaim(EndpointId, Option<ServiceClaim>),
+    SetReadiness(Vec<(EndpointId, ReadinessRecord)>),
+    PutReadiness(EndpointId, ReadinessRecord),
 }
 
 impl NameChange {
@@ -52,10 +51,8 @@ impl NameChange {
             Self::SetNetworks(all) => names.set_networks(all),
             Self::PutNetwork(record) => names.put_network(record),
             Self::RemoveNetwork(id) => names.remove_network(id),
-            Self::SetEndpoints(all) => names.set_endpoints(all),
-            Self::PutEndpoints(records) => {
-                records.into_iter().for_each(|it| names.put_endpoint(it));
-            }
+            Self::SetEndpoints(all) => names.put_endpoints(all, true),
+            Self::PutEndpoints(records) => names.put_endpoints(records, false),
             Self::RemoveEndpoint(id) => names.remove_endpoint(id),
             Self::SetAliases(kind, all) => names.set_aliases(kind, all),
             Self::PutAliases(kind, aliases) => names.put_aliases(kind, aliases),
@@ -63,26 +60,29 @@ impl NameChange {
             Self::SetServices(all) => names.put_services(all, true),
             Self::PutService(record) => names.put_services(vec![record], false),
             Self::RemoveService(network, name) => names.remove_service(network, name.as_str()),
-            Self::SetUnready(all) => names.put_unready(all, true),
-            Self::PutUnready(id) => names.put_unready(vec![id], false),
-            Self::RemoveUnready(id) => names.remove_unready(id),
+            Self::SetClaims(all) => names.set_claims(all),
+            Self::PutClaim(id, claim) => names.put_claim(id, claim),
+            Self::SetReadiness(all) => names.set_readiness(all),
+            Self::PutReadiness(id, readiness) => names.put_readiness(id, readiness),
         }
     }
 }
 
 /// The changes of the names.
-pub(crate) struct NameFollower {
+pub struct NameFollower {
     networks: TableWatcher<NetworkId, NetworkRecord>,
     short: TableWatcher<EndpointId, NamesRecord>,
     long: TableWatcher<EndpointId, DnsNamesRecord>,
     endpoints: TableWatcher<EndpointId, EndpointRecord>,
     services: TableWatcher<(NetworkId, Name), ServiceRecord>,
+    labels: TableWatcher<EndpointId, ContainerLabels>,
     readiness: TableWatcher<EndpointId, ReadinessRecord>,
     pending: PendingEndpoints,
 }
 
 impl NameFollower {
-    pub(crate) fn new(handle: &Handle, routes: watch::Receiver<InstalledRoutes>) -> Self {
+    #[doc(hidden)]
+    pub fn new(handle: &Handle, routes: watch::Receiver<InstalledRoutes>) -> Self {
         let handle = handle.in_scope(EntryScope::WithStale);
         Self {
             networks: handle.watch_table(NETWORKS),
@@ -90,20 +90,20 @@ impl NameFollower {
             long: handle.watch_table(DNS_NAMES),
             endpoints: handle.watch_table(ENDPOINTS),
             services: handle.watch_table(SERVICES),
+            labels: handle.watch_table(CONTAINER_LABELS),
             readiness: handle.watch_table(READINESS),
             pending: PendingEndpoints::new(routes),
         }
     }
 
     /// Returns the changes that fill an empty table. Must be the first call.
-    pub(crate) async fn snapshot(
-        &mut self,
-    ) -> Result<impl Iterator<Item = NameChange> + use<>, Stopped> {
+    pub async fn snapshot(&mut self) -> Result<impl Iterator<Item = NameChange> + use<>, Stopped> {
         let changes = [
             of_networks(self.networks.next().await?),
             of_short_names(self.short.next().await?),
             of_long_names(self.long.next().await?),
             of_services(self.services.next().await?),
+            of_labels(self.labels.next().await?),
             of_readiness(self.readiness.next().await?),
             of_endpoints(&mut self.pending, self.endpoints.next().await?),
         ];
@@ -111,7 +111,7 @@ impl NameFollower {
     }
 
     /// Waits for the next change. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<NameChange, Stopped> {
+    pub async fn next(&mut self) -> Result<NameChange, Stopped> {
         loop {
             let change = tokio::select! {
                 event = self.networks.next() => of_networks(event?),
@@ -119,6 +119,7 @@ impl NameFollower {
                 event = self.long.next() => of_long_names(event?),
                 event = self.endpoints.next() => of_endpoints(&mut self.pending, event?),
                 event = self.services.next() => of_services(event?),
+                event = self.labels.next() => of_labels(event?),
                 event = self.readiness.next() => of_readiness(event?),
                 ready = self.pending.next() => Some(NameChange::PutEndpoints(ready)),
             };
@@ -151,13 +152,25 @@ fn of_services(event: RowEvent<(NetworkId, Name), ServiceRecord>) -> Option<Name
     })
 }
 
+fn of_labels(event: RowEvent<EndpointId, ContainerLabels>) -> Option<NameChange> {
+    Some(match event {
+        RowEvent::Snapshot(rows) => {
+            let claim = |row: &Row<_, _>| Some((row.key, ServiceClaim::read(&row.record)?));
+            NameChange::SetClaims(rows.iter().filter_map(claim).collect())
+        }
+        RowEvent::Put { row, .. } => NameChange::PutClaim(row.key, ServiceClaim::read(&row.record)),
+        RowEvent::Removed { key, .. } => NameChange::PutClaim(key, None),
+        RowEvent::Synced => return None,
+    })
+}
+
 fn of_readiness(event: RowEvent<EndpointId, ReadinessRecord>) -> Option<NameChange> {
     Some(match event {
         RowEvent::Snapshot(rows) => {
-            NameChange::SetUnready(rows.iter().map(|row| row.key).collect())
+            NameChange::SetReadiness(rows.iter().map(|row| (row.key, row.record)).collect())
         }
-        RowEvent::Put { row, .. } => NameChange::PutUnready(row.key),
-        RowEvent::Removed { key, .. } => NameChange::RemoveUnready(key),
+        RowEvent::Put { row, .. } => NameChange::PutReadiness(row.key, row.record),
+        RowEvent::Removed { key, .. } => NameChange::PutReadiness(key, ReadinessRecord::default()),
         RowEvent::Synced => return None,
     })
 }
@@ -171,11 +184,11 @@ fn of_endpoints(
             pending.clear();
             let valid = rows.into_iter().filter(matches_key);
             Some(NameChange::SetEndpoints(
-                valid.map(|row| row.record).collect(),
+                valid.map(|row| (row.owner, row.record)).collect(),
             ))
         }
         RowEvent::Put { row, revision } if matches_key(&row) => {
-            pending.add(row.record, revision);
+            pending.add(row.owner, row.record, revision);
             None
         }
         RowEvent::Put {
@@ -204,7 +217,6 @@ fn of_aliases<V>(
     read: impl Fn(&V) -> Vec<String>,
 ) -> Option<NameChange> {
     let aliases = |row: Row<EndpointId, V>| Aliases {
-        network: row.network,
         endpoint: row.key,
         names: read(&row.record),
     };

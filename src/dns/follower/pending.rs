@@ -9,9 +9,9 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
+use weft_core::model::{EndpointId, EndpointRecord, NodeId};
 
 use super::InstalledRoutes;
-use crate::core::model::{EndpointId, EndpointRecord};
 
 /// Maximum time that a name waits. The driver reports a failure itself.
 const ROUTE_MAX: Duration = Duration::from_millis(100);
@@ -23,6 +23,7 @@ pub(super) struct PendingEndpoints {
 }
 
 struct PendingEndpoint {
+    node: NodeId,
     record: EndpointRecord,
     revision: u64,
     deadline: Instant,
@@ -46,9 +47,10 @@ impl PendingEndpoints {
     }
 
     /// Adds an endpoint that was created or changed with this revision.
-    pub(super) fn add(&mut self, record: EndpointRecord, revision: u64) {
+    pub(super) fn add(&mut self, node: NodeId, record: EndpointRecord, revision: u64) {
         let deadline = Instant::now() + ROUTE_MAX;
         let pending = PendingEndpoint {
+            node,
             record,
             revision,
             deadline,
@@ -67,15 +69,17 @@ impl PendingEndpoints {
     }
 
     /// Waits until endpoints are ready, and takes them; forever if there are none. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Vec<EndpointRecord> {
+    pub(super) async fn next(&mut self) -> Vec<(NodeId, EndpointRecord)> {
         loop {
             let now = Instant::now();
-            let ready: Vec<EndpointRecord> = {
+            let ready: Vec<(NodeId, EndpointRecord)> = {
                 let installed = self.installed.borrow_and_update();
                 let ready = self
                     .endpoints
                     .extract_if(.., |_, pending| pending.is_ready(&installed, now));
-                ready.map(|(_, pending)| pending.record).collect()
+                ready
+                    .map(|(_, pending)| (pending.node, pending.record))
+                    .collect()
             };
             if !ready.is_empty() {
                 return ready;
@@ -94,9 +98,11 @@ impl PendingEndpoints {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::core::model::{Name, NetworkId};
+    use weft_core::model::{Name, NetworkId};
 
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
     const ROUTED: NetworkId = NetworkId(1);
     const WITHOUT_ROUTES: NetworkId = NetworkId(2);
 
@@ -105,10 +111,10 @@ mod tests {
         let (install, installed) = watch::channel(InstalledRoutes::from([(ROUTED, 4)]));
         let mut pending = PendingEndpoints::new(installed);
         let started = Instant::now();
-        pending.add(endpoint(1, ROUTED), 4);
-        pending.add(endpoint(2, ROUTED), 5);
-        pending.add(endpoint(3, ROUTED), 6);
-        pending.add(endpoint(4, WITHOUT_ROUTES), 7);
+        pending.add(NODE, endpoint(1, ROUTED), 4);
+        pending.add(NODE, endpoint(2, ROUTED), 5);
+        pending.add(NODE, endpoint(3, ROUTED), 6);
+        pending.add(NODE, endpoint(4, WITHOUT_ROUTES), 7);
 
         let first = ids(pending.next().await);
         install.send_modify(|installed| *installed = [(ROUTED, 5)].into());
@@ -123,16 +129,16 @@ mod tests {
         let (_install, installed) = watch::channel(InstalledRoutes::from([(ROUTED, 0)]));
         let mut pending = PendingEndpoints::new(installed);
         let started = Instant::now();
-        pending.add(endpoint(1, ROUTED), 1);
-        pending.add(endpoint(2, ROUTED), 2);
+        pending.add(NODE, endpoint(1, ROUTED), 1);
+        pending.add(NODE, endpoint(2, ROUTED), 2);
         pending.remove(EndpointId(2));
 
         assert_eq!(ids(pending.next().await), [1]);
         assert_eq!(started.elapsed(), ROUTE_MAX);
     }
 
-    fn ids(ready: Vec<EndpointRecord>) -> Vec<u128> {
-        ready.iter().map(|record| record.id.0).collect()
+    fn ids(ready: Vec<(NodeId, EndpointRecord)>) -> Vec<u128> {
+        ready.iter().map(|(_, record)| record.id.0).collect()
     }
 
     fn endpoint(id: u128, network: NetworkId) -> EndpointRecord {

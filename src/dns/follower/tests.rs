@@ -8,29 +8,25 @@ use hickory_proto::{
 };
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_core::{
+    membership::MembershipConfig,
+    model::{Boot, ClusterId, Generation, Hlc, Key, Name, NodeId, OwnedLogEntry, Prefix, Value},
+    netdb, node,
+    wire::{
+        keyring::{ClusterKey, KeyId, Keyring},
+        signature::Unsigned,
+    },
+};
+use weft_transport::{
+    self as runtime, Sockets, clock,
+    streams::{Dialer, Limits, Tls},
+    trust::{Ca, CertifiedName, NodeKey, VALID_FOR},
+};
 
 use super::*;
 use crate::{
-    core::{
-        membership::MembershipConfig,
-        model::{
-            Boot, ClusterId, Generation, Hlc, Key, Name, NodeId, OwnedLogEntry, Prefix, Value,
-        },
-        netdb, node,
-        wire::{
-            keyring::{ClusterKey, KeyId, Keyring},
-            signature::Unsigned,
-        },
-    },
-    dns::{
-        DnsClient, DnsClients, TTL, Upstream,
-        run::{follow, run},
-    },
-    runtime::{
-        self, Sockets, clock,
-        streams::{Dialer, Limits, Tls},
-        trust::{Ca, CertifiedName, NodeKey, VALID_FOR},
-    },
+    DnsClient, DnsClients, TTL, Upstream,
+    run::{follow, run},
 };
 
 /// Maximum time for an expected event.
@@ -178,7 +174,7 @@ impl Node {
             keyring: Keyring::new(KeyId(1), ClusterKey::random(&mut clock::entropy())),
             membership: MembershipConfig::local(),
             signer: Arc::new(Unsigned),
-            newest: crate::core::wire::versions::NEWEST,
+            newest: weft_core::wire::versions::NEWEST,
             netdb: netdb::NetDbConfig::default(),
             seed: 1,
         };

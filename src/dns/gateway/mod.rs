@@ -2,7 +2,7 @@
 //!
 //! systemd-resolved does not use a server at the host's own address on that link. The server forwards no query, so no loop is possible.
 
-pub(crate) mod resolved;
+pub mod resolved;
 
 use std::{
     collections::BTreeMap,
@@ -11,35 +11,39 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::watch,
     task::JoinSet,
 };
+use weft_core::model::NetworkId;
+use weft_dataplane::{OpenSandbox, SandboxId};
+use weft_transport::Handle;
 
 use super::{
     DnsClients, DnsService, InstalledRoutes, NameFollower, NameTable, Upstream,
     run::follow,
-    server::{Senders, serve_senders},
-};
-use crate::{
-    core::model::NetworkId,
-    dataplane::{OpenSandbox, SandboxId},
-    runtime::Handle,
+    server::{SenderSlots, Senders, serve_in_slots},
 };
 
 const PORT: u16 = 53;
+/// Size of the receive buffer of a server in bytes. The kernel drops further datagrams, whichever endpoint has sent them.
+const RECEIVE_BUFFER: usize = 2 << 20;
 
 /// The servers of one host. They end when this value is dropped.
-pub(crate) struct GatewayDns {
+pub struct GatewayDns {
     names: watch::Receiver<NameTable>,
     ttl: Duration,
     servers: BTreeMap<NetworkId, (SandboxId, JoinSet<()>)>,
+    /// Shared, so that the descriptors of the daemon do not grow with the networks.
+    slots: SenderSlots,
     _follower: JoinSet<()>,
 }
 
 impl GatewayDns {
-    pub(crate) async fn new(
+    #[doc(hidden)]
+    pub async fn new(
         handle: &Handle,
         routes: watch::Receiver<InstalledRoutes>,
         ttl: Duration,
@@ -56,12 +60,13 @@ impl GatewayDns {
             names,
             ttl,
             servers: BTreeMap::new(),
+            slots: SenderSlots::default(),
             _follower: task,
         })
     }
 
     /// Starts the server of a network, unless it runs in this namespace.
-    pub(crate) async fn serve(
+    pub async fn serve(
         &mut self,
         network: NetworkId,
         namespace: OpenSandbox,
@@ -74,6 +79,8 @@ impl GatewayDns {
         let opened = namespace.run(move || {
             let udp = std::net::UdpSocket::bind(address)?;
             let tcp = std::net::TcpListener::bind(address)?;
+            // In a user namespace, the socket keeps the default size.
+            let _ = setsockopt(&udp, RcvBufForce, &RECEIVE_BUFFER);
             udp.set_nonblocking(true)?;
             tcp.set_nonblocking(true)?;
             Ok((UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?))
@@ -85,14 +92,24 @@ impl GatewayDns {
             upstream: Upstream::fixed(Vec::new(), address),
             ttl: self.ttl,
         };
+        let senders = Senders {
+            network: Some(network),
+            ..Senders::default()
+        };
         let mut task = JoinSet::new();
-        task.spawn(serve_senders(udp, tcp, service, Senders::default()));
+        task.spawn(serve_in_slots(
+            udp,
+            tcp,
+            service,
+            senders,
+            self.slots.clone(),
+        ));
         self.servers.insert(network, (id, task));
         Ok(())
     }
 
     /// Stops the servers of other networks.
-    pub(crate) fn retain(&mut self, is_needed: impl Fn(NetworkId) -> bool) {
+    pub fn retain(&mut self, is_needed: impl Fn(NetworkId) -> bool) {
         self.servers.retain(|network, _| is_needed(*network));
     }
 }

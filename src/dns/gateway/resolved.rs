@@ -9,20 +9,22 @@ use std::{
 };
 
 use tokio::{net::UnixStream, process::Command, time::timeout};
+use weft_core::model::Name;
+use weft_dataplane::OpenSandbox;
 
-use crate::{core::model::Name, dataplane::OpenSandbox, dns::table::DOMAIN};
+use crate::table::DOMAIN;
 
 const SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
 /// Time limit of each command.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 /// Returns the domain of a network, in lower case.
-pub(crate) fn domain(network: &Name) -> String {
+pub fn domain(network: &Name) -> String {
     format!("{network}{DOMAIN}").to_ascii_lowercase()
 }
 
 /// Configures an interface, unless it has the settings. Returns `false` if systemd-resolved does not run in this network namespace.
-pub(crate) async fn configure(interface: &str, network: &Name, server: IpAddr) -> io::Result<bool> {
+pub async fn configure(interface: &str, network: &Name, server: IpAddr) -> io::Result<bool> {
     if !is_running().await {
         return Ok(false);
     }

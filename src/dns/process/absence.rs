@@ -8,12 +8,12 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, timeout},
 };
+use weft_dataplane::{SandboxId, sandboxes_with_processes};
 
 use super::{
     endpoints::ServedEndpoints,
     protocol::{PING_INTERVAL, ProcessConfig},
 };
-use crate::dataplane::{SandboxId, sandboxes_with_processes};
 
 /// Number of checks in which another daemon has answered, after which it will not replace this process.
 const OTHER_DAEMON_CHECKS: u32 = 5;

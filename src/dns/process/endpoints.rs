@@ -16,17 +16,16 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tracing_mutex::stdsync::Mutex;
+use weft_core::model::EndpointId;
+use weft_dataplane::{DnsRedirect, DnsServers, MountChanges, OpenSandbox, SandboxId};
+use weft_transport::Backoff;
 
 use super::{
+    admission::ProcessSlots,
     protocol::{ProcessReport, SandboxedPlace, ServerState},
     server::{SandboxNames, SandboxServer, ServerTasks},
 };
-use crate::{
-    core::model::EndpointId,
-    dataplane::{DnsRedirect, DnsServers, MountChanges, OpenSandbox, SandboxId},
-    dns::{NameTable, Rotation, follower::NameChange, lock},
-    runtime::Backoff,
-};
+use crate::{NameTable, Rotation, follower::NameChange, lock};
 
 /// Interval between checks of a path that may change without a notification, such as `/proc/PID/ns/net`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,6 +55,7 @@ struct SharedServers {
     /// Redirects of the previous process that no server has used yet.
     inherited: Mutex<BTreeMap<SandboxId, DnsRedirect>>,
     tasks: ServerTasks,
+    slots: ProcessSlots,
     reports: mpsc::Sender<ProcessReport>,
 }
 
@@ -70,6 +70,7 @@ impl ServedEndpoints {
             servers: Mutex::default(),
             inherited: Mutex::default(),
             tasks: ServerTasks::default(),
+            slots: ProcessSlots::new(),
             reports,
         };
         Self {
@@ -191,7 +192,13 @@ impl SharedServers {
             return server;
         }
         // The kernel reuses the numbers of deleted namespaces, so the map does not grow beyond their maximum number.
-        let names = SandboxNames::new(id, self.names.subscribe(), self.rotation.clone(), self.ttl);
+        let names = SandboxNames::new(
+            id,
+            self.names.subscribe(),
+            self.rotation.clone(),
+            self.ttl,
+            &self.slots,
+        );
         let server = Arc::new(SandboxServer::new(names, self.tasks.clone()));
         servers.insert(id, Arc::downgrade(&server));
         server

@@ -27,8 +27,7 @@ use tokio::{
     net::{UnixListener, UnixStream},
     time::timeout,
 };
-
-use crate::dataplane::{DnsRedirect, SandboxId};
+use weft_dataplane::{DnsRedirect, SandboxId};
 
 const TAKE_OVER: u8 = 1;
 /// Time limit for each step of the other process.
@@ -39,9 +38,14 @@ const ANCILLARY_LENGTH: usize = rustix::cmsg_space!(ScmRights(3));
 pub(super) struct HandoverSocket {
     listener: UnixListener,
     path: PathBuf,
+    /// The user of the daemon, with which a successor starts.
+    owner: u32,
 }
 
-pub(super) struct Successor(UnixStream);
+pub(super) struct Successor {
+    stream: UnixStream,
+    owner: u32,
+}
 
 impl HandoverSocket {
     pub(super) fn bind(control_socket: &Path) -> io::Result<Self> {
@@ -49,7 +53,11 @@ impl HandoverSocket {
         let _missing = fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
-        Ok(Self { listener, path })
+        Ok(Self {
+            listener,
+            path,
+            owner: geteuid().as_raw(),
+        })
     }
 
     pub(super) fn exists(&self) -> bool {
@@ -58,7 +66,10 @@ impl HandoverSocket {
 
     /// Cancel-safe.
     pub(super) async fn accept(&self) -> io::Result<Successor> {
-        Ok(Successor(self.listener.accept().await?.0))
+        Ok(Successor {
+            stream: self.listener.accept().await?.0,
+            owner: self.owner,
+        })
     }
 }
 
@@ -68,8 +79,8 @@ impl Successor {
         redirects: Vec<(SandboxId, Arc<DnsRedirect>)>,
     ) -> io::Result<()> {
         // A client may have connected before the permissions were set.
-        let is_allowed = self.0.peer_cred()?.uid() == geteuid().as_raw();
-        if !is_allowed || timeout(STEP_MAX, self.0.read_u8()).await?? != TAKE_OVER {
+        let is_allowed = self.stream.peer_cred()?.uid() == self.owner;
+        if !is_allowed || timeout(STEP_MAX, self.stream.read_u8()).await?? != TAKE_OVER {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         for (SandboxId(id), redirect) in redirects {
@@ -79,13 +90,13 @@ impl Successor {
                 let mut ancillary = SendAncillaryBuffer::new(&mut space);
                 ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
                 Ok(sendmsg(
-                    &self.0,
+                    &self.stream,
                     &[IoSlice::new(&id)],
                     &mut ancillary,
                     SendFlags::NOSIGNAL,
                 )?)
             };
-            timeout(STEP_MAX, self.0.async_io(Interest::WRITABLE, send)).await??;
+            timeout(STEP_MAX, self.stream.async_io(Interest::WRITABLE, send)).await??;
         }
         Ok(())
     }
@@ -111,7 +122,7 @@ pub(super) async fn take_over(control_socket: &Path) -> BTreeMap<SandboxId, DnsR
 }
 
 /// Ends the DNS process of the daemon with this control socket, if there is one.
-pub(crate) async fn stop(control_socket: &Path) {
+pub async fn stop(control_socket: &Path) {
     let path = path(control_socket);
     if let Ok(stream) = UnixStream::connect(&path).await {
         kill_peer(stream).await;

@@ -10,41 +10,63 @@
 //! Its rules end with it, so the queries of containers then reach their own servers.
 
 mod absence;
+mod admission;
 mod endpoints;
 mod handover;
 pub(super) mod protocol;
 mod server;
 
-use std::{io, os::fd::AsFd, time::Duration};
+use std::{
+    fs, io,
+    os::{fd::AsFd, unix::fs::MetadataExt},
+    time::Duration,
+};
 
 use futures_util::StreamExt;
 use tokio::{net::UnixStream, sync::mpsc, task::JoinSet, time::sleep};
+use weft_privileges::CapabilitySet;
 
-pub(crate) use self::handover::stop;
+pub use self::handover::stop;
 use self::{
     absence::DaemonAbsence,
     endpoints::ServedEndpoints,
     handover::HandoverSocket,
     protocol::{PING_INTERVAL, ProcessReport, ProcessRequest},
 };
+use super::limits;
 
 /// The argument with which the program calls [`run`].
-pub(crate) const ARGUMENT: &str = "dns-process";
+pub const ARGUMENT: &str = "dns-process";
 
 /// Time without a ping after which the daemon counts as away.
 const SILENCE: Duration = PING_INTERVAL.saturating_mul(2);
 /// Maximum number of reports that wait for the daemon. Further ones are dropped, and its status then lacks them.
 const REPORTS_MAX: usize = 65_536;
 
+/// The capabilities that the process keeps, to
+///
+/// - enter the network namespaces of sandboxes (`SYS_ADMIN`),
+/// - add rules and routes there, and mark its packets (`NET_ADMIN`),
+/// - open these namespaces in directories of root (`DAC_READ_SEARCH`) and in `/proc` (`SYS_PTRACE`).
+const CAPABILITIES: CapabilitySet = CapabilitySet::SYS_ADMIN
+    .union(CapabilitySet::NET_ADMIN)
+    .union(CapabilitySet::DAC_READ_SEARCH)
+    .union(CapabilitySet::SYS_PTRACE);
+
 /// Runs the process. Its standard input is a socket to the daemon.
-pub(crate) fn run() -> io::Result<()> {
+pub fn run() -> io::Result<()> {
     // Signals of the daemon's terminal must not end this process.
     nix::unistd::setsid()?;
     nix::sys::prctl::set_name(c"weft-dns")?;
-    // Without one of its tasks, queries would wait forever. If the process ends, the daemon starts another one.
-    std::panic::set_hook(Box::new(|_| std::process::abort()));
     let daemon = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     daemon.set_nonblocking(true)?;
+    let panics = daemon.try_clone()?;
+    // Without one of its tasks, queries would wait forever. If the process ends, the daemon starts another one.
+    std::panic::set_hook(Box::new(move |panic| {
+        // This process has no log of its own, so without a daemon the message has no reader.
+        let _ = protocol::send_panic(&panics, panic.to_string());
+        std::process::abort();
+    }));
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build()?;
     let served = runtime.block_on(async { serve(UnixStream::from_std(daemon)?).await });
@@ -73,8 +95,12 @@ async fn serve(daemon: UnixStream) -> io::Result<()> {
         }
         handle_request(&mut endpoints, &reports, request);
     }
-    endpoints.start(handover::take_over(&config.control_socket).await);
+    let inherited = handover::take_over(&config.control_socket).await;
     let socket = HandoverSocket::bind(&config.control_socket)?;
+    // With this group it can check whether another daemon answers. Up to here, it has one thread and has read no query.
+    let group = fs::metadata(&config.control_socket).map(|socket| socket.gid());
+    weft_privileges::restrict(CAPABILITIES, group.ok())?;
+    endpoints.start(inherited);
     let mut absence = DaemonAbsence::new(config);
     let mut is_connected = true;
     loop {
@@ -116,6 +142,10 @@ fn handle_request(
         ProcessRequest::Names(change) => endpoints.change_names(change),
         ProcessRequest::Enter(place) => endpoints.enter(place),
         ProcessRequest::Leave(endpoint) => endpoints.leave(endpoint),
-        ProcessRequest::Ping => drop(reports.try_send(ProcessReport::Pong)),
+        ProcessRequest::Ping => {
+            if let Ok(report) = reports.try_reserve() {
+                report.send(ProcessReport::Pong(limits::take_counts()));
+            }
+        }
     }
 }

@@ -9,12 +9,10 @@ use tokio::{
     net::{UnixStream, unix::OwnedWriteHalf},
 };
 use tokio_util::codec::{FramedRead, LinesCodec};
+use weft_core::model::{EndpointId, NetworkId};
+use weft_dataplane::{DnsServers, SandboxId};
 
-use crate::{
-    core::model::{EndpointId, NetworkId},
-    dataplane::{DnsServers, SandboxId},
-    dns::follower::NameChange,
-};
+use crate::{follower::NameChange, limits::DnsLimitCounts};
 
 /// Interval of [`ProcessRequest::Ping`].
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,26 +32,29 @@ pub(crate) enum ProcessRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ProcessReport {
     State(EndpointId, ServerState),
-    Pong,
+    /// With the counts since the previous one.
+    Pong(DnsLimitCounts),
+    /// The last report of a process that aborts, with the place and the message.
+    Panicked(String),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ProcessConfig {
+pub struct ProcessConfig {
     /// The control socket of the daemon. The process has its socket in the same directory.
-    pub(crate) control_socket: PathBuf,
-    pub(crate) ttl: Duration,
+    pub control_socket: PathBuf,
+    pub ttl: Duration,
     /// How long the process answers without a daemon.
-    pub(crate) keep_stale_for: Duration,
+    pub keep_stale_for: Duration,
 }
 
 /// Where an endpoint is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct SandboxedPlace {
-    pub(crate) endpoint: EndpointId,
-    pub(crate) network: NetworkId,
+pub struct SandboxedPlace {
+    pub endpoint: EndpointId,
+    pub network: NetworkId,
     /// The path of the namespace. An engine may create it after the join.
-    pub(crate) path: PathBuf,
-    pub(crate) servers: DnsServers,
+    pub path: PathBuf,
+    pub servers: DnsServers,
 }
 
 /// The state of the server for one endpoint.
@@ -83,6 +84,13 @@ impl MessageWriter {
     }
 }
 
+/// Sends [`ProcessReport::Panicked`] without the runtime, which may be the part that has failed.
+pub(super) fn send_panic(mut daemon: impl io::Write, text: String) -> io::Result<()> {
+    let mut line = serde_json::to_vec(&ProcessReport::Panicked(text))?;
+    line.push(b'\n');
+    daemon.write_all(&line)
+}
+
 /// Returns the received messages, which end at the first error, and the writer.
 pub(crate) fn split<T: DeserializeOwned>(
     stream: UnixStream,
@@ -93,4 +101,20 @@ pub(crate) fn split<T: DeserializeOwned>(
         ready(line.ok().and_then(|line| serde_json::from_str(&line).ok()))
     });
     (messages, MessageWriter(write))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn daemon_receives_a_panic_of_several_lines_as_one_report() {
+        let (daemon, process) = UnixStream::pair().unwrap();
+        let text = "panicked at server.rs:1:1:\nno socket";
+
+        send_panic(process.into_std().unwrap(), text.to_owned()).unwrap();
+
+        let report = split(daemon).0.next().await;
+        assert!(matches!(report, Some(ProcessReport::Panicked(received)) if received == text));
+    }
 }

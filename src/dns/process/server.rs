@@ -1,12 +1,14 @@
 //! The server in one sandbox. It answers for the endpoints of the sandbox's networks, and passes every other message unchanged to
 //! the server that the client has addressed.
+//!
+//! **Invariant:** all sandboxes share one thread, so each loop that a sandbox can keep busy waits for the [turn](Turns) of the sandbox.
 
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use tokio::{
     io::{AsyncWriteExt, Interest},
-    net::{TcpStream, UdpSocket, tcp::OwnedWriteHalf},
+    net::{TcpListener, TcpStream, UdpSocket, tcp::OwnedWriteHalf},
     sync::{OnceCell, watch},
     task::JoinSet,
     time::{sleep, timeout},
@@ -17,18 +19,20 @@ use tokio_util::{
     task::TaskTracker,
 };
 use tracing_mutex::stdsync::Mutex;
+use weft_core::model::EndpointId;
+use weft_dataplane::{DnsRedirect, DnsServers, OpenSandbox, SandboxId, connect_tcp, connect_udp};
 
-use super::protocol::SandboxedPlace;
+use super::{
+    admission::{Admission, ProcessSlots, SandboxSlots},
+    protocol::SandboxedPlace,
+};
 use crate::{
-    core::model::EndpointId,
-    dataplane::{DnsRedirect, DnsServers, OpenSandbox, SandboxId, connect_tcp, connect_udp},
-    dns::{
-        DnsClient, NameTable, QueryContext, Rotation, Transport,
-        answer::{answer_if_known, end_of_search, failed},
-        lock,
-        server::{CONNECTIONS_MAX, ERROR_PAUSE, QUERY_MAX, WAITING_MAX, send},
-        upstream::is_failure,
-    },
+    DnsClient, NameTable, QueryContext, Rotation, Transport,
+    answer::{answer_if_known, end_of_search, failed, is_oversized},
+    limits::{DnsLimit, QUERY_MAX, Turns},
+    lock,
+    server::{ERROR_PAUSE, send},
+    upstream::is_failure,
 };
 
 const DNS_PORT: u16 = 53;
@@ -68,6 +72,8 @@ pub(super) struct SandboxNames {
     rotation: Arc<Rotation>,
     ttl: Duration,
     endpoints: Mutex<BTreeMap<EndpointId, Arc<SandboxedPlace>>>,
+    slots: SandboxSlots,
+    turns: Turns,
 }
 
 /// While it exists, the sandbox resolves the names of an endpoint's network.
@@ -129,6 +135,7 @@ impl SandboxNames {
         table: watch::Receiver<NameTable>,
         rotation: Arc<Rotation>,
         ttl: Duration,
+        slots: &ProcessSlots,
     ) -> Self {
         Self {
             id,
@@ -136,6 +143,8 @@ impl SandboxNames {
             rotation,
             ttl,
             endpoints: Mutex::default(),
+            slots: slots.for_sandbox(id),
+            turns: Turns::default(),
         }
     }
 
@@ -145,6 +154,9 @@ impl SandboxNames {
     }
 
     fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        if is_oversized(query) {
+            DnsLimit::MessageSize.count();
+        }
         let context = QueryContext {
             transport,
             client: self.client(),
@@ -190,41 +202,71 @@ async fn serve(
     servers: DnsServers,
     until: CancellationToken,
 ) {
-    let DnsRedirect { udp, tcp, .. } = &*redirect;
-    let (mut forwarded, mut connections) = (JoinSet::new(), JoinSet::new());
+    tokio::join!(
+        serve_datagrams(&redirect, &names, servers, &until),
+        serve_connections(&redirect.tcp, &names, servers, &until)
+    );
+}
+
+async fn serve_datagrams(
+    redirect: &Arc<DnsRedirect>,
+    names: &Arc<SandboxNames>,
+    servers: DnsServers,
+    until: &CancellationToken,
+) {
+    let mut forwarded = JoinSet::new();
     loop {
-        let outcome = tokio::select! {
-            received = receive(udp) => match received {
-                Ok((query, from)) => {
-                    match names.answer(&query, Transport::Udp) {
-                        Some(answer) => send(udp, &answer, from).await,
-                        None if forwarded.len() < WAITING_MAX => {
-                            forwarded.spawn(forward(redirect.clone(), query, from, names.clone(), servers));
-                        }
-                        None => {
-                            if let Some(answer) = failed(&query) {
-                                send(udp, &answer, from).await;
-                            }
-                        }
-                    }
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            },
-            accepted = tcp.accept(), if connections.len() < CONNECTIONS_MAX => {
-                accepted.map(|(stream, from)| {
-                    connections.spawn(relay(stream, server_of(from), names.clone(), servers));
-                })
-            }
-            Some(_ended) = forwarded.join_next() => Ok(()),
-            Some(_ended) = connections.join_next() => Ok(()),
+        let received = tokio::select! {
+            biased;
             () = until.cancelled() => break,
+            Some(_ended) = forwarded.join_next() => continue,
+            received = receive(&redirect.udp) => received,
         };
-        if outcome.is_err() {
+        let Ok((query, from)) = received else {
             sleep(ERROR_PAUSE).await;
+            continue;
+        };
+        if let Some(answer) = names.answer(&query, Transport::Udp) {
+            send(&redirect.udp, &answer, from).await;
+        } else if let Some(admission) = names.slots.admit_query(from.ip()) {
+            let redirect = redirect.clone();
+            let names = names.clone();
+            forwarded.spawn(forward(redirect, query, from, names, servers, admission));
+        } else if let Some(answer) = failed(&query) {
+            send(&redirect.udp, &answer, from).await;
         }
+        names.turns.wait().await;
     }
-    tokio::join!(forwarded.join_all(), connections.join_all());
+    forwarded.join_all().await;
+}
+
+async fn serve_connections(
+    listener: &TcpListener,
+    names: &Arc<SandboxNames>,
+    servers: DnsServers,
+    until: &CancellationToken,
+) {
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = until.cancelled() => break,
+            Some(_ended) = connections.join_next() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        let Ok((stream, from)) = accepted else {
+            sleep(ERROR_PAUSE).await;
+            continue;
+        };
+        let admission = names.slots.admit_connection(from.ip()).await;
+        names.turns.wait().await;
+        let names = names.clone();
+        connections.spawn(async move {
+            let relayed = relay(stream, server_of(from), &names, servers, &admission);
+            admission.run(relayed).await
+        });
+    }
+    connections.join_all().await;
 }
 
 /// Receives a datagram. An idle server has no buffer.
@@ -251,6 +293,7 @@ async fn forward(
     from: SocketAddr,
     names: Arc<SandboxNames>,
     servers: DnsServers,
+    admission: Admission,
 ) {
     let exchange = async {
         let upstream = connect_udp(names.open()?, server_of(from))?;
@@ -262,12 +305,15 @@ async fn forward(
                 answer.truncate(length);
                 return Ok(answer);
             }
+            names.turns.wait().await;
         }
     };
-    let answer = match timeout(ANSWER_MAX, exchange).await {
-        Ok(Ok(answer)) => Some(names.after_answer(&query, answer, servers)),
-        Ok(Err(error)) => names.after_error(&query, &error),
-        Err(_elapsed) => None,
+    let answer = match admission.run(timeout(ANSWER_MAX, exchange)).await {
+        Some(Ok(Ok(answer))) => Some(names.after_answer(&query, answer, servers)),
+        Some(Ok(Err(error))) => names.after_error(&query, &error),
+        Some(Err(_elapsed)) => None,
+        // The client can try its next server at once.
+        None => failed(&query),
     };
     if let Some(answer) = answer {
         send(&redirect.udp, &answer, from).await;
@@ -278,14 +324,17 @@ async fn forward(
 async fn relay(
     client: TcpStream,
     server: SocketAddr,
-    names: Arc<SandboxNames>,
+    names: &SandboxNames,
     servers: DnsServers,
+    admission: &Admission,
 ) -> io::Result<()> {
     let (mut queries, mut client) = split(client);
     let mut last_query = loop {
         let Some(query) = timeout(ANSWER_MAX, queries.next()).await?.transpose()? else {
             return Ok(());
         };
+        admission.renew();
+        names.turns.wait().await;
         match names.answer(&query, Transport::Tcp) {
             Some(answer) => write(&mut client, &answer).await?,
             None => break query,
@@ -328,6 +377,8 @@ async fn relay(
             }
             () = sleep(ANSWER_MAX) => return Ok(()),
         }
+        admission.renew();
+        names.turns.wait().await;
     }
 }
 

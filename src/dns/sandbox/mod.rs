@@ -20,13 +20,12 @@ use tokio::{
 use tracing_mutex::stdsync::Mutex;
 
 pub use self::status::{NameMethod, NamesStatus};
+use weft_core::model::{EndpointId, NetworkId};
+use weft_dataplane::{DnsServers, OpenSandbox};
+
 use super::{
     DnsClients, lock,
     process::protocol::{ProcessConfig, SandboxedPlace, ServerState},
-};
-use crate::{
-    core::model::{EndpointId, NetworkId},
-    dataplane::{DnsServers, OpenSandbox},
 };
 
 /// Maximum time that a join waits for its server.
@@ -34,15 +33,16 @@ const READY_WITHIN: Duration = Duration::from_secs(5);
 
 /// The endpoints of this node that are in sandboxes. All clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct SandboxDns(Arc<Sandboxes>);
+pub struct SandboxDns(Arc<Sandboxes>);
 
 /// The configuration of the servers.
-pub(crate) struct SandboxSettings {
+#[doc(hidden)]
+pub struct SandboxSettings {
     /// `false`: containers use the server on the host's address.
-    pub(crate) is_enabled: bool,
-    pub(crate) process: ProcessConfig,
+    pub is_enabled: bool,
+    pub process: ProcessConfig,
     /// The containers that the server on the host's address knows.
-    pub(crate) clients: DnsClients,
+    pub clients: DnsClients,
 }
 
 #[derive(Default)]
@@ -68,12 +68,12 @@ struct SandboxedEndpoint {
 
 impl SandboxDns {
     /// Lets endpoints that join from now on have a server. [`Self::supervise`] must run.
-    pub(crate) fn configure(&self, settings: SandboxSettings) {
+    pub fn configure(&self, settings: SandboxSettings) {
         self.0.settings.get_or_init(|| settings);
     }
 
     /// Starts answering in the sandbox of an endpoint. Waits for that if the namespace exists.
-    pub(crate) async fn enter(&self, place: SandboxedPlace) {
+    pub async fn enter(&self, place: SandboxedPlace) {
         if let Some(mut state) = self.add(place) {
             let started = state.wait_for(|state| *state != ServerState::Starting);
             // A failure is in the status.
@@ -82,12 +82,12 @@ impl SandboxDns {
     }
 
     /// As [`Self::enter`], but does not wait.
-    pub(crate) fn restore(&self, place: SandboxedPlace) {
+    pub fn restore(&self, place: SandboxedPlace) {
         self.add(place);
     }
 
     /// Stops answering for an endpoint.
-    pub(crate) fn leave(&self, endpoint: EndpointId) {
+    pub fn leave(&self, endpoint: EndpointId) {
         let mut endpoints = lock(&self.0.endpoints);
         if endpoints.all.remove(&endpoint).is_some() {
             self.mark_changed(&mut endpoints, endpoint);
@@ -95,7 +95,7 @@ impl SandboxDns {
     }
 
     /// Returns an address at which this node answers in the sandbox of an endpoint; `None` if it does not.
-    pub(crate) fn server(&self, endpoint: EndpointId, gateway: IpAddr) -> Option<SocketAddr> {
+    pub fn server(&self, endpoint: EndpointId, gateway: IpAddr) -> Option<SocketAddr> {
         let endpoints = lock(&self.0.endpoints);
         let found = endpoints.all.get(&endpoint)?;
         let is_serving = matches!(*found.state.borrow(), ServerState::Serving(_));

@@ -35,11 +35,12 @@ pub enum NameMethod {
 
 impl NamesStatus {
     /// Describes the fault that an operator must correct, if there is one.
-    pub(crate) fn problem(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn problem(&self) -> Option<String> {
         let reason = self.reason.as_ref()?;
         (self.method == NameMethod::Unavailable).then(|| {
             format!(
-                "containers resolve no names of other hosts: {reason}; correct that, or set dns and run `weft docker setup`, or set container-dns to off"
+                "containers resolve no names of other hosts: {reason}; correct that, or set dns and add that address to dns in the engine's daemon.json, or set container-dns to off"
             )
         })
     }
@@ -47,7 +48,7 @@ impl NamesStatus {
 
 impl SandboxDns {
     /// Returns the method in use; `None` without a data plane. `server` is the address of the DNS server on the host.
-    pub(crate) fn status(&self, server: Option<SocketAddr>) -> Option<NamesStatus> {
+    pub fn status(&self, server: Option<SocketAddr>) -> Option<NamesStatus> {
         let is_enabled = self.0.settings.get()?.is_enabled;
         let mut served = BTreeSet::new();
         let mut reason = (!is_enabled).then(|| "container-dns is off".to_owned());

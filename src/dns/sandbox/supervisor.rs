@@ -9,22 +9,20 @@ use tokio::{
     sync::watch,
     time::{Instant, timeout},
 };
+use weft_core::model::EndpointId;
+use weft_transport::{Backoff, Handle, RetryLog, Stopped, clock::next_tick};
 
 use super::SandboxDns;
 use crate::{
-    core::model::EndpointId,
-    dns::{
-        InstalledRoutes,
-        follower::NameFollower,
-        lock,
-        process::{
-            self,
-            protocol::{
-                self, PING_INTERVAL, ProcessConfig, ProcessReport, ProcessRequest, ServerState,
-            },
+    InstalledRoutes,
+    follower::NameFollower,
+    limits, lock,
+    process::{
+        self,
+        protocol::{
+            self, PING_INTERVAL, ProcessConfig, ProcessReport, ProcessRequest, ServerState,
         },
     },
-    runtime::{Backoff, Handle, RetryLog, Stopped, clock::next_tick},
 };
 
 /// Number of pings without an answer after which the process is killed. All queries of containers wait for a process that hangs.
@@ -42,6 +40,8 @@ enum ProcessError {
     Ended,
     #[error("it does not respond")]
     Hangs,
+    #[error("it {0}")]
+    Panicked(String),
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -50,7 +50,7 @@ enum ProcessError {
 
 impl SandboxDns {
     /// Keeps a DNS process running from the first endpoint on, until the node stops. The process continues after that.
-    pub(in crate::dns) async fn supervise(
+    pub(crate) async fn supervise(
         &self,
         handle: &Handle,
         routes: watch::Receiver<InstalledRoutes>,
@@ -125,7 +125,13 @@ impl SandboxDns {
             tokio::select! {
                 report = reports.next() => match report.ok_or(ProcessError::Ended)? {
                     ProcessReport::State(endpoint, state) => self.set_state(endpoint, state),
-                    ProcessReport::Pong => missed = 0,
+                    ProcessReport::Pong(counts) => {
+                        missed = 0;
+                        limits::add_counts(counts);
+                    }
+                    ProcessReport::Panicked(text) => {
+                        return Err(ProcessError::Panicked(text.replace('\n', " ")));
+                    }
                 },
                 change = follower.next() => requests.push(ProcessRequest::Names(change?)),
                 () = self.0.changed.notified() => requests = self.take_changes(false),

@@ -1,5 +1,8 @@
 //! DNS in sandboxes that are not Docker's, whatever name server they use, and the server on the host's address.
 
+mod limits;
+mod privileges;
+
 use std::{
     fs::File,
     io::{Read, Write},
@@ -51,6 +54,17 @@ async fn sandbox_resolves_names_of_its_networks_without_a_setting() -> anyhow::R
         let answer = ask(&client.sandbox, &server, other, false).await?;
         ensure!(answer.metadata.response_code == OWN_CODE, "{answer}");
     }
+    let hidden = ask(
+        &client.sandbox,
+        &server,
+        query("till.shop.weft.internal")?,
+        false,
+    )
+    .await?;
+    ensure!(
+        hidden.metadata.response_code == ResponseCode::NXDomain,
+        "{hidden}"
+    );
 
     enter(
         &cluster,
@@ -125,7 +139,8 @@ async fn host_keeps_its_resolvers(cluster: &Cluster) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
-async fn server_on_the_host_answers_members_and_allowed_senders_only() -> anyhow::Result<()> {
+async fn server_on_the_host_gives_names_to_its_host_and_allowed_senders_only() -> anyhow::Result<()>
+{
     // The addresses of these hosts are not private.
     let mut cluster = Cluster::empty_on(WEFT, Underlay::create(3)?)?;
     let first = cluster.add()?;
@@ -153,7 +168,17 @@ async fn server_on_the_host_answers_members_and_allowed_senders_only() -> anyhow
     };
 
     until_answered(&cluster, 0).await?;
-    until_answered(&cluster, 1).await?;
+    // A member is served, but its query could be that of a container.
+    let member = cluster.underlay()?.host(1);
+    until("the member is not refused", async || {
+        let answer = ask(member, &server, query("db.app")?, false).await?;
+        let is_served = answer.metadata.response_code != ResponseCode::Refused;
+        Ok(Observation::when(
+            is_served && answer.answers.is_empty(),
+            || answer.to_string(),
+        ))
+    })
+    .await?;
     for (name, is_tcp) in [("db.app", false), ("db.app", true), ("www.example", false)] {
         let answer = ask(cluster.underlay()?.host(2), &server, query(name)?, is_tcp).await?;
         ensure!(
@@ -214,7 +239,11 @@ pub(super) async fn resolve_in(
 
 /// Starts a name server on port 53 of an endpoint, which answers every query with [`OWN_CODE`].
 fn name_server(member: &Member) -> anyhow::Result<JoinSet<()>> {
-    let socket = udp_in(member.sandbox.path(), "0.0.0.0:53".parse()?)?;
+    name_server_at(&member.sandbox, "0.0.0.0:53")
+}
+
+fn name_server_at(namespace: &Namespace, address: &str) -> anyhow::Result<JoinSet<()>> {
+    let socket = udp_in(namespace.path(), address.parse()?)?;
     let mut task = JoinSet::new();
     task.spawn(async move {
         let mut message = [0; 512];
