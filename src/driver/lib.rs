@@ -9,6 +9,7 @@ use weft_dataplane as dataplane;
 use weft_plugin as plugin;
 
 mod allocator;
+pub mod bridge_options;
 mod contract;
 mod former_names;
 #[cfg(test)]

@@ -16,7 +16,7 @@ mod tunnels;
 mod update;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io,
     net::IpAddr,
     path::Path,
@@ -180,7 +180,7 @@ impl Overlay {
                 tracing::warn!(%network, %error, "cannot remove the network's interfaces and rules from the kernel");
             }
         }
-        if let Err(error) = self.dataplane.keep_only(&BTreeSet::new()).await {
+        if let Err(error) = self.dataplane.clear().await {
             tracing::warn!(%error, "cannot remove interfaces and rules of former networks from the kernel");
         }
     }

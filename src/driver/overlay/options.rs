@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    DriverError,
+    DriverError, bridge_options,
     contract::{is_foreign_option, reject_change},
     core::{
-        model::NetworkRecord,
+        model::{NetworkRecord, is_internal},
         overlay::{
             ENCRYPTED_OPTION, MTU_OPTIONS, TunnelSettings, Underlay, is_encrypted, mtu_option,
             wireguard_node,
@@ -24,8 +24,13 @@ const KNOWN: [(&str, &str); 4] = [
 /// Minimum similarity (Jaro) between a misspelt name and a known one. `clap` uses the same value for flags.
 const SIMILAR: f64 = 0.7;
 
-/// Rejects options that no overlay network has. Only for networks that are being created: release 0.1.0 stored any option.
+/// Rejects options that no overlay network has or applies. Only for networks that are being created: earlier releases stored them.
 pub(super) fn check_names(options: &BTreeMap<String, String>) -> Result<(), DriverError> {
+    check_added(options, is_internal(options))
+}
+
+fn check_added(options: &BTreeMap<String, String>, is_internal: bool) -> Result<(), DriverError> {
+    bridge_options::check(options, is_internal)?;
     let is_known =
         |option: &str| is_foreign_option(option) || KNOWN.iter().any(|(known, _)| *known == option);
     let Some((option, value)) = options.iter().find(|(option, _)| !is_known(option)) else {
@@ -54,7 +59,7 @@ pub(super) fn check_changes(
 ) -> Result<(), DriverError> {
     let mut changed = options.clone();
     changed.retain(|name, value| network.options.get(name) != Some(value));
-    check_names(&changed)?;
+    check_added(&changed, is_internal(options))?;
     let reason = "this option cannot change, because nodes with different ports would not reach each other: create another network";
     reject_change(network, options, |name| name == "vxlan_port", reason)?;
     let is_decrypted = is_encrypted(&network.options) && !is_encrypted(options);
