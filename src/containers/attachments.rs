@@ -6,12 +6,11 @@
 use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest};
-
-use crate::api::{
+use weft_api::{
     client::{Client, ClientError},
     http::types::{Code, CreateEndpoint, Endpoint, EndpointState, JoinQuery, Status},
 };
-use crate::core::model::{DnsName, EndpointId, Mac, Name, NodeId, is_internal};
+use weft_core::model::{DnsName, EndpointId, Mac, Name, NodeId, is_internal};
 
 /// The attachments of one of the runtime's networks on this node.
 pub(super) struct Attachments {

@@ -4,5 +4,7 @@
 mod attachments;
 pub mod cni;
 pub mod docker;
+mod own_labels;
 pub mod podman;
-pub(crate) mod podman_health;
+#[doc(hidden)]
+pub mod podman_health;

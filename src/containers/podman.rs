@@ -15,23 +15,25 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
+use weft_api::{
+    client::{Client, ClientError},
+    http::services::UpdateEndpoint,
+    http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, NameMethod, Network},
+    null_as_default,
+};
+use weft_core::{
+    model::{
+        DnsName, Family, INTERNAL_OPTION, LimitError, Mac, MacError, Name, Prefix, Subnet,
+        is_internal,
+    },
+    overlay::is_encrypted,
+};
+use weft_dns::second_resolver;
+use weft_driver::{DriverError, bridge_options};
 
 use super::{
     attachments::{AttachmentSpec, Attachments, ContainerInterface, has_code},
     podman_health::{self, FollowedContainer},
-};
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::services::UpdateEndpoint,
-        http::types::{Code, CreateNetwork, CreateSubnet, Endpoint, NameMethod, Network},
-        null_as_default,
-    },
-    core::model::{
-        DnsName, Family, INTERNAL_OPTION, LimitError, Mac, MacError, Name, Prefix, Subnet,
-    },
-    core::overlay::is_encrypted,
-    dns::second_resolver,
 };
 
 /// Maximum length of the input, in bytes.
@@ -97,6 +99,12 @@ enum PluginError {
     #[error("leave --ip-range out: `weft network create --ip-range` sets it for all hosts")]
     Range,
     #[error("{0}")]
+    Option(#[from] DriverError),
+    #[error(
+        "leave --route out: Weft cannot apply a route of type {0}, so containers would reach its destination"
+    )]
+    BlockingRoute(String),
+    #[error("{0}")]
     Daemon(#[from] ClientError),
 }
 
@@ -134,6 +142,17 @@ impl PodmanNetwork {
     /// Returns the name of the network in Weft.
     fn network(&self) -> &str {
         self.options.get(NETWORK_OPTION).unwrap_or(&self.name)
+    }
+
+    fn is_internal(&self) -> bool {
+        self.others.get("internal") == Some(&Value::Bool(true))
+    }
+
+    /// Returns the type of a route that blocks its destination.
+    fn blocking_route(&self) -> Option<&str> {
+        let routes = self.others.get("routes")?.as_array()?.iter();
+        let mut types = routes.filter_map(|route| route["route_type"].as_str());
+        types.find(|kind| !["", "unicast"].contains(kind))
     }
 }
 
@@ -195,9 +214,21 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
     if subnets.any(|subnet| subnet.lease_range.is_some()) {
         return Err(PluginError::Range);
     }
+    if let Some(kind) = described.blocking_route() {
+        return Err(PluginError::BlockingRoute(kind.to_owned()));
+    }
     let name = Name::new(described.network())?;
     let network = match client.network(name.as_str()).await {
-        Ok(found) => found.network,
+        Ok(found) => {
+            let network = found.network;
+            let mut added = described.options.clone();
+            added.retain(|name, value| network.options.get(name) != Some(value));
+            bridge_options::check(
+                &added,
+                described.is_internal() || is_internal(&network.options),
+            )?;
+            network
+        }
         Err(error) if has_code(&error, Code::NoSuchNetwork) => {
             client
                 .network_create(&network_request(name, &described))
@@ -221,7 +252,7 @@ fn network_request(name: Name, described: &PodmanNetwork) -> CreateNetwork {
     });
     let mut options = described.options.clone();
     options.remove(NETWORK_OPTION);
-    if described.others.get("internal") == Some(&Value::Bool(true)) {
+    if described.is_internal() {
         options.insert(INTERNAL_OPTION.to_owned(), "true".to_owned());
     }
     CreateNetwork {
@@ -316,11 +347,14 @@ async fn follow_health(
     {
         let _ = set_health(false).await;
     }
+    let described = &container.network;
+    let unapplied = bridge_options::unapplied(&described.options, described.is_internal());
     let followed = FollowedContainer {
         socket: client.socket().to_owned(),
         network: network.clone(),
         endpoint: endpoint.id,
         container: container.container_id.clone(),
+        unapplied_options: unapplied.map(str::to_owned).collect(),
     };
     if podman_health::start(&followed).is_err() {
         let _ = set_health(true).await;

@@ -18,18 +18,17 @@ use tokio::{
     process::Command,
     time::sleep,
 };
-
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::{Exit, services::UpdateEndpoint},
-    },
-    core::model::EndpointId,
-    runtime::clock::wall,
+use weft_api::{
+    client::{Client, ClientError},
+    http::{Exit, services::UpdateEndpoint},
 };
+use weft_core::model::{ContainerLabels, EndpointId};
+use weft_transport::clock::wall;
+
+use super::own_labels::OwnLabels;
 
 /// The only argument of the process. Its input is a [`FollowedContainer`].
-pub(crate) const ARGUMENT: &str = "--internal-podman-health";
+pub const ARGUMENT: &str = "--internal-podman-health";
 /// Number of attempts to report a state while the daemon is away, and their interval. Then the next result of the check is awaited.
 const RETRY: (usize, Duration) = (30, Duration::from_secs(1));
 
@@ -40,6 +39,8 @@ pub(super) struct FollowedContainer {
     pub(super) network: String,
     pub(super) endpoint: EndpointId,
     pub(super) container: String,
+    /// The names of the options of Podman's network that Weft does not apply.
+    pub(super) unapplied_options: Vec<String>,
 }
 
 /// Starts the process, and does not wait for it.
@@ -55,7 +56,7 @@ pub(super) fn start(followed: &FollowedContainer) -> io::Result<()> {
 }
 
 /// Runs the process.
-pub(crate) fn follow() -> io::Result<()> {
+pub fn follow() -> io::Result<()> {
     let followed: FollowedContainer = serde_json::from_reader(io::stdin())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -67,16 +68,23 @@ impl FollowedContainer {
     async fn run(&self) -> io::Result<()> {
         let begun = wall().0;
         // Without an answer, the container counts as healthy.
-        let inspected = self.inspect().await.unwrap_or_default();
+        let inspected = inspect("container", &self.container)
+            .await
+            .unwrap_or_default();
         let config = &inspected[0]["Config"];
         let has_check = config["Healthcheck"]["Test"][0]
             .as_str()
             .is_some_and(|it| it != "NONE");
         let mut update = UpdateEndpoint {
-            labels: serde_json::from_value(config["Labels"].clone()).ok(),
+            labels: Some(
+                own_labels(&inspected[0])
+                    .await
+                    .report(&self.unapplied_options),
+            ),
             healthy: Some(!has_check || inspected[0]["State"]["Health"]["Status"] == "healthy"),
             draining: None,
         };
+        drop(inspected);
         if !self.report(&update).await || !has_check {
             return Ok(());
         }
@@ -106,11 +114,6 @@ impl FollowedContainer {
         Ok(())
     }
 
-    async fn inspect(&self) -> io::Result<Value> {
-        let output = podman(&["container", "inspect", &self.container]).output();
-        Ok(serde_json::from_slice(&output.await?.stdout)?)
-    }
-
     /// Returns `false` if the endpoint does not exist, or the daemon is of an older release.
     async fn report(&self, update: &UpdateEndpoint) -> bool {
         let (client, endpoint) = (Client::new(&self.socket), self.endpoint.to_string());
@@ -128,6 +131,33 @@ impl FollowedContainer {
         }
         true
     }
+}
+
+/// Returns the labels of a container without those of its image.
+async fn own_labels(container: &Value) -> OwnLabels {
+    let labels = |labels: &Value| {
+        Option::<ContainerLabels>::deserialize(labels)
+            .ok()
+            .map(Option::unwrap_or_default)
+    };
+    let all = labels(&container["Config"]["Labels"]).unwrap_or_default();
+    // By its id, because the name may belong to another image by now. A container with `--rootfs` has none.
+    let of_image = match container["Image"].as_str() {
+        _ if all.is_empty() => return OwnLabels::default(),
+        Some("") => Some(ContainerLabels::new()),
+        Some(id) => {
+            let images = inspect("image", id).await.unwrap_or_default();
+            images.get(0).and_then(|image| labels(&image["Labels"]))
+        }
+        None => None,
+    };
+    let image = container["ImageName"].as_str().unwrap_or_default();
+    OwnLabels::new(all, image, of_image.as_ref())
+}
+
+async fn inspect(kind: &str, id: &str) -> io::Result<Value> {
+    let output = podman(&[kind, "inspect", id]).output();
+    Ok(serde_json::from_slice(&output.await?.stdout)?)
 }
 
 fn podman(arguments: &[&str]) -> Command {

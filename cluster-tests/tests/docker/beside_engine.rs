@@ -79,20 +79,14 @@ async fn stopped_container_starts_after_prune(host: &EngineHost) -> anyhow::Resu
 async fn address_is_kept(host: &mut EngineHost) -> anyhow::Result<()> {
     run(host, "before", "--network app").await?;
     run(host, "db", "--network app --restart always").await?;
-    let mut first = address(host).await?;
+    let first = address(host).await?;
     let (subnet, _) = first.rsplit_once('.').unwrap_or_default();
     for number in 201..204 {
         let options = format!("--network app --restart always --ip {subnet}.{number}");
         run(host, &format!("fixed{number}"), &options).await?;
     }
 
-    // A busy engine may answer too late for Weft to recognise the container.
-    let mut after_jobs = address_after_jobs(host).await?;
-    for _ in 0..3 {
-        if after_jobs != first {
-            first = std::mem::replace(&mut after_jobs, address_after_jobs(host).await?);
-        }
-    }
+    let after_jobs = address_after_jobs(host).await?;
     host.stop_engine()?;
     until("doctor reports the engine", async || {
         let shown = host.weft(&["doctor"]).await?.stdout;

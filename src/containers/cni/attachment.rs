@@ -3,6 +3,13 @@
 use std::path::PathBuf;
 
 use serde_json::Value;
+use weft_api::{
+    client::{Client, ClientError},
+    http::{
+        Exit,
+        types::{Endpoint, EndpointState},
+    },
+};
 
 use super::{
     super::attachments::{Attachments, ContainerInterface},
@@ -10,13 +17,6 @@ use super::{
     configuration::CniConfig,
     result::{SandboxInterface, add_resolver, append, result, uplink_part},
     uplink::{self, Uplink},
-};
-use crate::api::{
-    client::{Client, ClientError},
-    http::{
-        Exit,
-        types::{Endpoint, EndpointState},
-    },
 };
 
 /// Number of characters of the container id in endpoint names of version 0.1.0.

@@ -4,14 +4,12 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
+use weft_api::null_as_default;
+use weft_core::model::{DnsName, Mac};
 
 use super::{
     super::attachments::{AttachmentSpec, ContainerInterface},
     CniError,
-};
-use crate::{
-    api::null_as_default,
-    core::model::{DnsName, Mac},
 };
 
 /// Maximum number of names of a container.

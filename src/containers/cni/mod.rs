@@ -15,6 +15,7 @@ use std::{
 
 use serde::Serialize;
 use serde_json::Value;
+use weft_api::client::ClientError;
 
 use self::{
     attachment::{CniAttachment, NetworkClient},
@@ -22,7 +23,6 @@ use self::{
     uplink::UplinkError,
 };
 use super::attachments::ContainerInterface;
-use crate::api::client::ClientError;
 
 /// Maximum length of a configuration, in bytes.
 const INPUT_MAX: usize = 1024 * 1024;

@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
+use weft_api::http::types::Endpoint;
+use weft_core::model::Family;
 
 use super::{configuration::CniConfig, uplink};
-use crate::{api::http::types::Endpoint, core::model::Family};
 
 /// Versions whose results name the address family of each address.
 const WITH_FAMILY: &[&str] = &["0.3.0", "0.3.1", "0.4.0"];

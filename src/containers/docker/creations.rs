@@ -14,8 +14,7 @@ use std::{
 
 use tokio::time::Instant;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-
-use crate::core::model::{NetworkId, Prefix};
+use weft_core::model::{NetworkId, Prefix};
 
 /// How long an offer or a rejection is kept for a network that the engine does not list.
 const KEPT: Duration = Duration::from_secs(60);

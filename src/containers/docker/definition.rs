@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-
-use crate::core::{
+use weft_core::{
     model::{INTERNAL_OPTION, NetworkRecord, is_internal},
     overlay::{ENCRYPTED_OPTION, is_encrypted},
 };
@@ -61,6 +60,17 @@ pub(super) fn network_options(options: &TextOptions, internal: bool) -> TextOpti
     options
 }
 
+/// Returns the driver options of a Docker network that the Weft network does not have, and did not have when it was created.
+pub(super) fn added_options(network: &NetworkRecord, options: &TextOptions) -> TextOptions {
+    let defined = NetworkDefinition::of(network).unwrap_or_default().options;
+    let mut added = network_options(options, false);
+    // `weft network update` may have changed an option that the Compose file still has.
+    added.retain(|name, value| {
+        network.options.get(name) != Some(value) && defined.get(name) != Some(value)
+    });
+    added
+}
+
 /// Checks that an existing network has what a Docker network requests. Returns the difference otherwise.
 ///
 /// Encryption is not compared, because it can be turned on.
@@ -76,15 +86,12 @@ pub(super) fn check_options(
     if options.contains_key(NETWORK_OPTION) {
         return Ok(());
     }
-    // `weft network update` may have changed an option that the Compose file still has.
-    let defined = NetworkDefinition::of(network).unwrap_or_default().options;
-    for (name, value) in network_options(options, false) {
-        let has = |options: &TextOptions| options.get(&name) == Some(&value);
-        if name != ENCRYPTED_OPTION && !has(&network.options) && !has(&defined) {
-            return Err(format!("it does not have the option {name}={value}"));
-        }
+    let mut added = added_options(network, options);
+    added.remove(ENCRYPTED_OPTION);
+    match added.first_key_value() {
+        Some((name, value)) => Err(format!("it does not have the option {name}={value}")),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 /// Returns whether a Docker network requests an encryption that the network lacks.

@@ -17,18 +17,16 @@ use std::{
 use futures_util::{StreamExt, stream};
 use tokio::{sync::Notify, time::sleep};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_controller::Controller;
+use weft_core::model::NetworkId;
+use weft_dns::{Bridge, DnsClients};
+use weft_plugin::{CallError, Client};
 
 use super::{
     ReconcileError,
     listing::{EngineEvent, EngineNetwork, GATEWAY_BRIDGE},
     names::UNCONNECTED_PREFIX,
     process::EngineProcess,
-};
-use crate::{
-    controller::Controller,
-    core::model::NetworkId,
-    dns::{Bridge, DnsClients},
-    plugin::{CallError, Client},
 };
 
 /// Maximum number of networks that are inspected at the same time.
@@ -347,8 +345,9 @@ fn inspect(network: &EngineNetwork, weft: Option<NetworkId>) -> InspectedNetwork
 
 #[cfg(test)]
 mod tests {
+    use weft_dns as dns;
+
     use super::*;
-    use crate::dns;
 
     const APP: NetworkId = NetworkId(1);
     const SHOP: NetworkId = NetworkId(2);

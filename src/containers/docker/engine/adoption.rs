@@ -5,22 +5,21 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use weft_controller::{ControllerError, CreateNetwork, SubnetRequest};
+use weft_core::{
+    allocator::AllocatorError,
+    model::{Family, Name, NetworkRecord, Prefix, is_internal},
+};
+
 use super::{
     ReconcileError,
     follow::EngineFollower,
     listing::{EngineNetwork, IpamConfig},
     reconcile::NetworkLists,
 };
-use crate::{
-    controller::{ControllerError, CreateNetwork, SubnetRequest},
-    core::{
-        allocator::AllocatorError,
-        model::{Family, Name, NetworkRecord, Prefix, is_internal},
-    },
-    runtimes::docker::definition::{
-        DEFINITION_OPTION, NETWORK_OPTION, NetworkDefinition, check_options, describe_difference,
-        given_options, needs_encryption, network_options, usage,
-    },
+use crate::docker::definition::{
+    DEFINITION_OPTION, NETWORK_OPTION, NetworkDefinition, check_options, describe_difference,
+    given_options, needs_encryption, network_options, usage,
 };
 
 /// How long this node waits for the networks that the leader has committed.

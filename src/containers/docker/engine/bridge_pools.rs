@@ -7,19 +7,17 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use serde::{Deserialize, de::IgnoredAny};
+use weft_core::{
+    ipam::{AddressSpaceName, DefaultPools, unique_local_pool},
+    model::{NetworkRecord, Prefix, Subnet, is_internal},
+};
 
 use super::{
     follow::EngineFollower,
     listing::{CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest, GATEWAY_BRIDGE},
     reconcile::NetworkLists,
 };
-use crate::{
-    core::{
-        ipam::{AddressSpaceName, DefaultPools, unique_local_pool},
-        model::{NetworkRecord, Prefix, Subnet, is_internal},
-    },
-    runtimes::docker::definition::{RESERVED_OPTION, TextOptions},
-};
+use crate::docker::definition::{RESERVED_OPTION, TextOptions};
 
 /// The engine's next bridges are expected among the first 2⁸ subnets of a pool.
 const NEXT_BRIDGES_BITS: u8 = 8;

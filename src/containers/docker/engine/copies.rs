@@ -3,6 +3,8 @@
 //! A copy that exists is never created again, because stopped containers refer to its id.
 
 use serde::Deserialize;
+use weft_controller::Setup;
+use weft_core::model::{Family, NetworkId, NetworkRecord, Prefix, is_internal};
 
 use super::{
     ReconcileError,
@@ -10,11 +12,7 @@ use super::{
     listing::{CreatePool, EngineIpamRequest, EngineNetwork, EngineNetworkRequest},
     reconcile::NetworkLists,
 };
-use crate::{
-    controller::Setup,
-    core::model::{Family, NetworkId, NetworkRecord, Prefix, is_internal},
-    runtimes::docker::definition::{NETWORK_OPTION, NetworkDefinition, TextOptions},
-};
+use crate::docker::definition::{NETWORK_OPTION, NetworkDefinition, TextOptions};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -1,7 +1,7 @@
 //! Detects a host firewall that drops the DNS queries of containers.
 //!
 //! The probe sends a query from the network namespace of a running container, so it takes the same path as the container's own
-//! queries. Reading the firewall's rules instead would need to know every tool that writes them.
+//! queries. `weft doctor` also evaluates the firewall's input rules, but cannot evaluate every kind of rule; the probe covers all.
 
 use std::{
     fs::File,
@@ -15,9 +15,11 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
+use weft_api::null_as_default;
+use weft_dataplane::run_in_namespace;
+use weft_plugin::Client;
 
 use super::{addresses::ContainerAddresses, process::EngineProcess};
-use crate::{api::null_as_default, dataplane::run_in_namespace, plugin::Client};
 
 /// Time between probes while the answers arrive.
 const INTERVAL: Duration = Duration::from_secs(30);

@@ -3,16 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use weft_api::null_as_default;
+use weft_core::{
+    allocator::VNI_FIRST,
+    model::{NetworkRecord, Vni},
+    overlay::TunnelSettings,
+};
 
 use super::{bridge_pools::BridgePool, listing::EngineNetwork};
-use crate::{
-    api::null_as_default,
-    core::{
-        allocator::VNI_FIRST,
-        model::{NetworkRecord, Vni},
-        overlay::TunnelSettings,
-    },
-};
 
 /// The oldest and the newest API version that Weft is tested with, and the names of these engines.
 const TESTED: (ApiVersion, ApiVersion) = (ApiVersion(1, 41), ApiVersion(1, 51));
@@ -187,9 +185,9 @@ fn vnis_of_swarm(listed: &[EngineNetwork]) -> BTreeMap<Vni, &str> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weft_core::model::{Name, NetworkId, Prefix, Subnet};
 
     use super::*;
-    use crate::core::model::{Name, NetworkId, Prefix, Subnet};
 
     #[test]
     fn older_or_newer_engine_is_reported() {

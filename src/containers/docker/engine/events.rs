@@ -8,20 +8,20 @@ use std::{
 
 use tokio::sync::mpsc;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_controller::Controller;
+use weft_core::model::{EndpointId, NetworkId};
+use weft_plugin::{CallError, Lines};
 
 use super::{
     addresses::ContainerAddresses,
     listing::{Actor, EngineEvent},
     names::UNCONNECTED_PREFIX,
 };
-use crate::{
-    controller::Controller,
-    core::model::{EndpointId, NetworkId},
-    plugin::Lines,
-};
 
 /// Maximum number of waiting events. At the limit, the stream is not read.
 pub(super) const WAITING_MAX: usize = 1024;
+/// The attributes that are read. An event also has all labels of its container, which would fill the queue.
+const ATTRIBUTES: [&str; 4] = ["container", "name", "signal", "type"];
 
 /// An endpoint in its network.
 pub(super) type Place = (NetworkId, EndpointId);
@@ -69,8 +69,12 @@ pub(super) async fn read_events(
     addresses: Option<ContainerAddresses>,
     messages: mpsc::Sender<EventMessage>,
 ) {
-    while let Ok(Some(line)) = events.next().await {
-        let event = serde_json::from_slice::<EngineEvent>(&line);
+    loop {
+        let event = match events.next().await {
+            Ok(Some(line)) => parse(&line),
+            Err(error @ CallError::TooLarge { .. }) => Err(error.into()),
+            Ok(None) | Err(_) => return,
+        };
         if let (Ok(event), Some(addresses)) = (&event, &addresses) {
             addresses.handle_event(event);
         }
@@ -89,6 +93,13 @@ pub(super) async fn read_events(
             return;
         }
     }
+}
+
+fn parse(line: &[u8]) -> anyhow::Result<EngineEvent> {
+    let mut event: EngineEvent = serde_json::from_slice(line)?;
+    let attributes = &mut event.actor.attributes;
+    attributes.retain(|name, _| ATTRIBUTES.contains(&name.as_str()));
+    Ok(event)
 }
 
 /// Removes the endpoints of an ended container from the database. The engine calls the plugin later, after its own cleanup.

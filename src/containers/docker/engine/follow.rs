@@ -9,6 +9,9 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep, sleep_until},
 };
+use weft_controller::{Controller, EndpointNames, EngineView, ListedNetwork};
+use weft_core::model::{NetworkId, NetworkRecord};
+use weft_plugin::Client;
 
 use super::{
     ReconcileError,
@@ -23,12 +26,7 @@ use super::{
     process::EngineProcess,
     unused_addresses::UnusedAddresses,
 };
-use crate::{
-    controller::{Controller, EndpointNames, EngineView, ListedNetwork},
-    core::model::{NetworkId, NetworkRecord},
-    plugin::Client,
-    runtimes::docker::creations::Creations,
-};
+use crate::docker::creations::Creations;
 
 /// Events of containers and networks.
 const EVENTS: &str =
@@ -53,6 +51,8 @@ pub(super) struct EngineFollower {
     pub(super) has_dns_listener: bool,
     /// The names of the engine's networks, by id.
     pub(super) network_names: BTreeMap<String, String>,
+    /// The restricting options that these networks have in addition to their Weft networks.
+    pub(super) unapplied_options: BTreeMap<String, Vec<String>>,
     /// The pools from which the engine takes the subnets of its bridges.
     pub(super) bridge_pools: Vec<BridgePool>,
     /// Networks of the engine to which all stopped containers of their name refer.
@@ -96,11 +96,11 @@ impl EngineFollower {
         self.bridge_pools = BridgePool::or_built_in(host.default_address_pools);
         self.creations
             .set_next_bridges(next_bridges(&self.bridge_pools));
-        self.containers.clear();
         self.places = ContainerEndpoints::default();
         self.named.clear();
         self.reconnected.clear();
         self.forget_removed_containers().await;
+        self.containers = ContainerCache::new(self.controller.engine.own_label_keys().await?);
         let (sender, messages) = mpsc::channel(WAITING_MAX);
         self.addresses.clear();
         let addresses = self.has_dns_listener.then(|| self.addresses.clone());
@@ -143,10 +143,7 @@ impl EngineFollower {
                 // The channel cannot close: this struct has the controller.
                 _ = setups.changed() => ReconcileScope::All,
                 networks = self.new_endpoints.overdue() => ReconcileScope::Networks(networks),
-                inspected = self.containers.inspected(&client) => match inspected {
-                    Some(container) => ReconcileScope::Container(container),
-                    None => ReconcileScope::Networks(BTreeSet::new()),
-                },
+                scope = self.containers.inspected(&client) => scope,
                 container = self.old_names.expired() => ReconcileScope::Container(container),
                 answered = self.dns_probe.next(&client, &self.process, &self.addresses) => {
                     self.report_dns(answered);
@@ -293,19 +290,27 @@ impl EngineFollower {
                 nothing
             }
             ("container", "rename") => {
+                // Not the attribute `oldName`: a label of the image can replace it.
+                if let Some(old) = self.containers.name(&event.actor.id) {
+                    self.old_names.handle_rename(&event.actor.id, old);
+                }
                 self.containers.record_name(&event);
-                self.old_names.handle_rename(&event);
                 ReconcileScope::Container(event.actor.id)
             }
             ("container", "destroy") => {
                 let id = &event.actor.id;
+                let had_problem = self.containers.has_failed(id);
                 self.containers.remove(id);
                 self.old_names.remove(id);
                 self.places.take(id);
                 if let Err(error) = self.controller.engine.forget_container(id).await {
                     tracing::debug!(%error, "cannot forget the addresses of a removed container");
                 }
-                nothing
+                if had_problem {
+                    ReconcileScope::All
+                } else {
+                    nothing
+                }
             }
             ("network", "connect") => self.handle_connect(event),
             ("network", "create" | "destroy") => {

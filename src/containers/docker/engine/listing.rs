@@ -4,14 +4,15 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weft_api::null_as_default;
+use weft_controller::UpdateEndpoint;
+use weft_core::model::{ContainerLabels, EndpointId, Prefix};
+use weft_dns::Bridge;
 
-use super::endpoint_id;
+use super::{endpoint_id, inspection::ImageManifest};
 use crate::{
-    api::null_as_default,
-    controller::UpdateEndpoint,
-    core::model::{ContainerLabels, EndpointId, Prefix},
-    dns::Bridge,
-    runtimes::docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
+    docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
+    own_labels::OwnLabels,
 };
 
 /// Bridge to which the engine connects containers that have no other network with a gateway.
@@ -174,6 +175,12 @@ pub(super) fn short_id(id: &str) -> Option<&str> {
     id.get(..SHORT_ID)
 }
 
+/// Encodes a document as the value of a query parameter.
+pub(super) fn query_value(document: &serde_json::Value) -> String {
+    let text = document.to_string();
+    text.bytes().map(|byte| format!("%{byte:02X}")).collect()
+}
+
 /// A container.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
@@ -181,6 +188,18 @@ pub(super) struct EngineContainer {
     /// Its name at the time of the inspection, after a slash.
     #[serde(default)]
     name: String,
+    /// The id of its image.
+    #[serde(default)]
+    pub(super) image: String,
+    #[serde(
+        rename = "ImageManifestDescriptor",
+        default,
+        deserialize_with = "null_as_default"
+    )]
+    pub(super) image_manifest: ImageManifest,
+    /// Set by the inspection.
+    #[serde(skip)]
+    pub(super) own_labels: OwnLabels,
     #[serde(default, deserialize_with = "null_as_default")]
     config: ContainerConfig,
     #[serde(default, deserialize_with = "null_as_default")]
@@ -231,6 +250,10 @@ struct ContainerConfig {
     /// The engine's own DNS server resolves it. Docker 26 and later do not list it among the aliases.
     #[serde(default)]
     hostname: String,
+    /// The name of the image, as the user gave it.
+    #[serde(default)]
+    image: String,
+    /// They include those of the image.
     #[serde(default, deserialize_with = "null_as_default")]
     labels: ContainerLabels,
     #[serde(default, deserialize_with = "null_as_default")]
@@ -296,21 +319,33 @@ impl EngineContainer {
         connected.map(|attachment| (attachment.network.as_str(), attachment.endpoint.as_str()))
     }
 
-    /// Returns the labels and the health of one of its endpoints; `None` if it has neither labels nor a health check.
-    pub(super) fn properties(&self, endpoint: EndpointId) -> Option<UpdateEndpoint> {
-        let ContainerConfig {
-            labels,
-            healthcheck,
-            ..
-        } = &self.config;
-        let has_check = healthcheck.test.first().is_some_and(|kind| kind != "NONE");
+    pub(super) fn image_name(&self) -> &str {
+        &self.config.image
+    }
+
+    /// Removes the labels as the engine lists them, and returns them.
+    pub(super) fn take_labels(&mut self) -> ContainerLabels {
+        std::mem::take(&mut self.config.labels)
+    }
+
+    /// Returns its labels; `None` if it has none. `options` names the unapplied options of the endpoint's network.
+    pub(super) fn labels(&self, options: &[String]) -> Option<UpdateEndpoint> {
+        let labels = self.own_labels.report(options);
+        (!labels.is_empty()).then(|| UpdateEndpoint {
+            labels: Some(labels),
+            ..UpdateEndpoint::default()
+        })
+    }
+
+    /// Returns the health of one of its endpoints; `None` if it has no health check.
+    pub(super) fn health(&self, endpoint: EndpointId) -> Option<UpdateEndpoint> {
+        let kind = self.config.healthcheck.test.first()?;
         // The result of a check may be from before a restart.
         let mut endpoints = self.endpoints();
         let is_current = endpoints.any(|(_, id)| endpoint_id(id).is_ok_and(|id| id == endpoint));
-        (has_check || !labels.is_empty()).then(|| UpdateEndpoint {
-            labels: Some(labels.clone()),
-            healthy: has_check.then(|| is_current && self.state.health.status == "healthy"),
-            draining: None,
+        (kind != "NONE").then(|| UpdateEndpoint {
+            healthy: Some(is_current && self.state.health.status == "healthy"),
+            ..UpdateEndpoint::default()
         })
     }
 

@@ -9,7 +9,7 @@
 //!
 //! The loop compares the engine's lists with the desired state after each change of a network, after each start of the engine, and every
 //! 30 s. The start of a container needs no list. Its end is handled at once, by the reader of the events. The engine creates endpoints
-//! through the plugin socket ([`docker::plugin`](crate::runtimes::docker::plugin)), which waits for this loop only in a new network.
+//! through the plugin socket ([`docker::plugin`](crate::docker::plugin)), which waits for this loop only in a new network.
 //!
 //! **Invariants:** a network of the engine is changed only if its driver is Weft's. Once it belongs to a network of Weft, it is removed
 //! only if that network was removed, not if its record is missing in the database. An address is released only if the engine's lists do
@@ -23,6 +23,7 @@ mod dns_probe;
 mod engine_checks;
 mod events;
 mod follow;
+mod inspection;
 mod listing;
 mod names;
 mod naming;
@@ -49,14 +50,13 @@ use self::{
     names::ContainerCache, new_endpoints::NewEndpoints, process::EngineProcess,
 };
 pub use self::{starting::StartingContainers, withdraw::withdraw};
+use weft_controller::{Controller, ControllerError, EngineView};
+use weft_core::model::{EndpointId, IdError, NetworkId};
+use weft_dns::DnsClients;
+use weft_plugin::{CallError, Client, PluginAddress};
+use weft_transport::{Backoff, clock::wall};
+
 use super::creations::Creations;
-use crate::{
-    controller::{Controller, ControllerError, EngineView},
-    core::model::{EndpointId, IdError, NetworkId},
-    dns::DnsClients,
-    plugin::{CallError, Client, PluginAddress},
-    runtime::{Backoff, clock::wall},
-};
 
 /// Maximum time for an answer of the engine, which may call the plugin before it answers.
 const CALL_MAX: Duration = Duration::from_secs(30);
@@ -110,7 +110,8 @@ pub fn endpoint_id(engines: &str) -> Result<EndpointId, IdError> {
 }
 
 /// Checks an engine for a host without a daemon. Returns `None` if the socket belongs to Podman.
-pub(crate) async fn inspect(socket: PathBuf, limit: Duration) -> Option<EngineView> {
+#[doc(hidden)]
+pub async fn inspect(socket: PathBuf, limit: Duration) -> Option<EngineView> {
     let client = Client::new(PluginAddress::Unix(socket), limit);
     let asked = tokio::join!(
         client.get::<engine_checks::EngineVersion>("/version"),
@@ -150,6 +151,7 @@ pub async fn run(
         addresses: ContainerAddresses::new(clients),
         has_dns_listener: dns.is_some(),
         network_names: BTreeMap::new(),
+        unapplied_options: BTreeMap::new(),
         bridge_pools: Vec::new(),
         reconnected: BTreeSet::new(),
         dns_probe: DnsProbe::new(dns),

@@ -12,15 +12,15 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
+use weft_controller::EndpointNames;
+use weft_core::model::{DnsName, EndpointId};
+use weft_plugin::{CallError, Client};
 
 use super::{
     endpoint_id,
+    follow::ReconcileScope,
+    inspection,
     listing::{EngineContainer, EngineEvent, EngineNetwork, ListedEndpoint, short_id},
-};
-use crate::{
-    controller::EndpointNames,
-    core::model::{DnsName, EndpointId},
-    plugin::Client,
 };
 
 /// Maximum number of containers that are inspected at the same time.
@@ -42,12 +42,16 @@ const OLD_NAME_KEPT: Duration = Duration::from_secs(2);
 pub(super) struct ContainerCache {
     /// `None` if the engine did not show the container.
     known: BTreeMap<String, Option<EngineContainer>>,
-    inspections: JoinSet<(String, Option<EngineContainer>)>,
+    /// Why the last inspection of a container has failed.
+    failures: BTreeMap<String, CallError>,
+    inspections: JoinSet<(String, Result<Option<EngineContainer>, CallError>)>,
     waiting: Vec<String>,
     /// The current names, from events and lists. An inspection may be older than a rename.
     names: BTreeMap<String, String>,
     /// The last endpoint of each container in each network of the engine.
     endpoints: BTreeMap<String, BTreeMap<String, EndpointId>>,
+    /// The keys of the containers' own labels, as far as they are on disk.
+    stored_keys: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The names of renamed containers from before the rename, and until when they are kept.
@@ -58,13 +62,10 @@ pub(super) struct OldNames {
 
 impl OldNames {
     /// Keeps the old name of a renamed container for a moment.
-    pub(super) fn handle_rename(&mut self, event: &EngineEvent) {
-        if let Some(old) = event.actor.attributes.get("oldName") {
-            let old = old.trim_start_matches('/').to_owned();
-            let until = Instant::now() + OLD_NAME_KEPT;
-            self.by_container
-                .insert(event.actor.id.clone(), (old, until));
-        }
+    pub(super) fn handle_rename(&mut self, id: &str, old: &str) {
+        let until = Instant::now() + OLD_NAME_KEPT;
+        self.by_container
+            .insert(id.to_owned(), (old.to_owned(), until));
     }
 
     /// Waits until the old name of a container has expired, and returns the container; forever if there is none.
@@ -98,6 +99,14 @@ impl OldNames {
 }
 
 impl ContainerCache {
+    /// Creates a cache for one run of the engine.
+    pub(super) fn new(stored_keys: BTreeMap<String, BTreeSet<String>>) -> Self {
+        Self {
+            stored_keys,
+            ..Self::default()
+        }
+    }
+
     /// Inspects a container. What is known of it stays until the result.
     pub(super) fn inspect(&mut self, client: &Client, id: &str) {
         if self.inspections.len() >= INSPECTED_MAX {
@@ -106,12 +115,45 @@ impl ContainerCache {
             }
             return;
         }
-        let (client, id) = (client.clone(), id.to_owned());
+        let labels = self.get(id).map(|known| &known.own_labels);
+        let labels = labels.filter(|labels| labels.is_verified()).cloned();
+        let stored_keys = self.stored_keys.get(id).cloned();
+        let client = client.within(START_MAX);
+        let id = id.to_owned();
         self.inspections.spawn(async move {
-            let path = format!("/containers/{id}/json");
-            let got = client.within(START_MAX).get(&path).await;
-            (id, got.ok())
+            let inspected = inspection::inspect(&client, &id, labels, stored_keys).await;
+            (id, inspected)
         });
+    }
+
+    /// Inspects the containers of a network again if their document or image could not be read. Returns a problem for each unreadable document.
+    pub(super) fn retry_incomplete(
+        &mut self,
+        client: &Client,
+        network: &EngineNetwork,
+    ) -> Vec<String> {
+        let mut problems = Vec::new();
+        for (id, endpoint) in &network.containers {
+            if let Some(error) = self.failures.get(id) {
+                problems.push(format!(
+                    "the aliases, labels and health of container {} in network {} are unknown: {error}; if its labels are that large, create it with fewer",
+                    endpoint.name, network.name
+                ));
+            }
+            if self.has_failed(id)
+                || self
+                    .get(id)
+                    .is_some_and(|known| !known.own_labels.is_verified())
+            {
+                self.inspect(client, id);
+            }
+        }
+        problems
+    }
+
+    /// Returns whether the last inspection of a container has failed.
+    pub(super) fn has_failed(&self, id: &str) -> bool {
+        self.failures.contains_key(id)
     }
 
     /// Inspects a container unless it is known.
@@ -121,25 +163,56 @@ impl ContainerCache {
         }
     }
 
-    /// Waits for the next result; forever if no inspection is in progress. Returns the container, unless it is gone.
-    pub(super) async fn inspected(&mut self, client: &Client) -> Option<String> {
+    /// Waits for the next result; forever if no inspection is in progress. Returns what to reconcile.
+    pub(super) async fn inspected(&mut self, client: &Client) -> ReconcileScope {
+        let nothing = ReconcileScope::Networks(BTreeSet::new());
         let Some(result) = self.inspections.join_next().await else {
             return std::future::pending().await;
         };
-        let (id, container) = result.ok()?;
+        let Ok((id, inspected)) = result else {
+            return nothing;
+        };
         if let Some(next) = self.waiting.pop() {
             self.inspect(client, &next);
         }
-        if container.is_none() && !self.endpoints.contains_key(&id) {
-            return None;
+        if !matches!(inspected, Ok(Some(_))) && !self.endpoints.contains_key(&id) {
+            return nothing;
         }
-        self.known.insert(id.clone(), container);
-        Some(id)
+        let had_failed = self.failures.remove(&id).is_some();
+        match inspected {
+            Ok(container) => drop(self.known.insert(id.clone(), container)),
+            Err(error) => {
+                self.known.entry(id.clone()).or_default();
+                self.failures.insert(id.clone(), error);
+            }
+        }
+        // A full reconciliation updates the problems in the status.
+        if had_failed == self.has_failed(&id) {
+            ReconcileScope::Container(id)
+        } else {
+            ReconcileScope::All
+        }
     }
 
     /// Returns the result of a container's last inspection.
     pub(super) fn get(&self, id: &str) -> Option<&EngineContainer> {
         self.known.get(id)?.as_ref()
+    }
+
+    /// Returns the keys of the own labels of a network's containers that are not on disk yet.
+    pub(super) fn unstored_keys(
+        &self,
+        network: &EngineNetwork,
+    ) -> BTreeMap<String, BTreeSet<String>> {
+        let ids = network.containers.keys();
+        ids.filter(|id| !self.stored_keys.contains_key(*id))
+            .filter_map(|id| Some((id.clone(), self.get(id)?.own_labels.keys()?.clone())))
+            .collect()
+    }
+
+    /// Notes that these keys are on disk.
+    pub(super) fn record_stored_keys(&mut self, keys: BTreeMap<String, BTreeSet<String>>) {
+        self.stored_keys.extend(keys);
     }
 
     /// Notes the name in an event of a container.
@@ -189,13 +262,10 @@ impl ContainerCache {
     /// Removes a container that no longer exists.
     pub(super) fn remove(&mut self, id: &str) {
         self.known.remove(id);
+        self.failures.remove(id);
         self.names.remove(id);
         self.endpoints.remove(id);
-    }
-
-    /// Removes all containers: the engine may have changed.
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
+        self.stored_keys.remove(id);
     }
 
     /// Returns the names of a container's endpoint, the container's own name first; `None` if the id of the endpoint is invalid.
@@ -241,10 +311,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn old_name_is_kept_until_it_expires_or_another_container_has_it() {
         let mut old_names = OldNames::default();
-        let rename = json!({"Type": "container", "Action": "rename", "Actor": {
-            "ID": "blue-id", "Attributes": {"name": "old", "oldName": "/web"},
-        }});
-        old_names.handle_rename(&from_value(rename).unwrap());
+        old_names.handle_rename("blue-id", "web");
 
         let between = names(&old_names, [("blue-id", "old"), ("green-id", "green")]);
         let exchanged = names(&old_names, [("blue-id", "old"), ("green-id", "web")]);

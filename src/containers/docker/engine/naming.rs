@@ -2,16 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_controller::{EndpointNames, UpdateEndpoint};
+use weft_core::model::{EndpointId, NetworkId, UnixMillis};
+
 use super::{
     ReconcileError, endpoint_id,
     follow::{EngineFollower, ReconcileScope},
     listing::{EngineEvent, EngineNetwork, ListedEndpoint},
     names::UNCONNECTED_PREFIX,
     new_endpoints::ConnectedEndpoint,
-};
-use crate::{
-    controller::EndpointNames,
-    core::model::{EndpointId, NetworkId, UnixMillis},
 };
 
 impl EngineFollower {
@@ -139,22 +138,48 @@ impl EngineFollower {
         all
     }
 
-    /// The health comes first: with its alias, an endpoint becomes a backend.
+    /// The health comes first: with its alias, an endpoint becomes a backend. The labels come last: the name of the endpoint is the
+    /// default name of its service.
     async fn name_endpoints(&mut self, listed: &EngineNetwork, network: NetworkId) -> bool {
-        let is_described = self.describe_endpoints(listed, network).await;
-        self.rename_endpoints(listed, network).await && is_described
+        let options = self.unapplied_options.get(&listed.id);
+        let options = options.map_or(&[][..], Vec::as_slice);
+        let mut health = Vec::new();
+        let mut labels = Vec::new();
+        for (container, endpoint) in &listed.containers {
+            if let Some(known) = self.containers.get(container)
+                && let Ok(id) = endpoint_id(&endpoint.id)
+            {
+                health.extend(known.health(id).map(|update| (id, update)));
+                labels.extend(known.labels(options).map(|update| (id, update)));
+            }
+        }
+        let has_health = self.describe_endpoints(network, health).await;
+        let is_named = self.rename_endpoints(listed, network).await;
+        let is_stored = self.remember_own_label_keys(listed).await;
+        has_health && self.describe_endpoints(network, labels).await && is_named && is_stored
     }
 
-    /// Publishes the labels and the health of containers; returns whether no change failed.
-    async fn describe_endpoints(&self, listed: &EngineNetwork, network: NetworkId) -> bool {
-        let updates = listed
-            .containers
-            .iter()
-            .filter_map(|(container, endpoint)| {
-                let id = endpoint_id(&endpoint.id).ok()?;
-                Some((id, self.containers.get(container)?.properties(id)?))
-            });
-        let updates: Vec<_> = updates.collect();
+    /// Stores which labels are the containers' own, because the engine may remove their images. Returns whether that has succeeded.
+    async fn remember_own_label_keys(&mut self, listed: &EngineNetwork) -> bool {
+        let keys = self.containers.unstored_keys(listed);
+        if keys.is_empty() {
+            return true;
+        }
+        let stored = self.controller.engine.remember_own_label_keys(keys.clone());
+        if let Err(error) = stored.await {
+            tracing::debug!(%error, "cannot store the label keys of containers, retrying");
+            return false;
+        }
+        self.containers.record_stored_keys(keys);
+        true
+    }
+
+    /// Publishes the labels or the health of containers; returns whether no change failed.
+    async fn describe_endpoints(
+        &self,
+        network: NetworkId,
+        updates: Vec<(EndpointId, UpdateEndpoint)>,
+    ) -> bool {
         if !updates.is_empty()
             && let Err(error) = self.controller.endpoints.update_all(network, updates).await
         {

@@ -13,8 +13,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
-
-use crate::core::model::{EndpointId, UnixMillis};
+use weft_core::model::{EndpointId, UnixMillis};
 
 /// How long an endpoint waits for its event before its network is listed.
 const EVENT_WITHIN: Duration = Duration::from_secs(2);

@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
+use weft_controller::ListedNetwork;
+use weft_core::model::{NetworkId, NetworkRecord};
+use weft_driver::bridge_options;
 
 use super::{
     ReconcileError, endpoint_id,
@@ -10,10 +13,7 @@ use super::{
     listing::{EngineNetwork, IpamConfig},
     unused_addresses::EngineUsage,
 };
-use crate::{
-    controller::ListedNetwork,
-    core::model::{NetworkId, NetworkRecord},
-};
+use crate::docker::definition::added_options;
 
 /// The networks of the engine and of the cluster.
 pub(super) struct NetworkLists {
@@ -29,6 +29,19 @@ impl NetworkLists {
     /// Returns the records of the cluster's networks.
     pub(super) fn records(&self) -> impl Iterator<Item = &NetworkRecord> {
         self.wanted.iter().map(|state| &state.network)
+    }
+
+    /// Returns the names of the restricting options that only the engine's networks have, by the id of the network.
+    fn unapplied_options(&self) -> BTreeMap<String, Vec<String>> {
+        let of_network = |network: &EngineNetwork| {
+            let id = self.ours.get(&network.id)?;
+            bridge_options::unapplied(&network.options, network.internal).next()?;
+            let record = self.records().find(|record| record.id == *id)?;
+            let added = added_options(record, &network.options);
+            let names = bridge_options::unapplied(&added, network.internal);
+            Some((network.id.clone(), names.map(str::to_owned).collect()))
+        };
+        self.listed.iter().filter_map(of_network).collect()
     }
 }
 
@@ -55,6 +68,7 @@ impl EngineFollower {
         }
         all &= self.reserve_subnets(&lists, &mut problems).await;
         all &= self.create_missing(&lists).await;
+        self.unapplied_options = lists.unapplied_options();
         let mut in_use = EngineUsage::default();
         for network in &lists.listed {
             let Some(id) = lists.ours.get(&network.id) else {
@@ -65,6 +79,7 @@ impl EngineFollower {
                 let detail = self.inspect(&network.id).await?;
                 record_usage(&mut in_use, &detail, *id);
                 all &= self.name_listed(&detail, *id).await;
+                problems.extend(self.containers.retry_incomplete(&self.client, &detail));
             } else {
                 all &= self.remove_if_gone(network, *id).await;
             }

@@ -1,23 +1,29 @@
 //! Finds the container that the engine is starting: a request for an address does not name it.
 //!
-//! The engine locks a container during its start. Until then, `GET /containers/NAME/json` does not return.
+//! The engine locks a container during its start. Until then, `GET /containers/NAME/json` does not return. So the
+//! container is the one whose request stays open while the engine answers several later requests of the same kind. Unlike a fixed
+//! delay, this takes longer on a busy host.
 
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde::de::IgnoredAny;
 use tokio::time::{sleep, timeout};
+use weft_core::model::Name;
+use weft_plugin::{CallError, Client, PluginAddress};
 
 use super::EngineConfig;
-use crate::{
-    core::model::Name,
-    plugin::{CallError, Client, PluginAddress},
-};
 
-/// How much longer than `GET /version` a request for a container may take that is not locked.
-const GRACE: Duration = Duration::from_millis(100);
-/// Timeout of `GET /version`. During its own start, the engine answers no request.
+/// Number of later requests, one after the other, that must overtake the request for a locked container.
+const OVERTAKING_REQUESTS: usize = 10;
+/// Pause before each of them.
+const OVERTAKING_PAUSE: Duration = Duration::from_millis(10);
+/// Their container. The name is invalid, so it is never locked.
+const NO_CONTAINER: &str = "-";
+/// Their timeout while the engine is not known to run. During its own start, it answers no request.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
+/// Their timeout while the engine runs.
+const BUSY_ANSWER_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for the start of a container.
 const START_MAX: Duration = Duration::from_secs(120);
 /// Number of containers that are checked at once. Further ones are ignored.
@@ -46,45 +52,35 @@ impl StartingContainers {
         // Timeouts are expected here. They must not open the circuit breaker of the client that follows the engine.
         let address = PluginAddress::Unix(config.socket.clone());
         Self {
-            client: Client::new(address, 2 * ANSWER_MAX),
+            client: Client::new(address, START_MAX),
         }
     }
 
     /// Returns the last of these containers that the engine is starting. Returns `None` if the engine does not answer.
     pub async fn last_of(&self, containers: &[Name]) -> Option<Name> {
-        match self.find(containers).await {
+        match self.find(containers, false).await {
             StartingContainer::Found(name) => Some(name),
             StartingContainer::Other | StartingContainer::Unknown => None,
         }
     }
 
     /// Finds the last of these containers that the engine is starting.
-    pub(crate) async fn find(&self, containers: &[Name]) -> StartingContainer {
+    pub(crate) async fn find(&self, containers: &[Name], is_running: bool) -> StartingContainer {
         let mut waiting: Vec<Name> = containers.iter().take(ASKED_MAX).cloned().collect();
         if waiting.is_empty() {
             return StartingContainer::Other;
         }
         let asked = waiting.clone().into_iter().map(|name| {
-            let client = self.client.within(START_MAX);
+            let client = self.client.clone();
             #[expect(
                 clippy::disallowed_methods,
                 reason = "it ends by itself; the engine logs an error for each connection that is closed early"
             )]
-            tokio::spawn(async move {
-                let path = format!("/containers/{name}/json");
-                // An error of the engine is an answer too: the container is not locked.
-                let answer = client.get::<IgnoredAny>(&path).await;
-                matches!(answer, Ok(_) | Err(CallError::Failed { .. })).then_some(name)
-            })
+            tokio::spawn(async move { is_answered(&client, name.as_str()).await.then_some(name) })
         });
         let mut asked: FuturesUnordered<_> = asked.collect();
-        let grace = async {
-            let version = self.client.get::<IgnoredAny>("/version");
-            let answered = timeout(ANSWER_MAX, version).await;
-            sleep(GRACE).await;
-            matches!(answered, Ok(Ok(_)))
-        };
-        tokio::pin!(grace);
+        let overtaken = self.overtake(is_running);
+        tokio::pin!(overtaken);
         loop {
             tokio::select! {
                 biased;
@@ -92,7 +88,7 @@ impl StartingContainers {
                     Some(answered) => waiting.retain(|name| *name != answered),
                     None => return StartingContainer::Unknown,
                 },
-                is_answering = &mut grace => {
+                is_answering = &mut overtaken => {
                     let found = waiting.pop().filter(|_| is_answering);
                     return found.map_or(StartingContainer::Unknown, StartingContainer::Found);
                 }
@@ -102,6 +98,32 @@ impl StartingContainers {
             }
         }
     }
+
+    /// Sends the later requests. Returns whether the engine has answered all of them.
+    async fn overtake(&self, is_running: bool) -> bool {
+        let limit = if is_running {
+            BUSY_ANSWER_MAX
+        } else {
+            ANSWER_MAX
+        };
+        for _ in 0..OVERTAKING_REQUESTS {
+            sleep(OVERTAKING_PAUSE).await;
+            if timeout(limit, is_answered(&self.client, NO_CONTAINER)).await != Ok(true) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Inspects a container. An error of the engine is an answer too: the container is not locked.
+async fn is_answered(client: &Client, container: &str) -> bool {
+    let path = format!("/containers/{container}/json");
+    let answer = client.get::<IgnoredAny>(&path).await;
+    matches!(
+        answer,
+        Ok(_) | Err(CallError::Failed { .. } | CallError::TooLarge { .. })
+    )
 }
 
 #[cfg(test)]
@@ -109,7 +131,7 @@ mod tests {
     use std::future::{IntoFuture, pending};
 
     use axum::{Router, routing::get};
-    use tokio::{net::UnixListener, task::JoinSet};
+    use tokio::{net::UnixListener, sync::watch, task::JoinSet};
 
     use super::*;
 
@@ -121,7 +143,6 @@ mod tests {
             driver: "weft".to_owned(),
         };
         let engine = Router::new()
-            .route("/version", get(async || "{}"))
             .route("/containers/stopped/json", get(async || "{}"))
             .route("/containers/first/json", get(pending::<String>))
             .route("/containers/second/json", get(pending::<String>));
@@ -137,6 +158,45 @@ mod tests {
 
         assert_eq!(found, Some(Name::new("first").unwrap()));
         assert_eq!(none, None);
+    }
+
+    #[tokio::test]
+    async fn slow_answer_of_a_busy_engine_is_not_mistaken_for_a_lock() {
+        let place = tempfile::tempdir().unwrap();
+        let config = EngineConfig {
+            socket: place.path().join("docker.sock"),
+            driver: "weft".to_owned(),
+        };
+        // The stopped container is inspected after two other requests, each of which takes longer than all pauses.
+        let (answers, answered) = watch::channel(0);
+        let other = move || async move {
+            sleep(Duration::from_millis(150)).await;
+            answers.send_modify(|count| *count += 1);
+            "{}"
+        };
+        let stopped = move || {
+            let mut answered = answered.clone();
+            async move {
+                answered.wait_for(|count| *count >= 2).await.unwrap();
+                "{}"
+            }
+        };
+        let engine = Router::new()
+            .route("/containers/locked/json", get(pending::<String>))
+            .route("/containers/stopped/json", get(stopped))
+            .fallback(other);
+        let listener = UnixListener::bind(&config.socket).unwrap();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(axum::serve(listener, engine).into_future());
+
+        let found = StartingContainers::new(&config)
+            .find(&names(&["locked", "stopped"]), true)
+            .await;
+
+        assert_eq!(
+            found,
+            StartingContainer::Found(Name::new("locked").unwrap())
+        );
     }
 
     #[tokio::test]

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Map, Value, json};
+use weft_api::null_as_default;
 
 use super::{
-    ReconcileError, follow::EngineFollower, listing::EngineNetwork, reconcile::NetworkLists,
+    ReconcileError,
+    follow::EngineFollower,
+    listing::{EngineNetwork, query_value},
+    reconcile::NetworkLists,
 };
-use crate::api::null_as_default;
 
 /// The settings of an endpoint that a user chooses. The others are left from its last start.
 const CHOSEN: [&str; 5] = ["IPAMConfig", "Links", "Aliases", "DriverOpts", "GwPriority"];
@@ -55,10 +58,9 @@ impl EngineFollower {
             return;
         }
         let name = &network.name;
-        let filters = json!({"network": [name], "status": ["created", "exited"]}).to_string();
-        let filters: String = filters.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let filters = query_value(&json!({"network": [name], "status": ["created", "exited"]}));
         let path = format!("/containers/json?all=1&filters={filters}");
-        let stopped: Vec<ContainerSummary> = match self.client.get(&path).await {
+        let stopped: Vec<ContainerSummary> = match self.client.list(&path).await {
             Ok(stopped) => stopped,
             Err(error) => return self.warn(&network.id, &error.to_string()),
         };
@@ -105,14 +107,14 @@ impl EngineFollower {
         Ok(())
     }
 
-    /// Forgets the addresses of containers that were removed while this node did not follow the engine.
+    /// Forgets the containers that were removed while this node did not follow the engine.
     pub(super) async fn forget_removed_containers(&self) {
         let forgotten = async {
             let engine = &self.controller.engine;
             let stored = engine.remembered_containers().await?;
             if !stored.is_empty() {
                 let listed: Vec<ContainerSummary> =
-                    self.client.get("/containers/json?all=1").await?;
+                    self.client.list("/containers/json?all=1").await?;
                 let listed: BTreeSet<String> =
                     listed.into_iter().map(|container| container.id).collect();
                 for id in stored.difference(&listed) {

@@ -7,11 +7,8 @@ use std::{
 };
 
 use tokio::time::Instant;
-
-use crate::{
-    controller::ReservedAddress,
-    core::model::{EndpointId, NetworkId},
-};
+use weft_controller::ReservedAddress;
+use weft_core::model::{EndpointId, NetworkId};
 
 /// Time for which an address must be missing in the engine's lists. A call in progress takes milliseconds.
 const UNUSED_MIN: Duration = Duration::from_secs(5);

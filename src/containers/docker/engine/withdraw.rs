@@ -6,12 +6,12 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::time::timeout;
+use weft_plugin::{Client, PluginAddress};
 
 use super::{
     CALL_MAX, EngineConfig, ReconcileError, engine_checks::EngineVersion, listing::EngineNetwork,
     names::UNCONNECTED_PREFIX, process::EngineProcess,
 };
-use crate::plugin::{Client, PluginAddress};
 
 /// Maximum total time. The engine calls the plugin for each container.
 const WITHDRAW_MAX: Duration = Duration::from_secs(8);

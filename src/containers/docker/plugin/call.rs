@@ -8,13 +8,11 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::{Serialize, de::DeserializeOwned};
+use weft_api::http::types::Failure;
+use weft_controller::ControllerError;
+use weft_core::model::{IdError, LimitError, MacError, Name, Prefix};
 
-use crate::{
-    api::http::types::Failure,
-    controller::ControllerError,
-    core::model::{IdError, LimitError, MacError, Name, Prefix},
-    runtimes::docker::definition::{NETWORK_OPTION, usage},
-};
+use crate::docker::definition::{NETWORK_OPTION, usage};
 
 /// The media type of the engine's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";

@@ -2,12 +2,12 @@
 
 use axum::{Router, routing::post};
 use tokio_util::sync::CancellationToken;
+use weft_api::http::{self, UnixServer};
 
 use super::{
     call::{Empty, PluginCallError, PluginResponse},
     capabilities,
 };
-use crate::api::http::{self, UnixServer};
 
 /// Calls that release a resource.
 const RELEASE_CALLS: [&str; 6] = [

@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, net::IpAddr};
 use axum::{Router, body::Bytes, extract::State, routing::post};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weft_api::null_as_default;
+use weft_core::model::{Family, NetworkRecord, Prefix};
 
 use super::{
     HandlerState,
@@ -16,11 +18,7 @@ use super::{
         subnet_of,
     },
 };
-use crate::{
-    api::null_as_default,
-    core::model::{Family, NetworkRecord, Prefix},
-    runtimes::docker::definition::NETWORK_OPTION,
-};
+use crate::docker::definition::NETWORK_OPTION;
 
 /// Option with the purpose of an address, and its value for a gateway.
 const PURPOSE: (&str, &str) = ("RequestAddressType", "com.docker.network.gateway");

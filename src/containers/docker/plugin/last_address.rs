@@ -2,15 +2,14 @@
 //!
 //! A request for an address does not name the container, so [`StartingContainers`] searches it among the stopped ones.
 //!
-//! [`StartingContainers`]: crate::runtimes::docker::engine::StartingContainers
+//! [`StartingContainers`]: crate::docker::engine::StartingContainers
 
 use std::net::IpAddr;
 
+use weft_core::model::{Family, Name, NetworkId, Prefix};
+
 use super::{HandlerState, call::PluginCallError};
-use crate::{
-    core::model::{Family, Name, NetworkId, Prefix},
-    runtimes::docker::engine::StartingContainer,
-};
+use crate::docker::engine::StartingContainer;
 
 /// Number of stopped containers that are checked, those that stopped last. The others get any address.
 const STOPPED_MAX: usize = 64;
@@ -37,7 +36,7 @@ pub(super) async fn reserve_last_address(
     let candidates: Vec<(Name, IpAddr)> =
         by_name.into_iter().take(NAMES_MAX).chain(by_id).collect();
     let names: Vec<Name> = candidates.iter().map(|(name, _)| name.clone()).collect();
-    let addresses: Vec<IpAddr> = match state.starting.find(&names).await {
+    let addresses: Vec<IpAddr> = match state.starting.find(&names, engine.is_running()).await {
         StartingContainer::Found(found) => {
             let own = candidates.into_iter().filter(|(name, _)| *name == found);
             own.map(|(_, address)| address).collect()

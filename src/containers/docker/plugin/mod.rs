@@ -1,7 +1,7 @@
 //! Server of the Docker plugin protocols: Weft is a network driver and an IPAM driver of the engine.
 //!
 //! Each Docker network belongs to a Weft network: the one that the option `weft.network` names, or else the one of the same name.
-//! [`engine`](crate::runtimes::docker::engine) creates whichever of the two is missing. This node answers a call from its own state. It
+//! [`engine`](crate::docker::engine) creates whichever of the two is missing. This node answers a call from its own state. It
 //! asks the leader only for a new network, a new address block and an address outside its blocks. Methods that the protocols do not
 //! define get status 404, which the engine distinguishes from an error.
 //!
@@ -22,14 +22,13 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 pub use self::former_member::serve_releases;
+use weft_api::http::{self, UnixServer};
+use weft_controller::Controller;
+
 use self::{call::PluginResponse, pool::UnusedPools};
-use crate::{
-    api::http::{self, UnixServer},
-    controller::Controller,
-    runtimes::docker::{
-        creations::Creations,
-        engine::{ChangeNotifier, StartingContainers},
-    },
+use crate::docker::{
+    creations::Creations,
+    engine::{ChangeNotifier, StartingContainers},
 };
 
 /// Shared state of the handlers.

@@ -5,6 +5,10 @@ use std::{collections::BTreeMap, path::PathBuf};
 use axum::{Router, body::Bytes, extract::State, routing::post};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use weft_api::null_as_default;
+use weft_controller::{ControllerError, EngineEndpoint, Sandbox};
+use weft_core::model::{EndpointId, Family, Name, NetworkId, Prefix};
+use weft_driver::bridge_options;
 
 use super::{
     HandlerState,
@@ -12,14 +16,11 @@ use super::{
     new_network,
     pool::{ADDRESS_SPACE, network_by_options, subnet_of},
 };
-use crate::{
-    api::null_as_default,
-    controller::{EngineEndpoint, Sandbox},
-    core::model::{EndpointId, Family, Name, NetworkId, Prefix},
-    runtimes::docker::{
-        definition::{RESERVED_OPTION, check_options, describe_difference, needs_encryption},
-        engine,
+use crate::docker::{
+    definition::{
+        RESERVED_OPTION, added_options, check_options, describe_difference, needs_encryption,
     },
+    engine,
 };
 
 /// Option of the engine that contains the options of the user.
@@ -263,6 +264,8 @@ async fn create_network(
                 .end_offer(subnet_of(&network, family, &pool.pool)?.prefix);
         }
     }
+    bridge_options::check(&added_options(&network, &options), is_internal)
+        .map_err(ControllerError::from)?;
     check_options(&network, &options, is_internal).map_err(|difference| {
         PluginCallError::Rejected(describe_difference(&network, &difference))
     })?;
@@ -471,9 +474,9 @@ fn provisional_name(endpoint: &str) -> Result<Name, PluginCallError> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weft_driver as driver;
 
     use super::*;
-    use crate::driver;
 
     #[test]
     fn join_response_has_interface_and_routes_and_no_gateway() {

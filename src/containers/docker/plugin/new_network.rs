@@ -2,22 +2,20 @@
 //!
 //! Everything that does not depend on the name is checked here, so that `docker network create` itself fails.
 //!
-//! [`Creations`]: crate::runtimes::docker::creations::Creations
+//! [`Creations`]: crate::docker::creations::Creations
 
 use std::{net::IpAddr, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
+use weft_controller::{ControllerError, CreateNetwork};
+use weft_core::{
+    ipam::{check_range, checked, first_usable, is_usable},
+    model::{Family, INTERNAL_OPTION, Name, NetworkId, NetworkRecord, Prefix},
+};
 
 use super::{HandlerState, call::PluginCallError, pool::network_by_subnet};
-use crate::{
-    controller::{ControllerError, CreateNetwork},
-    core::{
-        ipam::{check_range, checked, first_usable, is_usable},
-        model::{Family, INTERNAL_OPTION, Name, NetworkId, NetworkRecord, Prefix},
-    },
-    runtimes::docker::definition::{
-        DEFINITION_OPTION, NetworkDefinition, TextOptions, network_options,
-    },
+use crate::docker::definition::{
+    DEFINITION_OPTION, NetworkDefinition, TextOptions, added_options, network_options,
 };
 
 /// How long a creation waits for a leader. It is longer than an election.
@@ -178,13 +176,14 @@ pub(super) async fn check(
             "only Weft sets the option {own}: leave it out; an internal network needs --internal"
         )));
     }
-    let is_copy = network_by_subnet(&state.controller, prefix)
-        .await?
-        .is_some();
+    let options = match network_by_subnet(&state.controller, prefix).await? {
+        // A copy is internal even if a node with an older release has joined since.
+        Some(network) => added_options(&network, options),
+        None => network_options(options, is_internal),
+    };
     let any_name = Name::new("new").expect("letters are a name");
     let request = CreateNetwork {
-        // A copy is internal even if a node with an older release has joined since.
-        options: network_options(options, is_internal && !is_copy),
+        options,
         ..CreateNetwork::overlay(any_name)
     };
     Ok(state.controller.networks.check(&request).await?)

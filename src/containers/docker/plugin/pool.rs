@@ -11,13 +11,11 @@ use std::{
 
 use ipnet::IpNet;
 use tracing_mutex::stdsync::Mutex;
+use weft_controller::{Controller, ControllerError};
+use weft_core::model::{Family, NetworkId, NetworkRecord, Prefix, Subnet};
 
 use super::{HandlerState, call::PluginCallError, new_network};
-use crate::{
-    controller::{Controller, ControllerError},
-    core::model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
-    runtimes::docker::definition::NETWORK_OPTION,
-};
+use crate::docker::definition::NETWORK_OPTION;
 
 /// Address space of all pools: the local one, which an engine outside a swarm uses.
 pub(super) const ADDRESS_SPACE: &str = "weft-local";
@@ -168,8 +166,9 @@ pub(super) async fn network_and_gateway(
 
 #[cfg(test)]
 mod tests {
+    use weft_core::model::Name;
+
     use super::*;
-    use crate::core::model::Name;
 
     #[test]
     fn requested_subnet_is_returned_or_the_first_of_the_family() {

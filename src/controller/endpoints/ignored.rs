@@ -1,0 +1,222 @@
+//! Labels and network options that a container runtime has, and that have no effect. The log and the status name them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, PoisonError},
+};
+
+use serde::{Deserialize, Serialize};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::{
+    diagnosis::quote,
+    model::{ContainerLabels, EndpointId, Name, NetworkId, NetworkRecord, is_internal, printable},
+    services::labels::{self, NETWORK, PORTS, PUBLISH, SERVICE, STICKY},
+};
+use weft_driver::bridge_options;
+
+use super::{Endpoints, properties::UpdateEndpoint};
+use crate::{ControllerError, status::OVERLAY};
+
+/// The label that transports an [`IgnoredInput`] as JSON. Daemons of earlier releases would reject another field in the request.
+const IGNORED_LABEL: &str = "weft.ignored";
+/// Maximum number of images that are remembered as logged. At the limit all are forgotten, and logged again.
+const IMAGES_MAX: usize = 1_024;
+/// Maximum number of endpoints with a warning. At the limit one is evicted, which may belong to a removed endpoint.
+const ENDPOINTS_MAX: usize = 1_024;
+
+/// What Weft ignores of one container.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IgnoredInput {
+    /// The name of its image.
+    pub image: String,
+    /// The keys of the labels that come from the image.
+    pub inherited: Vec<String>,
+    /// The keys of Weft's labels that come from the image, and apply because they only restrict.
+    pub restricting: Vec<String>,
+    /// The keys of the labels that may come from it, because the runtime does not show the image.
+    pub unverified: Vec<String>,
+    /// Whether labels were left out because of their size.
+    pub is_oversized: bool,
+    /// The names of the options of the runtime's network that Weft does not apply.
+    pub options: Vec<String>,
+}
+
+impl IgnoredInput {
+    /// Adds it to the labels of an [`UpdateEndpoint`], unless it is empty.
+    pub fn add_to(&self, mut labels: ContainerLabels) -> ContainerLabels {
+        if self.needs_warning() {
+            let json = serde_json::json!(self).to_string();
+            labels.insert(IGNORED_LABEL.to_owned(), json);
+        }
+        labels
+    }
+
+    fn needs_warning(&self) -> bool {
+        let lists = [
+            &self.inherited,
+            &self.restricting,
+            &self.unverified,
+            &self.options,
+        ];
+        self.is_oversized || lists.iter().any(|list| !list.is_empty())
+    }
+
+    fn warnings(&self, network: &NetworkRecord, container: &Name) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (keys, effect) in [
+            (&self.inherited, "are ignored"),
+            (&self.restricting, "apply only as restrictions"),
+        ] {
+            if !keys.is_empty() {
+                warnings.push(format!(
+                    "labels of container {container} {effect}, because its image {} has them: {}; use an image without them, or set them for the container in another letter case, such as Weft.Service",
+                    printable(&self.image),
+                    keys.join(", ")
+                ));
+            }
+        }
+        if !self.unverified.is_empty() {
+            warnings.push(format!(
+                "labels of container {container} have no effect: they may come from its image {}, which was removed or cannot be read; create the container again",
+                printable(&self.image)
+            ));
+        }
+        if self.is_oversized {
+            warnings.push(format!(
+                "labels of container {container} are too large, so at most those of Weft have an effect: remove some"
+            ));
+        }
+        // The others have a warning for the whole cluster.
+        let options = self.options.iter();
+        let options = options.filter(|option| !network.options.contains_key(*option));
+        warnings.extend(options.map(|option| {
+            format!(
+                "a network of Docker or Podman for network {} has the option {}, which Weft does not apply: create it again on this host without the option",
+                network.name,
+                printable(option)
+            )
+        }));
+        warnings
+    }
+}
+
+/// The reports of the runtimes since the start of this daemon.
+#[derive(Clone, Default)]
+pub(super) struct IgnoredInputs(Arc<Mutex<IgnoredReports>>);
+
+#[derive(Default)]
+struct IgnoredReports {
+    /// The images and their keys that were logged.
+    logged: BTreeSet<(String, String)>,
+    by_endpoint: BTreeMap<(NetworkId, EndpointId), IgnoredInput>,
+}
+
+impl IgnoredInputs {
+    /// Records the report in an update, and returns the update without it.
+    pub(super) fn record(
+        &self,
+        network: &NetworkRecord,
+        endpoint: EndpointId,
+        mut update: UpdateEndpoint,
+    ) -> UpdateEndpoint {
+        let Some(labels) = &mut update.labels else {
+            return update;
+        };
+        let json = labels.remove(IGNORED_LABEL);
+        let ignored = json.and_then(|json| serde_json::from_str(&json).ok());
+        let mut ignored: IgnoredInput = ignored.unwrap_or_default();
+        ignored.unverified.retain(|key| is_read(network, key));
+        let mut inherited = std::mem::take(&mut ignored.inherited);
+        inherited.retain(|key| is_read(network, key));
+        // The user has followed the advice of the warning.
+        let is_replaced = |key: &String| labels.keys().any(|own| own.eq_ignore_ascii_case(key));
+        let remaining = inherited.iter().filter(|key| !is_replaced(key));
+        ignored.inherited = keys_of_weft(&remaining.cloned().collect::<Vec<_>>());
+        ignored.restricting = keys_of_weft(&ignored.restricting);
+        let mut reports = self.lock();
+        if !inherited.is_empty() {
+            reports.log_once(printable(&ignored.image), printable(&inherited.join(",")));
+        }
+        reports.by_endpoint.remove(&(network.id, endpoint));
+        if ignored.needs_warning() {
+            if reports.by_endpoint.len() >= ENDPOINTS_MAX {
+                reports.by_endpoint.pop_first();
+            }
+            reports.by_endpoint.insert((network.id, endpoint), ignored);
+        }
+        update
+    }
+
+    fn lock(&self) -> MutexGuard<'_, IgnoredReports> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl IgnoredReports {
+    fn log_once(&mut self, image: String, labels: String) {
+        if self.logged.len() >= IMAGES_MAX {
+            self.logged.clear();
+        }
+        if self.logged.insert((image.clone(), labels.clone())) {
+            tracing::warn!(
+                image,
+                labels,
+                "labels of an image ignored: only those that the user gives to a container have an effect"
+            );
+        }
+    }
+}
+
+impl Endpoints {
+    /// Returns the warnings about the options of these networks, and about the containers of this node.
+    pub(crate) async fn ignored_warnings(
+        &self,
+        networks: &[NetworkRecord],
+    ) -> Result<BTreeSet<String>, ControllerError> {
+        let mut warnings: BTreeSet<String> = networks.iter().flat_map(option_warnings).collect();
+        let reported = self.ignored.lock().by_endpoint.clone();
+        for ((network, id), ignored) in reported {
+            let record = networks.iter().find(|record| record.id == network);
+            match record.zip(self.store.own_endpoint_by_id(network, id).await?) {
+                Some((record, stored)) => {
+                    warnings.extend(ignored.warnings(record, &stored.record.name));
+                }
+                None => drop(self.ignored.lock().by_endpoint.remove(&(network, id))),
+            }
+        }
+        Ok(warnings)
+    }
+}
+
+/// Returns the warnings about a network that a release before 0.4.0 has created.
+fn option_warnings(network: &NetworkRecord) -> impl Iterator<Item = String> {
+    let unapplied = bridge_options::unapplied(&network.options, is_internal(&network.options));
+    let unapplied = unapplied.filter(|_| network.driver.as_str() == OVERLAY);
+    unapplied.map(|option| {
+        let name = &network.name;
+        let option = quote(&printable(option));
+        format!(
+            "network {name} has the option {option}, which Weft does not apply: restrict its containers in another way, then run `weft network update {name} --remove-option {option}`"
+        )
+    })
+}
+
+/// Returns the labels of services that are among these keys, in lower case, and the prefixes of those for discovery.
+fn keys_of_weft(keys: &[String]) -> Vec<String> {
+    let known = [SERVICE, PUBLISH, PORTS, STICKY, NETWORK].into_iter();
+    let found = known.filter(|known| keys.iter().any(|key| key.eq_ignore_ascii_case(known)));
+    let lower_case = keys.iter().map(|key| key.to_ascii_lowercase());
+    let lower_case: Vec<String> = lower_case.filter(|key| key != "traefik.enable").collect();
+    let prefixes = ["prometheus.", "traefik."].into_iter();
+    let prefixes = prefixes.filter(|prefix| lower_case.iter().any(|key| key.starts_with(prefix)));
+    let prefixes = prefixes.map(|prefix| format!("{prefix}*"));
+    found.map(str::to_owned).chain(prefixes).collect()
+}
+
+/// Returns whether Weft reads labels with this key in a network.
+fn is_read(network: &NetworkRecord, key: &str) -> bool {
+    let label = ContainerLabels::from([(key.to_owned(), String::new())]);
+    key.to_ascii_lowercase().starts_with("weft.")
+        || !labels::replicated(network, &network.name, &label).is_empty()
+}
