@@ -13,8 +13,8 @@ use weft::api::http::{services::UpdateEndpoint, types::CreateEndpoint};
 use super::{
     WEFT, join,
     servers::{
-        Backend, addresses, ask, connect, create_network, echo, flow, until_refused,
-        until_served_by, weft,
+        Backend, addresses, ask, connect, create_network, echo, flow, set_labels, until_refused,
+        until_reported, until_served_by, weft,
     },
 };
 
@@ -121,6 +121,66 @@ async fn service_reaches_its_ready_backends_in_an_encrypted_network() -> anyhow:
     cluster.end().await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, ip, nft and busybox"]
+async fn service_from_labels_has_no_backend_of_another_project() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let shop = Backend::start(&cluster[0], "shop").await?;
+    let admin = Backend::start(&cluster[1], "admin").await?;
+    let label = async |at: usize, project, more: &[(&str, &str)]| {
+        let compose = [
+            ("com.docker.compose.project", project),
+            ("com.docker.compose.service", "web"),
+        ];
+        set_labels(&cluster[at], "app", project, &[&compose, more].concat()).await
+    };
+    let from = &shop.sandbox;
+    let publish = ("weft.publish", "8080:80");
+    let entry = (cluster.underlay()?.address(1), 8080);
+    let has_only_shop = async || {
+        until_served_by(cluster.underlay()?.host(0), entry, &["shop"]).await?;
+        let backends = cluster[1].client().service("app", "web").await?.backends;
+        ensure!(backends.len() == 1, "{backends:?}");
+        assert_eq!(
+            resolve(&admin.sandbox, "tasks.web")?,
+            [shop.addresses[0]].into()
+        );
+        let trace = cluster[1].run_line("trace admin web --port 80").await?;
+        ensure!(trace.done()?.contains("1 of 1 backends"), "{trace:?}");
+        Ok(())
+    };
+
+    label(0, "shop", &[publish]).await?;
+    has_only_shop().await?;
+    until_reported(&cluster[1], "admin gets no connections to its name web").await?;
+
+    label(1, "admin", &[("weft.publish", "9090:80")]).await?;
+    until_reported(&cluster[1], "differ from service web").await?;
+    has_only_shop().await?;
+
+    label(1, "admin", &[publish]).await?;
+    until_reported(&cluster[1], "another Compose project has that name").await?;
+    has_only_shop().await?;
+
+    // The labels of the owner disappear and return, as at a restart of its container.
+    label(0, "shop", &[]).await?;
+    until("the service has no backend", async || {
+        let backends = cluster[1].client().service("app", "web").await?.backends;
+        Ok(Observation::when(backends.is_empty(), || {
+            format!("{backends:?}")
+        }))
+    })
+    .await?;
+    label(0, "shop", &[publish]).await?;
+    has_only_shop().await?;
+
+    label(1, "admin", &[("weft.service", "web")]).await?;
+    let service = cluster[0].client().service("app", "web").await?;
+    until_served_by(from, (service.addresses[0], 80), &["admin", "shop"]).await?;
+    cluster.end().await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
 async fn first_udp_flow_moves_after_changes_that_found_none() -> anyhow::Result<()> {
@@ -179,12 +239,12 @@ async fn unanswered_connection_moves_from_a_removed_backend() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, ip and the program of the previous release"]
-async fn service_takes_a_leased_address_and_conflicts_change_nothing() -> anyhow::Result<()> {
+#[ignore = "needs root, ip and the program of release 0.2.0"]
+async fn before_release_service_is_rejected_while_a_node_runs_0_2_0() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
     cluster.until_leader().await?;
     cluster[1]
-        .restart_with(Path::new(&Release::PREVIOUS.program()?))
+        .restart_with(Path::new(&Release("0.2.0").program()?))
         .await?;
     cluster.until_members(2).await?;
     create_network(&cluster, "--subnet 10.7.0.0/26").await?;
@@ -194,9 +254,15 @@ async fn service_takes_a_leased_address_and_conflicts_change_nothing() -> anyhow
             .await?
             .refused(6, &["node n2", "older version"])?;
     }
-    cluster[1].restart_with(Path::new(WEFT)).await?;
-    cluster.until_members(2).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn service_takes_a_leased_address_and_conflicts_change_nothing() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
     cluster.until_leader().await?;
+    create_network(&cluster, "--subnet 10.7.0.0/26").await?;
     // Each node has a block, with free addresses.
     let used = weft(&cluster[1], "endpoint create app one").await?;
     let used = used["address"]

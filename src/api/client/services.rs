@@ -8,7 +8,7 @@ use super::{
     Client, ClientError, NO_BODY,
     uri::{endpoint_uri, network_uri, service_uri, with_wait},
 };
-use crate::api::http::{
+use crate::http::{
     services::{CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, UpdateEndpoint},
     types::Endpoint,
 };
@@ -45,6 +45,12 @@ impl Client {
     pub async fn service_remove(&self, network: &str, name: &str) -> Result<(), ClientError> {
         self.send_without_reply(Method::DELETE, &service_uri(network, name), NO_BODY)
             .await
+    }
+
+    /// Lets all live nodes try the ports of a service again, and waits until it works.
+    pub async fn service_retry(&self, network: &str, name: &str) -> Result<Service, ClientError> {
+        let uri = service_uri(network, name) + "/retry";
+        self.send(Method::POST, &uri, NO_BODY).await
     }
 
     /// Changes the labels or the readiness of an endpoint of this node.

@@ -11,10 +11,10 @@ use super::{
     route_table::Routes,
     routes::{Api, JsonResult},
 };
-pub use crate::controller::{
+pub use weft_controller::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend, UpdateEndpoint,
 };
-use crate::core::services::discovery::{self, PrometheusTarget};
+use weft_core::services::discovery::{self, PrometheusTarget};
 
 /// The query of the discovery documents.
 #[derive(Deserialize, JsonSchema)]
@@ -32,6 +32,7 @@ pub(super) fn routes() -> Routes {
         .post(all, create, "Create service")
         .get(&one, inspect, "Inspect service")
         .delete(&one, remove, "Remove service")
+        .post(&format!("{one}/retry"), retry, "Retry service")
         .put("/networks/{network}/host", join, "Join host")
         .delete("/networks/{network}/host", leave, "Leave host")
         .merge(discovery_routes())
@@ -84,6 +85,15 @@ async fn remove(
 ) -> Result<NoContent, Failure> {
     api.controller.services.remove(&network, &service).await?;
     Ok(NoContent)
+}
+
+async fn retry(
+    State(api): State<Api>,
+    PathParams((network, service)): PathParams<(String, String)>,
+) -> JsonResult<Service> {
+    Ok(Json(
+        api.controller.services.retry(&network, &service).await?,
+    ))
 }
 
 async fn join(

@@ -15,20 +15,18 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until, timeout},
 };
+use weft_core::{
+    model::{EndpointId, Name, NetworkId, NetworkRecord, NodeId, PortProtocol, ServiceRecord},
+    overlay::{ComparedItem, StateItemKind},
+    services::{Balancer, BalancerChange, BalancerEntry, labels::SERVICE},
+    tables::{NETWORKS, SERVICES},
+    watch::WatchFilter,
+};
+use weft_dataplane::{BalancerLayout, KernelBalancer, OpenSandbox, route_replies};
+use weft_transport::{RowEvent, Stopped, WatcherEvent};
 
 use super::{KernelAccess, until_synced};
-use crate::{
-    controller::{ServiceError, context::local_store::LocalStore},
-    core::{
-        model::{EndpointId, Name, NetworkId, NetworkRecord, NodeId, PortProtocol, ServiceRecord},
-        overlay::{ComparedItem, StateItemKind},
-        services::Balancer,
-        tables::{NETWORKS, SERVICES},
-        watch::WatchFilter,
-    },
-    dataplane::{BalancerLayout, KernelBalancer, OpenSandbox, route_replies},
-    runtime::{RowEvent, Stopped, WatcherEvent},
-};
+use crate::{ServiceError, context::local_store::LocalStore};
 
 /// How long a new backend waits for the route to it. Without one, the first connection would take a second.
 const ROUTE_WITHIN: Duration = Duration::from_millis(100);
@@ -55,6 +53,8 @@ pub(super) struct NetworkBalancer {
     pub(super) state: Mutex<BalancerState>,
     /// Why the last change has failed.
     problem: watch::Sender<Option<String>>,
+    /// For each service that has taken a name from containers of this node, the warning.
+    hidden: watch::Sender<BTreeMap<Name, String>>,
     changed: Notify,
     /// Notified when the kernel may differ.
     tampered: Arc<Notify>,
@@ -70,6 +70,25 @@ pub(super) struct BalancerState {
     /// The local backends that have routes for replies, with their UDP ports.
     routed: BTreeMap<(EndpointId, IpAddr), BTreeSet<u16>>,
     are_routes_due: bool,
+    outdated: OutdatedFlows,
+}
+
+/// The addresses whose flows the kernel has yet to forget. They remain after a failed change. The subnets limit their number.
+#[derive(Default)]
+struct OutdatedFlows(BalancerChange);
+
+impl OutdatedFlows {
+    fn add(&mut self, change: &BalancerChange) {
+        let backends = change.removed_backends().into_iter();
+        self.0.removed.extend(backends.map(BalancerEntry::Backend));
+        self.0.outdated.extend(&change.outdated);
+    }
+
+    async fn forget(&mut self, kernel: &mut KernelBalancer) -> io::Result<()> {
+        kernel.forget_connections(&self.0).await?;
+        *self = Self::default();
+        Ok(())
+    }
 }
 
 impl Balancers {
@@ -92,6 +111,15 @@ impl Balancers {
         let networks = self.networks.borrow();
         let problems = networks.values().map(|it| it.problem.borrow().clone());
         problems.flatten().collect()
+    }
+
+    /// Returns the warnings for the status.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for of_network in self.networks.borrow().values() {
+            warnings.extend(of_network.hidden.borrow().values().cloned());
+        }
+        warnings
     }
 
     /// Returns whether the kernel has this state of a service, or why it cannot have it.
@@ -328,6 +356,7 @@ impl Balancers {
         }
         let (Some((kernel, record)), balancer) = (&mut state.kernel, &mut state.balancer) else {
             state.are_routes_due = false;
+            shared.hidden.send_modify(BTreeMap::clear);
             return Ok(());
         };
         let layout = BalancerLayout {
@@ -340,11 +369,20 @@ impl Balancers {
             .iter()
             .filter_map(|it| balancer.services().get(it));
         state.are_routes_due |= changed.any(|service| !service.spec.publish.is_empty());
+        shared.hidden.send_modify(|warnings| {
+            for service in balancer.changed() {
+                match hidden_warning(balancer, service, &record.name, self.node) {
+                    Some(warning) => warnings.insert(service.clone(), warning),
+                    None => warnings.remove(service),
+                };
+            }
+        });
         let change = balancer.take_change();
+        state.outdated.add(&change);
         if !kernel.has_layout(&layout) || kernel.change(&change).await.is_err() {
             kernel.install(&layout, &balancer.entries()).await?;
         }
-        kernel.forget_connections(&change).await?;
+        state.outdated.forget(kernel).await?;
         match state.are_routes_due {
             true => self.route_replies(state).await,
             false => Ok(()),
@@ -357,7 +395,7 @@ impl Balancers {
         for service in state.balancer.published() {
             let udp = service.spec.publish.iter();
             let udp = udp.filter(|it| it.port.protocol == PortProtocol::Udp);
-            let backends = state.balancer.backends(&service.name);
+            let backends = state.balancer.routed(&service.name);
             for backend in backends.filter(|it| it.node == self.node) {
                 for address in backend.record.addresses() {
                     let ports = wanted.entry((backend.record.id, address.0.addr()));
@@ -377,11 +415,11 @@ impl Balancers {
             let path = stored.await.map_err(io::Error::other)?.map(|it| it.path);
             // The sandbox of a virtual machine is not a path.
             let path = path.as_ref().map(Path::new).filter(|it| it.is_absolute());
-            let routed = match (path.map(OpenSandbox::at), subnet) {
-                (Some(Ok(Some(sandbox))), Some(subnet)) if !sandbox.is_host() => {
+            let routed = match (path.map(open_sandbox), subnet) {
+                (Some(Ok(sandbox)), Some(subnet)) if !sandbox.is_host() => {
                     route_replies(sandbox, address, subnet, &ports).await
                 }
-                (Some(Ok(None) | Err(_)), _) => Err(io::ErrorKind::NotFound.into()),
+                (Some(Err(error)), _) => Err(error),
                 _ => Ok(()),
             };
             match routed {
@@ -434,7 +472,66 @@ impl BalancerState {
     }
 }
 
+/// Names one container of a node that has lost its name to a service.
+fn hidden_warning(
+    balancer: &Balancer,
+    service: &Name,
+    network: &Name,
+    node: NodeId,
+) -> Option<String> {
+    let hidden = balancer
+        .hidden(service)
+        .find(|hidden| hidden.node == node)?;
+    Some(format!(
+        "container {} gets no connections to its name {service} in network {network}, because the labels of other containers define a service with that name: rename one of them, or give it the label {SERVICE}={service} to share the service",
+        hidden.record.name
+    ))
+}
+
+/// Opens the namespace of a backend. An engine may create it after the join.
+fn open_sandbox(path: &Path) -> io::Result<OpenSandbox> {
+    let opened = OpenSandbox::at(path).map_err(|error| {
+        let text = format!("cannot open the sandbox {}: {error}", path.display());
+        io::Error::new(error.kind(), text)
+    });
+    opened?.ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
 fn is_starting(error: &io::Error) -> bool {
     use io::ErrorKind::{NetworkDown, NetworkUnreachable, NotFound};
     matches!(error.kind(), NotFound | NetworkDown | NetworkUnreachable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outdated_flows_of_a_failed_change_remain_for_the_retry() {
+        let backend = IpAddr::from([10, 0, 0, 3]);
+        let failed = BalancerChange {
+            removed: [BalancerEntry::Backend(backend)].into(),
+            added: BTreeSet::new(),
+            outdated: [backend].into(),
+        };
+        let mut flows = OutdatedFlows::default();
+
+        flows.add(&failed);
+        flows.add(&BalancerChange::default());
+
+        assert_eq!(flows.0, failed);
+    }
+
+    #[test]
+    fn only_a_missing_sandbox_counts_as_starting() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("file");
+        std::fs::write(&file, "").unwrap();
+
+        let missing = open_sandbox(&directory.path().join("missing")).err();
+        let invalid = open_sandbox(&file.join("below")).err();
+
+        assert!(is_starting(&missing.unwrap()));
+        assert!(!is_starting(&invalid.unwrap()));
+    }
 }

@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Services, node_name};
-use crate::{
-    controller::ControllerError,
-    core::{
-        services::discovery::LabelledEndpoint,
-        tables::{CONTAINER_LABELS, ENDPOINTS, READINESS},
-    },
+use weft_core::{
+    services::discovery::LabelledEndpoint,
+    tables::{CONTAINER_LABELS, ENDPOINTS, READINESS},
 };
+
+use super::{Services, node_name};
+use crate::ControllerError;
 
 impl Services {
     /// Lists the containers with labels in one network, or in all. Includes those of a host without its daemon.

@@ -1,20 +1,24 @@
-//! Asks each live node whether a service, or the option for the hosts of a network, is in effect there.
+//! Asks each live node whether it can publish ports, and whether a service, or the option for the hosts of a network, is in effect there.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bincode::{Decode, Encode};
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
+use weft_core::{
+    model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord},
+    services::hosts::HOSTS_OPTION,
+};
+use weft_transport::MemberView;
 
-use super::{Services, hosts::HostReport};
+use super::{
+    Services,
+    hosts::HostReport,
+    port_guard::{PortAnswer, PortQuery},
+};
 use crate::{
-    controller::{ControllerError, ServiceError, trust::requests::TrustRequest},
-    core::{
-        model::{Name, NetworkId, NetworkRecord, ServiceRecord},
-        services::hosts::HOSTS_OPTION,
-        wire::codec,
-    },
-    runtime::{MemberView, streams::Service},
+    ControllerError, OutdatedNode, ServiceError,
+    cluster::{AskError, RequestLoad, requests::MemberRequest},
 };
 
 /// Time limit for a node to apply a change, and for its answer.
@@ -24,8 +28,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 const CHECK_EVERY: Duration = Duration::from_millis(5);
 /// How long it waits until the other nodes know the endpoint of its host.
 const KNOWN_WITHIN: Duration = Duration::from_secs(2);
-/// Maximum number of nodes that are asked at the same time. The others are asked afterwards.
-const CALLS_MAX: usize = 32;
 
 /// A change that a node must apply before it answers.
 #[derive(Clone, Encode, Decode)]
@@ -55,42 +57,85 @@ impl Services {
         query: &EffectQuery,
         outcome: impl FnOnce() -> String,
     ) -> Result<(), ControllerError> {
-        let mut names = self.context.admitted_names().await?;
-        let members = self.handle.members().await?.into_iter();
-        let alive = members.filter(|member| member.state.is_alive());
-        let alive = alive.filter_map(|member| Some((names.remove(&member.node)?, member)));
-        let answers = stream::iter(alive.collect::<Vec<_>>()).map(|(name, member)| async move {
-            Some((name, self.ask_node(&member, query).await.err()?))
-        });
-        let answers: Vec<_> = answers.buffer_unordered(CALLS_MAX).collect().await;
-        let Some((node, reason)) = answers.into_iter().flatten().min() else {
-            return Ok(());
-        };
-        let outcome = outcome();
-        Err(ServiceError::NotInEffect {
-            outcome,
-            node,
-            reason,
+        let ask = |member| self.ask_node(member, query);
+        let answers = self.cluster.ask_members(RequestLoad::Change, ask).await?;
+        match of_live_nodes(answers) {
+            Ok(_applied) => Ok(()),
+            Err(failed) => Err(not_in_effect(outcome(), failed.name, failed.reason)),
         }
-        .into())
     }
 
-    async fn ask_node(&self, member: &MemberView, query: &EffectQuery) -> Result<(), String> {
-        if member.ours {
-            return self.until_in_effect(query).await;
+    /// Fails if a live node cannot open one of the ports, or if the settings of all exclude one.
+    pub(super) async fn ask_for_ports(
+        &self,
+        query: &PortQuery,
+        outcome: impl FnOnce() -> String,
+    ) -> Result<(), ControllerError> {
+        if query.ports.is_empty() {
+            return Ok(());
         }
-        let request = codec::encode(&TrustRequest::Effect(query.clone())).into();
-        let call = (self.dialer).call(
-            member.node,
-            member.addr,
-            Service::Keys,
-            request,
-            ANSWER_WITHIN,
+        let ask = |member| self.ask_node_for_ports(member, query);
+        let answers = self.cluster.ask_members(RequestLoad::Change, ask).await?;
+        let allowed: BTreeSet<Port> = match of_live_nodes(answers) {
+            Ok(ports) => ports.into_iter().flatten().collect(),
+            Err(failed) => return Err(not_in_effect(outcome(), failed.name, failed.reason)),
+        };
+        let Some(port) = query.ports.difference(&allowed).next() else {
+            return Ok(());
+        };
+        let reason = format!(
+            "the setting publish-ports excludes port {port}, and no other live node allows it; choose another port"
         );
-        let answer = call
-            .await
-            .map_err(|error| format!("the request has failed: {error}"))?;
-        codec::decode(&answer).map_err(|error| error.to_string())?
+        Err(not_in_effect(
+            outcome(),
+            self.context.own_name().clone(),
+            reason,
+        ))
+    }
+
+    /// Checks whether this node can publish ports.
+    pub(crate) async fn answer_ports(&self, query: PortQuery) -> PortAnswer {
+        let hosts = self.hosts.clone();
+        let checked = async move { hosts.check_ports(&query).await };
+        let answer = timeout(APPLY_WITHIN, self.context.run_to_completion(checked)).await;
+        let answer = answer.map_err(|_late| {
+            format!("the ports are not checked after {APPLY_WITHIN:?}: see the log there")
+        })?;
+        answer.map_err(|error| error.to_string())?
+    }
+
+    async fn ask_node(&self, member: MemberView, query: &EffectQuery) -> Result<(), AskError> {
+        let answer: Result<(), String> = if member.ours {
+            self.until_in_effect(query).await
+        } else {
+            let request = MemberRequest::Effect(query.clone());
+            self.cluster
+                .ask(member.node, member.addr, &request, ANSWER_WITHIN)
+                .await?
+        };
+        answer.map_err(AskError::Failed)
+    }
+
+    async fn ask_node_for_ports(
+        &self,
+        member: MemberView,
+        query: &PortQuery,
+    ) -> Result<BTreeSet<Port>, AskError> {
+        if member.ours {
+            return self
+                .answer_ports(query.clone())
+                .await
+                .map_err(AskError::Failed);
+        }
+        let request = MemberRequest::Ports(query.clone());
+        let call =
+            self.cluster
+                .ask::<PortAnswer>(member.node, member.addr, &request, ANSWER_WITHIN);
+        match call.await {
+            // A node of release 0.3.0 reports a port in use when it applies the service.
+            Err(AskError::TooOld(_)) => Ok(query.ports.clone()),
+            answer => answer?.map_err(AskError::Failed),
+        }
     }
 
     /// Waits until this node has applied a change. Otherwise returns the reason.
@@ -109,6 +154,14 @@ impl Services {
                 let is_published = record
                     .as_ref()
                     .is_some_and(|it| !it.spec.publish.is_empty());
+                // A command on a node of release 0.3.0 has not asked for the ports.
+                if let Some(record) = record
+                    .as_ref()
+                    .filter(|record| is_published && !record.spec.from_labels)
+                {
+                    self.answer_ports(PortQuery::new(&record.spec, true))
+                        .await?;
+                }
                 if is_published || (record.is_none() && self.hosts.is_used()) {
                     let report = self.reconcile_hosts(key.0).await?;
                     report
@@ -146,4 +199,33 @@ impl Services {
         let _ = self.context.barrier(network, KNOWN_WITHIN).await;
         Ok(report)
     }
+}
+
+/// Returns the answers of the live nodes, or the first that has failed. A node that is down applies the change when it returns.
+fn of_live_nodes<T>(answers: Vec<(Name, Result<T, AskError>)>) -> Result<Vec<T>, OutdatedNode> {
+    let mut answered = Vec::new();
+    for (name, answer) in answers {
+        let reason = match answer {
+            Ok(answer) => {
+                answered.push(answer);
+                continue;
+            }
+            Err(AskError::Down) => continue,
+            Err(error @ (AskError::Failed(_) | AskError::Invalid(_))) => error.to_string(),
+            Err(error @ (AskError::TooOld(_) | AskError::TimedOut(_) | AskError::Call(_))) => {
+                format!("the request has failed: {error}")
+            }
+        };
+        return Err(OutdatedNode { name, reason });
+    }
+    Ok(answered)
+}
+
+fn not_in_effect(outcome: String, node: Name, reason: String) -> ControllerError {
+    ServiceError::NotInEffect {
+        outcome,
+        node,
+        reason,
+    }
+    .into()
 }

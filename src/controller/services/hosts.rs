@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::Path,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -15,37 +15,45 @@ use tokio::{
     sync::{Mutex, Notify},
     time::sleep,
 };
+use weft_core::{
+    diagnosis::list,
+    model::{EndpointId, HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
+    overlay::{ComparedItem, StateItemKind},
+    services::{
+        hosts::{self, HOSTS_OPTION},
+        ports::PortPolicy,
+    },
+    tables::{HOSTS, LABELS, NETWORKS, SERVICES},
+};
+use weft_dataplane::{DataplaneError, HostLink, HostRoute, OpenSandbox, host_routes};
+use weft_dns::{GatewayDns, resolved};
+use weft_driver::{DriverError, SandboxPlace};
+use weft_store::StoredEndpoint;
+use weft_transport::{RowEvent, Stopped};
 
 use super::{
-    JoinHost, JoinedHost, KernelAccess, check_driver, published::PublishedPorts, until_synced,
+    JoinHost, JoinedHost, KernelAccess, ServiceKey, check_driver,
+    define::retry_hint,
+    port_guard::{PortAnswer, PortGuard, PortQuery, PortRefusal},
+    published::PublishedPorts,
+    until_synced,
 };
 use crate::{
-    controller::{
-        Context, ControllerError, EndpointRequest, Endpoints, Faults, MemberDirectory,
-        SandboxRequest, ServiceError,
-        context::local_store::LocalStore,
-        endpoints::{
-            host_guard::{HostGuard, kernel_error},
-            properties::{record, set_record},
-        },
-        members::faults::FaultTable,
-        networks::routes::overlapping_route,
+    Context, ControllerError, EndpointRequest, Endpoints, Faults, MemberDirectory, SandboxRequest,
+    ServiceError,
+    context::local_store::LocalStore,
+    endpoints::{
+        host_guard::{HostGuard, kernel_error},
+        properties::{record, set_record},
     },
-    core::{
-        model::{EndpointId, HostRecord, Name, NetworkId, NetworkRecord, NodeId, ServiceRecord},
-        overlay::{ComparedItem, StateItemKind},
-        services::hosts::{self, HOSTS_OPTION},
-        tables::{HOSTS, LABELS, NETWORKS, SERVICES},
-    },
-    dataplane::{DataplaneError, HostLink, HostRoute, OpenSandbox, host_routes},
-    dns::{GatewayDns, resolved},
-    driver::{DriverError, SandboxPlace},
-    runtime::{RowEvent, Stopped},
-    store::StoredEndpoint,
+    members::faults::FaultTable,
+    networks::routes::overlapping_route,
 };
 
 /// The namespace of the daemon.
 const HOST_NAMESPACE: &str = "/proc/self/ns/net";
+/// The source of the fault of a comparison that did not complete.
+const COMPARISON: &str = "host comparison";
 /// Interval of comparisons, because other programs delete routes and the settings of the resolver; and the same after a failure.
 const COMPARE_EVERY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(2));
 
@@ -57,14 +65,15 @@ pub(crate) struct Hosts {
     endpoints: Endpoints,
     guard: HostGuard,
     kernel: KernelAccess,
+    policy: OnceLock<PortPolicy>,
     state: Mutex<HostState>,
     /// Notified after each comparison, which may have started the use.
     compared: Notify,
     pub(super) faults: FaultTable,
 }
 
-#[derive(Default)]
 struct HostState {
+    port_guard: PortGuard,
     ports: PublishedPorts,
     /// `None` while the host is in no network.
     dns: Option<GatewayDns>,
@@ -76,7 +85,7 @@ pub(super) struct HostReport {
     /// Why the host is not in a network, or has no rules for it.
     networks: BTreeMap<NetworkId, ControllerError>,
     /// Why a port of a service is not open.
-    ports: BTreeMap<(NetworkId, Name), ServiceError>,
+    ports: BTreeMap<ServiceKey, PortRefusal>,
     /// The networks with names in systemd-resolved.
     resolved: BTreeSet<NetworkId>,
     warnings: Vec<String>,
@@ -109,10 +118,55 @@ impl Hosts {
             endpoints: endpoints.clone(),
             guard: guard.clone(),
             kernel: kernel.clone(),
-            state: Mutex::default(),
+            policy: OnceLock::new(),
+            state: Mutex::new(HostState {
+                port_guard: PortGuard::new(store),
+                ports: PublishedPorts::default(),
+                dns: None,
+            }),
             compared: Notify::new(),
             faults: FaultTable::default(),
         }
+    }
+
+    pub(super) fn set_port_policy(&self, policy: PortPolicy) {
+        self.policy.get_or_init(|| policy);
+    }
+
+    fn policy(&self) -> &PortPolicy {
+        self.policy.get_or_init(PortPolicy::default)
+    }
+
+    /// Checks whether this node can open ports. It stores those that other programs use.
+    pub(super) async fn check_ports(
+        &self,
+        query: &PortQuery,
+    ) -> Result<PortAnswer, ControllerError> {
+        let policy = self.policy();
+        let networks = self.context.network_list().await?;
+        let allowed = query.ports.iter().filter(|port| policy.allows(**port));
+        let allowed: BTreeSet<Port> = allowed.copied().collect();
+        let HostState {
+            port_guard, ports, ..
+        } = &mut *self.state.lock().await;
+        port_guard.load().await?;
+        let mut refusals = Vec::new();
+        for &port in &allowed {
+            if query.is_command {
+                port_guard.release(port);
+            }
+            if let Err(refusal) = port_guard.check(policy, port, &query.on, &networks) {
+                refusals.push(refusal);
+            } else if self.kernel.dataplane().is_some()
+                && let Err(error) = ports.probe(port, &query.on)
+            {
+                refusals.push(port_guard.handle_failure(port, error).await);
+            }
+        }
+        port_guard.save().await?;
+        Ok(refusals
+            .first()
+            .map_or(Ok(allowed), |refusal| Err(refusal.to_string())))
     }
 
     /// Returns whether the host has an interface in a network, or should have one.
@@ -137,7 +191,8 @@ impl Hosts {
         let mut is_due = true;
         loop {
             if is_due && let Err(error) = self.reconcile().await {
-                tracing::debug!(%error, "cannot compare the memberships of this host, retrying");
+                // As a problem, it also starts the retries on a host that is in no network yet.
+                self.faults.report(COMPARISON, comparison_faults(&error));
             }
             let interval = if self.has_problems() {
                 COMPARE_EVERY.1
@@ -273,7 +328,16 @@ impl Hosts {
             .await?
             .into_iter()
             .map(|row| row.record);
-        let mut published: Vec<_> = services.filter(|it| !it.spec.publish.is_empty()).collect();
+        let mut published = Vec::new();
+        let mut excluded = Vec::new();
+        for mut service in services {
+            let publish = &mut service.spec.publish;
+            let others = publish.extract_if(.., |mapping| !self.policy().allows(mapping.port));
+            excluded.extend(others.map(|mapping| mapping.port));
+            if !publish.is_empty() {
+                published.push(service);
+            }
+        }
         let networks = handle
             .rows(NETWORKS)
             .await?
@@ -281,12 +345,19 @@ impl Hosts {
             .map(|row| row.record);
         let networks: Vec<_> = networks.filter(|it| check_driver(it).is_ok()).collect();
         let mut report = HostReport::default();
+        if !excluded.is_empty() {
+            report.warnings.push(format!(
+                "the setting publish-ports keeps published ports closed on this node: {}",
+                list(excluded)
+            ));
+        }
         let members = self
             .follow_reasons(&networks, &published, &mut report)
             .await?;
 
         published.retain(|it| members.iter().any(|(network, _)| network.id == it.network));
-        report.ports = state.ports.set(&published).await;
+        self.open_ports(state, published, &networks, &mut report)
+            .await?;
         self.install_rules(&members, &state.ports, &mut report)
             .await?;
         self.serve_names(&mut state.dns, &members, &mut report)
@@ -299,17 +370,66 @@ impl Hosts {
                 network.name
             ))
         });
-        let of_ports = report.ports.iter();
-        let of_ports = of_ports.map(|((_, name), error)| {
-            format!("service {name} is not published on this node: {error}")
+        let of_ports = report.ports.iter().map(|((id, name), refusal)| {
+            let text = format!("service {name} is not published on this node: {refusal}");
+            match networks.iter().find(|network| network.id == *id) {
+                Some(network) if refusal.needs_command() => {
+                    format!("{text}; {}", retry_hint(&network.name, name))
+                }
+                Some(_) | None => text,
+            }
         });
         let faults = Faults {
             problems: of_networks.chain(of_ports).collect(),
             warnings: report.warnings.clone(),
         };
         self.faults.report("hosts", faults);
+        self.faults.report(COMPARISON, Faults::default());
         self.compared.notify_one();
         Ok(report)
+    }
+
+    /// Opens those ports of these services that the guard permits, and closes all others.
+    async fn open_ports(
+        &self,
+        state: &mut HostState,
+        mut services: Vec<ServiceRecord>,
+        networks: &[NetworkRecord],
+        report: &mut HostReport,
+    ) -> Result<(), ControllerError> {
+        let guard = &mut state.port_guard;
+        guard.load().await?;
+        let mut owners = BTreeMap::new();
+        for ServiceRecord {
+            network,
+            name,
+            spec,
+            ..
+        } in &mut services
+        {
+            for mapping in std::mem::take(&mut spec.publish) {
+                let key = (*network, name.clone());
+                match guard.check(self.policy(), mapping.port, &spec.on, networks) {
+                    Ok(()) => {
+                        spec.publish.insert(mapping);
+                        owners.insert(mapping.port, key);
+                    }
+                    Err(refusal) => drop(report.ports.insert(key, refusal)),
+                }
+            }
+        }
+        for (port, error) in state.ports.set(&services).await {
+            let refusal = guard.handle_failure(port, error).await;
+            report
+                .ports
+                .extend(owners.remove(&port).map(|key| (key, refusal)));
+        }
+        if let Err(error) = guard.save().await {
+            report.warnings.push(format!(
+                "cannot store which ports other programs use, so a restart may take them: {error}"
+            ));
+        }
+        Ok(())
     }
 
     /// Creates and removes the endpoints of the host. Returns those that exist.
@@ -560,4 +680,13 @@ fn gateways(network: &NetworkRecord, endpoint: &StoredEndpoint) -> impl Iterator
                 .gateway,
         )
     })
+}
+
+fn comparison_faults(error: &ControllerError) -> Faults {
+    Faults {
+        problems: vec![format!(
+            "cannot update the networks and published ports of this host, retrying: {error}"
+        )],
+        warnings: Vec::new(),
+    }
 }

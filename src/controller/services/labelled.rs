@@ -6,43 +6,59 @@ use std::{
 };
 
 use tokio::time::{Instant, sleep_until};
-
-use super::{Services, until_synced};
-use crate::{
-    controller::{ControllerError, Faults},
-    core::{
-        model::{ContainerLabels, EndpointId, Name, NetworkId, ServiceRecord, ServiceSpec},
-        netdb::SyncState,
-        services::{
-            discovery,
-            labels::{self, LabelStep},
-        },
-        tables::{CONTAINER_LABELS, Row, SERVICES},
+use weft_core::{
+    model::{ContainerLabels, EndpointId, Name, NetworkId, ServiceRecord, ServiceSpec},
+    netdb::SyncState,
+    services::{
+        claims::{self, KEPT_FOR, ServiceClaim, ServiceOwner},
+        discovery,
+        labels::{self, LabelStep},
     },
-    runtime::{RowEvent, Stopped},
+    tables::{CONTAINER_LABELS, Row, SERVICES},
 };
+use weft_transport::{RowEvent, Stopped};
 
-/// How long a service outlives its last container, so that it keeps its address while that is replaced.
-const KEPT_FOR: Duration = Duration::from_secs(30);
+use super::{
+    ServiceKey, Services,
+    define::{DefineError, change_of, retry_hint},
+    until_synced,
+};
+use crate::{ControllerError, Faults, ServiceError, endpoints::properties};
+
 /// Delay before a failed step is repeated.
 const RETRY: Duration = Duration::from_secs(2);
-
-type ServiceKey = (NetworkId, Name);
+/// Maximum delay before the nodes are asked again for labels that were refused. It doubles from [`RETRY`].
+const REFUSED_RETRY_MAX: Duration = Duration::from_secs(60);
+/// Part of the answer of a node, also of release 0.3.0, on which another program has a port.
+const IN_USE: &str = " in use by ";
 
 /// The labelled containers of the cluster.
 #[derive(Default)]
 struct LabelledServices {
     /// For each service, the labels of its containers, and whether each is on this node.
-    containers: BTreeMap<ServiceKey, BTreeMap<EndpointId, (bool, ServiceSpec)>>,
+    containers: BTreeMap<ServiceKey, BTreeMap<EndpointId, (bool, ServiceClaim)>>,
     services: BTreeMap<EndpointId, ServiceKey>,
     /// The services that need a decision now, and those that need another one later.
     changed: BTreeSet<ServiceKey>,
     waiting: BTreeSet<ServiceKey>,
     /// Since when each service has had no container.
     unused: BTreeMap<ServiceKey, Instant>,
+    /// The services that belong to a Compose project.
+    owners: BTreeMap<ServiceKey, ServiceOwner>,
     /// Warnings about the containers of this node, and about their services.
     invalid: BTreeMap<EndpointId, String>,
     failed: BTreeMap<ServiceKey, String>,
+    /// The last failed attempt for each service with a container on this node.
+    refused: BTreeMap<ServiceKey, RefusedLabels>,
+}
+
+/// Labels that could not be applied. Without this record, each revert of a service would cause the next attempt.
+struct RefusedLabels {
+    spec: ServiceSpec,
+    warning: String,
+    delay: Duration,
+    /// `None`: only a command, or another container, tries again.
+    retry_at: Option<Instant>,
 }
 
 impl Services {
@@ -52,6 +68,7 @@ impl Services {
         let mut labels = self.kernel.handle.watch_table(CONTAINER_LABELS);
         let mut services = self.handle.watch_table(SERVICES);
         let (mut state, mut next) = (LabelledServices::default(), Instant::now());
+        let started = Instant::now();
         loop {
             tokio::select! {
                 biased;
@@ -64,7 +81,7 @@ impl Services {
             }
             while let Some(key) = state.changed.pop_first() {
                 state.failed.remove(&key);
-                if let Err(error) = self.decide(&mut state, &key).await {
+                if let Err(error) = self.decide(&mut state, &key, started.elapsed()).await {
                     let text = format!(
                         "the labels of service {} have no effect yet: {error}",
                         key.1
@@ -120,10 +137,10 @@ impl Services {
                 );
                 state.invalid.insert(row.key, text);
             }
-            if let Ok(Some((name, spec))) = service {
-                let key = (row.network, name);
+            if let Some(claim) = ServiceClaim::read(&row.record) {
+                let key = (row.network, claim.service().clone());
                 let containers = state.containers.entry(key.clone()).or_default();
-                containers.insert(row.key, (is_own, spec));
+                containers.insert(row.key, (is_own, claim));
                 state.services.insert(row.key, key.clone());
                 state.changed.insert(key);
             }
@@ -134,60 +151,190 @@ impl Services {
         &self,
         state: &mut LabelledServices,
         key: &ServiceKey,
+        now: Duration,
     ) -> Result<(), ControllerError> {
         let existing = self.handle.record(SERVICES, key.clone()).await?;
         let existing = existing.map(|record| record.spec);
+        self.publish_owner(state, key, existing.as_ref(), now)
+            .await?;
         let (none, name) = (BTreeMap::new(), &key.1);
         let containers = state.containers.get(key).unwrap_or(&none);
         let unused_since = state.unused.remove(key).unwrap_or_else(Instant::now);
-        let spec = match labels::decide(existing.as_ref(), containers) {
-            LabelStep::Keep => return Ok(()),
-            LabelStep::Conflict => {
-                let text = format!(
-                    "the labels of a container of this node differ from service {name}, which keeps its ports while other containers have them: use the same labels on all hosts; `weft service ls` shows the ports"
-                );
-                state.failed.insert(key.clone(), text);
-                return Ok(());
-            }
-            LabelStep::Put(spec) => Some(spec.clone()),
+        let specs = containers.iter();
+        let specs = specs.filter(|(_, (_, claim))| !claim.is_overruled(existing.as_ref()));
+        let specs = specs.map(|(id, (is_own, claim))| (*id, (*is_own, claim.spec().clone())));
+        let specs = specs.collect();
+        let step = labels::decide(existing.as_ref(), &specs);
+        if let Some(service) = &existing
+            && let Some(warning) = warning(name, service, step, containers)
+        {
+            state.failed.insert(key.clone(), warning);
+        }
+        match step {
+            LabelStep::Keep | LabelStep::Conflict => {}
+            LabelStep::Put(spec) => self.apply_labels(state, key, existing, spec).await?,
             LabelStep::Remove => {
                 state.unused.insert(key.clone(), unused_since);
                 state.waiting.insert(key.clone());
                 let is_synced =
                     self.handle.synced().borrow().get(&key.0) == Some(&SyncState::Synced);
                 let is_leader = self.raft.leader() == Some(self.context.node());
-                if !is_leader || !is_synced || unused_since.elapsed() < KEPT_FOR {
-                    return Ok(());
+                if is_leader && is_synced && unused_since.elapsed() >= KEPT_FOR {
+                    let network = self.context.network_by_id(key.0).await?;
+                    let change = change_of(&network, name, existing, None);
+                    self.commit(&network, change).await?;
+                    tracing::info!(network = %network.name, service = %name, "service of labels removed after its last container");
                 }
-                None
             }
-        };
-        let network = self.context.network_by_id(key.0).await?;
-        let what = if spec.is_some() {
-            "defined"
-        } else {
-            "removed after its last container"
-        };
-        match self
-            .commit(&network, name, existing.clone(), spec, &[])
-            .await
-        {
-            // Another node was faster. Its change causes the next decision.
-            Err(_)
-                if self
-                    .handle
-                    .record(SERVICES, key.clone())
-                    .await?
-                    .map(|it| it.spec)
-                    != existing =>
-            {
-                return Ok(());
-            }
-            committed => committed?,
         }
-        tracing::info!(network = %network.name, service = %name, "service of labels {what}");
         Ok(())
     }
+
+    /// Adds the owner of a service to the labels of this node's containers of other projects, or removes it.
+    async fn publish_owner(
+        &self,
+        state: &mut LabelledServices,
+        key: &ServiceKey,
+        service: Option<&ServiceSpec>,
+        now: Duration,
+    ) -> Result<(), ControllerError> {
+        let mut none = BTreeMap::new();
+        let containers = state.containers.get_mut(key).unwrap_or(&mut none);
+        let mut owner = state.owners.remove(key).unwrap_or_else(|| {
+            let own = containers.values().filter(|(is_own, _)| *is_own);
+            ServiceOwner::restore(own.map(|(_, claim)| claim))
+        });
+        owner.handle_claims(service, containers.values().map(|(_, claim)| claim), now);
+        if owner.is_known() {
+            state.owners.insert(key.clone(), owner.clone());
+        }
+        if owner.is_absent() {
+            state.waiting.insert(key.clone());
+        }
+        for (id, (is_own, claim)) in containers {
+            if !*is_own || owner.label(claim) == claim.owner() {
+                continue;
+            }
+            let label = owner.label(claim).map(str::to_owned);
+            let change = |endpoint: &mut _| {
+                let Some(mut stored) = properties::record(endpoint, CONTAINER_LABELS) else {
+                    return;
+                };
+                match label.clone() {
+                    Some(project) => stored.insert(labels::OWNER.to_owned(), project),
+                    None => stored.remove(labels::OWNER),
+                };
+                properties::set_record(endpoint, CONTAINER_LABELS, Some(&stored));
+            };
+            Box::pin(self.endpoints.change_entries(key.0, *id, change)).await?;
+            claim.set_owner(label);
+        }
+        Ok(())
+    }
+
+    /// Defines a service as a command does, unless the same labels were refused recently.
+    async fn apply_labels(
+        &self,
+        state: &mut LabelledServices,
+        key: &ServiceKey,
+        existing: Option<ServiceSpec>,
+        spec: &ServiceSpec,
+    ) -> Result<(), ControllerError> {
+        let network = self.context.network_by_id(key.0).await?;
+        let name = &key.1;
+        let refused = match state.refused.remove(key).filter(|last| last.spec == *spec) {
+            Some(last) if last.retry_at.is_none_or(|at| Instant::now() < at) => last,
+            last => {
+                let change = change_of(&network, name, existing.clone(), Some(spec.clone()));
+                let error = match Box::pin(self.define(&network, change, false)).await {
+                    Ok(_) => {
+                        tracing::info!(network = %network.name, service = %name, "service of labels defined");
+                        return Ok(());
+                    }
+                    // Another node was faster. Its change causes the next decision.
+                    Err(DefineError::Refused(_)) if self.has_changed(key, &existing).await? => {
+                        return Ok(());
+                    }
+                    Err(error) => error,
+                };
+                RefusedLabels::new(&network.name, name, spec, error, last)
+            }
+        };
+        state.failed.insert(key.clone(), refused.warning.clone());
+        state.waiting.extend(refused.retry_at.map(|_| key.clone()));
+        state.refused.insert(key.clone(), refused);
+        Ok(())
+    }
+}
+
+impl RefusedLabels {
+    fn new(
+        network: &Name,
+        service: &Name,
+        spec: &ServiceSpec,
+        error: DefineError,
+        last: Option<Self>,
+    ) -> Self {
+        let is_reverted = matches!(error, DefineError::Reverted(_));
+        let error = ControllerError::from(error);
+        // Other failures, such as a missing leader, have asked no node.
+        let delay = match last {
+            Some(last)
+                if matches!(
+                    error,
+                    ControllerError::Service(ServiceError::NotInEffect { .. })
+                ) =>
+            {
+                REFUSED_RETRY_MAX.min(last.delay * 2)
+            }
+            Some(_) | None => RETRY,
+        };
+        let error = error.to_string();
+        // A node of release 0.3.0 would take the port at an attempt while its program restarts.
+        let needs_command = is_reverted && error.contains(IN_USE);
+        let hint = retry_hint(network, service);
+        Self {
+            spec: spec.clone(),
+            warning: format!("the labels of service {service} have no effect yet: {error}; {hint}"),
+            delay,
+            retry_at: (!needs_command).then(|| Instant::now() + delay),
+        }
+    }
+}
+
+/// Returns why the labels of a container of this node do not apply to an existing service.
+fn warning(
+    name: &Name,
+    service: &ServiceSpec,
+    step: LabelStep<'_>,
+    containers: &BTreeMap<EndpointId, (bool, ServiceClaim)>,
+) -> Option<String> {
+    let label = labels::SERVICE;
+    let has_conflict = containers.values().any(|(is_own, claim)| {
+        *is_own && claim.is_overruled(Some(service)) && claim.contradicts(service)
+    });
+    if has_conflict || step == LabelStep::Conflict {
+        return Some(format!(
+            "the labels of a container of this node differ from service {name}, which keeps its ports while other containers have them: use the same labels on all hosts, or another name in the label {label}; `weft service ls` shows the ports"
+        ));
+    }
+    let is_excluded =
+        !matches!(step, LabelStep::Put(_)) && has_excluded_container(name, service, containers);
+    is_excluded.then(|| format!(
+        "a container of this node is no backend of service {name}, because another Compose project has that name: set the label {label} to another name, or to this one to share the service"
+    ))
+}
+
+/// Returns whether a container of this node names a service from labels, and is not among its backends.
+fn has_excluded_container(
+    service: &Name,
+    spec: &ServiceSpec,
+    containers: &BTreeMap<EndpointId, (bool, ServiceClaim)>,
+) -> bool {
+    let all = || containers.values().map(|(is_own, claim)| (*is_own, claim));
+    let backends = claims::backends(service.as_str(), spec, all());
+    let own_backends = backends.into_iter().filter(|is_own| *is_own).count();
+    spec.from_labels && own_backends < all().filter(|(is_own, _)| *is_own).count()
 }
 
 impl LabelledServices {
@@ -206,6 +353,9 @@ impl LabelledServices {
         };
         let containers = self.containers.entry(key.clone()).or_default();
         containers.remove(&endpoint);
+        if !containers.values().any(|(is_own, _)| *is_own) {
+            self.refused.remove(&key);
+        }
         if containers.is_empty() {
             self.containers.remove(&key);
         }

@@ -1,11 +1,13 @@
 //! Services: the leader stores them, and every node balances the connections of its own clients.
 
 mod balancers;
+mod define;
 mod discovery;
 mod effect;
 mod hosts;
 mod labelled;
-pub(crate) mod port_users;
+mod port_guard;
+pub mod port_users;
 mod published;
 mod view;
 
@@ -22,36 +24,37 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(crate) use self::effect::EffectQuery;
 pub use self::view::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend,
 };
-use self::{balancers::Balancers, hosts::Hosts};
+use self::{balancers::Balancers, define::change_of, hosts::Hosts};
+pub(crate) use self::{effect::EffectQuery, port_guard::PortQuery};
+use weft_core::{
+    allocator::{Action, AllocatorError, ServiceChange},
+    model::{
+        Name, NetworkId, NetworkRecord, NodeId, Port, PortError, PortProtocol, ServiceRecord,
+        ServiceSpec,
+    },
+    netdb::SyncState,
+    overlay::{ComparedItem, TunnelSettings},
+    services::{lower_case, ports::PortPolicy},
+    tables::SERVICES,
+    watch::EntryScope,
+};
+use weft_dataplane::{Dataplane, OpenSandbox};
+use weft_dns::InstalledRoutes;
+use weft_raft::Raft;
+use weft_transport::Handle;
+
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, Faults, MemberDirectory,
     ServiceError, UpdateEndpoint, addresses,
+    cluster::ClusterClient,
     context::{local_store::LocalStore, propose},
     endpoints::host_guard::HostGuard,
     ipam::NetworkIpam,
     members::faults::FaultTable,
     status::OVERLAY,
-};
-use crate::{
-    core::{
-        allocator::{Action, AllocatorError, ServiceChange},
-        model::{
-            Name, NetworkId, NetworkRecord, NodeId, Port, PortProtocol, ServiceRecord, ServiceSpec,
-        },
-        netdb::SyncState,
-        overlay::{ComparedItem, TunnelSettings},
-        services::lower_case,
-        tables::SERVICES,
-        watch::EntryScope,
-    },
-    dataplane::{Dataplane, OpenSandbox},
-    dns::InstalledRoutes,
-    raft::Raft,
-    runtime::{Handle, streams::Dialer},
 };
 
 /// How long a node waits for the entries of other nodes, before it replaces the kernel state of its previous run.
@@ -62,6 +65,11 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 3;
 /// Interval at which the connections of a drained endpoint are counted. The first one lets other nodes change their maps.
 const COUNT_EVERY: Duration = Duration::from_millis(150);
+/// Maximum number of ports that a host allows, so that its record fits into one entry. A request with more is rejected.
+const ALLOWED_MAX: usize = 16_000;
+
+/// A network and the name of one of its services.
+type ServiceKey = (NetworkId, Name);
 
 /// Creates, lists and removes services, and joins this host to networks.
 #[derive(Clone)]
@@ -69,7 +77,7 @@ pub struct Services {
     context: Context,
     handle: Handle,
     raft: Raft,
-    dialer: Dialer,
+    cluster: Arc<ClusterClient>,
     store: LocalStore,
     members: Arc<MemberDirectory>,
     addresses: Arc<AddressLeases>,
@@ -123,7 +131,7 @@ impl Services {
             context: context.clone(),
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
-            dialer: parts.dialer.clone(),
+            cluster: Arc::new(ClusterClient::new(parts, context)),
             members: Arc::new(members.clone()),
             addresses: Arc::new(addresses.clone()),
             endpoints: Arc::new(endpoints.clone()),
@@ -136,8 +144,15 @@ impl Services {
     }
 
     /// Lets this node program the kernel. Must be called before the controller runs.
-    pub(crate) fn configure(&self, dataplane: Arc<dyn Dataplane>, dns_ttl: Duration) {
+    #[doc(hidden)]
+    pub fn configure(&self, dataplane: Arc<dyn Dataplane>, dns_ttl: Duration) {
         self.kernel.settings.get_or_init(|| (dataplane, dns_ttl));
+    }
+
+    /// Sets the ports that this node may publish. Must be called before the controller runs.
+    #[doc(hidden)]
+    pub fn set_port_policy(&self, policy: PortPolicy) {
+        self.hosts.set_port_policy(policy);
     }
 
     /// Creates a service, and waits until it works on all live nodes. If it does not, removes it again.
@@ -149,6 +164,20 @@ impl Services {
         let (this, network) = (self.clone(), self.context.network(network).await?);
         let created = async move { this.create_now(&network, request).await };
         self.context.run_to_completion(created).await
+    }
+
+    /// Lets all live nodes try the ports of a service again that other programs have used, and waits until it works. Creates or
+    /// changes it if its labels were refused.
+    pub async fn retry(&self, network: &str, name: &str) -> Result<Service, ControllerError> {
+        let this = self.clone();
+        let name = name.to_owned();
+        let network = self.context.network(network).await?;
+        let retried = async move {
+            let record = this.retry_now(&network, &name).await?;
+            let nodes = this.context.admitted_names().await?;
+            Ok(this.view(&network, record, &nodes).await)
+        };
+        self.context.run_to_completion(retried).await
     }
 
     /// Lists the services of one network, or of all.
@@ -181,8 +210,8 @@ impl Services {
         let network = self.context.network(network).await?;
         self.confirm().await?;
         let record = self.find(&network, name).await?;
-        let removed = self.commit(&network, &record.name, Some(record.spec), None, &[]);
-        removed.await?;
+        let change = change_of(&network, &record.name, Some(record.spec), None);
+        self.commit(&network, change).await?;
         let outcome = format!(
             "service {} was removed, but not from all nodes yet",
             record.name
@@ -230,6 +259,12 @@ impl Services {
     ) -> Result<JoinedHost, ControllerError> {
         let network = self.context.ready_network(network).await?;
         check_driver(&network)?;
+        if request.allow.len() > ALLOWED_MAX {
+            return Err(ControllerError::Named {
+                text: format!("a host can allow at most {ALLOWED_MAX} ports"),
+                error: Box::new(ServiceError::from(PortError::TooMany).into()),
+            });
+        }
         self.check_own_ports(request.allow.iter().copied()).await?;
         let hosts = self.hosts.clone();
         let joined = async move { hosts.join(&network, request).await };
@@ -254,6 +289,7 @@ impl Services {
     pub(crate) fn faults(&self) -> Faults {
         let mut faults = self.hosts.faults.all();
         faults.problems.extend(self.balancers.problems());
+        faults.warnings.extend(self.balancers.warnings());
         faults.warnings.extend(self.faults.all().warnings);
         faults
     }
@@ -271,27 +307,11 @@ impl Services {
             sticky: request.sticky,
             from_labels: false,
         };
-        let created = self.commit(network, &name, None, Some(spec), &request.addresses);
-        created.await?;
-        let record = self.find(network, name.as_str()).await?;
-        let key = (network.id, name.clone());
-        let query = EffectQuery::Service(key.clone(), Some(record.clone()));
-        let outcome = || format!("service {name} was not created");
-        if let Err(failure) = self.ask_nodes(&query, outcome).await {
-            if let Err(error) = self
-                .commit(network, &name, Some(record.spec), None, &[])
-                .await
-            {
-                let text = format!("{failure}; it could not be removed again: {error}");
-                let error = Box::new(error);
-                return Err(ControllerError::Named { text, error });
-            }
-            // The first failure is reported.
-            let _ = self
-                .ask_nodes(&EffectQuery::Service(key, None), outcome)
-                .await;
-            return Err(failure);
-        }
+        let change = ServiceChange {
+            addresses: request.addresses,
+            ..change_of(network, &name, None, Some(spec))
+        };
+        let record = self.define(network, change, true).await?;
         tracing::info!(network = %network.name, service = %name, "service created");
         Ok(self
             .view(network, record, &self.context.admitted_names().await?)
@@ -302,19 +322,10 @@ impl Services {
     async fn commit(
         &self,
         network: &NetworkRecord,
-        name: &Name,
-        was: Option<ServiceSpec>,
-        spec: Option<ServiceSpec>,
-        wanted: &[IpAddr],
+        mut change: ServiceChange,
     ) -> Result<(), ControllerError> {
-        addresses::requests(network, wanted)?;
-        let mut change = ServiceChange {
-            network: network.id,
-            name: name.clone(),
-            was,
-            spec,
-            addresses: wanted.to_vec(),
-        };
+        let name = change.name.clone();
+        let wanted = change.addresses.clone();
         for attempt in 1.. {
             self.check(network, &change).await?;
             match propose(&self.raft, Action::ChangeService(change.clone())).await {
@@ -336,7 +347,7 @@ impl Services {
                 Err(ControllerError::Refused(
                     AllocatorError::NoFreeAddress(_) | AllocatorError::AddressLeased { .. },
                 )) if attempt < ATTEMPTS => {
-                    change.addresses = Box::pin(self.addresses.unlease(network, wanted)).await?;
+                    change.addresses = Box::pin(self.addresses.unlease(network, &wanted)).await?;
                 }
                 Err(error) => return Err(self.context.with_names(error).await),
             }
@@ -352,6 +363,7 @@ impl Services {
         let Some(spec) = &change.spec else {
             return Ok(());
         };
+        addresses::requests(network, &change.addresses)?;
         check_driver(network)?;
         if NetworkIpam::of(network).is_some() {
             return Err(unsupported(

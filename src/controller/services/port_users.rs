@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
-use crate::core::model::Port;
+use weft_core::model::Port;
 
 /// Returns the name and the id of a process with a socket on this port. It blocks.
-pub(crate) fn find(port: Port) -> Option<String> {
+pub fn find(port: Port) -> Option<String> {
     let tables = ["", "6"].map(|family| format!("/proc/self/net/{}{family}", port.protocol));
     let tables = tables.map(|path| fs::read_to_string(path).unwrap_or_default());
     let local_port = format!(":{:04X}", port.number);

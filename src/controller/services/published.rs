@@ -17,15 +17,10 @@ use nix::sys::socket::{
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream, UdpSocket},
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{sleep, timeout},
 };
-
-use super::port_users;
-use crate::{
-    controller::ServiceError,
-    core::model::{Name, NetworkId, Port, PortProtocol, ServiceRecord},
-};
+use weft_core::model::{Name, NetworkId, Port, PortProtocol, ServiceRecord};
 
 /// Maximum number of local clients of a socket. Further connections wait, and datagrams of further senders are dropped.
 const CLIENTS_MAX: usize = 1_024;
@@ -47,16 +42,15 @@ struct PortTarget {
 }
 
 impl PublishedPorts {
-    /// Opens the ports of these services, and closes all others. Returns the services with a port that cannot be opened.
-    pub(super) async fn set(
-        &mut self,
-        services: &[ServiceRecord],
-    ) -> BTreeMap<(NetworkId, Name), ServiceError> {
+    /// Opens the ports of these services, and closes all others. Returns the ports that cannot be opened.
+    pub(super) async fn set(&mut self, services: &[ServiceRecord]) -> BTreeMap<Port, io::Error> {
         let wanted: BTreeMap<Port, PortTarget> = services.iter().flat_map(targets).collect();
         let stale = self
             .0
             .extract_if(.., |port, (target, _)| wanted.get(port) != Some(target));
-        for (_, (_, mut tasks)) in stale.collect::<Vec<_>>() {
+        let mut closed = BTreeSet::new();
+        for (port, (_, mut tasks)) in stale.collect::<Vec<_>>() {
+            closed.insert(port);
             tasks.shutdown().await;
         }
         let mut failed = BTreeMap::new();
@@ -68,17 +62,24 @@ impl PublishedPorts {
                 Ok(tasks) => {
                     entry.insert((target, tasks));
                 }
+                // The tasks of UDP clients end later, and have the previous socket until then.
+                Err(_) if closed.contains(&port) => {
+                    failed.insert(port, io::ErrorKind::ResourceBusy.into());
+                }
                 Err(error) => {
-                    let user = spawn_blocking(move || port_users::find(port))
-                        .await
-                        .ok()
-                        .flatten();
-                    let by = user.unwrap_or_else(|| format!("an unknown program ({error})"));
-                    failed.insert(target.service, ServiceError::PortInUse { port, by });
+                    failed.insert(port, error);
                 }
             }
         }
         failed
+    }
+
+    /// Checks that a port is open already, or could be opened at these addresses.
+    pub(super) fn probe(&self, port: Port, on: &BTreeSet<IpAddr>) -> io::Result<()> {
+        if self.0.contains_key(&port) {
+            return Ok(());
+        }
+        bind_all(port, on).map(drop)
     }
 
     /// Returns the open ports of a network, each with its addresses.
@@ -102,21 +103,25 @@ fn targets(service: &ServiceRecord) -> impl Iterator<Item = (Port, PortTarget)> 
     })
 }
 
+fn bind_all(port: Port, on: &BTreeSet<IpAddr>) -> io::Result<Vec<OwnedFd>> {
+    if !on.is_empty() {
+        return on.iter().map(|address| bound(*address, port)).collect();
+    }
+    let socket = match bound(Ipv6Addr::UNSPECIFIED.into(), port) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            bound(Ipv4Addr::UNSPECIFIED.into(), port)?
+        }
+        both_families => both_families?,
+    };
+    Ok(vec![socket])
+}
+
 fn open(port: Port, target: &PortTarget) -> io::Result<JoinSet<()>> {
-    let mut sockets = Vec::new();
-    for address in &target.on {
-        sockets.push(bound(*address, port)?);
-    }
-    if target.on.is_empty() {
-        sockets.push(match bound(Ipv6Addr::UNSPECIFIED.into(), port) {
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                bound(Ipv4Addr::UNSPECIFIED.into(), port)?
-            }
-            both_families => both_families?,
-        });
-    }
     let mut tasks = JoinSet::new();
-    for socket in sockets {
+    for socket in bind_all(port, &target.on)? {
+        if port.protocol == PortProtocol::Tcp {
+            listen(&socket, Backlog::MAXCONN)?;
+        }
         match port.protocol {
             PortProtocol::Tcp => tasks.spawn(pass_tcp(
                 TcpListener::from_std(socket.into())?,
@@ -160,9 +165,6 @@ fn bound(address: IpAddr, port: Port) -> io::Result<OwnedFd> {
         socket.as_raw_fd(),
         &SockaddrStorage::from(SocketAddr::new(address, port.number)),
     )?;
-    if is_tcp {
-        listen(&socket, Backlog::MAXCONN)?;
-    }
     Ok(socket)
 }
 

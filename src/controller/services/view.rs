@@ -4,11 +4,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_core::model::{EndpointId, Name, Port, PortMapping, ServiceSpec};
 
-use crate::{
-    controller::Applied,
-    core::model::{EndpointId, Name, Port, PortMapping, ServiceSpec},
-};
+use crate::Applied;
 
 /// `POST /v1/networks/{network}/services`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -45,7 +43,7 @@ pub struct Service {
     /// Its ports.
     #[serde(flatten)]
     pub spec: ServiceSpec,
-    /// The endpoints with its name.
+    /// The endpoints with its name; for a service from labels, those with its labels.
     pub backends: Vec<ServiceBackend>,
 }
 

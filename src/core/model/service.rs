@@ -74,7 +74,7 @@ pub struct ServiceRecord {
 }
 
 /// Why an endpoint gets no new connections of services. A ready endpoint has no record.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct ReadinessRecord {
     /// Its health check fails, or has not succeeded yet.
     pub is_unhealthy: bool,

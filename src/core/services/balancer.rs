@@ -5,13 +5,14 @@ use std::{
     net::IpAddr,
 };
 
-use super::{SlotRange, hosts::is_host, slots};
+use super::{SlotRange, claims::ServiceClaim, hosts::is_host, slots};
 use crate::{
     model::{
         EndpointId, EndpointRecord, Family, Key, Mac, Name, NodeId, PortMapping, ReadinessRecord,
         ServiceRecord, TableName, Value,
     },
-    tables::{DNS_NAMES, ENDPOINTS, NAMES, READINESS, TableKey},
+    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint},
+    tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, TableKey},
 };
 
 /// An entry of a set or map in the kernel.
@@ -68,9 +69,7 @@ pub struct Balancer {
     services: BTreeMap<Name, ServiceRecord>,
     /// The services with published ports.
     published: BTreeSet<Name>,
-    endpoints: BTreeMap<EndpointId, KnownEndpoint>,
-    /// Index of `endpoints` by their names in lower case.
-    by_name: BTreeMap<Name, BTreeSet<EndpointId>>,
+    endpoints: EndpointNameIndex,
     hosts: BTreeMap<NodeId, EndpointRecord>,
     /// The services that may differ from `applied`.
     changed: BTreeSet<Name>,
@@ -80,14 +79,6 @@ pub struct Balancer {
     applied_hosts: BTreeSet<BalancerEntry>,
     /// The number of services of each backend.
     applied_backends: BTreeMap<IpAddr, usize>,
-}
-
-#[derive(PartialEq, Eq, Debug, Default)]
-struct KnownEndpoint {
-    record: Option<(NodeId, EndpointRecord)>,
-    short_names: Vec<Name>,
-    long_names: Vec<Name>,
-    readiness: ReadinessRecord,
 }
 
 #[derive(Debug)]
@@ -141,27 +132,30 @@ impl Balancer {
         };
         if ENDPOINTS.is(table) {
             let record = value.and_then(|value| ENDPOINTS.read_record(value).ok());
-            self.handle_record(owner, id, record);
+            self.handle_record(owner, id, record.filter(|record| record.id == id));
         } else if NAMES.is(table) {
             let record = value.and_then(|value| NAMES.read_record(value).ok());
-            let names = record.iter().flat_map(|it| &it.names);
-            let names = names.filter_map(|it| lower_case(it.as_str())).collect();
-            self.update(id, |endpoint| endpoint.short_names = names);
+            let names = record.map(|record| record.names).unwrap_or_default();
+            self.update(id, |index| index.set_aliases(id, AliasKind::Short, &names));
         } else if DNS_NAMES.is(table) {
             let record = value.and_then(|value| DNS_NAMES.read_record(value).ok());
-            let names = record.iter().flat_map(|it| &it.names);
-            let names = names.filter_map(|it| lower_case(it.as_str())).collect();
-            self.update(id, |endpoint| endpoint.long_names = names);
+            let names = record.map(|record| record.names).unwrap_or_default();
+            self.update(id, |index| index.set_aliases(id, AliasKind::Long, &names));
         } else if READINESS.is(table) {
             let record = value.and_then(|value| READINESS.read_record(value).ok());
-            self.update(id, |it| it.readiness = record.unwrap_or_default());
+            self.update(id, |index| {
+                index.set_readiness(id, record.unwrap_or_default());
+            });
+        } else if CONTAINER_LABELS.is(table) {
+            let labels = value.and_then(|value| CONTAINER_LABELS.read_record(value).ok());
+            let claim = labels.as_ref().and_then(ServiceClaim::read);
+            self.update(id, |index| index.set_claim(id, claim));
         }
     }
 
     /// Removes all endpoints, before their entries are listed again.
     pub fn clear_endpoints(&mut self) {
-        self.endpoints.clear();
-        self.by_name.clear();
+        self.endpoints = EndpointNameIndex::default();
         self.hosts.clear();
         self.have_hosts_changed = true;
         self.changed.extend(self.services.keys().cloned());
@@ -187,18 +181,29 @@ impl Balancer {
         self.hosts.get(&node)
     }
 
-    /// Returns the endpoints with the name of a service.
+    /// Returns the endpoints with the name of a service. For a service from labels, only those with its [claim](super::claims).
     pub fn backends(&self, service: &Name) -> impl Iterator<Item = Backend<'_>> {
-        let ids = self.by_name.get(service).into_iter().flatten();
-        ids.filter_map(|id| {
-            let endpoint = self.endpoints.get(id)?;
-            let (node, record) = endpoint.record.as_ref()?;
-            Some(Backend {
-                node: *node,
-                record,
-                readiness: endpoint.readiness,
-            })
-        })
+        let chosen = match self.services.get(service) {
+            Some(record) => self.endpoints.backends(record),
+            None => self.named(service),
+        };
+        chosen.into_iter().filter_map(Backend::of)
+    }
+
+    /// Returns all endpoints with the name of a service. Their replies are routed, because a node of release 0.3.0 selects any of them.
+    pub fn routed(&self, service: &Name) -> impl Iterator<Item = Backend<'_>> {
+        self.named(service).into_iter().filter_map(Backend::of)
+    }
+
+    /// Returns the endpoints that have lost a name to a service from labels, because they have no labels for it.
+    pub fn hidden(&self, service: &Name) -> impl Iterator<Item = Backend<'_>> {
+        let record = self.services.get(service);
+        let is_from_labels = record.is_some_and(|record| record.spec.from_labels);
+        let hidden = self.named(service).into_iter().filter(move |endpoint| {
+            let claim = endpoint.claim;
+            is_from_labels && claim.is_none_or(|claim| claim.service() != service)
+        });
+        hidden.filter_map(Backend::of)
     }
 
     /// Returns the services that may have changed since the last [`Self::take_change`].
@@ -242,42 +247,38 @@ impl Balancer {
             .collect()
     }
 
-    fn handle_record(&mut self, owner: NodeId, id: EndpointId, record: Option<EndpointRecord>) {
-        if !is_host(owner, id) {
-            return self.update(id, |it| it.record = record.map(|record| (owner, record)));
-        }
-        match record {
-            Some(record) => self.hosts.insert(owner, record),
-            None => self.hosts.remove(&owner),
-        };
-        self.have_hosts_changed = true;
+    fn named(&self, name: &Name) -> Vec<IndexedEndpoint<'_>> {
+        self.endpoints.containers(name.as_str(), ALL_NETWORKS)
     }
 
-    fn update(&mut self, id: EndpointId, change: impl FnOnce(&mut KnownEndpoint)) {
-        let mut endpoint = self.endpoints.remove(&id).unwrap_or_default();
-        let before = endpoint.names();
-        change(&mut endpoint);
-        let after = endpoint.names();
-        for name in before.union(&after) {
-            let named = self.by_name.entry(name.clone()).or_default();
-            match after.contains(name) {
-                true => named.insert(id),
-                false => named.remove(&id),
+    fn handle_record(&mut self, owner: NodeId, id: EndpointId, record: Option<EndpointRecord>) {
+        if is_host(owner, id) {
+            match &record {
+                Some(record) => self.hosts.insert(owner, record.clone()),
+                None => self.hosts.remove(&owner),
             };
-            if named.is_empty() {
-                self.by_name.remove(name);
-            }
-            if self.services.contains_key(name) {
-                self.changed.insert(name.clone());
-            }
+            self.have_hosts_changed = true;
         }
-        if endpoint != KnownEndpoint::default() {
-            self.endpoints.insert(id, endpoint);
+        self.update(id, |index| match record {
+            Some(record) => index.put_record(Some(owner), record),
+            None => index.remove_record(id),
+        });
+    }
+
+    /// Changes an endpoint, and marks the services with its former and its new names as changed.
+    fn update(&mut self, id: EndpointId, change: impl FnOnce(&mut EndpointNameIndex)) {
+        let before = self.endpoints.names(id);
+        change(&mut self.endpoints);
+        for name in before.union(&self.endpoints.names(id)) {
+            if let Some((service, _)) = self.services.get_key_value(name.as_str()) {
+                self.changed.insert(service.clone());
+            }
         }
     }
 
     fn compute(&self, record: &ServiceRecord, before: Option<&AppliedService>) -> AppliedService {
         let backends: Vec<Backend<'_>> = self.backends(&record.name).collect();
+        let routed: Vec<Backend<'_>> = self.routed(&record.name).collect();
         let range = SlotRange::of(backends.len(), record.spec.sticky);
         let addresses = |backend: &Backend<'_>| backend.record.addresses().map(|it| it.0.addr());
         let slots = record.addresses.iter().map(|service| {
@@ -297,7 +298,7 @@ impl Balancer {
         });
         AppliedService {
             record: record.clone(),
-            backends: backends.iter().flat_map(addresses).collect(),
+            backends: routed.iter().flat_map(addresses).collect(),
             slots: slots.collect(),
         }
     }
@@ -328,14 +329,13 @@ impl Balancer {
     }
 }
 
-impl KnownEndpoint {
-    /// Returns its names in lower case; empty until its record has arrived.
-    fn names(&self) -> BTreeSet<Name> {
-        let Some((_, record)) = &self.record else {
-            return BTreeSet::new();
-        };
-        let aliases = self.short_names.iter().chain(&self.long_names).cloned();
-        aliases.chain(lower_case(record.name.as_str())).collect()
+impl<'a> Backend<'a> {
+    fn of(endpoint: IndexedEndpoint<'a>) -> Option<Self> {
+        Some(Self {
+            node: endpoint.node?,
+            record: endpoint.record,
+            readiness: endpoint.readiness,
+        })
     }
 }
 

@@ -2,9 +2,12 @@
 //!
 //! **Invariant:** a label is only ever a string of a document. Both programs reject a whole document for one invalid key, so a container
 //! with unknown or invalid labels is left out.
+//!
+//! **Invariant:** the servers of a service of Traefik are in one network, and only routers of that network refer to it. Containers
+//! with different routers for a service do not share it, because one router may lack the authentication of another.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
@@ -52,7 +55,7 @@ pub struct PrometheusTarget {
 }
 
 /// A part of Traefik's dynamic configuration.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(untagged)]
 pub enum TraefikValue {
     /// A string, a number or a boolean: Traefik converts it.
@@ -64,12 +67,21 @@ pub enum TraefikValue {
 }
 
 /// The routers and services of one container, by name.
-#[derive(Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct TraefikLabels {
     routers: BTreeMap<String, TraefikValue>,
     /// The scheme and the port of each service.
     services: BTreeMap<String, (Option<String>, Option<u16>)>,
+    /// The network through which Traefik should reach the container.
+    network: Option<String>,
 }
+
+/// For each name in the document, the different definitions that containers have.
+struct TraefikVariants<T>(BTreeMap<String, BTreeSet<T>>);
+
+/// For each name of a router, or of a service, the networks that have it.
+#[derive(Default)]
+struct TraefikNames<'a>(BTreeMap<&'a str, BTreeSet<&'a Name>>);
 
 /// Returns why these labels have no effect in a document.
 pub fn check(labels: &ContainerLabels) -> Result<(), DiscoveryError> {
@@ -83,6 +95,10 @@ pub fn prometheus(endpoints: &[LabelledEndpoint]) -> Vec<PrometheusTarget> {
         let port = prometheus_port(&endpoint.labels).ok()??;
         let mut labels = BTreeMap::new();
         for (key, value) in &endpoint.labels {
+            // Those of Traefik contain password hashes, and Prometheus shows the labels of its targets.
+            if key.to_ascii_lowercase().starts_with("traefik") {
+                continue;
+            }
             let name = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             labels.insert(format!("__meta_weft_label_{name}"), value.clone());
             let special = match key.to_ascii_lowercase().as_str() {
@@ -104,16 +120,49 @@ pub fn prometheus(endpoints: &[LabelledEndpoint]) -> Vec<PrometheusTarget> {
     endpoints.iter().filter_map(target).collect()
 }
 
-/// Returns the HTTP routers and services. Only ready containers are servers. Of two routers with one name, the first is used.
+/// Returns the HTTP routers and services. Only ready containers are servers. A name that several networks have becomes
+/// `NAME:NETWORK`, and one with several definitions in a network gets the suffix `~NUMBER`.
 pub fn traefik(endpoints: &[LabelledEndpoint]) -> TraefikValue {
-    let mut routers = BTreeMap::new();
-    let mut servers: BTreeMap<String, Vec<TraefikValue>> = BTreeMap::new();
-    for endpoint in endpoints.iter().filter(|endpoint| endpoint.is_ready) {
-        let labels = TraefikLabels::read(&endpoint.labels).unwrap_or_default();
-        for (name, router) in labels.routers {
-            routers.entry(name).or_insert(router);
+    let all = one_network_per_container(endpoints);
+    // Containers that are not ready count, so that names do not change with health.
+    let mut router_names = TraefikNames::default();
+    let mut service_names = TraefikNames::default();
+    for (endpoint, labels) in &all {
+        router_names.add(labels.routers.keys(), &endpoint.network);
+        service_names.add(labels.services.keys(), &endpoint.network);
+    }
+    let mut service_variants = TraefikVariants(BTreeMap::new());
+    for (endpoint, labels) in &all {
+        for name in labels.services.keys() {
+            let routers = labels.routers_of(name);
+            if !routers.is_empty() {
+                service_variants.add(service_names.unique(name, &endpoint.network), routers);
+            }
         }
-        for (name, (scheme, port)) in labels.services {
+    }
+    let service_name = |name: &str, network: &Name, labels: &TraefikLabels| {
+        service_variants.unique(
+            service_names.unique(name, network),
+            &labels.routers_of(name),
+        )
+    };
+    let mut router_variants = TraefikVariants(BTreeMap::new());
+    let mut routers = BTreeSet::new();
+    for (endpoint, labels) in &all {
+        for (name, router) in &labels.routers {
+            let name = router_names.unique(name, &endpoint.network);
+            let mut router = router.clone();
+            if let Some(service) = router.service() {
+                router.set_service(service_name(&service, &endpoint.network, labels));
+            }
+            router_variants.add(name.clone(), router.clone());
+            routers.extend(endpoint.is_ready.then_some((name, router)));
+        }
+    }
+    let mut servers: BTreeMap<String, Vec<TraefikValue>> = BTreeMap::new();
+    for (endpoint, labels) in all.iter().filter(|(endpoint, _)| endpoint.is_ready) {
+        for (name, (scheme, port)) in &labels.services {
+            let name = service_name(name, &endpoint.network, labels);
             let address = SocketAddr::new(endpoint.address, port.unwrap_or_default());
             let url = format!("{}://{address}", scheme.as_deref().unwrap_or("http"));
             let mut server = TraefikValue::empty();
@@ -124,6 +173,7 @@ pub fn traefik(endpoints: &[LabelledEndpoint]) -> TraefikValue {
     // Traefik rejects empty objects, except the document itself.
     let mut document = TraefikValue::empty();
     for (name, router) in routers {
+        let name = router_variants.unique(name, &router);
         document.insert(&["http", "routers", &name], router);
     }
     for (name, servers) in servers {
@@ -131,6 +181,31 @@ pub fn traefik(endpoints: &[LabelledEndpoint]) -> TraefikValue {
         document.insert(&path, TraefikValue::List(servers));
     }
     document
+}
+
+/// Reads the labels for Traefik. Of a container in several networks, it keeps the one that they name, or else the first by name.
+fn one_network_per_container(
+    endpoints: &[LabelledEndpoint],
+) -> Vec<(&LabelledEndpoint, TraefikLabels)> {
+    let read =
+        |endpoint: &LabelledEndpoint| TraefikLabels::read(&endpoint.labels).unwrap_or_default();
+    let all: Vec<_> = endpoints.iter().map(read).collect();
+    let mut networks = BTreeMap::new();
+    for (endpoint, labels) in endpoints.iter().zip(&all) {
+        let is_other = labels.network.as_deref() != Some(endpoint.network.as_str());
+        let rank = (is_other, &endpoint.network);
+        let best = networks
+            .entry((&endpoint.node, &endpoint.name, labels))
+            .or_insert(rank);
+        *best = rank.min(*best);
+    }
+    let chosen = endpoints.iter().zip(&all).filter(|(endpoint, labels)| {
+        let best = networks.get(&(&endpoint.node, &endpoint.name, *labels));
+        best.is_some_and(|(_, network)| **network == endpoint.network)
+    });
+    chosen
+        .map(|(endpoint, labels)| (endpoint, labels.clone()))
+        .collect()
 }
 
 fn prometheus_port(labels: &ContainerLabels) -> Result<Option<u16>, DiscoveryError> {
@@ -146,7 +221,45 @@ fn port(text: &str) -> Option<u16> {
     text.trim().parse().ok().filter(|port| *port != 0)
 }
 
+impl<'a> TraefikNames<'a> {
+    fn add(&mut self, names: impl Iterator<Item = &'a String>, network: &'a Name) {
+        for name in names {
+            self.0.entry(name).or_default().insert(network);
+        }
+    }
+
+    /// Returns the name in the document. It is unchanged only if no other network has it, and this one has. No name contains a colon.
+    fn unique(&self, name: &str, network: &Name) -> String {
+        match self.0.get(name) {
+            Some(networks) if networks.iter().eq([&network]) => name.to_owned(),
+            Some(_) | None => format!("{name}:{network}"),
+        }
+    }
+}
+
+impl<T: Ord> TraefikVariants<T> {
+    fn add(&mut self, name: String, definition: T) {
+        self.0.entry(name).or_default().insert(definition);
+    }
+
+    /// Returns the name of one definition. It is unchanged if it has no other, or not this one. No name contains a tilde.
+    fn unique(&self, name: String, definition: &T) -> String {
+        let several = self.0.get(&name).filter(|all| all.len() > 1);
+        match several.and_then(|all| all.iter().position(|other| other == definition)) {
+            Some(index) => format!("{name}~{}", index + 1),
+            None => name,
+        }
+    }
+}
+
 impl TraefikLabels {
+    /// Returns the routers that refer to a service.
+    fn routers_of(&self, service: &str) -> BTreeMap<String, TraefikValue> {
+        let mut routers = self.routers.clone();
+        routers.retain(|_, router| router.service().as_deref() == Some(service));
+        routers
+    }
+
     fn read(labels: &ContainerLabels) -> Result<Self, DiscoveryError> {
         let mut read = Self::default();
         let mut is_enabled = true;
@@ -154,7 +267,10 @@ impl TraefikLabels {
             let lower = key.to_ascii_lowercase();
             let is_known = match lower.split('.').collect::<Vec<_>>()[..] {
                 ["traefik", "enable"] => boolean(value).map(|value| is_enabled = value),
-                ["traefik", "docker" | "swarm", "network"] => Some(()),
+                ["traefik", "docker" | "swarm", "network"] => {
+                    read.network = Some(value.trim().to_owned());
+                    Some(())
+                }
                 ["traefik", "http", kind, name, ref path @ ..] if Name::new(name).is_ok() => {
                     match kind {
                         "routers" => read.add_to_router(name, path, value),
@@ -223,6 +339,25 @@ impl TraefikLabels {
 impl TraefikValue {
     fn empty() -> Self {
         Self::Object(BTreeMap::new())
+    }
+
+    /// Returns the service of a router, unless it names another provider than this one.
+    fn service(&self) -> Option<String> {
+        let Self::Object(fields) = self else {
+            return None;
+        };
+        let Self::Text(service) = fields.get("service")? else {
+            return None;
+        };
+        let lower = service.trim().to_ascii_lowercase();
+        let (name, provider) = lower.split_once('@').unwrap_or((&lower, "http"));
+        (provider == "http").then(|| name.to_owned())
+    }
+
+    fn set_service(&mut self, service: String) {
+        if let Self::Object(fields) = self {
+            fields.insert("service".to_owned(), Self::Text(service));
+        }
     }
 
     /// Adds a value below objects, unless the path has one.

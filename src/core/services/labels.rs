@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::balancer::lower_case;
-use crate::model::{ContainerLabels, Name, NetworkRecord, PortError, PortMapping, ServiceSpec};
+use crate::model::{
+    ContainerLabels, Name, NetworkRecord, PortError, PortMapping, ServiceSpec, UnixMillis,
+};
 
 /// The name of the service of which the container is a backend.
 pub const SERVICE: &str = "weft.service";
@@ -19,6 +21,20 @@ pub const NETWORK: &str = "weft.network";
 const TOO_LARGE: &str = "weft.too-large";
 /// The name of a container's service in its Compose file.
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+/// The name of that file's project.
+const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+/// `True` for a container of `docker compose run`, which has the labels of its service, and another command.
+const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+/// Added for a container of a Compose project with a service: the project.
+pub(super) const PROJECT: &str = "weft.compose.project";
+/// Added with it if the name of the service is that in the Compose file.
+pub(super) const DEFAULT_NAME: &str = "weft.compose.default-name";
+/// Added with it: the time at which the node of the container has received these labels.
+pub(super) const SINCE: &str = "weft.compose.since";
+/// Added by the node of the container while its service [belongs](super::claims) to another project: that project.
+pub const OWNER: &str = "weft.compose.owner";
+/// Maximum number of characters of a project's name that are replicated and compared.
+const PROJECT_MAX: usize = 255;
 /// The option of a network with the prefixes of further labels to replicate, separated by commas. Others may contain secrets.
 pub const LABELS_OPTION: &str = "weft.labels";
 /// Maximum length of the replicated keys and values of a container, in bytes. Beyond it, none is replicated, and the status shows that.
@@ -56,10 +72,11 @@ pub enum LabelStep<'a> {
 
 /// Returns the labels of a container that the nodes of a network receive.
 pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -> ContainerLabels {
-    if all
-        .get(NETWORK)
-        .is_some_and(|it| it != network.name.as_str())
-    {
+    let is_excluding = |(key, value): (&String, &String)| {
+        (key.eq_ignore_ascii_case(NETWORK) && value.trim() != network.name.as_str())
+            || (key == COMPOSE_ONE_OFF && value.eq_ignore_ascii_case("true"))
+    };
+    if all.iter().any(is_excluding) {
         return ContainerLabels::new();
     }
     let prefixes = network.options.get(LABELS_OPTION).into_iter();
@@ -70,10 +87,13 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
         let lower = key.to_ascii_lowercase();
         if [SERVICE, PUBLISH, PORTS, STICKY].contains(&lower.as_str()) {
             chosen.insert(lower, value.trim().to_owned());
-        } else if prefixes.iter().any(|prefix| lower.starts_with(prefix)) {
+        } else if prefixes.iter().any(|prefix| lower.starts_with(prefix))
+            && ![PROJECT, DEFAULT_NAME, SINCE, OWNER].contains(&lower.as_str())
+        {
             chosen.insert(key.clone(), value.clone());
         }
     }
+    let has_default_name = !chosen.contains_key(SERVICE);
     if [PUBLISH, PORTS, STICKY]
         .iter()
         .any(|it| chosen.contains_key(*it))
@@ -86,10 +106,38 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
         .iter()
         .map(|(key, value)| key.len() + value.len())
         .sum();
-    match length <= LABELS_MAX {
-        true => chosen,
-        false => [(TOO_LARGE.to_owned(), String::new())].into(),
+    if length > LABELS_MAX {
+        return [(TOO_LARGE.to_owned(), String::new())].into();
     }
+    if let Some(project) = all.get(COMPOSE_PROJECT)
+        && chosen.contains_key(SERVICE)
+    {
+        chosen.insert(
+            PROJECT.to_owned(),
+            project.chars().take(PROJECT_MAX).collect(),
+        );
+        chosen.extend(has_default_name.then(|| (DEFAULT_NAME.to_owned(), String::new())));
+    }
+    chosen
+}
+
+/// Returns the result of [`replicated`] with the time since which the container has a service; `None` if the stored labels are the same.
+pub fn changed(
+    mut stored: ContainerLabels,
+    mut chosen: ContainerLabels,
+    now: UnixMillis,
+) -> Option<ContainerLabels> {
+    let since = stored.remove(SINCE);
+    let owner = stored.remove(OWNER);
+    if stored == chosen {
+        return None;
+    }
+    if chosen.contains_key(PROJECT) {
+        chosen.insert(SINCE.to_owned(), since.unwrap_or_else(|| now.0.to_string()));
+        let owner = owner.filter(|_| stored.get(SERVICE) == chosen.get(SERVICE));
+        chosen.extend(owner.map(|owner| (OWNER.to_owned(), owner)));
+    }
+    Some(chosen)
 }
 
 /// Returns the service that replicated labels define, if any.
@@ -139,21 +187,27 @@ pub fn decide<'a, K>(
     if labelled.is_empty() && existing.from_labels {
         return LabelStep::Remove;
     }
-    let agrees = |spec: &ServiceSpec| {
-        (&spec.ports, &spec.publish, spec.sticky)
-            == (&existing.ports, &existing.publish, existing.sticky)
-    };
-    let is_plain =
-        |spec: &ServiceSpec| spec.ports.is_empty() && spec.publish.is_empty() && !spec.sticky;
-    let is_replaceable = existing.from_labels && !all().any(|it| agrees(it) && !is_plain(it));
+    let is_replaceable =
+        existing.from_labels && !all().any(|spec| agrees(spec, existing) && !is_plain(spec));
     let is_differing = |spec: &ServiceSpec| {
-        !agrees(spec) && (!is_plain(spec) || (is_replaceable && all().all(is_plain)))
+        !agrees(spec, existing) && (!is_plain(spec) || (is_replaceable && all().all(is_plain)))
     };
     match own.find(|(_, spec)| is_differing(spec)) {
         None => LabelStep::Keep,
         Some((_, spec)) if is_replaceable => LabelStep::Put(spec),
         Some(_) => LabelStep::Conflict,
     }
+}
+
+/// Returns whether labels have the properties of a service, as far as labels can express them.
+pub(super) fn agrees(labelled: &ServiceSpec, service: &ServiceSpec) -> bool {
+    (&labelled.ports, &labelled.publish, labelled.sticky)
+        == (&service.ports, &service.publish, service.sticky)
+}
+
+/// Returns whether labels have only the name of a service.
+pub(super) fn is_plain(labelled: &ServiceSpec) -> bool {
+    labelled.ports.is_empty() && labelled.publish.is_empty() && !labelled.sticky
 }
 
 /// Splits a value at commas and white space.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! records of services (Raft) ─────────────┐
-//! endpoints, their names and readiness ───┴─► Balancer ─► entries of the kernel's maps
+//! endpoints: names, labels, readiness ────┴─► Balancer ─► entries of the kernel's maps
 //! ```
 //!
 //! Each node balances the connections of its own clients. A new connection selects a slot of its service, and each slot belongs to a
@@ -11,9 +11,11 @@
 //! **Invariant:** the entries depend only on the current records, not on their history. So all nodes compute the same ones.
 
 mod balancer;
+pub mod claims;
 pub mod discovery;
 pub mod hosts;
 pub mod labels;
+pub mod ports;
 mod slots;
 
 #[cfg(test)]

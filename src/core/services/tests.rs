@@ -3,19 +3,23 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
+    time::Duration,
 };
 
 use serde_json::json;
 
 use super::{
+    claims::{self, KEPT_FOR, ServiceClaim, ServiceOwner},
     discovery::{self, LabelledEndpoint},
     labels::{self, LabelStep},
+    ports::PortPolicy,
     *,
 };
 use crate::{
     model::{
         ContainerLabels, EndpointId, EndpointRecord, Mac, Name, NetworkId, NetworkRecord, NodeId,
         Port, PortMapping, Prefix, ReadinessRecord, ServiceRecord, ServiceSpec, TableEntry,
+        UnixMillis,
     },
     tables::{ENDPOINTS, READINESS},
 };
@@ -150,12 +154,287 @@ fn container_with_an_unknown_label_does_not_affect_the_document_of_traefik() {
 }
 
 #[test]
+fn router_of_traefik_reaches_only_its_own_network() {
+    let endpoint = |number: u16, network: &str, service: &str, target: &str| LabelledEndpoint {
+        network: name(network),
+        node: "n1".to_owned(),
+        name: name("web"),
+        address: address(number),
+        is_ready: number != 0,
+        labels: texts(&[
+            (&format!("traefik.http.routers.r{number}.service"), target),
+            (
+                &format!("traefik.http.services.{service}.loadbalancer.server.port"),
+                "80",
+            ),
+        ]),
+    };
+    let endpoints = [
+        endpoint(0, "prod", "web", "web"),
+        endpoint(1, "prod", "api", "web"),
+        endpoint(2, "prod", "api", "API@http"),
+        endpoint(3, "test", "Web", "api"),
+        endpoint(4, "test", "web", "api@http"),
+        endpoint(5, "test", "web", "web:prod"),
+        endpoint(6, "test", "web", "api@internal"),
+    ];
+
+    let document = json!(discovery::traefik(&endpoints));
+
+    let routers = document["http"]["routers"].as_object().unwrap().values();
+    let targets: Vec<_> = routers.map(|router| &router["service"]).collect();
+    let expected = [
+        "web:prod",
+        "api",
+        "api:test",
+        "api:test",
+        "web:prod:test",
+        "api@internal",
+    ];
+    assert_eq!(targets, expected);
+    let services = document["http"]["services"].as_object().unwrap();
+    assert!(services.keys().eq(["api", "web:test"]), "{services:?}");
+}
+
+#[test]
+fn targets_of_prometheus_have_no_labels_of_traefik() {
+    let endpoint = LabelledEndpoint {
+        network: name("app"),
+        node: "n1".to_owned(),
+        name: name("web"),
+        address: address(1),
+        is_ready: true,
+        labels: texts(&[
+            ("prometheus.port", "80"),
+            ("traefik.http.middlewares.a.basicauth.users", "secret"),
+            ("Traefik.HTTP.middlewares.b.basicauth.users", "secret"),
+        ]),
+    };
+
+    let document = json!(discovery::prometheus(&[endpoint])).to_string();
+
+    assert!(
+        document.contains("10.0.0.1:80") && !document.contains("secret"),
+        "{document}"
+    );
+}
+
+#[test]
+fn backends_of_labels_are_of_one_project_unless_they_name_the_service() {
+    let network = NetworkRecord {
+        id: NetworkId(1),
+        name: name("app"),
+        driver: name("overlay"),
+        options: texts(&[(labels::LABELS_OPTION, "weft.")]),
+        subnets: Vec::new(),
+    };
+    let claim = |since: u64, project: Option<&str>, own: &[(&str, &str)]| {
+        let mut all = texts(own);
+        if let Some(project) = project {
+            all.insert("com.docker.compose.project".into(), project.into());
+            all.insert("com.docker.compose.service".into(), "web".into());
+        }
+        let chosen = labels::replicated(&network, &name("web"), &all);
+        let stored =
+            labels::changed(ContainerLabels::new(), chosen.clone(), UnixMillis(since)).unwrap();
+        assert_eq!(
+            labels::changed(stored.clone(), chosen, UnixMillis(99)),
+            None
+        );
+        ServiceClaim::read(&stored).unwrap()
+    };
+    let same = ("weft.publish", "80");
+    let other = ("weft.publish", "81");
+    let named = ("weft.service", "WEB");
+    let forged = ("weft.compose.project", "shop");
+    let first = claim(5, Some("shop"), &[same]);
+
+    for (second, is_backend) in [
+        (claim(6, Some("shop"), &[same]), true),
+        (claim(6, Some("shop"), &[other]), true),
+        (claim(6, Some("admin"), &[same]), false),
+        (claim(4, Some("admin"), &[other]), false),
+        (claim(4, Some("admin"), &[named, other]), false),
+        (claim(6, Some("admin"), &[named, same]), true),
+        (claim(4, Some("admin"), &[named]), true),
+        (claim(4, None, &[same]), true),
+        (claim(4, None, &[other, forged]), false),
+        (claim(4, Some("shop"), &[("weft.service", "db")]), false),
+    ] {
+        let both = [(1, &first), (2, &second)].into_iter();
+        let expected = if is_backend { vec![1, 2] } else { vec![1] };
+        assert_eq!(
+            claims::backends("web", first.spec(), both),
+            expected,
+            "{second:?}"
+        );
+    }
+}
+
+#[test]
+fn project_keeps_its_service_until_it_has_been_absent_for_the_limit() {
+    let claim = |project: &str, since: &str| {
+        let labels = texts(&[
+            (labels::SERVICE, "web"),
+            (labels::PUBLISH, "80"),
+            (labels::DEFAULT_NAME, ""),
+            (labels::PROJECT, project),
+            (labels::SINCE, since),
+        ]);
+        ServiceClaim::read(&labels).unwrap()
+    };
+    let (prod, mut staging, restarted) = (
+        claim("prod", "1"),
+        claim("staging", "2"),
+        claim("prod", "3"),
+    );
+    let spec = prod.spec();
+    let mut owner = ServiceOwner::default();
+    owner.handle_claims(Some(spec), [&prod, &staging].into_iter(), Duration::ZERO);
+    staging.set_owner(owner.label(&staging).map(str::to_owned));
+    let mut owner = ServiceOwner::restore([&staging].into_iter());
+
+    for (claims, now, backends, label) in [
+        (vec![&staging], Duration::ZERO, vec![], Some("prod")),
+        (vec![&staging, &restarted], KEPT_FOR, vec![1], Some("prod")),
+        (vec![&staging], KEPT_FOR * 2, vec![], Some("prod")),
+        (vec![&staging], KEPT_FOR * 3, vec![], None),
+    ] {
+        owner.handle_claims(Some(spec), claims.iter().copied(), now);
+        assert_eq!(owner.label(&staging), label);
+        assert_eq!(
+            claims::backends("web", spec, claims.into_iter().enumerate()),
+            backends
+        );
+    }
+    assert!(staging.is_overruled(Some(spec)));
+}
+
+#[test]
+fn labels_do_not_apply_in_another_network_or_to_a_one_off_container() {
+    let network = NetworkRecord {
+        id: NetworkId(1),
+        name: name("app"),
+        driver: name("overlay"),
+        options: texts(&[]),
+        subnets: Vec::new(),
+    };
+
+    for (label, applies) in [
+        (("Weft.Network", "app "), true),
+        (("Weft.Network", "front"), false),
+        (("com.docker.compose.oneoff", "False"), true),
+        (("com.docker.compose.oneoff", "True"), false),
+    ] {
+        let all = texts(&[("weft.service", "web"), label]);
+        let chosen = labels::replicated(&network, &name("web"), &all);
+        assert_eq!(!chosen.is_empty(), applies, "{label:?}");
+    }
+}
+
+#[test]
+fn endpoint_without_labels_is_routed_and_reported_but_has_no_slot() {
+    let mut balancer = balancer(0..1);
+    let mut record = balancer.services()[&name("web")].clone();
+    record.spec.from_labels = true;
+
+    balancer.handle_service(name("web"), Some(record));
+    balancer.take_change();
+
+    assert!(shares(&balancer).is_empty());
+    assert!(
+        balancer
+            .entries()
+            .contains(&BalancerEntry::Backend(address(0)))
+    );
+    assert_eq!(balancer.hidden(&name("web")).count(), 1);
+}
+
+#[test]
+fn containers_with_different_routers_share_no_service_of_traefik() {
+    let auth = ("traefik.http.routers.app.middlewares", "auth@file");
+    let endpoints = [
+        traefik_server(1, "app", &[]),
+        traefik_server(2, "app", &[auth]),
+        traefik_server(3, "app", &[]),
+    ];
+
+    let document = json!(discovery::traefik(&endpoints));
+
+    assert_eq!(
+        document,
+        json!({"http": {
+            "routers": {
+                "app~1": {"middlewares": ["auth@file"], "rule": "Path(`/`)", "service": "app~1"},
+                "app~2": {"rule": "Path(`/`)", "service": "app~2"},
+            },
+            "services": {
+                "app~1": {"loadBalancer": {"servers": [{"url": "http://10.0.0.2:80"}]}},
+                "app~2": {"loadBalancer": {"servers": [{"url": "http://10.0.0.1:80"}, {"url": "http://10.0.0.3:80"}]}},
+            },
+        }})
+    );
+}
+
+#[test]
+fn container_in_two_networks_is_a_server_of_traefik_in_one() {
+    for (labels, url) in [
+        (
+            &[("traefik.docker.network", "edge")][..],
+            "http://10.0.0.1:80",
+        ),
+        (&[], "http://10.0.0.2:80"),
+    ] {
+        let endpoints = [
+            traefik_server(1, "edge", labels),
+            traefik_server(2, "data", labels),
+        ];
+
+        assert_eq!(
+            json!(discovery::traefik(&endpoints)),
+            json!({"http": {
+                "routers": {"app": {"rule": "Path(`/`)", "service": "app"}},
+                "services": {"app": {"loadBalancer": {"servers": [{"url": url}]}}},
+            }})
+        );
+    }
+}
+
+#[test]
+fn own_socket_excludes_its_port_only_at_its_address() {
+    let port: Port = "53/udp".parse().unwrap();
+    let mut policy = PortPolicy::default();
+    policy.reserve(port.protocol, (address(1), 53).into(), "dns");
+    let own_use = |port, on: &[IpAddr]| policy.own_use(port, &on.iter().copied().collect(), &[]);
+
+    assert_eq!(own_use(port, &[]), Some("dns"));
+    assert_eq!(own_use(port, &[address(1), address(2)]), Some("dns"));
+    assert_eq!(own_use(port, &[address(2)]), None);
+    assert_eq!(own_use("53/tcp".parse().unwrap(), &[]), None);
+}
+
+#[test]
 fn endpoint_of_a_host_is_recognised_only_with_its_node() {
     let ids = [1, 2].map(|network| hosts::endpoint(NodeId(7), NetworkId(network)));
 
     assert_eq!(BTreeSet::from(ids).len(), 2);
     assert!(ids.iter().all(|id| hosts::is_host(NodeId(7), *id)));
     assert!(!hosts::is_host(NodeId(8), ids[0]));
+}
+
+fn traefik_server(number: u16, network: &str, more: &[(&str, &str)]) -> LabelledEndpoint {
+    let labels = [
+        ("traefik.http.routers.app.rule", "Path(`/`)"),
+        ("traefik.http.services.app.loadbalancer.server.port", "80"),
+    ];
+    LabelledEndpoint {
+        network: name(network),
+        node: "n1".to_owned(),
+        name: name("web"),
+        address: address(number),
+        is_ready: true,
+        labels: texts(&[&labels, more].concat()),
+    }
 }
 
 fn balancer(backends: std::ops::Range<u16>) -> Balancer {

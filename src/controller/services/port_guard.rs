@@ -1,0 +1,135 @@
+//! Decides which published ports this node opens. The sockets and rules of the ports are elsewhere.
+//!
+//! **Invariant:** a port that was in use by another program stays closed until a user's command names it, also after a restart. That
+//! program may only be restarting, or start later during a boot.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+};
+
+use bincode::{Decode, Encode};
+use tokio::task::spawn_blocking;
+use weft_core::{
+    model::{NetworkRecord, Port, ServiceSpec},
+    services::ports::PortPolicy,
+};
+
+use super::port_users;
+use crate::{ControllerError, context::local_store::LocalStore};
+
+/// Asks a node whether it can publish ports.
+#[derive(Clone, Encode, Decode)]
+pub(crate) struct PortQuery {
+    pub(super) ports: BTreeSet<Port>,
+    /// The addresses of hosts; empty: all.
+    pub(super) on: BTreeSet<IpAddr>,
+    /// Whether a user's command is the cause. Only then does the node try a port again that was in use.
+    pub(super) is_command: bool,
+}
+
+/// The ports of a [`PortQuery`] that the setting of the node allows, or why it cannot open one of them.
+pub(crate) type PortAnswer = Result<BTreeSet<Port>, String>;
+
+/// Why a port stays closed on this node.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PortRefusal {
+    #[error("port {0} is in use by Weft itself ({1}); choose another port")]
+    Own(Port, &'static str),
+    #[error("port {0} is in use by {1}; choose another port, or stop that program")]
+    InUse(Port, String),
+    #[error("port {0} was in use by {1}; choose another port, or stop that program")]
+    WasInUse(Port, String),
+    #[error("cannot open port {0}: {1}")]
+    Socket(Port, io::Error),
+}
+
+/// The ports that other programs have used. There is at most one entry for each port.
+pub(super) struct PortGuard {
+    store: LocalStore,
+    used: BTreeMap<Port, String>,
+    /// The same on disk; `None` until it was read.
+    stored: Option<BTreeMap<Port, String>>,
+}
+
+impl PortQuery {
+    pub(super) fn new(spec: &ServiceSpec, is_command: bool) -> Self {
+        Self {
+            ports: spec.publish.iter().map(|mapping| mapping.port).collect(),
+            on: spec.on.clone(),
+            is_command,
+        }
+    }
+}
+
+impl PortRefusal {
+    /// Returns whether the node waits for a command.
+    pub(super) fn needs_command(&self) -> bool {
+        matches!(self, Self::InUse(..) | Self::WasInUse(..))
+    }
+}
+
+impl PortGuard {
+    pub(super) fn new(store: &LocalStore) -> Self {
+        Self {
+            store: store.clone(),
+            used: BTreeMap::new(),
+            stored: None,
+        }
+    }
+
+    /// Reads the ports from disk, once. Must precede the other calls.
+    pub(super) async fn load(&mut self) -> Result<(), ControllerError> {
+        if self.stored.is_none() {
+            self.used = self.store.access(|store| store.used_ports()).await?;
+            self.stored = Some(self.used.clone());
+        }
+        Ok(())
+    }
+
+    /// Writes the ports to disk if they have changed. After an error, the next call tries again.
+    pub(super) async fn save(&mut self) -> Result<(), ControllerError> {
+        if self.stored.as_ref().is_some_and(|old| *old != self.used) {
+            let used = self.used.clone();
+            let written = self.store.access(move |store| store.set_used_ports(&used));
+            written.await?;
+            self.stored = Some(self.used.clone());
+        }
+        Ok(())
+    }
+
+    /// Checks whether the node may try to open a port.
+    pub(super) fn check(
+        &self,
+        policy: &PortPolicy,
+        port: Port,
+        on: &BTreeSet<IpAddr>,
+        networks: &[NetworkRecord],
+    ) -> Result<(), PortRefusal> {
+        if let Some(setting) = policy.own_use(port, on, networks) {
+            return Err(PortRefusal::Own(port, setting));
+        }
+        match self.used.get(&port) {
+            Some(user) => Err(PortRefusal::WasInUse(port, user.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Lets the node try a port again.
+    pub(super) fn release(&mut self, port: Port) {
+        self.used.remove(&port);
+    }
+
+    /// Handles the error of an attempt to bind a port.
+    pub(super) async fn handle_failure(&mut self, port: Port, error: io::Error) -> PortRefusal {
+        if error.kind() != io::ErrorKind::AddrInUse {
+            return PortRefusal::Socket(port, error);
+        }
+        let user = spawn_blocking(move || port_users::find(port)).await;
+        let user = user.ok().flatten();
+        let user = user.unwrap_or_else(|| "an unknown program".to_owned());
+        self.used.insert(port, user.clone());
+        PortRefusal::InUse(port, user)
+    }
+}
