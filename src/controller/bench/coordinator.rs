@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use weft_core::model::{EndpointId, Name, NetworkId, NodeId};
+use weft_transport::MemberView;
 
 use super::{
     BENCH_CAPABILITY, BENCH_MAX, BenchError, BenchJob, BenchKind, BenchPlan, BenchReply,
@@ -14,16 +15,11 @@ use super::{
     results::{NodeRecording, combine},
 };
 use crate::{
-    controller::{ControllerError, context::entropy, trust::requests::TrustRequest},
-    core::{
-        model::{EndpointId, Name, NetworkId, NodeId},
-        wire::codec,
-    },
-    runtime::{MemberView, streams::Service},
+    ControllerError,
+    cluster::{AskError, RequestLoad, ask_all, requests::MemberRequest},
+    context::entropy,
 };
 
-/// Maximum number of nodes that are asked at the same time. The others are asked afterwards.
-const CALLS_MAX: usize = 32;
 /// Time limit of one call. With packet loss, a new connection is then faster than further retransmissions.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
 /// How long a request to a live node is repeated, and the pause between the attempts.
@@ -120,7 +116,7 @@ impl Benchmarks {
         }
         skipped.extend(names.into_values().map(|name| SkippedNode {
             name,
-            reason: "it is down".to_owned(),
+            reason: AskError::Down.to_string(),
         }));
         // So `n9` precedes `n10`.
         participants.sort_by_key(|it| (it.name.as_str().len(), it.name.clone()));
@@ -181,7 +177,7 @@ impl Benchmarks {
     }
 
     /// Makes a node record.
-    async fn start(&self, node: NodeId, job: &BenchJob, alive: u32) -> Result<(), String> {
+    async fn start(&self, node: NodeId, job: &BenchJob, alive: u32) -> Result<(), AskError> {
         let request = |attached| BenchRequest::Record {
             job: job.clone(),
             attached,
@@ -196,7 +192,7 @@ impl Benchmarks {
         &self,
         node: NodeId,
         network: NetworkId,
-    ) -> Result<ComparedClocks, String> {
+    ) -> Result<ComparedClocks, AskError> {
         let began = Instant::now();
         let mut compared = self.exchange_time(node, network, ANSWER_WITHIN).await?;
         for done in 1..EXCHANGES.1 {
@@ -227,14 +223,16 @@ impl Benchmarks {
         node: NodeId,
         network: NetworkId,
         patience: Duration,
-    ) -> Result<ComparedClocks, String> {
+    ) -> Result<ComparedClocks, AskError> {
         let sent = micros(&self.context);
         let reply = self
             .ask(node, BenchRequest::Time(network), patience)
             .await?;
         let (received, wall) = (micros(&self.context), self.context.time().wall);
         let BenchReply::Time(theirs, their_wall) = reply else {
-            return Err("it did not answer with its time".to_owned());
+            return Err(AskError::Failed(
+                "it did not answer with its time".to_owned(),
+            ));
         };
         let own_wall = wall.0.saturating_sub((received - sent) / 2_000);
         Ok(ComparedClocks {
@@ -275,11 +273,13 @@ impl Benchmarks {
         node: NodeId,
         network: NetworkId,
         deadline: Instant,
-    ) -> Result<Recording, String> {
+    ) -> Result<Recording, AskError> {
         loop {
             let reply = self.ask(node, BenchRequest::Collect(network), ANSWER_WITHIN);
             let BenchReply::Recorded(recording) = reply.await? else {
-                return Err("it did not answer with its recording".to_owned());
+                return Err(AskError::Failed(
+                    "it did not answer with its recording".to_owned(),
+                ));
             };
             if recording.is_complete || Instant::now() >= deadline {
                 return Ok(recording);
@@ -293,59 +293,66 @@ impl Benchmarks {
         node: NodeId,
         request: BenchRequest,
         patience: Duration,
-    ) -> Result<BenchReply, String> {
+    ) -> Result<BenchReply, AskError> {
         let began = Instant::now();
         loop {
-            let reason = match self.call(node, request.clone()).await {
-                Ok(BenchReply::Failed(reason)) => return Err(reason),
-                Ok(BenchReply::NotYet(reason)) | Err(reason) => reason,
+            let error = match self.call(node, request.clone()).await {
+                Ok(BenchReply::Failed(reason)) => return Err(AskError::Failed(reason)),
+                Ok(BenchReply::NotYet(reason)) => AskError::TimedOut(reason),
+                Err(error) => error,
                 Ok(reply) => return Ok(reply),
             };
             // Under packet loss a node can be considered down for a moment.
             if began.elapsed() >= DOWN_FOR && self.is_alive(node).await != Ok(true) {
-                return Err("it went down".to_owned());
+                return Err(AskError::Down);
             }
             if began.elapsed() >= patience {
-                return Err(reason);
+                return Err(error);
             }
             sleep(RETRY_AFTER).await;
         }
     }
 
-    async fn call(&self, node: NodeId, request: BenchRequest) -> Result<BenchReply, String> {
+    async fn call(&self, node: NodeId, request: BenchRequest) -> Result<BenchReply, AskError> {
         if node == self.context.node() {
             return Ok(Box::pin(self.answer(request)).await);
         }
         let address = self.handle.address(node).await.ok().flatten();
-        let address = address.ok_or("its address is unknown")?;
-        let request = codec::encode(&TrustRequest::Bench(request)).into();
-        let dialer = &self.dialer;
-        let call = dialer.call(node, address, Service::Keys, request, CALL_WITHIN);
-        let reply = call.await.map_err(|error| error.to_string())?;
-        codec::decode(&reply).map_err(|error| error.to_string())
+        let unknown = || AskError::Failed("its address is unknown".to_owned());
+        let address = address.ok_or_else(unknown)?;
+        let request = MemberRequest::Bench(request);
+        self.cluster.ask(node, address, &request, CALL_WITHIN).await
     }
 }
 
 /// Executes a step for all nodes. Returns those for which it succeeded, in the same order, and adds an error for each other one.
-async fn on_each<T, U, F: Future<Output = Result<U, String>>>(
+async fn on_each<T, U: Send, F: Future<Output = Result<U, AskError>> + Send>(
     nodes: Vec<(Participant, T)>,
     errors: &mut Vec<String>,
     step: impl Fn(NodeId, T) -> F,
 ) -> Vec<(Participant, U)> {
-    let mut steps = Vec::new();
-    for (place, (participant, value)) in nodes.into_iter().enumerate() {
-        let step = step(participant.member.node, value);
-        steps.push(async move { (place, participant, step.await) });
+    let mut participants = Vec::new();
+    let mut asked = Vec::new();
+    for (participant, value) in nodes {
+        let node = participant.member.node;
+        asked.push((node, Some((node, value))));
+        participants.push(participant);
     }
-    let done = stream::iter(steps).buffer_unordered(CALLS_MAX);
-    let mut done: Vec<_> = done.collect().await;
-    done.sort_by_key(|(place, ..)| *place);
+    let mut results = ask_all(asked, RequestLoad::Change, move |(node, value)| {
+        step(node, value)
+    })
+    .await;
     let mut succeeded = Vec::new();
-    for (_, participant, result) in done {
-        match result {
-            Ok(value) => succeeded.push((participant, value)),
-            Err(why) => errors.push(format!("node {} is not measured: {why}", participant.name)),
-        }
+    for participant in participants {
+        let why = match results.remove(&participant.member.node) {
+            Some(Ok(value)) => {
+                succeeded.push((participant, value));
+                continue;
+            }
+            Some(Err(AskError::Down)) | None => "it went down".to_owned(),
+            Some(Err(error)) => error.to_string(),
+        };
+        errors.push(format!("node {} is not measured: {why}", participant.name));
     }
     succeeded
 }

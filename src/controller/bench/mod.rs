@@ -28,21 +28,20 @@ pub use self::{
     results::{BenchEvent, BenchNode, BenchRun, BenchSeries, SkippedNode},
 };
 
+use weft_core::model::{EndpointId, NetworkId, UnixMillis};
+use weft_raft::Raft;
+use weft_transport::{Handle, streams::Dialer};
+
 use self::recorder::{Recorder, Recording};
 use super::{
     Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
-    Networks,
-};
-use crate::{
-    core::model::{EndpointId, NetworkId, UnixMillis},
-    raft::Raft,
-    runtime::{Handle, streams::Dialer},
+    Networks, cluster::ClusterClient,
 };
 
 /// The capability of nodes that take part in benchmarks.
-pub(crate) const BENCH_CAPABILITY: &str = "bench";
+pub const BENCH_CAPABILITY: &str = "bench";
 /// Time limit of a run with all its steps. Then it fails, and its network is removed.
-pub(crate) const BENCH_MAX: Duration = Duration::from_mins(10);
+pub const BENCH_MAX: Duration = Duration::from_mins(10);
 
 /// Error of a benchmark. Its network is removed.
 #[derive(Debug, thiserror::Error)]
@@ -103,6 +102,7 @@ pub struct Benchmarks {
     handle: Handle,
     raft: Raft,
     dialer: Dialer,
+    cluster: Arc<ClusterClient>,
     members: Arc<MemberDirectory>,
     networks: Arc<Networks>,
     endpoints: Arc<Endpoints>,
@@ -126,6 +126,7 @@ impl Benchmarks {
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
             dialer: parts.dialer.clone(),
+            cluster: Arc::new(ClusterClient::new(parts, context)),
             members: Arc::new(members.clone()),
             networks: Arc::new(networks.clone()),
             endpoints: Arc::new(endpoints.clone()),

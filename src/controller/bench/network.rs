@@ -4,18 +4,16 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use ipnet::Ipv4Net;
 use tokio::time::{Instant, sleep};
+use weft_core::{
+    allocator::Action,
+    model::{Name, NetworkId, NetworkRecord, NodeId, Prefix},
+    tables::NETWORKS,
+};
+use weft_driver::NULL_IPAM;
+use weft_transport::Stopped;
 
 use super::{BENCH_MAX, BenchError, BenchKind, BenchPlan, Benchmarks};
-use crate::{
-    controller::{ControllerError, CreateIpam, CreateNetwork, SubnetRequest, context::propose},
-    core::{
-        allocator::Action,
-        model::{Name, NetworkId, NetworkRecord, NodeId, Prefix},
-        tables::NETWORKS,
-    },
-    driver::NULL_IPAM,
-    runtime::Stopped,
-};
+use crate::{ControllerError, CreateIpam, CreateNetwork, SubnetRequest, context::propose};
 
 /// The name of the network that exists during a benchmark.
 pub const BENCH_NETWORK: &str = "weft-bench";

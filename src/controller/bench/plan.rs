@@ -5,9 +5,9 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_core::model::Value;
 
 use super::BenchError;
-use crate::core::model::Value;
 
 /// Limits that protect a cluster in production. A plan that exceeds one is rejected.
 const SECONDS_MAX: u64 = 60;

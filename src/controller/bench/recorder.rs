@@ -12,24 +12,20 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until, timeout},
 };
+use weft_core::{
+    model::{EndpointId, Key, LimitError, Name, NetworkId, NodeId, TableEntry, TableName, Value},
+    netdb::SyncState,
+    tables::{ENDPOINTS, OVERLAY_PEERS, TableKey},
+    watch::WatchFilter,
+    wire::codec,
+};
+use weft_dns::{NameChange, NameFollower};
+use weft_transport::{Stopped, WatcherEvent};
 
 use super::{
     BenchError, BenchJob, BenchKind, BenchReply, Benchmarks, micros, network::coordinator_of,
 };
-use crate::{
-    controller::{ControllerError, EndpointRequest, Setup},
-    core::{
-        model::{
-            EndpointId, Key, LimitError, Name, NetworkId, NodeId, TableEntry, TableName, Value,
-        },
-        netdb::SyncState,
-        tables::{ENDPOINTS, OVERLAY_PEERS, TableKey},
-        watch::WatchFilter,
-        wire::codec,
-    },
-    dns::{NameChange, NameFollower},
-    runtime::{Stopped, WatcherEvent},
-};
+use crate::{ControllerError, EndpointRequest, Setup};
 
 /// The table with the measured entries. Their keys are numbers.
 const ENTRIES_TABLE: &str = "bench";
@@ -390,7 +386,7 @@ impl RecorderTask {
         let mut names = NameFollower::new(&self.bench.handle, routes);
         let handle = |change: NameChange| {
             if let NameChange::SetEndpoints(records) | NameChange::PutEndpoints(records) = &change {
-                for record in records {
+                for (_, record) in records {
                     self.record_endpoint(Effect::Name, record.id, true);
                 }
             } else if let NameChange::RemoveEndpoint(id) = change {

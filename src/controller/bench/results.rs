@@ -2,9 +2,10 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_core::model::Name;
 
 use super::{BenchPlan, offsets::RemoteClock, recorder::Recording};
-use crate::{controller::status::VERSION, core::model::Name};
+use crate::status::VERSION;
 
 /// The result of `POST /v1/bench`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -164,7 +165,7 @@ pub(super) fn combine(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller::{BenchKind, bench::offsets::OffsetBounds};
+    use crate::{BenchKind, bench::offsets::OffsetBounds};
 
     #[test]
     fn delays_do_not_depend_on_the_clocks_of_the_nodes() {

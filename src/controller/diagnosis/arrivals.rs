@@ -13,13 +13,11 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
+use weft_core::model::{Name, NodeId};
+use weft_transport::clock;
 
 use super::{ClusterChange, ClusterChanges, calls::DiagnosisQuery};
-use crate::{
-    controller::{Controller, ControllerError},
-    core::model::{Name, NodeId},
-    runtime::clock,
-};
+use crate::{Controller, ControllerError};
 
 /// How long a node records after a request.
 const RECORDED_FOR: Duration = Duration::from_secs(60);
@@ -72,7 +70,7 @@ impl Controller {
             asked.boxed()
         };
         let mut arrivals = BTreeMap::<String, BTreeMap<NodeId, i64>>::new();
-        for (node, (offset, changes)) in Self::ask_all(&members, ask).await.0 {
+        for (node, (offset, changes)) in Self::collect_answers(&members, ask).await.0 {
             for (id, at) in changes {
                 arrivals
                     .entry(id)

@@ -2,26 +2,23 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use weft_core::{
+    diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
+    model::{Name, NodeId},
+    overlay::ProbeDepth,
+};
+use weft_transport::streams::StreamError;
 
 use crate::{
-    controller::{
-        Controller, ControllerError, NamedMember, status::VERSION, trust::requests::TrustRequest,
-    },
-    core::{
-        diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
-        model::{Name, NodeId},
-        overlay::ProbeDepth,
-        wire::codec,
-    },
-    runtime::streams::{Service, StreamError},
+    Controller, ControllerError, NamedMember,
+    cluster::{self, AskError, RequestLoad, requests::MemberRequest},
+    status::VERSION,
 };
 
 /// Time limit for an answer, which may need two measurements of a tunnel. Overload extends it.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of nodes that are asked at the same time. The others are asked afterwards.
-const CALLS_MAX: usize = 64;
 
 /// A question.
 #[derive(Clone, Serialize, Deserialize)]
@@ -52,6 +49,21 @@ impl AskedMember {
     pub(super) fn is_alive(&self) -> bool {
         (self.listed.as_ref()).is_some_and(|it| it.member.state.is_alive())
     }
+
+    /// Returns why the member has not answered, as the continuation of a sentence about it.
+    pub(super) fn explain(&self, error: &AskError) -> String {
+        let listed = self.listed.as_ref();
+        if matches!(error, AskError::Down) && listed.is_some_and(|listed| listed.away.is_some()) {
+            return "its daemon is away, while its containers run".to_owned();
+        }
+        error.to_string()
+    }
+
+    /// Returns the member if it is alive, or this node.
+    fn reachable(&self) -> Option<&NamedMember> {
+        let listed = self.listed.as_ref();
+        listed.filter(|listed| listed.member.ours || listed.member.state.is_alive())
+    }
 }
 
 impl Controller {
@@ -77,23 +89,24 @@ impl Controller {
     }
 
     /// Calls `ask` for each member. Returns the answers, and the members without one.
-    pub(super) async fn ask_all<'a, T: Send>(
+    pub(super) async fn collect_answers<'a, T: Send + 'a>(
         members: &'a AskedMembers,
-        ask: impl Fn(&'a AskedMember) -> BoxFuture<'a, Result<T, String>>,
+        ask: impl Fn(&'a AskedMember) -> BoxFuture<'a, Result<T, AskError>>,
     ) -> (BTreeMap<NodeId, T>, Vec<SilentMember>) {
-        let calls = members
-            .iter()
-            .map(|(node, member)| ask(member).map(|it| (*node, it)));
-        let calls: Vec<_> = calls.collect();
-        let mut calls = stream::iter(calls).buffer_unordered(CALLS_MAX);
-        let (mut answers, mut silent) = (BTreeMap::new(), Vec::new());
-        while let Some((node, answer)) = calls.next().await {
-            match answer {
+        let mut nodes = Vec::new();
+        for (node, member) in members {
+            nodes.push((*node, member.reachable().and(Some(member))));
+        }
+        let results = cluster::ask_all(nodes, RequestLoad::Report, ask).await;
+        let mut answers = BTreeMap::new();
+        let mut silent = Vec::new();
+        for (node, result) in results {
+            match result {
                 Ok(answer) => drop(answers.insert(node, answer)),
-                Err(reason) => silent.extend(members.get(&node).map(|member| SilentMember {
+                Err(error) => silent.extend(members.get(&node).map(|member| SilentMember {
                     node,
                     name: member.name.clone(),
-                    reason,
+                    reason: member.explain(&error),
                 })),
             }
         }
@@ -101,53 +114,48 @@ impl Controller {
         (answers, silent)
     }
 
-    /// Asks a member, which may be this node. The error continues a sentence about the member.
+    /// Asks a member, which may be this node.
     pub(super) fn ask<'a, T: DeserializeOwned>(
         &'a self,
         member: &'a AskedMember,
         query: &DiagnosisQuery,
-    ) -> BoxFuture<'a, Result<T, String>> {
+    ) -> BoxFuture<'a, Result<T, AskError>> {
         let query = serde_json::to_vec(query).expect("these types have string keys");
         Box::pin(async move {
             let answer = self.call_member(member, query).await?;
             serde_json::from_slice(&answer)
-                .map_err(|error| format!("its answer is invalid: {error}"))
+                .map_err(|error| AskError::Failed(format!("its answer is invalid: {error}")))
         })
     }
 
-    async fn call_member(&self, asked: &AskedMember, query: Vec<u8>) -> Result<Vec<u8>, String> {
-        let listed = match &asked.listed {
-            Some(listed) if listed.member.ours => return self.answer_diagnosis(&query).await,
-            Some(listed) if listed.member.state.is_alive() => listed,
-            Some(listed) if listed.away.is_some() => {
-                return Err("its daemon is away, while its containers run".to_owned());
-            }
-            Some(_) | None => return Err("it is down".to_owned()),
-        };
-        let (member, request) = (
-            &listed.member,
-            codec::encode(&TrustRequest::Diagnose(query)),
-        );
+    async fn call_member(&self, asked: &AskedMember, query: Vec<u8>) -> Result<Vec<u8>, AskError> {
+        let listed = asked.reachable().ok_or(AskError::Down)?;
+        let member = &listed.member;
+        if member.ours {
+            return self
+                .answer_diagnosis(&query)
+                .await
+                .map_err(AskError::Failed);
+        }
+        let request = MemberRequest::Diagnose(query);
         let limit = ANSWER_WITHIN * self.parts.handle.slowdown().await.unwrap_or(1);
-        let dialer = &self.parts.dialer;
-        let answer = dialer.call(
-            member.node,
-            member.addr,
-            Service::Keys,
-            request.into(),
-            limit,
-        );
+        let answer = self.cluster.call(member.node, member.addr, &request, limit);
         match (answer.await, &listed.version) {
             (Ok(answer), _) => Ok(answer.into()),
-            (Err(StreamError::Refused(_)), Some(version)) if version != VERSION => {
-                Err(format!("it runs weft {version}, which cannot answer"))
+            // A release that knows the request may not know the question in it.
+            (Err(AskError::TooOld(_) | AskError::Call(StreamError::Refused(_))), Some(version))
+                if version != VERSION =>
+            {
+                Err(AskError::TooOld(format!(
+                    "it runs weft {version}, which cannot answer"
+                )))
             }
-            (Err(error), _) => Err(error.to_string()),
+            (Err(error), _) => Err(error),
         }
     }
 
     /// Answers a question of a member.
-    pub(in crate::controller) fn answer_diagnosis<'a>(
+    pub(crate) fn answer_diagnosis<'a>(
         &'a self,
         query: &'a [u8],
     ) -> BoxFuture<'a, Result<Vec<u8>, String>> {

@@ -1,15 +1,13 @@
 //! One watch for the members, networks, services and endpoints of the cluster.
 
 use futures_util::{FutureExt, future::select_all};
-
-use crate::{
-    controller::{Controller, ControllerError, MemberWatch, MemberWatchEvent, NamedTransition},
-    core::{
-        netdb::EntryChange,
-        tables::{ENDPOINTS, NETWORKS, READINESS, SERVICES},
-    },
-    runtime::{Watcher, WatcherEvent},
+use weft_core::{
+    netdb::EntryChange,
+    tables::{ENDPOINTS, NETWORKS, READINESS, SERVICES},
 };
+use weft_transport::{Watcher, WatcherEvent};
+
+use crate::{Controller, ControllerError, MemberWatch, MemberWatchEvent, NamedTransition};
 
 /// A change that every node sees.
 #[derive(Clone, Debug)]

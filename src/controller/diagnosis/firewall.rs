@@ -2,23 +2,43 @@
 
 use std::{io, process::Stdio, time::Duration};
 
+use nix::errno::Errno;
 use tokio::{io::AsyncReadExt, process::Command, time::timeout};
+use weft_core::{diagnosis::firewall::Firewall, model::Family};
+use weft_dataplane::Inspector;
 
-use crate::{
-    core::{diagnosis::firewall::Firewall, model::Family},
-    dataplane::Inspector,
-};
-
-/// Time limit of a program, and the maximum length of its output. At either limit, it is killed.
+/// Time limit for all rules if a status or another node waits for them. Such a node waits for 5 s.
+pub(super) const BRIEF_LIMIT: Duration = Duration::from_secs(3);
+/// Time limit of [`run_program`], and the maximum length of a program's output. At either limit, it is killed.
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
 const OUTPUT_MAX: u64 = 32 << 20;
 /// Part of the comment that iptables prints instead of a table with rules of `nft`.
 const INCOMPATIBLE: &str = "incompatible";
 
+/// Why some rules of a firewall are unknown.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FirewallError {
+    #[error("needs root")]
+    NeedsRoot,
+    #[error("cannot list the chains of nftables: {0}")]
+    Chains(io::Error),
+    #[error("cannot run `{line}`: {source}")]
+    Program { line: String, source: io::Error },
+    #[error("the output of nft is invalid: {0}")]
+    InvalidOutput(serde_json::Error),
+    #[error("its rules were not listed within {0:?}")]
+    TimedOut(Duration),
+}
+
 /// Returns the rules for these families, and why some of them cannot be read. Without rules, no program runs.
-pub(super) async fn read(inspector: &Inspector, families: &[Family]) -> (Firewall, Option<String>) {
+pub(super) async fn read(
+    inspector: &Inspector,
+    families: &[Family],
+    limit: Duration,
+) -> (Firewall, Option<FirewallError>) {
     let mut firewall = Firewall::default();
-    let read = read_into(&mut firewall, inspector, families).await;
+    let read = timeout(limit, read_into(&mut firewall, inspector, families)).await;
+    let read = read.unwrap_or(Err(FirewallError::TimedOut(limit)));
     (firewall, read.err())
 }
 
@@ -26,19 +46,17 @@ async fn read_into(
     firewall: &mut Firewall,
     inspector: &Inspector,
     families: &[Family],
-) -> Result<(), String> {
-    let chains = match inspector.input_chains(families).await {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            return Err("needs root".to_owned());
-        }
-        // The kernel may have no nftables.
-        chains => chains.unwrap_or_default(),
-    };
+) -> Result<(), FirewallError> {
+    let chains = known_chains(inspector.input_chains(families).await)?;
     let list = async |line: &str| {
-        let listed = run_program(Some(inspector), line).await;
-        listed.map_err(|error| format!("cannot run `{line}`: {error}"))
+        let listed = output_of(Some(inspector), line).await;
+        listed.map_err(|source| FirewallError::Program {
+            line: line.to_owned(),
+            source,
+        })
     };
-    let (mut needs_nft, mut outcome) = (chains.contains(&None), Ok(()));
+    let mut needs_nft = chains.contains(&None);
+    let mut outcome = Ok(());
     for family in families {
         let iptables = match family {
             Family::V4 => "iptables",
@@ -64,13 +82,40 @@ async fn read_into(
     }
     if needs_nft {
         let added = firewall.add_nftables(&list("nft --json list ruleset").await?);
-        added.map_err(|error| format!("the output of nft is invalid: {error}"))?;
+        added.map_err(FirewallError::InvalidOutput)?;
     }
     outcome
 }
 
+/// A kernel without nftables has no chains. After any other error, they are unknown.
+fn known_chains(
+    listed: io::Result<Vec<Option<Family>>>,
+) -> Result<Vec<Option<Family>>, FirewallError> {
+    // Netlink answers a request for a missing subsystem with `EINVAL`.
+    let unsupported = [
+        Errno::EPROTONOSUPPORT,
+        Errno::EAFNOSUPPORT,
+        Errno::EOPNOTSUPP,
+        Errno::EINVAL,
+    ];
+    listed.or_else(|error| {
+        let code = error.raw_os_error().map(Errno::from_raw);
+        if code.is_some_and(|code| unsupported.contains(&code)) {
+            Ok(Vec::new())
+        } else if error.kind() == io::ErrorKind::PermissionDenied {
+            Err(FirewallError::NeedsRoot)
+        } else {
+            Err(FirewallError::Chains(error))
+        }
+    })
+}
+
 /// Runs a command of words without spaces, in a namespace or on the host. Returns its output.
-pub(crate) async fn run_program(inside: Option<&Inspector>, line: &str) -> io::Result<String> {
+pub async fn run_program(inside: Option<&Inspector>, line: &str) -> io::Result<String> {
+    timeout(LISTED_WITHIN, output_of(inside, line)).await?
+}
+
+async fn output_of(inside: Option<&Inspector>, line: &str) -> io::Result<String> {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".to_owned());
@@ -86,15 +131,29 @@ pub(crate) async fn run_program(inside: Option<&Inspector>, line: &str) -> io::R
         Some(inspector) => inspector.run(move || command.spawn()).await?,
         None => command.spawn()?,
     };
-    let read = async {
-        let mut output = Vec::new();
-        if let Some(stdout) = child.stdout.take() {
-            stdout.take(OUTPUT_MAX).read_to_end(&mut output).await?;
-        }
-        match child.wait().await? {
-            status if status.success() => Ok(String::from_utf8_lossy(&output).into_owned()),
-            status => Err(io::Error::other(status.to_string())),
-        }
-    };
-    timeout(LISTED_WITHIN, read).await?
+    let mut output = Vec::new();
+    if let Some(stdout) = child.stdout.take() {
+        stdout.take(OUTPUT_MAX).read_to_end(&mut output).await?;
+    }
+    match child.wait().await? {
+        status if status.success() => Ok(String::from_utf8_lossy(&output).into_owned()),
+        status => Err(io::Error::other(status.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_kernel_without_nftables_counts_as_having_no_chains() {
+        let after = |code: Errno| known_chains(Err(code.into()));
+
+        assert!(after(Errno::EPROTONOSUPPORT).unwrap().is_empty());
+        assert!(matches!(after(Errno::EPERM), Err(FirewallError::NeedsRoot)));
+        assert!(matches!(
+            after(Errno::ENOBUFS),
+            Err(FirewallError::Chains(_))
+        ));
+    }
 }

@@ -5,6 +5,7 @@ use std::{
     io,
     net::IpAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use nix::sys::{
@@ -12,41 +13,56 @@ use nix::sys::{
     statvfs::{FsFlags, statvfs},
 };
 use tokio::task::spawn_blocking;
-
-use super::firewall;
-use crate::{
-    core::{
-        diagnosis::{
-            Check, Diagnosis,
-            firewall::IncomingPacket,
-            host::{DiskFacts, HostFacts, LimitedTable, TableUsage},
-        },
-        model::{Family, Port, PortProtocol},
+use weft_core::{
+    diagnosis::{
+        Check, Diagnosis,
+        firewall::IncomingPacket,
+        host::{DiskFacts, HostFacts, LimitedTable, TableUsage},
     },
-    dataplane::{Inspector, WIREGUARD_INTERFACE},
-    runtime::clock,
+    model::{Family, Port, PortProtocol},
 };
+use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
+use weft_transport::clock;
 
-/// What a node needs from its host.
-pub(crate) struct HostSetup {
-    /// Its advertised address, if known.
-    pub(crate) address: Option<IpAddr>,
-    /// The port of gossip and streams.
-    pub(crate) port: u16,
-    /// The addresses of other nodes.
-    pub(crate) peers: Vec<IpAddr>,
-    /// The UDP ports of VXLAN and WireGuard on the underlay, and those of VXLAN inside WireGuard.
-    pub(crate) tunnel_ports: BTreeSet<u16>,
-    pub(crate) encrypted_ports: BTreeSet<u16>,
-    /// The data directory, or a file in it.
-    pub(crate) data: PathBuf,
+use super::firewall::{self, FirewallError};
+
+/// Time limit of `weft doctor` for the rules of the firewall: half of the time for which a client waits for its daemon.
+const DOCTOR_LIMIT: Duration = Duration::from_secs(15);
+
+/// What the checks of a host are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HostCheckPurpose {
+    /// A status or a trace, which skips a firewall that is slow to list.
+    Status,
+    /// `weft doctor`, which waits for the firewall, and has a problem if a fault of the host hides the rules.
+    Doctor,
 }
 
-/// Runs the checks of the host.
-pub(crate) async fn check_host(setup: &HostSetup) -> Diagnosis {
+/// What a node needs from its host.
+#[doc(hidden)]
+pub struct HostSetup {
+    /// Its advertised address, if known.
+    pub address: Option<IpAddr>,
+    /// The port of gossip and streams.
+    pub port: u16,
+    /// The addresses of other nodes.
+    pub peers: Vec<IpAddr>,
+    /// The UDP ports of VXLAN and WireGuard on the underlay, and those of VXLAN inside WireGuard.
+    pub tunnel_ports: BTreeSet<u16>,
+    pub encrypted_ports: BTreeSet<u16>,
+    /// The data directory, or a file in it.
+    pub data: PathBuf,
+}
+
+/// Runs the checks of the host for `weft doctor`.
+pub async fn check_host(setup: &HostSetup) -> Diagnosis {
+    check_host_for(HostCheckPurpose::Doctor, setup).await
+}
+
+pub(super) async fn check_host_for(purpose: HostCheckPurpose, setup: &HostSetup) -> Diagnosis {
     let mut diagnosis = Diagnosis::default();
-    match gather(setup, &mut diagnosis).await {
-        Ok(facts) => diagnosis.findings = facts.findings(),
+    match gather(purpose, setup, &mut diagnosis).await {
+        Ok(facts) => diagnosis.findings.extend(facts.findings()),
         Err(error) => {
             for check in [Check::Firewall, Check::RpFilter, Check::Limits, Check::Disk] {
                 diagnosis.skip(check, error.to_string());
@@ -62,7 +78,11 @@ pub(crate) async fn check_host(setup: &HostSetup) -> Diagnosis {
     diagnosis
 }
 
-async fn gather(setup: &HostSetup, diagnosis: &mut Diagnosis) -> io::Result<HostFacts> {
+async fn gather(
+    purpose: HostCheckPurpose,
+    setup: &HostSetup,
+    diagnosis: &mut Diagnosis,
+) -> io::Result<HostFacts> {
     let inspector = Inspector::open(None).await?;
     let underlay = match setup.address {
         Some(own) => inspector.underlay(own, &setup.peers).await?,
@@ -71,9 +91,20 @@ async fn gather(setup: &HostSetup, diagnosis: &mut Diagnosis) -> io::Result<Host
     let packets = setup.packets(underlay.as_ref().map(|it| &it.interface));
     let mut families = Vec::from(Family::BOTH);
     families.retain(|family| packets.iter().any(|it| it.family == *family));
-    let (firewall, unread) = firewall::read(&inspector, &families).await;
-    if let Some(reason) = unread {
-        diagnosis.skip(Check::Firewall, reason);
+    let limit = match purpose {
+        HostCheckPurpose::Status => firewall::BRIEF_LIMIT,
+        HostCheckPurpose::Doctor => DOCTOR_LIMIT,
+    };
+    let (firewall, unread) = firewall::read(&inspector, &families, limit).await;
+    if let Some(error) = unread {
+        let is_fault = matches!(error, FirewallError::TimedOut(_) | FirewallError::Chains(_));
+        if is_fault && purpose == HostCheckPurpose::Doctor {
+            let text = format!(
+                "the firewall cannot be checked: {error}; check the load of this host, and whether `nft list ruleset` works"
+            );
+            diagnosis.findings.push(Check::Firewall.problem(text));
+        }
+        diagnosis.skip(Check::Firewall, error.to_string());
     }
     let data = setup.data.clone();
     let (disk, files) = spawn_blocking(move || (disk(&data), open_files())).await?;

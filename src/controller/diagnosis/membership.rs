@@ -2,16 +2,15 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use crate::{
-    controller::NamedMember,
-    core::{
-        diagnosis::{Check, Finding, host::UNREACHABLE, list},
-        membership::MemberStatus,
-        model::{Name, NodeId},
-        node::{ClockComparison, NodeStats},
-    },
-    runtime::streams::StreamStats,
+use weft_core::{
+    diagnosis::{Check, Finding, host::UNREACHABLE, list},
+    membership::MemberStatus,
+    model::{Name, NodeId},
+    node::{ClockComparison, NodeStats},
 };
+use weft_transport::streams::StreamStats;
+
+use crate::NamedMember;
 
 /// Number of nodes that a message names.
 const NAMED_MAX: usize = 3;
@@ -148,8 +147,9 @@ impl<'a> BorrowedNodeNames<'a> {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::node::BlockedUdp;
+
     use super::*;
-    use crate::core::node::BlockedUdp;
 
     #[test]
     fn healthy_node_has_no_problems() {

@@ -1,4 +1,4 @@
-//! Gathers the facts for [`core::diagnosis`](crate::core::diagnosis), on this node and from the others. It works only on request.
+//! Gathers the facts for [`core::diagnosis`](weft_core::diagnosis), on this node and from the others. It works only on request.
 
 mod arrivals;
 mod calls;
@@ -18,7 +18,7 @@ pub use self::{
     arrivals::ChangeSpread,
     changes::{ClusterChange, ClusterChanges},
 };
-pub(crate) use self::{
+pub use self::{
     firewall::run_program,
     host::{HostSetup, check_host},
     node::{engine_findings, kernel_finding},
@@ -33,9 +33,9 @@ pub(super) struct DiagnosisState {
 
 /// The sockets of the daemon.
 #[derive(Clone, Copy)]
-pub(crate) struct DaemonListeners {
+pub struct DaemonListeners {
     /// The port of gossip and streams. Behind NAT, the node advertises another one.
-    pub(crate) port: u16,
+    pub port: u16,
     /// The DNS server.
-    pub(crate) dns: Option<SocketAddr>,
+    pub dns: Option<SocketAddr>,
 }

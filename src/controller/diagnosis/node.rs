@@ -4,29 +4,28 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::OptionFuture;
 use tokio::time::timeout;
+use weft_core::{
+    diagnosis::{
+        Check, Diagnosis, Finding,
+        cluster::{ClusterStatus, NodeReport, tunnel_findings},
+        list,
+    },
+    model::{Name, NetworkRecord, NodeId},
+    overlay::{ProbeDepth, TunnelResult, TunnelSettings, is_encrypted},
+    tables::WIREGUARD,
+};
+use weft_driver::TunnelRequest;
+use weft_transport::clock;
 
 use super::{
     DaemonListeners, HostSetup,
     calls::{AskedMembers, DiagnosisQuery},
-    check_host, membership,
+    host::{HostCheckPurpose, check_host_for},
+    membership,
 };
 use crate::{
-    controller::{
-        Controller, ControllerError, DataplaneReadiness, EngineView, NamedMember, StatusView,
-        networks::mtu, status::OVERLAY,
-    },
-    core::{
-        diagnosis::{
-            Check, Diagnosis, Finding,
-            cluster::{ClusterStatus, NodeReport, tunnel_findings},
-            list,
-        },
-        model::{Name, NetworkRecord, NodeId},
-        overlay::{ProbeDepth, TunnelResult, TunnelSettings, is_encrypted},
-        tables::WIREGUARD,
-    },
-    driver::TunnelRequest,
-    runtime::clock,
+    Controller, ControllerError, DataplaneReadiness, EngineView, NamedMember, StatusView,
+    networks::mtu, status::OVERLAY,
 };
 
 /// Time limit for the answer of the leader.
@@ -39,7 +38,8 @@ const THOROUGH_MAX: usize = 100;
 
 impl Controller {
     /// Must be called before the node answers requests.
-    pub(crate) fn set_listeners(&self, listeners: DaemonListeners) {
+    #[doc(hidden)]
+    pub fn set_listeners(&self, listeners: DaemonListeners) {
         self.diagnosis.listeners.get_or_init(|| listeners);
     }
 
@@ -47,7 +47,10 @@ impl Controller {
     pub async fn diagnose(&self) -> Result<Diagnosis, ControllerError> {
         let members = self.asked_members().await?;
         let leader = async { timeout(LEADER_WITHIN, self.check_leader()).await };
-        let (report, leader) = tokio::join!(self.report(usize::MAX, depth(members.len())), leader);
+        let (report, leader) = tokio::join!(
+            self.report_for(HostCheckPurpose::Doctor, usize::MAX, depth(members.len())),
+            leader
+        );
         let NodeReport {
             node,
             mut diagnosis,
@@ -85,7 +88,7 @@ impl Controller {
             depth: depth(count * count),
         };
         let ask = |member| self.ask::<NodeReport>(member, &query);
-        let (mut reports, silent) = Self::ask_all(&members, ask).await;
+        let (mut reports, silent) = Self::collect_answers(&members, ask).await;
         let status = ClusterStatus::new(reports.values().cloned().collect(), silent);
         if (status.findings.iter()).all(|it| it.finding.check != Check::Tunnels) {
             return Ok(status);
@@ -94,7 +97,11 @@ impl Controller {
         let has_fault = |report: &NodeReport| report.tunnels.iter().any(|it| !it.is_healthy());
         let mut again = self.asked_members().await?;
         again.retain(|node, _| reports.get(node).is_some_and(has_fault));
-        reports.extend(Self::ask_all(&again, |it| self.ask(it, &query)).await.0);
+        reports.extend(
+            Self::collect_answers(&again, |it| self.ask(it, &query))
+                .await
+                .0,
+        );
         Ok(ClusterStatus::new(
             reports.into_values().collect(),
             status.silent,
@@ -102,7 +109,12 @@ impl Controller {
     }
 
     /// Runs the checks of the host, which `weft status` needs on top of [`Self::status`].
-    pub(crate) async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
+    #[doc(hidden)]
+    pub async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
+        Ok(check_host_for(HostCheckPurpose::Status, &self.host_setup().await?).await)
+    }
+
+    async fn host_setup(&self) -> Result<HostSetup, ControllerError> {
         let handle = &self.parts.handle;
         let own = handle.own_state().await?.identity;
         let mut setup = HostSetup {
@@ -133,11 +145,11 @@ impl Controller {
                 false => setup.tunnel_ports.insert(port),
             };
         }
-        Ok(check_host(&setup).await)
+        Ok(setup)
     }
 
     /// Returns the faults that the parts of this node report, and that have no field of their own in the status.
-    pub(in crate::controller) async fn reported_faults(
+    pub(crate) async fn reported_faults(
         &self,
         networks: &[NetworkRecord],
     ) -> Result<Vec<Finding>, ControllerError> {
@@ -147,12 +159,15 @@ impl Controller {
         findings.extend(mtus.into_findings(Check::Mtu));
         findings.extend(self.drivers.faults().into_findings(Check::Drivers));
         findings.extend(self.services.faults().into_findings(Check::Services));
+        let ignored = self.endpoints.ignored_warnings(networks).await?;
+        findings.extend(ignored.into_iter().map(|text| Check::Drivers.warning(text)));
         findings.extend(disconnected.map(|it| Check::State.warning(it)));
         Ok(findings)
     }
 
     /// Returns the other faults in the problems and warnings of the status.
-    pub(crate) fn member_faults(&self, view: &StatusView, members: &[NamedMember]) -> Vec<Finding> {
+    #[doc(hidden)]
+    pub fn member_faults(&self, view: &StatusView, members: &[NamedMember]) -> Vec<Finding> {
         let Some(own) = members
             .iter()
             .find(|it| it.member.ours)
@@ -173,7 +188,7 @@ impl Controller {
     }
 
     /// Measures the tunnels of the overlay driver.
-    pub(in crate::controller) async fn measure_tunnels(
+    pub(crate) async fn measure_tunnels(
         &self,
         node: Option<NodeId>,
         limit: usize,
@@ -196,9 +211,19 @@ impl Controller {
         tunnels: usize,
         depth: ProbeDepth,
     ) -> Result<NodeReport, ControllerError> {
+        self.report_for(HostCheckPurpose::Status, tunnels, depth)
+            .await
+    }
+
+    async fn report_for(
+        &self,
+        purpose: HostCheckPurpose,
+        tunnels: usize,
+        depth: ProbeDepth,
+    ) -> Result<NodeReport, ControllerError> {
         // Afterwards, because other work would delay the responses.
         let tunnels = self.measure_tunnels(None, tunnels, depth).await?;
-        let mut diagnosis = self.check_own_host().await?;
+        let mut diagnosis = check_host_for(purpose, &self.host_setup().await?).await;
         self.networks.find_route_overlaps().await;
         let (view, members) = (self.status().await?, self.members.list().await?);
         let findings = &mut diagnosis.findings;
@@ -284,7 +309,7 @@ fn add_states(view: &StatusView, members: &[NamedMember], diagnosis: &mut Diagno
 }
 
 /// Returns the finding for a missing requirement of the data plane.
-pub(crate) fn kernel_finding(missing: &str) -> Finding {
+pub fn kernel_finding(missing: &str) -> Finding {
     let text = format!("containers have no connectivity, because this host lacks {missing}");
     match missing.contains("permission") || missing.contains("directory") {
         true => Check::Kernel.problem(format!("{text}: run the daemon as root")),
@@ -295,7 +320,7 @@ pub(crate) fn kernel_finding(missing: &str) -> Finding {
 }
 
 /// Returns the faults of a Docker engine.
-pub(crate) fn engine_findings(engine: &EngineView) -> Vec<Finding> {
+pub fn engine_findings(engine: &EngineView) -> Vec<Finding> {
     let stopped = Check::Engine.warning("the Docker engine does not run");
     let stopped = engine
         .version

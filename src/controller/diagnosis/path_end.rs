@@ -12,21 +12,20 @@ use tokio::{
     net::TcpSocket,
     time::{Instant, sleep, timeout},
 };
-
-use super::firewall;
-use crate::{
-    controller::{Controller, ControllerError},
-    core::{
-        diagnosis::{
-            firewall::IncomingPacket,
-            trace::{EndFacts, EndQuery, KernelFacts, ProbeQuery, SandboxFacts},
-        },
-        model::{Family, NetworkRecord, Port, PortProtocol},
-        overlay::{ComparedItem, ProbeDepth, StateItemKind, TunnelSettings, is_encrypted},
+use weft_core::{
+    diagnosis::{
+        Check,
+        firewall::IncomingPacket,
+        trace::{EndFacts, EndQuery, KernelFacts, ProbeQuery, SandboxFacts},
     },
-    dataplane::{Inspector, OpenSandbox, Pinger},
-    dns,
+    model::{Family, NetworkRecord, Port, PortProtocol},
+    overlay::{ComparedItem, ProbeDepth, StateItemKind, TunnelSettings, is_encrypted},
 };
+use weft_dataplane::{Inspector, OpenSandbox, Pinger};
+use weft_dns as dns;
+
+use super::firewall::{self, FirewallError};
+use crate::{Controller, ControllerError};
 
 /// Time limit of a probe: longer than the first retransmission of TCP.
 const PROBE_WITHIN: Duration = Duration::from_millis(1_500);
@@ -34,6 +33,12 @@ const PROBE_WITHIN: Duration = Duration::from_millis(1_500);
 const PINGS: u32 = 3;
 /// Time in which the daemon repairs the kernel state.
 const REPAIRED_WITHIN: Duration = Duration::from_millis(200);
+
+/// The facts of a sandbox, and why those of its firewall are incomplete.
+struct InspectedSandbox {
+    facts: SandboxFacts,
+    unread: Option<FirewallError>,
+}
 
 impl Controller {
     pub(super) async fn inspect_end(&self, query: &EndQuery) -> Result<EndFacts, ControllerError> {
@@ -70,13 +75,21 @@ impl Controller {
             TunnelSettings::port_of(&network),
             is_encrypted(&network.options),
         );
+        let mut findings = host.findings;
+        if let Some(error) = sandbox.as_ref().and_then(|sandbox| sandbox.unread.as_ref()) {
+            let text = format!(
+                "the firewall inside {} is not checked: {error}",
+                query.own.name
+            );
+            findings.push(Check::Firewall.warning(text));
+        }
         let mut tunnels = tunnels.into_iter();
         Ok(EndFacts {
             tunnel: tunnels
                 .find(|it| kernel.is_some() && (it.port, it.wireguard_port.is_some()) == used),
-            sandbox,
+            sandbox: sandbox.map(|sandbox| sandbox.facts),
             kernel,
-            findings: host.findings,
+            findings,
         })
     }
 
@@ -148,7 +161,7 @@ impl Controller {
         &self,
         network: &NetworkRecord,
         query: &EndQuery,
-    ) -> Result<Option<SandboxFacts>, ControllerError> {
+    ) -> Result<Option<InspectedSandbox>, ControllerError> {
         let id = query.own.id;
         let stored = self.store.access(move |store| store.sandbox(id)).await?;
         // The sandbox of a virtual machine is not a path.
@@ -174,7 +187,7 @@ async fn inspect(
     path: String,
     query: &EndQuery,
     dns: Option<SocketAddr>,
-) -> io::Result<SandboxFacts> {
+) -> io::Result<InspectedSandbox> {
     let sandbox = OpenSandbox::at(Path::new(&path))?.ok_or(io::ErrorKind::NotFound)?;
     let inspector = Inspector::open(Some(sandbox)).await?;
     let (own, peer) = (query.own_address, query.peer_address);
@@ -185,6 +198,7 @@ async fn inspect(
         route: inspector.route(peer, replies_from).await,
         ..SandboxFacts::default()
     };
+    let mut unread = None;
     if let Some(probe) = &query.probe {
         send_probes(&inspector, query, (probe, dns), &mut facts).await;
     } else if let Some(port) = query.port {
@@ -196,11 +210,13 @@ async fn inspect(
             source: Some(peer),
             destination: Some(own),
         };
-        let (firewall, _unread) = firewall::read(&inspector, &[packet.family]).await;
+        let (firewall, error) =
+            firewall::read(&inspector, &[packet.family], firewall::BRIEF_LIMIT).await;
+        unread = error;
         let owner = firewall.dropping(&packet).pop();
         facts.firewall = owner.map(|it| (it.describe(), it.command([port].into_iter())));
     }
-    Ok(facts)
+    Ok(InspectedSandbox { facts, unread })
 }
 
 async fn send_probes(

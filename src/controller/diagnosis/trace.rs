@@ -1,21 +1,19 @@
 //! `weft trace`: finds both ends of a connection, and asks their nodes.
 
-use std::collections::BTreeMap;
-
 use futures_util::future::join_all;
+use weft_core::{
+    diagnosis::trace::{
+        Directory, EndFacts, EndQuery, KnownContainer, SourceError, Trace, TracedPath,
+    },
+    model::{NodeId, Port},
+    names::{AliasKind, EndpointNameIndex},
+    services::claims::ServiceClaim,
+    tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, SERVICES},
+    watch::EntryScope,
+};
 
 use super::calls::{AskedMembers, DiagnosisQuery};
-use crate::{
-    controller::{Controller, ControllerError},
-    core::{
-        diagnosis::trace::{
-            Directory, EndFacts, EndQuery, KnownContainer, SourceError, Trace, TracedPath,
-        },
-        model::{EndpointId, NodeId, Port},
-        tables::{DNS_NAMES, ENDPOINTS, NAMES, READINESS, SERVICES},
-        watch::EntryScope,
-    },
-};
+use crate::{Controller, ControllerError};
 
 impl Controller {
     /// Follows a connection. If the destination has several containers, returns the first path that fails.
@@ -26,8 +24,9 @@ impl Controller {
         port: Option<Port>,
     ) -> Result<Result<Trace, SourceError>, ControllerError> {
         let members = self.asked_members().await?;
-        let directory = self.directory(&members).await?;
-        let plans = match directory.plan(source, destination, port) {
+        let index = self.name_index().await?;
+        let directory = self.directory(&members, &index).await?;
+        let plans = match directory.plan_with_index(&index, source, destination, port) {
             Ok(Ok(plans)) => plans,
             Ok(Err(failed)) => return Ok(Ok(failed)),
             Err(error) => return Ok(Err(error)),
@@ -58,32 +57,50 @@ impl Controller {
     ) -> Result<EndFacts, String> {
         let member = members.get(&node).ok_or("it is not a member")?;
         let query = DiagnosisQuery::PathEnd(Box::new(query.clone()));
-        self.ask(member, &query).await
+        let answer = self.ask(member, &query).await;
+        answer.map_err(|error| member.explain(&error))
     }
 
-    async fn directory(&self, members: &AskedMembers) -> Result<Directory, ControllerError> {
+    async fn name_index(&self) -> Result<EndpointNameIndex, ControllerError> {
         let handle = self.parts.handle.in_scope(EntryScope::WithStale);
-        let mut aliases = BTreeMap::<EndpointId, Vec<String>>::new();
+        let mut index = EndpointNameIndex::default();
         for row in handle.rows(NAMES).await? {
-            let names = row.record.names.iter().map(ToString::to_string);
-            aliases.entry(row.key).or_default().extend(names);
+            index.set_aliases(row.key, AliasKind::Short, &row.record.names);
         }
         for row in handle.rows(DNS_NAMES).await? {
-            let names = row.record.names.iter().map(ToString::to_string);
-            aliases.entry(row.key).or_default().extend(names);
+            index.set_aliases(row.key, AliasKind::Long, &row.record.names);
         }
-        let readiness = handle.rows(READINESS).await?.into_iter();
-        let readiness: BTreeMap<_, _> = readiness.map(|row| (row.key, row.record)).collect();
-        let containers = handle.rows(ENDPOINTS).await?.into_iter().filter_map(|row| {
+        for row in handle.rows(READINESS).await? {
+            index.set_readiness(row.key, row.record);
+        }
+        for row in handle.rows(CONTAINER_LABELS).await? {
+            index.set_claim(row.key, ServiceClaim::read(&row.record));
+        }
+        for row in handle.rows(ENDPOINTS).await? {
+            index.put_record(Some(row.owner), row.record);
+        }
+        Ok(index)
+    }
+
+    async fn directory(
+        &self,
+        members: &AskedMembers,
+        index: &EndpointNameIndex,
+    ) -> Result<Directory, ControllerError> {
+        let known = |id| {
+            let endpoint = index.get(id)?;
+            let node = endpoint.node?;
             Some(KnownContainer {
-                node: row.owner,
-                node_name: members.get(&row.owner)?.name.clone(),
-                aliases: aliases.remove(&row.key).unwrap_or_default(),
-                readiness: readiness.get(&row.key).copied().unwrap_or_default(),
-                record: row.record,
+                record: endpoint.record.clone(),
+                node,
+                node_name: members.get(&node)?.name.clone(),
+                aliases: index.names(id).into_iter().collect(),
+                readiness: endpoint.readiness,
             })
-        });
-        let containers = containers.collect();
+        };
+        let mut containers: Vec<_> = index.ids().into_iter().filter_map(known).collect();
+        containers.sort_by_key(|container| container.record.network);
+        let handle = self.parts.handle.in_scope(EntryScope::WithStale);
         let services = handle.rows(SERVICES).await?.into_iter();
         let down = members.values().filter(|it| !it.is_alive());
         Ok(Directory {

@@ -6,19 +6,17 @@ use std::{
 };
 
 use tokio::{task::spawn_blocking, time::sleep};
+use weft_core::{
+    diagnosis::{
+        cluster::SilentMember,
+        replicas::{self, Difference, EntryHashes, ReplicaSummary, TableId, Verification},
+    },
+    model::NetworkId,
+    netdb::SyncState,
+};
 
 use super::calls::{AskedMembers, DiagnosisQuery};
-use crate::{
-    controller::{Controller, ControllerError},
-    core::{
-        diagnosis::{
-            cluster::SilentMember,
-            replicas::{self, Difference, EntryHashes, ReplicaSummary, TableId, Verification},
-        },
-        model::NetworkId,
-        netdb::SyncState,
-    },
-};
+use crate::{Controller, ControllerError};
 
 /// Number of comparisons that must show a difference, and the pause in which a change arrives.
 const COMPARISONS: usize = 3;
@@ -53,7 +51,7 @@ impl Controller {
         members: &AskedMembers,
     ) -> Result<(Verification, Differences), ControllerError> {
         let ask = |member| self.ask::<ReplicaSummary>(member, &DiagnosisQuery::Replica);
-        let (summaries, mut silent) = Self::ask_all(members, ask).await;
+        let (summaries, mut silent) = Self::collect_answers(members, ask).await;
         let networks = self.context.network_list().await?.into_iter();
         let networks: BTreeMap<_, _> = networks.map(|it| (it.id, it.name)).collect();
         let mut differences = Differences::new();
@@ -81,7 +79,8 @@ impl Controller {
                 let (node, member) = (group[0], &members[&group[0]]);
                 let entries: EntryHashes = match self.ask(member, &query).await {
                     Ok(entries) => entries,
-                    Err(reason) => {
+                    Err(error) => {
+                        let reason = member.explain(&error);
                         let name = member.name.clone();
                         silent.push(SilentMember { node, name, reason });
                         continue;

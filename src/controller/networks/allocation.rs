@@ -10,22 +10,20 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio_util::sync::CancellationToken;
+use weft_core::{
+    allocator::Action,
+    model::{Name, NetworkId, NetworkRecord, driver_name},
+};
+use weft_driver::{DriverError, NetworkAllocator, Registry, RegistryError};
+use weft_raft::Raft;
+use weft_store::NetworkIntent;
+use weft_transport::{Backoff, Handle, RetryLog};
 
 use crate::{
-    controller::{
-        Context, ControllerError, Dependencies, Setup,
-        context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
-        error::ignore_refusal,
-        ipam::for_driver,
-    },
-    core::{
-        allocator::Action,
-        model::{Name, NetworkId, NetworkRecord, driver_name},
-    },
-    driver::{DriverError, NetworkAllocator, Registry, RegistryError},
-    raft::Raft,
-    runtime::{Backoff, Handle, RetryLog},
-    store::NetworkIntent,
+    Context, ControllerError, Dependencies, Setup,
+    context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
+    error::ignore_refusal,
+    ipam::for_driver,
 };
 
 const STAGE: &str = "weft.allocation";

@@ -2,16 +2,14 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::{
-    controller::{ControllerError, Networks, context::propose},
-    core::{
-        allocator::{Action, site_of},
-        ipam::{AddressSpace, AddressSpaceName, DefaultPools, SubnetPool},
-        model::{Family, Prefix},
-        tables::POOLS,
-    },
+use weft_core::{
+    allocator::{Action, site_of},
+    ipam::{AddressSpace, AddressSpaceName, DefaultPools, SubnetPool},
+    model::{Family, Prefix},
+    tables::POOLS,
 };
+
+use crate::{ControllerError, Networks, context::propose};
 
 /// `GET /v1/ipam/pools`: one default pool in use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -59,7 +57,8 @@ impl Networks {
 
     /// Returns the first subnet of the global pools that overlaps no network, no route of a node, and none of `avoided`. It is not
     /// reserved.
-    pub(crate) async fn free_subnet(
+    #[doc(hidden)]
+    pub async fn free_subnet(
         &self,
         family: Family,
         avoided: &[Prefix],

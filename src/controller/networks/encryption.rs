@@ -4,21 +4,20 @@
 
 use std::time::Duration;
 
+use weft_core::{
+    allocator::Action,
+    model::{Name, NetworkId, NetworkRecord, NodeId, PeerRecord},
+    overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted, wireguard_node},
+    tables::{ENCRYPTION, NODES, OVERLAY_PEERS, Row, WIREGUARD},
+};
+use weft_driver::{DriverError, EncryptionView, Registry};
+use weft_store::NetworkIntent;
+use weft_transport::Stopped;
+
 use crate::{
-    controller::{
-        ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
-        context::{local_store::LocalStore, propose},
-        status::OVERLAY,
-    },
-    core::{
-        allocator::Action,
-        model::{Name, NetworkId, NetworkRecord, NodeId, PeerRecord},
-        overlay::{ENCRYPTED_OPTION, is_encrypted, set_encrypted, wireguard_node},
-        tables::{ENCRYPTION, NODES, OVERLAY_PEERS, Row, WIREGUARD},
-    },
-    driver::{DriverError, EncryptionView, Registry},
-    runtime::Stopped,
-    store::NetworkIntent,
+    ControllerError, CreateNetwork, Networks, OutdatedNode, UpdatedNetwork,
+    context::{local_store::LocalStore, propose},
+    status::OVERLAY,
 };
 
 /// How long a node that has just started waits for the default of the cluster.

@@ -12,30 +12,31 @@ pub(super) mod usage;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, watch};
+use weft_core::{
+    allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
+    ipam::check_range,
+    model::{Labels, Name, NetworkId, NetworkRecord, Port, PortProtocol, Prefix, is_internal},
+    netdb::SyncState,
+    overlay::{TunnelSettings, is_encrypted},
+    services::{
+        hosts::{self, HOSTS_OPTION},
+        labels::LABELS_OPTION,
+    },
+    tables::SERVICES,
+};
+use weft_driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope};
+use weft_raft::Raft;
+use weft_transport::Handle;
 
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
-    ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Setup, SubnetRequest,
+    ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, ServiceError, Setup,
+    SubnetRequest,
+    cluster::ClusterClient,
     context::{local_store::LocalStore, propose},
     endpoints::host_guard::HostGuard,
     ipam::{NetworkIpam, check_options},
     status::OVERLAY,
-};
-use crate::{
-    core::{
-        allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
-        ipam::check_range,
-        model::{Labels, Name, NetworkId, NetworkRecord, Prefix, is_internal},
-        netdb::SyncState,
-        overlay::is_encrypted,
-        services::{
-            hosts::{self, HOSTS_OPTION},
-            labels::LABELS_OPTION,
-        },
-    },
-    driver::{Allocation, DEFAULT_IPAM, DriverError, NULL_IPAM, Options, Registry, Scope},
-    raft::Raft,
-    runtime::{Handle, streams::Dialer},
 };
 
 /// How long [`Networks::create`] waits for the setup on this node. The network exists even if the setup takes longer.
@@ -53,7 +54,7 @@ pub struct Networks {
     context: Context,
     handle: Handle,
     raft: Raft,
-    dialer: Dialer,
+    cluster: Arc<ClusterClient>,
     registry: Arc<Registry>,
     store: LocalStore,
     members: Arc<MemberDirectory>,
@@ -83,7 +84,7 @@ impl Networks {
             context: context.clone(),
             handle: parts.handle.clone(),
             raft: parts.raft.clone(),
-            dialer: parts.dialer.clone(),
+            cluster: Arc::new(ClusterClient::new(parts, context)),
             registry: parts.registry.clone(),
             store: LocalStore::new(&parts.store),
             members: Arc::new(members.clone()),
@@ -98,7 +99,8 @@ impl Networks {
     }
 
     /// Checks the parts of a request that need no leader.
-    pub(crate) async fn check(&self, request: &CreateNetwork) -> Result<(), ControllerError> {
+    #[doc(hidden)]
+    pub async fn check(&self, request: &CreateNetwork) -> Result<(), ControllerError> {
         // The prefix 0.0.0.0/20 requests any subnet of that size.
         let named = request.subnets.iter().filter_map(|subnet| subnet.prefix);
         let mut named = named.filter(|prefix| !prefix.0.addr().is_unspecified());
@@ -114,8 +116,32 @@ impl Networks {
         {
             return Err(self.context.with_names(older).await);
         }
+        self.check_tunnel_port(&request.options).await?;
         self.check_host_options(&request.driver, &request.options)
             .await
+    }
+
+    /// Rejects a VXLAN port that a service publishes.
+    async fn check_tunnel_port(&self, options: &Options) -> Result<(), ControllerError> {
+        let option = options.get(TunnelSettings::PORT_OPTION);
+        let Some(number) = option.and_then(|port| TunnelSettings::read_port(port)) else {
+            return Ok(());
+        };
+        let protocol = PortProtocol::Udp;
+        let port = Port { protocol, number };
+        for row in self.handle.rows(SERVICES).await? {
+            if row
+                .record
+                .spec
+                .publish
+                .iter()
+                .any(|mapping| mapping.port == port)
+            {
+                let by = format!("service {}", row.record.name);
+                return Err(ServiceError::PortInUse { port, by }.into());
+            }
+        }
+        Ok(())
     }
 
     /// Checks the options for hosts and labels.

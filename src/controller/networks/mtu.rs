@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    controller::{Context, ControllerError, Faults, status::OVERLAY},
-    core::{
-        model::{Name, NetworkRecord, NodeId},
-        overlay::{MtuFit, Underlay, UnderlayRecord, is_encrypted, mtu_option},
-        tables::UNDERLAYS,
-    },
-    driver::DriverError,
-    runtime::Handle,
+use weft_core::{
+    model::{Name, NetworkRecord, NodeId},
+    overlay::{MtuFit, Underlay, UnderlayRecord, is_encrypted, mtu_option},
+    tables::UNDERLAYS,
 };
+use weft_driver::DriverError;
+use weft_transport::Handle;
+
+use crate::{Context, ControllerError, Faults, status::OVERLAY};
 
 /// Maximum number of texts about other nodes in the status.
 const WARNINGS_MAX: usize = 5;

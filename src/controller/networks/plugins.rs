@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use weft_core::model::{Name, NetworkRecord, driver_name};
+use weft_driver::{DriverError, PluginOrigin};
+
 use super::{Networks, allocation};
-use crate::{
-    controller::{ControllerError, CreateNetwork, Setup},
-    core::model::{Name, NetworkRecord, driver_name},
-    driver::{DriverError, PluginOrigin},
-};
+use crate::{ControllerError, CreateNetwork, Setup};
 
 /// Time limit for the first setup: longer than a call and its reversal.
 const SETUP_WITHIN: Duration = Duration::from_secs(40);

@@ -5,29 +5,34 @@
 //! are as general as a default route ([`is_general`]).
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
+    sync::Arc,
     time::Duration,
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use tokio::time::MissedTickBehavior;
-
-use crate::{
-    controller::{Networks, endpoints::host_guard::HostGuard},
-    core::{
-        allocator::AVOIDED_PREFIXES_MAX,
-        ipam::AddressSpace,
-        model::{Name, NetworkId, NetworkRecord, Prefix},
-        tables::ROUTES,
-    },
-    dataplane::{HostRoute, host_routes},
-    runtime::{PutError, Stopped},
+use tokio::{
+    sync::Notify,
+    time::{MissedTickBehavior, sleep},
 };
+use weft_core::{
+    allocator::AVOIDED_PREFIXES_MAX,
+    ipam::AddressSpace,
+    model::{Name, NetworkId, NetworkRecord, NodeId, Prefix},
+    tables::{HOST_ADDRESSES, ROUTES, Table, TableRecord},
+};
+use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
+use weft_dns::has_guests;
+use weft_transport::{PutError, Stopped};
+
+use crate::{Networks, endpoints::host_guard::HostGuard};
 
 /// Interval at which the kernel's routes are read.
 const READ_EVERY: Duration = Duration::from_secs(10);
-/// Maximum number of prefixes that a node publishes. Private ones have priority.
+/// Time for the kernel to add the route of a new address.
+const ROUTE_DELAY: Duration = Duration::from_millis(10);
+/// Maximum number of prefixes, and of addresses, that a node publishes. Private prefixes have priority.
 const PUBLISHED_MAX: usize = 1_024;
 /// Maximum number of reported subnets that overlap a route.
 const OVERLAPS_MAX: usize = 16;
@@ -39,34 +44,55 @@ const PRIVATE: [Ipv4Net; 3] = [
 ];
 
 impl Networks {
-    /// Publishes the prefixes that this node routes, after each change, and reports those that overlap a network.
+    /// Publishes the routes and addresses of this host after each change, and reports routes that overlap a network.
     pub(crate) async fn publish_routes(self) -> Result<(), Stopped> {
         let mut ticks = tokio::time::interval(READ_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut announced, mut guarded) = (None, self.host_guard.interfaces.subscribe());
+        let mut routed = None;
+        let mut addresses = None;
+        let mut guarded = self.host_guard.interfaces.subscribe();
+        let new_address = Arc::<Notify>::default();
+        let _listener = listen_for_addresses(new_address.clone()).inspect_err(|error| {
+            tracing::debug!(%error, "new addresses of this host are only found by periodic checks");
+        });
         loop {
             tokio::select! {
+                () = new_address.notified() => sleep(ROUTE_DELAY).await,
                 _ = ticks.tick() => {}
                 () = self.routes_changed.notified() => {}
                 Ok(()) = guarded.changed() => {}
             }
-            let routed = prefixes(&self.find_route_overlaps().await);
-            if announced.as_ref() == Some(&routed) {
-                continue;
-            }
-            let entry = ROUTES.entry(&self.context.node(), &routed);
-            match self
-                .handle
-                .put_entry_deferred(NetworkId::CLUSTER, entry)
-                .await
-            {
-                Ok(()) => announced = Some(routed),
-                Err(PutError::Stopped(stopped)) => return Err(stopped),
-                Err(PutError::Write(error)) => {
-                    tracing::debug!(%error, "cannot publish the routes of this node, retrying");
-                }
+            let routes = self.find_route_overlaps().await;
+            self.announce(ROUTES, prefixes(&routes), &mut routed)
+                .await?;
+            self.announce(HOST_ADDRESSES, own_addresses(&routes), &mut addresses)
+                .await?;
+        }
+    }
+
+    /// Publishes a record of this node, unless it is the `announced` one.
+    async fn announce<V: TableRecord + PartialEq>(
+        &self,
+        table: Table<NodeId, V>,
+        record: V,
+        announced: &mut Option<V>,
+    ) -> Result<(), Stopped> {
+        if announced.as_ref() == Some(&record) {
+            return Ok(());
+        }
+        let entry = table.entry(&self.context.node(), &record);
+        match self
+            .handle
+            .put_entry_deferred(NetworkId::CLUSTER, entry)
+            .await
+        {
+            Ok(()) => *announced = Some(record),
+            Err(PutError::Stopped(stopped)) => return Err(stopped),
+            Err(PutError::Write(error)) => {
+                tracing::debug!(table = table.as_str(), %error, "cannot publish the record of this node, retrying");
             }
         }
+        Ok(())
     }
 
     /// Compares the routes of this host with the networks, and returns the routes.
@@ -81,7 +107,8 @@ impl Networks {
     }
 
     /// Publishes the routes at once, for example because the container engine has created a bridge.
-    pub(crate) fn notify_routes_changed(&self) {
+    #[doc(hidden)]
+    pub fn notify_routes_changed(&self) {
         self.routes_changed.notify_one();
     }
 
@@ -162,6 +189,18 @@ fn prefixes(routes: &[HostRoute]) -> Vec<Prefix> {
     all
 }
 
+/// Returns the addresses of the host, and the subnets of its guests. The kernel creates a route for each, and listing the interfaces
+/// would cost more with many containers.
+fn own_addresses(routes: &[HostRoute]) -> Vec<Prefix> {
+    let own = routes.iter().filter(|route| {
+        let is_single = route.destination.0.prefix_len() == route.destination.0.max_prefix_len();
+        let is_for_guests = route.interface.as_deref().is_some_and(has_guests);
+        route.is_connected && is_single != is_for_guests
+    });
+    let own: BTreeSet<Prefix> = own.map(|route| route.destination).collect();
+    own.into_iter().take(PUBLISHED_MAX).collect()
+}
+
 /// Returns whether the route belongs to the interface of an endpoint that has joined the namespace of the host.
 fn is_of_endpoint(route: &HostRoute) -> bool {
     let id = route
@@ -236,8 +275,9 @@ fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::model::{Subnet, Vni};
+
     use super::*;
-    use crate::core::model::{Subnet, Vni};
 
     #[test]
     fn general_routes_do_not_block_automatic_subnets() {

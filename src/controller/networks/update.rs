@@ -3,30 +3,23 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bincode::{Decode, Encode};
-use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
+use weft_core::{
+    allocator::{Action, AllocatorError},
+    model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
+    overlay::is_encrypted,
+};
+use weft_driver::{DataplaneHealth, DriverError, Options};
+use weft_transport::MemberView;
 
 use super::Networks;
 use crate::{
-    controller::{
-        ControllerError, Setup,
-        context::propose,
-        ipam::{check_options, for_driver},
-        trust::requests::TrustRequest,
-    },
-    core::{
-        allocator::{Action, AllocatorError},
-        model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
-        overlay::is_encrypted,
-        wire::codec,
-    },
-    driver::{DataplaneHealth, DriverError, Options},
-    runtime::{
-        MemberView,
-        streams::{Service, StreamError},
-    },
+    ControllerError, Setup,
+    cluster::{AskError, RequestLoad, requests::MemberRequest},
+    context::propose,
+    ipam::{check_options, for_driver},
 };
 
 /// How long this node waits for the committed state of the network.
@@ -37,8 +30,6 @@ const ATTEMPTS: usize = 3;
 const APPLY_WITHIN: Duration = Duration::from_secs(10);
 /// Time limit for the answers of all nodes.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
-/// Maximum number of nodes that are asked at the same time. The others are asked afterwards.
-const CALLS_MAX: usize = 32;
 
 /// `PATCH /v1/networks/{network}`: changes of options. Other options keep their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -193,57 +184,59 @@ impl Networks {
             driver: network.driver.clone(),
             options: network.options.clone(),
         };
-        let mut names = self.context.admitted_names().await?;
-        let members = self.handle.members().await?.into_iter();
-        let alive = members.filter(|member| member.state.is_alive());
-        let alive: Vec<_> = alive
-            .filter_map(|member| Some((names.remove(&member.node)?, member)))
-            .collect();
         let deadline = Instant::now() + ANSWERS_WITHIN;
-        let answers = stream::iter(alive).map(|(name, member)| async move {
-            let reason = self.ask_node(&member, query, deadline).await.err()?;
-            Some(OutdatedNode { name, reason })
-        });
-        let answers: Vec<_> = answers.buffer_unordered(CALLS_MAX).collect().await;
-        let mut outdated: Vec<_> = answers.into_iter().flatten().collect();
-        outdated.sort_by(|one, other| one.name.cmp(&other.name));
+        let ask = |member| self.ask_node(member, query, deadline);
+        let answers = self.cluster.ask_members(RequestLoad::Change, ask).await?;
+        let mut outdated = Vec::new();
+        let mut down = Vec::new();
+        for (name, answer) in answers {
+            match answer {
+                Ok(()) => {}
+                Err(AskError::Down) => down.push(name),
+                Err(error) => {
+                    let reason = error.to_string();
+                    outdated.push(OutdatedNode { name, reason });
+                }
+            }
+        }
         Ok(UpdatedNetwork {
             network,
             outdated,
-            down: names.into_values().collect(),
+            down,
         })
     }
 
     async fn ask_node(
         &self,
-        member: &MemberView,
+        member: MemberView,
         query: &OptionsQuery,
         deadline: Instant,
-    ) -> Result<(), String> {
+    ) -> Result<(), AskError> {
         if member.ours {
-            return self.until_in_effect(query).await;
+            return self.until_in_effect(query).await.map_err(AskError::Failed);
         }
-        let request = codec::encode(&TrustRequest::NetworkOptions(query.clone())).into();
+        let request = MemberRequest::NetworkOptions(query.clone());
         let left = deadline.saturating_duration_since(Instant::now());
         let call = self
-            .dialer
-            .call(member.node, member.addr, Service::Keys, request, left);
-        let answer = match call.await {
+            .cluster
+            .ask::<Result<(), String>>(member.node, member.addr, &request, left);
+        match call.await {
             // Release 0.2.0 does not know the request. The encryption is the only change that it follows.
-            Err(StreamError::Refused(_)) if is_encrypted(&query.options) => {
+            Err(AskError::TooOld(_)) if is_encrypted(&query.options) => {
                 let encrypted = timeout_at(
                     deadline,
                     self.until_tunnels_encrypted(member.node, query.network),
                 );
-                let late = |_elapsed| "its endpoints still have plain tunnels".to_owned();
-                return encrypted
+                let late = |_elapsed| {
+                    AskError::TimedOut("its endpoints still have plain tunnels".to_owned())
+                };
+                encrypted
                     .await
                     .map_err(late)?
-                    .map_err(|stopped| stopped.to_string());
+                    .map_err(|stopped| AskError::Failed(stopped.to_string()))
             }
-            answer => answer.map_err(|error| error.to_string())?,
-        };
-        codec::decode(&answer).map_err(|error| error.to_string())?
+            answer => answer?.map_err(AskError::Failed),
+        }
     }
 
     /// Waits until the driver of this node has applied the options. Otherwise returns the reason.

@@ -9,16 +9,14 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::MissedTickBehavior;
-
-use crate::{
-    controller::{ControllerError, Networks},
-    core::{
-        ipam::{AddressBlock, Utilisation},
-        model::{BlockRecord, Name, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
-        tables::BLOCKS,
-    },
-    runtime::Stopped,
+use weft_core::{
+    ipam::{AddressBlock, Utilisation},
+    model::{BlockRecord, Name, NetworkId, NetworkRecord, NodeId, Prefix, Subnet},
+    tables::BLOCKS,
 };
+use weft_transport::Stopped;
+
+use crate::{ControllerError, Networks};
 
 /// Interval at which the leader checks the usage.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -1,6 +1,6 @@
 //! Rotation of the cluster's certificate authority (CA) in a running cluster.
 //!
-//! [`ca_rotation`](crate::core::wire::ca_rotation) decides the steps. The leader executes them; after a failure, the next leader
+//! [`ca_rotation`](weft_core::wire::ca_rotation) decides the steps. The leader executes them; after a failure, the next leader
 //! continues. Members learn of a change from the cluster log or from the leader. They fetch the trusted authorities over TLS, from
 //! voters only, and then renew their certificates with the authority that signs.
 
@@ -12,41 +12,35 @@ use std::{
 };
 
 use bincode::{Decode, Encode};
-use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
+use weft_core::{
+    allocator::{Action, AllocatorError, Secret, TokenSecret},
+    model::{Name, NodeId},
+    wire::ca_rotation::{
+        CaRotationPlanner, CaRotationStep, CommittedAuthorities, MemberTrust, MembersByState,
+        OtherAuthority,
+    },
+};
+use weft_raft::{Leadership, Raft};
+use weft_transport::{
+    Handle, Stopped, clock,
+    streams::Tls,
+    trust::{CaSigned, JoinToken, Statement, digest},
+};
 
 use super::client::TrustClient;
 use crate::{
-    controller::{
-        Certificates, Context, ControllerError, Dependencies, OwnerNode,
-        context::{entropy, propose},
-        trust::{
-            certificate::hex,
-            keys::{ASK_AGAIN, NEWEST_WITHIN, REQUESTS_MAX},
-            requests::TrustRequest,
-        },
-    },
-    core::{
-        allocator::{Action, AllocatorError, Secret, TokenSecret},
-        model::{Name, NodeId},
-        wire::{
-            ca_rotation::{
-                CaRotationPlanner, CaRotationStep, CommittedAuthorities, MemberTrust,
-                MembersByState, OtherAuthority,
-            },
-            codec,
-        },
-    },
-    raft::{Leadership, Raft},
-    runtime::{
-        Handle, Stopped, clock,
-        streams::Tls,
-        trust::{CaSigned, JoinToken, Statement, digest},
+    Certificates, Context, ControllerError, Dependencies, OwnerNode,
+    cluster::{AskError, RequestLoad, answered, ask_all, requests::MemberRequest},
+    context::{entropy, propose},
+    trust::{
+        certificate::hex,
+        keys::{ASK_AGAIN, NEWEST_WITHIN},
     },
 };
 
@@ -213,10 +207,9 @@ impl AuthorityRotation {
         } else {
             let address = self.handle.address(leader).await?;
             let peer = (leader, address.ok_or(ControllerError::NoLeader)?);
-            let request = TrustRequest::RotateCa { skips_unreachable };
+            let request = MemberRequest::RotateCa { skips_unreachable };
             let answer = self.trust.ask(peer, &request).await;
-            let answer = answer.ok_or(ControllerError::NoLeader)?;
-            codec::decode(&answer).map_err(|_malformed| ControllerError::NoLeader)?
+            answer.map_err(|_unanswered| ControllerError::NoLeader)?
         };
         match answer {
             CaRotationReply::Begun => Ok(()),
@@ -356,17 +349,19 @@ impl AuthorityRotation {
         members: BTreeSet<NodeId>,
         others: &BTreeMap<NodeId, SocketAddr>,
         version: u64,
-    ) -> Vec<(NodeId, MemberTrust)> {
-        let responses = stream::iter(members).map(|node| async move {
+    ) -> BTreeMap<NodeId, MemberTrust> {
+        let nodes = members.into_iter().map(|node| (node, Some(node)));
+        let ask = |node| async move {
             if node == self.context.node() {
-                return Some((node, self.update_trust(version, node).await.ok()?));
+                let own = self.update_trust(version, node).await;
+                return own.map_err(|error| AskError::Failed(error.to_string()));
             }
-            let peer = (node, *others.get(&node)?);
-            let answer = self.trust.ask(peer, &TrustRequest::Trust(version)).await?;
-            Some((node, codec::decode(&answer).ok()?))
-        });
-        let responses: Vec<_> = responses.buffer_unordered(REQUESTS_MAX).collect().await;
-        responses.into_iter().flatten().collect()
+            let address = *others.get(&node).ok_or(AskError::Down)?;
+            self.trust
+                .ask((node, address), &MemberRequest::Trust(version))
+                .await
+        };
+        answered(ask_all(nodes, RequestLoad::CallsLeader, ask).await)
     }
 
     /// Trusts this version of the authorities or a later one, renews the certificate if necessary, and returns the state of this
@@ -418,7 +413,7 @@ impl AuthorityRotation {
         &self,
         peer: (NodeId, SocketAddr),
     ) -> Result<Option<AuthoritiesReply>, ControllerError> {
-        let asked = self.trust.ask_voter(peer, &TrustRequest::Authorities);
+        let asked = self.trust.ask_voter(peer, &MemberRequest::Authorities);
         let Some(known): Option<CaSigned<AuthoritiesReply>> = asked.await else {
             return Ok(None);
         };

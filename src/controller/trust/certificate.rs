@@ -15,29 +15,24 @@ use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+use weft_core::{
+    allocator::{Action, Allocator},
+    model::{NodeId, Now, UnixMillis},
+    tables::LEADER,
+    wire::renewal::{CertificateStatus, Renewal, RenewalAction, Validity},
+};
+use weft_raft::Raft;
+use weft_transport::{
+    Handle, Stopped, clock,
+    streams::Tls,
+    trust::{Ca, CertifiedName, NodeKey, TrustError, VALID_FOR, key_digest},
+};
 
 use super::client::TrustClient;
 use crate::{
-    controller::{
-        Context, ControllerError, Dependencies,
-        context::{entropy, propose},
-        trust::requests::TrustRequest,
-    },
-    core::{
-        allocator::{Action, Allocator},
-        model::{NodeId, Now, UnixMillis},
-        tables::LEADER,
-        wire::{
-            codec,
-            renewal::{CertificateStatus, Renewal, RenewalAction, Validity},
-        },
-    },
-    raft::Raft,
-    runtime::{
-        Handle, Stopped, clock,
-        streams::Tls,
-        trust::{Ca, CertifiedName, NodeKey, TrustError, VALID_FOR, key_digest},
-    },
+    Context, ControllerError, Dependencies,
+    cluster::{AskError, requests::MemberRequest},
+    context::{entropy, propose},
 };
 
 /// Validity periods of credentials.
@@ -244,9 +239,12 @@ impl Certificates {
             return Some(self.certify_member(voter, csr_der).await);
         }
         let peer = (voter, self.handle.address(voter).await.ok()??);
-        let request = TrustRequest::Certify(csr_der.to_vec());
-        let answer = codec::decode(&self.trust.ask(peer, &request).await?);
-        Some(answer.unwrap_or_else(|error| CertifyReply::Refused(error.to_string())))
+        let request = MemberRequest::Certify(csr_der.to_vec());
+        match self.trust.ask(peer, &request).await {
+            Ok(reply) => Some(reply),
+            Err(AskError::Invalid(error)) => Some(CertifyReply::Refused(error.to_string())),
+            Err(_unanswered) => None,
+        }
     }
 
     /// Checks a certificate, stores it, then uses it.

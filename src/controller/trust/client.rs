@@ -8,28 +8,28 @@ use std::{
 };
 
 use bincode::Decode;
-use bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use weft_core::{
+    model::{Name, NodeId},
+    wire::codec,
+};
+use weft_store::NodeIdentity;
+use weft_transport::{
+    Handle, Stopped,
+    streams::{Service, StreamError, Tls},
+    trust::Credentials,
+};
 
 use crate::{
-    controller::{
-        Context, ControllerError, Dependencies,
-        context::local_store::LocalStore,
-        is_removal_error,
-        relay::Relay,
-        trust::requests::{TrustRequest, VoterReply},
+    Context, ControllerError, Dependencies,
+    cluster::{
+        AskError,
+        requests::{MemberRequest, VoterReply},
     },
-    core::{
-        model::{Name, NodeId},
-        wire::codec,
-    },
-    runtime::{
-        Handle, Stopped,
-        streams::{Service, StreamError, Tls},
-        trust::Credentials,
-    },
-    store::NodeIdentity,
+    context::local_store::LocalStore,
+    is_removal_error,
+    relay::Relay,
 };
 
 /// Time limit for the answer of a member.
@@ -138,42 +138,39 @@ impl TrustClient {
         Ok(others.map(|member| (member.node, member.addr)).collect())
     }
 
-    pub(super) async fn ask(
+    /// Sends a request, and decodes the answer. A failed call is logged.
+    pub(super) async fn ask<T: Decode<()>>(
         &self,
         peer: (NodeId, SocketAddr),
-        request: &TrustRequest,
-    ) -> Option<Bytes> {
+        request: &MemberRequest,
+    ) -> Result<T, AskError> {
         // Nodes before release 0.3.0 reject a comparison.
-        let is_optional = matches!(request, TrustRequest::Compare(..));
+        let is_optional = matches!(request, MemberRequest::Compare(..));
         let request = codec::encode(request).into();
         let call = self.relay.call(peer, Service::Keys, request, ANSWER_WITHIN);
-        match call.await {
-            Ok(answer) => Some(answer),
+        let error = match call.await {
+            Ok(answer) => return Ok(codec::decode(&answer)?),
+            Err(error) => error,
+        };
+        if is_removal_error(&error) {
             // The entry about the removal may not have reached this node, and members no longer send to it.
-            Err(error) if is_removal_error(&error) => {
-                self.own_removal.cancel();
-                None
-            }
-            Err(error @ StreamError::Refused(_)) if !is_optional => {
-                tracing::warn!(node = %peer.0, %error, "the node rejected a request for keys or certificates");
-                None
-            }
-            Err(error) => {
-                tracing::debug!(node = %peer.0, %error, "no answer to a request for keys or certificates");
-                None
-            }
+            self.own_removal.cancel();
+        } else if matches!(error, StreamError::Refused(_)) && !is_optional {
+            tracing::warn!(node = %peer.0, %error, "the node rejected a request for keys or certificates");
+        } else {
+            tracing::debug!(node = %peer.0, %error, "no answer to a request for keys or certificates");
         }
+        Err(error.into())
     }
 
     /// Sends a request for a voter to the node at an address, or to the leader that it names.
     pub(crate) async fn ask_voter<T: Decode<()>>(
         &self,
         mut peer: (NodeId, SocketAddr),
-        request: &TrustRequest,
+        request: &MemberRequest,
     ) -> Option<T> {
         for _hop in 0..2 {
-            let answer = self.ask(peer, request).await?;
-            match codec::decode(&answer).ok()? {
+            match self.ask(peer, request).await.ok()? {
                 VoterReply::Has(known) => return Some(known),
                 VoterReply::Ask(node, address) => peer = (node, address),
                 VoterReply::Unknown => return None,

@@ -6,12 +6,10 @@ use std::sync::PoisonError;
 
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::allocator::{Action, NodeAdmission};
+use weft_raft::Raft;
 
-use crate::{
-    controller::{ControllerError, context::propose},
-    core::allocator::{Action, NodeAdmission},
-    raft::Raft,
-};
+use crate::{ControllerError, context::propose};
 
 /// Maximum number of nodes in one Raft entry.
 const BATCH_MAX: usize = 256;

@@ -10,25 +10,23 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{sync::watch, time::timeout};
+use weft_core::{
+    allocator::{AllocatorError, NodeAdmission},
+    model::NodeId,
+    wire::codec,
+};
+use weft_raft::Raft;
+use weft_transport::{
+    Handle,
+    join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},
+    streams::{Caller, Dialer, Service, Tls},
+    trust::{JoinToken, TrustError, digest, key_digest, secrets_match},
+};
 use zeroize::Zeroizing;
 
 use crate::{
-    controller::{
-        AuthorityRotation, Certificates, Context, ControllerError, Dependencies, NodeRemoval,
-        trust::join_batches::Admissions,
-    },
-    core::{
-        allocator::{AllocatorError, NodeAdmission},
-        model::NodeId,
-        wire::codec,
-    },
-    raft::Raft,
-    runtime::{
-        Handle,
-        join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest},
-        streams::{Caller, Dialer, Service, Tls},
-        trust::{JoinToken, TrustError, digest, key_digest, secrets_match},
-    },
+    AuthorityRotation, Certificates, Context, ControllerError, Dependencies, NodeRemoval,
+    trust::join_batches::Admissions,
 };
 
 /// Time limit for the leader's answer. The joining node waits longer, so it receives an error that names the slow node.

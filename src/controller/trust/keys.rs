@@ -1,6 +1,6 @@
 //! The keyring of datagram keys: rotated through Raft, and fetched by every node over TLS, from voters only.
 //!
-//! [`key_rotation`](crate::core::wire::key_rotation) decides the steps of a rotation. Gossip never carries keys: the cluster log
+//! [`key_rotation`](weft_core::wire::key_rotation) decides the steps of a rotation. Gossip never carries keys: the cluster log
 //! contains the version of the keyring, and a node with an older one asks a voter. Only voters answer, because they already have
 //! the key of the certificate authority. A voter proves its role with the authority's signature; a member that only claims to be a
 //! voter or leader cannot sign.
@@ -8,42 +8,44 @@
 //! A node that missed several rotations cannot communicate and receives no cluster log. It notices datagrams that it cannot
 //! decrypt, or that it has no live peer, and then asks all members that it knows until a voter answers.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
-use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
+use weft_core::{
+    allocator::{Action, ActionResult, Allocator, AllocatorError},
+    model::{Name, NodeId},
+    netdb,
+    tables::KEYS,
+    wire::{
+        key_rotation::{KeyRotationGoal, KeyRotationPlanner, KeyRotationStep, is_due},
+        keyring::{ClusterKey, CommittedKeyring, KeyId},
+    },
+};
+use weft_raft::Raft;
+use weft_transport::{
+    Backoff, Handle, RowEvent, Stopped, clock,
+    trust::{CaSigned, Statement, TrustError},
+};
 
 use super::client::TrustClient;
 use crate::{
-    controller::{
-        AuthorityRotation, Certificate, Certificates, Context, ControllerError, Dependencies,
-        context::{entropy, local_store::LocalStore, propose},
-        trust::requests::{TrustRequest, VoterReply},
+    AuthorityRotation, Certificate, Certificates, Context, ControllerError, Dependencies,
+    cluster::{
+        RequestLoad, answer_by, answered, ask_all,
+        requests::{MemberRequest, VoterReply},
     },
-    core::{
-        allocator::{Action, ActionResult, Allocator, AllocatorError},
-        model::{Name, NodeId},
-        netdb,
-        tables::KEYS,
-        wire::{
-            codec,
-            key_rotation::{KeyRotationGoal, KeyRotationPlanner, KeyRotationStep, is_due},
-            keyring::{ClusterKey, CommittedKeyring, KeyId},
-        },
-    },
-    raft::Raft,
-    runtime::{
-        Backoff, Handle, RowEvent, Stopped, clock,
-        trust::{CaSigned, Statement, TrustError},
-    },
+    context::{entropy, local_store::LocalStore, propose},
 };
 
 /// Minimum and maximum interval at which the leader checks whether a rotation is due.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
-/// Maximum number of members that are notified concurrently.
-pub(super) const REQUESTS_MAX: usize = 16;
 /// Time limit for the leader's answer with its keyring, and delay before a retry.
 pub(super) const NEWEST_WITHIN: Duration = Duration::from_secs(10);
 pub(super) const ASK_AGAIN: Duration = Duration::from_millis(200);
@@ -232,24 +234,12 @@ impl DatagramKeys {
         peers: Vec<(NodeId, SocketAddr)>,
         version: u64,
         within: Duration,
-    ) -> Vec<(NodeId, u64)> {
-        let until = Instant::now() + within;
-        let versions = stream::iter(peers).map(|peer| self.request_fetch(peer, version, until));
-        let versions: Vec<Option<(NodeId, u64)>> =
-            versions.buffer_unordered(REQUESTS_MAX).collect().await;
-        versions.into_iter().flatten().collect()
-    }
-
-    async fn request_fetch(
-        &self,
-        peer: (NodeId, SocketAddr),
-        version: u64,
-        until: Instant,
-    ) -> Option<(NodeId, u64)> {
-        let request = TrustRequest::Fetch(version);
-        let answer = timeout_at(until, self.trust.ask(peer, &request)).await;
-        let has = codec::decode::<u64>(&answer.ok()??).ok()?;
-        Some((peer.0, has))
+    ) -> BTreeMap<NodeId, u64> {
+        let deadline = Instant::now() + within;
+        let request = &MemberRequest::Fetch(version);
+        let nodes = peers.into_iter().map(|peer| (peer.0, Some(peer)));
+        let ask = |peer| answer_by(deadline, self.trust.ask::<u64>(peer, request));
+        answered(ask_all(nodes, RequestLoad::CallsLeader, ask).await)
     }
 
     pub(crate) async fn voter_answer<T>(&self, known: Option<T>) -> VoterReply<T> {
@@ -306,7 +296,7 @@ impl DatagramKeys {
         &self,
         peer: (NodeId, SocketAddr),
     ) -> Result<bool, ControllerError> {
-        let asked = self.trust.ask_voter(peer, &TrustRequest::Ring);
+        let asked = self.trust.ask_voter(peer, &MemberRequest::Ring);
         let Some(ring) = asked.await else {
             return Ok(false);
         };

@@ -7,7 +7,6 @@ mod join_batches;
 pub(super) mod joins;
 pub(super) mod keys;
 pub(super) mod node_removal;
-pub(super) mod requests;
 
 use self::client::TrustClient;
 use super::{

@@ -13,21 +13,19 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
+use weft_core::{
+    allocator::{Action, NodeAdmission},
+    model::{Name, NodeId},
+    tables::REMOVED,
+    wire::key_rotation::KeyRotationGoal,
+};
+use weft_raft::Raft;
+use weft_store::Store;
+use weft_transport::{Backoff, Handle, Stopped};
 
 use crate::{
-    controller::{
-        AuthorityRotation, Context, ControllerError, DatagramKeys, Dependencies, KeyRotationReport,
-        context::{local_store::LocalStore, propose},
-    },
-    core::{
-        allocator::{Action, NodeAdmission},
-        model::{Name, NodeId},
-        tables::REMOVED,
-        wire::key_rotation::KeyRotationGoal,
-    },
-    raft::Raft,
-    runtime::{Backoff, Handle, Stopped},
-    store::Store,
+    AuthorityRotation, Context, ControllerError, DatagramKeys, Dependencies, KeyRotationReport,
+    context::{local_store::LocalStore, propose},
 };
 
 /// How long a leaving node repeats the proposal of its removal, and the delays between the proposals.

@@ -122,7 +122,7 @@ pub struct EndFacts {
     pub kernel: Option<KernelFacts>,
     /// `None` without a tunnel to the other node.
     pub tunnel: Option<TunnelResult>,
-    /// The faults of the host.
+    /// The faults of the host. A warning of the check `firewall` states why the rules of the sandbox are unknown.
     pub findings: Vec<Finding>,
 }
 

@@ -9,7 +9,7 @@ use super::{
     TraceStage as Stage, TraceStep,
 };
 use crate::{
-    diagnosis::{Check, Finding, cluster::tunnel_findings, list, quote},
+    diagnosis::{Check, Finding, Severity, cluster::tunnel_findings, list, quote},
     model::PortProtocol,
 };
 
@@ -204,7 +204,12 @@ impl TracedPath<'_> {
                 let commands = commands.collect::<Vec<_>>().join(" && ");
                 Stage::Container.failed(text).fixed_by(commands)
             }
-            Some(_) | None => found,
+            Some(_) | None => match unread_firewall(facts) {
+                Some(unread) => {
+                    Stage::Container.skipped(format!("{}; {}", found.text, unread.text))
+                }
+                None => found,
+            },
         }
     }
 
@@ -348,6 +353,12 @@ impl TracedPath<'_> {
 
 fn sandbox(facts: &Result<EndFacts, String>) -> Option<&SandboxFacts> {
     facts.as_ref().ok()?.sandbox.as_ref()
+}
+
+fn unread_firewall(facts: &EndFacts) -> Option<&Finding> {
+    let mut findings = facts.findings.iter();
+    findings
+        .find(|finding| finding.check == Check::Firewall && finding.severity == Severity::Warning)
 }
 
 fn interface(stage: Stage, of: &KnownContainer, query: &EndQuery, facts: &EndFacts) -> TraceStep {

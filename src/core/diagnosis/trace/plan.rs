@@ -6,9 +6,11 @@ use super::{EndQuery, ProbeQuery, Trace, TraceStage, TraceStep};
 use crate::{
     diagnosis::list,
     model::{
-        EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId, Port, ReadinessRecord,
-        ServiceRecord,
+        EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId, Port,
+        ReadinessRecord, ServiceRecord,
     },
+    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
+    services::hosts::is_host,
 };
 
 /// Maximum number of followed backends, or containers with one alias. Further ones are not checked.
@@ -90,19 +92,72 @@ impl Directory {
         destination: &str,
         port: Option<Port>,
     ) -> Result<Result<Vec<TracePlan<'_>>, Trace>, SourceError> {
-        let sources = self.sources(source)?;
+        let mut index = EndpointNameIndex::default();
+        for container in &self.containers {
+            index.put_record(Some(container.node), container.record.clone());
+            index.set_aliases(container.record.id, AliasKind::Long, &container.aliases);
+        }
+        // A directory has no labels, so every container with the name of a service counts as a backend.
+        let backends = |service: &ServiceRecord| {
+            index.containers(service.name.as_str(), service.network..=service.network)
+        };
+        self.plan_with(&index, backends, source, destination, port)
+    }
+
+    /// The same with an index of the containers, whose claims select the backends of a service from labels.
+    #[doc(hidden)]
+    pub fn plan_with_index(
+        &self,
+        index: &EndpointNameIndex,
+        source: &str,
+        destination: &str,
+        port: Option<Port>,
+    ) -> Result<Result<Vec<TracePlan<'_>>, Trace>, SourceError> {
+        let backends = |service: &ServiceRecord| index.backends(service);
+        self.plan_with(index, backends, source, destination, port)
+    }
+
+    fn plan_with<'i>(
+        &self,
+        index: &'i EndpointNameIndex,
+        backends: impl Fn(&ServiceRecord) -> Vec<IndexedEndpoint<'i>>,
+        source: &str,
+        destination: &str,
+        port: Option<Port>,
+    ) -> Result<Result<Vec<TracePlan<'_>>, Trace>, SourceError> {
+        let sources = self.sources(index, source)?;
         let wanted = ContainerName::read(destination);
-        let mut plans = sources
-            .iter()
-            .filter_map(|it| self.plan_from(it, &wanted, port));
-        let plans = plans.next();
-        Ok(plans.unwrap_or_else(|| Err(self.not_found(&sources, &wanted))))
+        let is_visible = |network| {
+            sources
+                .iter()
+                .any(|source| source.record.network == network)
+        };
+        let named = self.matching(index, &wanted, is_visible);
+        for source in sources.iter().copied() {
+            let network = source.record.network;
+            let service = self
+                .services(&wanted)
+                .find(|service| service.network == network);
+            let mut targets = match service {
+                Some(service) => self.known(&backends(service)),
+                None => named.clone(),
+            };
+            targets.retain(|target| target.record.network == network);
+            if let Some(plans) = self.plan_from(source, &wanted, service, targets, port) {
+                return Ok(plans);
+            }
+        }
+        Ok(Err(self.not_found(index, &sources, &wanted)))
     }
 
     /// Returns the endpoints of one container. Among several containers, that of this node is preferred.
-    fn sources(&self, text: &str) -> Result<Vec<&KnownContainer>, SourceError> {
+    fn sources(
+        &self,
+        index: &EndpointNameIndex,
+        text: &str,
+    ) -> Result<Vec<&KnownContainer>, SourceError> {
         let wanted = ContainerName::read(text);
-        let mut found: Vec<_> = self.matching(&wanted).collect();
+        let mut found = self.matching(index, &wanted, |_| true);
         if found.iter().any(|it| it.node == self.node) {
             found.retain(|it| it.node == self.node);
         }
@@ -119,24 +174,23 @@ impl Directory {
             Some(first) => {
                 let is_same = |it: &&KnownContainer| {
                     (it.node, &it.record.name) == (first.node, &first.record.name)
+                        && it.is_host() == first.is_host()
                 };
                 Ok(self.containers.iter().filter(is_same).collect())
             }
         }
     }
 
-    /// Returns `None` if the network of the source does not have the destination.
+    /// Plans the connections to `all` containers of the destination. Returns `None` if the network of the source does not have it.
     fn plan_from<'a>(
         &'a self,
         source: &'a KnownContainer,
         wanted: &ContainerName<'_>,
+        service: Option<&ServiceRecord>,
+        all: Vec<&'a KnownContainer>,
         port: Option<Port>,
     ) -> Option<Result<Vec<TracePlan<'a>>, Trace>> {
         let network = self.network(source.record.network)?;
-        let service = self.services(wanted).find(|it| it.network == network.id);
-        let of_service = service.map(|it| ContainerName::read(it.name.as_str()));
-        let all = self.matching(of_service.as_ref().unwrap_or(wanted));
-        let all: Vec<_> = all.filter(|it| it.record.network == network.id).collect();
         let ready = all.iter().copied().filter(|it| it.is_ready());
         let ready: Vec<_> = ready.collect();
         let name = &network.name;
@@ -209,8 +263,14 @@ impl Directory {
         Some(Ok(plans))
     }
 
-    fn not_found(&self, sources: &[&KnownContainer], wanted: &ContainerName<'_>) -> Trace {
-        let containers = self.matching(wanted).map(|it| it.record.network);
+    fn not_found(
+        &self,
+        index: &EndpointNameIndex,
+        sources: &[&KnownContainer],
+        wanted: &ContainerName<'_>,
+    ) -> Trace {
+        let containers = self.matching(index, wanted, |_| true).into_iter();
+        let containers = containers.map(|container| container.record.network);
         let elsewhere = containers.chain(self.services(wanted).map(|it| it.network));
         let names = |ids: &mut dyn Iterator<Item = NetworkId>| -> BTreeSet<&Name> {
             ids.filter_map(|id| Some(&self.network(id)?.name)).collect()
@@ -253,19 +313,53 @@ impl Directory {
         self.networks.iter().find(|it| it.id == id)
     }
 
-    fn matching<'a>(
-        &'a self,
+    /// Returns the endpoints with a name, an id or an address, in the networks that `is_visible` accepts.
+    fn matching(
+        &self,
+        index: &EndpointNameIndex,
         wanted: &ContainerName<'_>,
-    ) -> impl Iterator<Item = &'a KnownContainer> {
-        let id = wanted.name.parse().ok();
-        self.containers.iter().filter(move |it| {
-            let aliases = it.aliases.iter().map(String::as_str);
-            let mut names = aliases.chain([it.record.name.as_str()]);
-            let is_named = id == Some(it.record.id)
-                || it.addresses().any(|own| Some(own) == wanted.address)
-                || names.any(|name| self.is_named(wanted, name, it.record.network));
-            is_named && wanted.node.is_none_or(|node| node == it.node_name.as_str())
-        })
+        is_visible: impl Fn(NetworkId) -> bool,
+    ) -> Vec<&KnownContainer> {
+        let mut found = index.with_name(wanted.name, ALL_NETWORKS, &is_visible);
+        for (dot, _) in wanted.name.match_indices('.') {
+            let suffix = &wanted.name[dot + 1..];
+            let is_selected = |network| is_visible(network) && self.has_name(network, suffix);
+            found.extend(index.with_name(&wanted.name[..dot], ALL_NETWORKS, is_selected));
+        }
+        found.extend(wanted.name.parse().ok().and_then(|id| index.get(id)));
+        if let Some(address) = wanted.address {
+            found.extend(index.with_address(address));
+        }
+        if let Some(node_name) = wanted.node {
+            let on_node = self
+                .containers
+                .iter()
+                .filter(|known| known.node_name.as_str() == node_name);
+            let nodes: BTreeSet<NodeId> = on_node.map(|known| known.node).collect();
+            found.retain(|endpoint| endpoint.node.is_some_and(|node| nodes.contains(&node)));
+        }
+        let has_service = self
+            .services(wanted)
+            .any(|service| is_visible(service.network));
+        remove_hidden_hosts(&mut found, has_service);
+        self.known(&found)
+    }
+
+    /// Returns the containers of the directory that are among these endpoints.
+    fn known(&self, endpoints: &[IndexedEndpoint<'_>]) -> Vec<&KnownContainer> {
+        let ids: BTreeSet<EndpointId> = endpoints
+            .iter()
+            .map(|endpoint| endpoint.record.id)
+            .collect();
+        let containers = self.containers.iter();
+        containers
+            .filter(|known| ids.contains(&known.record.id))
+            .collect()
+    }
+
+    fn has_name(&self, network: NetworkId, name: &str) -> bool {
+        let record = self.network(network);
+        record.is_some_and(|record| record.name.as_str().eq_ignore_ascii_case(name))
     }
 
     fn services<'a>(
@@ -283,10 +377,7 @@ impl Directory {
         let Some((start, rest)) = wanted.name.split_at_checked(name.len()) else {
             return false;
         };
-        let is_network = |suffix: &str| {
-            let name = self.network(network).map(|it| it.name.as_str());
-            name.is_some_and(|name| name.eq_ignore_ascii_case(suffix))
-        };
+        let is_network = |suffix: &str| self.has_name(network, suffix);
         start.eq_ignore_ascii_case(name)
             && (rest.is_empty() || rest.strip_prefix('.').is_some_and(is_network))
     }
@@ -321,8 +412,12 @@ fn check_service(
         return Ok((target.or(port), text));
     }
     let Some(first) = unready.first() else {
-        let text =
-            format!("service {name} has no backend: start a container with that name or alias");
+        let needed = if service.spec.from_labels {
+            "its labels"
+        } else {
+            "that name or alias"
+        };
+        let text = format!("service {name} has no backend: start a container with {needed}");
         return Err(TraceStage::Service.failed(text));
     };
     let text = format!("service {name} has no ready backend: {states}");
@@ -339,6 +434,10 @@ fn check_service(
 impl KnownContainer {
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.record.addresses().map(|it| it.0.addr())
+    }
+
+    fn is_host(&self) -> bool {
+        is_host(self.node, self.record.id)
     }
 
     fn is_ready(&self) -> bool {

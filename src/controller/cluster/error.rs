@@ -1,0 +1,44 @@
+//! The reasons for a missing answer of a node.
+
+use weft_core::wire::codec::CodecError;
+use weft_transport::streams::{CallRejection, StreamError};
+
+/// How the rejection of a request that a node cannot decode begins, in every release. A rejection has no code on the wire.
+const UNKNOWN_REQUEST: &str = "malformed: ";
+
+/// Why a node has not given the expected answer. The text continues a sentence about the node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AskError {
+    /// The failure detector considers the node down.
+    #[error("it is down")]
+    Down,
+    /// The release of the node does not know the request.
+    #[error("{0}")]
+    TooOld(String),
+    /// No answer has arrived in time. The node may have executed the request.
+    #[error("{0}")]
+    TimedOut(String),
+    /// The call has failed for another reason.
+    #[error(transparent)]
+    Call(StreamError),
+    /// The answer cannot be decoded.
+    #[error(transparent)]
+    Invalid(#[from] CodecError),
+    /// The node could not execute the request.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<StreamError> for AskError {
+    fn from(error: StreamError) -> Self {
+        use StreamError::{Late, NotSent, Overdue, Refused};
+        if matches!(error, NotSent { .. } | Late { .. } | Overdue { .. }) {
+            Self::TimedOut(error.to_string())
+        } else if matches!(&error, Refused(CallRejection(why)) if why.starts_with(UNKNOWN_REQUEST))
+        {
+            Self::TooOld(error.to_string())
+        } else {
+            Self::Call(error)
+        }
+    }
+}
