@@ -3,26 +3,24 @@
 use std::vec;
 
 use bincode::{Decode, Encode};
+use weft_core::{
+    allocator::TransferReply,
+    wire::{ca_rotation::MemberTrust, codec, keyring::CommittedKeyring},
+};
+use weft_raft as raft;
+use weft_transport::{
+    join::{JoinReply, JoinRequest},
+    streams::Service,
+};
 
 use super::{
     bench::BenchReply,
+    cluster::requests::{MemberRequest, VoterReply},
     members::reachability::{Reachability, ReachabilityRequest},
     trust::{
         authority::{AuthoritiesReply, CaRotationReply},
         certificate::CertifyReply,
         joins::{TokenAnswer, WholeTokenAnswer},
-        requests::{TrustRequest, VoterReply},
-    },
-};
-use crate::{
-    core::{
-        allocator::TransferReply,
-        wire::{ca_rotation::MemberTrust, codec, keyring::CommittedKeyring},
-    },
-    raft,
-    runtime::{
-        join::{JoinReply, JoinRequest},
-        streams::Service,
     },
 };
 
@@ -37,7 +35,7 @@ pub enum MessageDirection {
 
 /// Decodes bytes as every type that a service may receive or return, and encodes each result again.
 ///
-/// Messages of the network database are tested with [`Node::handle_stream`](crate::core::node::Node::handle_stream).
+/// Messages of the network database are tested with [`Node::handle_stream`](weft_core::node::Node::handle_stream).
 pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -> Vec<Vec<u8>> {
     let of_raft = |service| {
         let read = raft::decode_any(service, direction == MessageDirection::Request, bytes);
@@ -62,7 +60,7 @@ pub fn decode_any(service: Service, direction: MessageDirection, bytes: &[u8]) -
         (Service::Reachability, MessageDirection::Answer) => {
             vec![round_trip::<Reachability>(bytes)]
         }
-        (Service::Keys, MessageDirection::Request) => vec![round_trip::<TrustRequest>(bytes)],
+        (Service::Keys, MessageDirection::Request) => vec![round_trip::<MemberRequest>(bytes)],
         (Service::Keys, MessageDirection::Answer) => vec![
             round_trip::<VoterReply<CommittedKeyring>>(bytes),
             round_trip::<VoterReply<AuthoritiesReply>>(bytes),

@@ -1,7 +1,7 @@
 //! The controller: executes the requests of users, container engines and other nodes.
 //!
-//! It coordinates the Raft leader ([`raft`](crate::raft)), the drivers, the disk ([`store`](crate::store)) and the network database
-//! ([`runtime`](crate::runtime)). It neither makes decisions for the cluster nor owns persistent state. The steps of an operation
+//! It coordinates the Raft leader ([`raft`](weft_raft)), the drivers, the disk ([`store`](weft_store)) and the network database
+//! ([`runtime`](weft_transport)). It neither makes decisions for the cluster nor owns persistent state. The steps of an operation
 //! are ordered so that they can be reverted if one fails. A lock for each network separates operations on its endpoints.
 //!
 //! **Invariant:** an endpoint is stored on disk before it is published. An operation runs to its end even if its caller has stopped
@@ -10,6 +10,7 @@
 mod addresses;
 mod attachments;
 mod bench;
+mod cluster;
 mod context;
 mod decode;
 mod diagnosis;
@@ -35,6 +36,16 @@ mod tests;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
+use weft_core::model::{ClusterId, Labels, Name, NodeId};
+use weft_dns::SandboxDns;
+use weft_driver::Registry;
+use weft_raft::Raft;
+use weft_store::Store;
+use weft_transport::{
+    Handle,
+    clock::Clock,
+    streams::{Dialer, Tls},
+};
 
 use self::{
     context::{
@@ -45,20 +56,9 @@ use self::{
     networks::allocation::NetworkAllocators,
     restores::Restores,
 };
-use crate::{
-    core::model::{ClusterId, Labels, Name, NodeId},
-    dns::SandboxDns,
-    driver::Registry,
-    raft::Raft,
-    runtime::{
-        Handle,
-        clock::Clock,
-        streams::{Dialer, Tls},
-    },
-    store::Store,
-};
 
-pub(crate) use bench::{BENCH_CAPABILITY, BENCH_MAX};
+#[doc(hidden)]
+pub use bench::{BENCH_CAPABILITY, BENCH_MAX};
 pub use bench::{
     BENCH_NETWORK, BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries,
     Benchmarks, SkippedNode,
@@ -66,14 +66,18 @@ pub use bench::{
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use decode::{MessageDirection, decode_any};
 pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges};
-pub(crate) use diagnosis::{
+#[doc(hidden)]
+pub use diagnosis::{
     DaemonListeners, HostSetup, check_host, engine_findings, kernel_finding, run_program,
 };
+#[doc(hidden)]
+pub use endpoints::ignored::IgnoredInput;
 pub use endpoints::names::EndpointNames;
 pub use endpoints::properties::UpdateEndpoint;
 pub use error::{ControllerError, OwnerNode, ServiceError};
 pub use members::faults::Faults;
-pub(crate) use members::reachability::OWN_ADDRESS;
+#[doc(hidden)]
+pub use members::reachability::OWN_ADDRESS;
 pub use members::reachability::Reachability;
 pub use members::versions::reads_actions;
 pub use members::voters::{
@@ -83,8 +87,10 @@ pub use members::{MemberWatch, MemberWatchEvent, MemberWithHistory, NamedTransit
 pub use networks::default_pools::PoolInUse;
 pub use networks::update::{OutdatedNode, UpdateNetwork, UpdatedNetwork};
 pub use networks::usage::{BlockUsage, SubnetUsage};
-pub(crate) use restores::backup::Backup;
-pub(crate) use services::port_users;
+#[doc(hidden)]
+pub use restores::backup::Backup;
+#[doc(hidden)]
+pub use services::port_users;
 pub use services::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend, Services,
 };
@@ -181,9 +187,12 @@ pub struct Controller {
     /// Benchmarks.
     pub bench: Benchmarks,
     /// Backups, and consistency after a restore.
-    pub(crate) restores: Arc<Restores>,
+    #[doc(hidden)]
+    pub restores: Arc<Restores>,
     /// The DNS servers in the sandboxes of endpoints.
-    pub(crate) sandbox_dns: SandboxDns,
+    #[doc(hidden)]
+    pub sandbox_dns: SandboxDns,
+    cluster: Arc<cluster::ClusterClient>,
     diagnosis: Arc<diagnosis::DiagnosisState>,
     left: CancellationToken,
 }
@@ -195,6 +204,7 @@ impl Controller {
         let context = Context::new(&parts, removals.clone());
         let sandbox_dns = SandboxDns::default();
         let publisher = EntryPublisher::new(&parts, &locks, &removals, &sandbox_dns);
+        let cluster = Arc::new(cluster::ClusterClient::new(&parts, &context));
         let members = MemberDirectory::new(&parts, &context);
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
@@ -276,6 +286,7 @@ impl Controller {
             endpoints,
             tables,
             sandbox_dns,
+            cluster,
             diagnosis: Arc::default(),
             left: CancellationToken::new(),
         }

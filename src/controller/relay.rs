@@ -11,16 +11,14 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
-
-use super::trust::requests::TrustRequest;
-use crate::{
-    core::{model::NodeId, wire::codec},
-    raft,
-    runtime::{
-        Handle, clock,
-        streams::{CallRejection, Dialer, Service, StreamError},
-    },
+use weft_core::{model::NodeId, wire::codec};
+use weft_raft as raft;
+use weft_transport::{
+    Handle, clock,
+    streams::{CallRejection, Dialer, Service, StreamError},
 };
+
+use super::cluster::requests::MemberRequest;
 
 /// How long the direct request has before another member is asked. So the direct path is used again as soon as it works.
 const HEAD_START: Duration = Duration::from_millis(300);
@@ -119,7 +117,7 @@ impl Relay {
             .unwrap_or(0)
             .checked_rem(members.len());
         let (via, addr) = members[chosen.ok_or(RelayFailure::NotSent)?];
-        let request = TrustRequest::Relay(RelayedRequest {
+        let request = MemberRequest::Relay(RelayedRequest {
             to,
             service: service as u8,
             request: request.to_vec(),
@@ -169,7 +167,7 @@ enum RelayFailure {
 }
 
 fn may_forward(service: Service, request: &[u8]) -> bool {
-    use TrustRequest::{Authorities, Compare, Ring, RotateCa};
+    use MemberRequest::{Authorities, Compare, Ring, RotateCa};
     match service {
         Service::Propose => true,
         Service::Raft => raft::is_query(request),

@@ -5,18 +5,16 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::FutureExt;
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
+use weft_core::{
+    model::{NetworkId, NodeRecord, TableEntry},
+    tables::NODES,
+};
+use weft_raft::ClusterLogUpdate;
+use weft_store::StoredEndpoint;
+use weft_transport::Stopped;
 
 use super::{
     Controller, ControllerError, Restores, context::pending_removals::FIRST_RETRY, status::VERSION,
-};
-use crate::{
-    core::{
-        model::{NetworkId, NodeRecord, TableEntry},
-        tables::NODES,
-    },
-    raft::ClusterLogUpdate,
-    runtime::Stopped,
-    store::StoredEndpoint,
 };
 
 /// Time limit for running operations when the node stops.

@@ -8,17 +8,15 @@ use std::{
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_core::{
+    model::{Name, NetworkId, NodeId},
+    overlay::ProbeDepth,
+};
+use weft_driver::{DataplaneHealth, EncryptionView};
 
 use super::{
     Controller, ControllerError, EngineView, Faults, StatusView,
     networks::{encryption, mtu},
-};
-use crate::{
-    core::{
-        model::{Name, NetworkId, NodeId},
-        overlay::ProbeDepth,
-    },
-    driver::{DataplaneHealth, EncryptionView},
 };
 
 /// How long a node keeps running after its leave message, so that all members receive it.
@@ -127,7 +125,8 @@ impl Controller {
     }
 
     /// Returns why this node cannot start containers, apart from the faults in its disk and data plane states.
-    pub(crate) async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn start_problem(&self) -> Result<Option<String>, ControllerError> {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
         let encryption = encryption::view(&self.parts.registry, &overlay).await;
         let networks = self.context.network_list().await?;
@@ -141,7 +140,8 @@ impl Controller {
     }
 
     /// Asks the leader whether it has a majority. Returns the problem if this node knows a leader and gets no such answer.
-    pub(crate) async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn check_leader(&self) -> Result<Option<String>, ControllerError> {
         let raft = &self.parts.raft;
         if raft.leader().is_none() || raft.confirmed().await.is_some() {
             return Ok(None);
@@ -155,7 +155,8 @@ impl Controller {
     }
 
     /// Sends probes through all tunnels. Returns the problem if a node does not respond.
-    pub(crate) async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn check_tunnels(&self) -> Result<Option<String>, ControllerError> {
         let measured = self.measure_tunnels(None, usize::MAX, ProbeDepth::Reachability);
         let blocked = measured.await?.into_iter().filter(|it| it.is_blocked());
         let nodes: BTreeSet<NodeId> = blocked.map(|it| it.node).collect();

@@ -5,17 +5,15 @@ use std::{net::IpAddr, time::Duration};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
+use weft_core::{model::NodeId, wire::codec};
+use weft_raft::{self as raft, RaftTransport, TransportError};
+use weft_transport::{
+    Handle,
+    streams::{CallRejection, Caller, Dialer, Handler, Service, StreamError},
+};
 
 use super::{
-    Controller, ControllerError, TrustServices, relay::Relay, trust::requests::TrustRequest,
-};
-use crate::{
-    core::{model::NodeId, wire::codec},
-    raft::{self, RaftTransport, TransportError},
-    runtime::{
-        Handle,
-        streams::{CallRejection, Caller, Dialer, Handler, Service, StreamError},
-    },
+    Controller, ControllerError, TrustServices, cluster::requests::MemberRequest, relay::Relay,
 };
 
 /// Answer to every request of a removed node. Nodes compare this text, so it must not change.
@@ -58,7 +56,7 @@ impl Handler for Controller {
 }
 
 impl Controller {
-    /// Answers a [`TrustRequest`].
+    /// Answers a [`MemberRequest`].
     async fn answer_keys(&self, from: NodeId, request: &[u8]) -> Result<Bytes, CallRejection> {
         let malformed = |error: codec::CodecError| CallRejection(error.to_string());
         let failed = |error: ControllerError| CallRejection(error.to_string());
@@ -69,48 +67,51 @@ impl Controller {
             ..
         } = &*self.trust;
         let answer = match codec::decode(request).map_err(malformed)? {
-            TrustRequest::Ring => {
+            MemberRequest::Ring => {
                 let ring = keys.ca_signed(keys.committed_ring());
                 codec::encode(&keys.voter_answer(ring).await)
             }
-            TrustRequest::Fetch(version) => {
+            MemberRequest::Fetch(version) => {
                 codec::encode(&keys.update_ring(version, from).await.map_err(failed)?)
             }
-            TrustRequest::Certify(csr_der) => {
+            MemberRequest::Certify(csr_der) => {
                 codec::encode(&certificates.certify_member(from, &csr_der).await)
             }
-            TrustRequest::Authorities => {
+            MemberRequest::Authorities => {
                 let known = keys.ca_signed(authorities.own_authorities());
                 codec::encode(&keys.voter_answer(known).await)
             }
-            TrustRequest::Trust(version) => {
+            MemberRequest::Trust(version) => {
                 let trust = authorities.update_trust(version, from).await;
                 codec::encode(&trust.map_err(failed)?)
             }
-            TrustRequest::RotateCa { skips_unreachable } => {
+            MemberRequest::RotateCa { skips_unreachable } => {
                 codec::encode(&authorities.begin_ca_rotation(skips_unreachable).await)
             }
-            TrustRequest::NetworkOptions(query) => {
+            MemberRequest::NetworkOptions(query) => {
                 codec::encode(&self.networks.until_in_effect(&query).await)
             }
-            TrustRequest::Effect(query) => {
+            MemberRequest::Effect(query) => {
                 codec::encode(&Box::pin(self.services.until_in_effect(&query)).await)
             }
-            TrustRequest::Diagnose(query) => {
+            MemberRequest::Ports(query) => {
+                codec::encode(&Box::pin(self.services.answer_ports(query)).await)
+            }
+            MemberRequest::Diagnose(query) => {
                 self.answer_diagnosis(&query).await.map_err(CallRejection)?
             }
-            TrustRequest::Bench(request) => {
+            MemberRequest::Bench(request) => {
                 codec::encode(&Box::pin(self.bench.answer(request)).await)
             }
-            TrustRequest::Compare(node, received) => {
+            MemberRequest::Compare(node, received) => {
                 let known = self.restores.answer(node, received).await;
                 codec::encode(&keys.voter_answer(known).await)
             }
-            TrustRequest::Relay(request) => {
+            MemberRequest::Relay(request) => {
                 let relay = Relay::new(&self.parts.handle, &self.parts.dialer);
                 return Box::pin(relay.forward(request)).await;
             }
-            TrustRequest::TransferAddress(query) => {
+            MemberRequest::TransferAddress(query) => {
                 let reply = self.engine.answer_addresses(from, query).await;
                 codec::encode(&reply.map_err(failed)?)
             }

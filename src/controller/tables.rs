@@ -3,6 +3,13 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::watch;
+use weft_core::{
+    model::{Key, NetworkId, TableEntry, TableName, Value},
+    netdb::{EntryView, PutMode},
+    tables::is_reserved,
+    watch::WatchFilter,
+};
+use weft_transport::{Handle, Watcher};
 
 use super::{
     Context, ControllerError, Dependencies, TableSummary,
@@ -10,15 +17,6 @@ use super::{
         local_store::LocalStore, network_locks::NetworkLocks, pending_removals::PendingRemovals,
     },
     endpoints::publish::entry_keys,
-};
-use crate::{
-    core::{
-        model::{Key, NetworkId, TableEntry, TableName, Value},
-        netdb::{EntryView, PutMode},
-        tables::is_reserved,
-        watch::WatchFilter,
-    },
-    runtime::{Handle, Watcher},
 };
 
 /// Lists the tables of networks, and writes the entries of users.

@@ -5,20 +5,20 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_core::{
+    model::{
+        ClusterId, DnsName, EndpointId, EndpointRecord, Labels, Mac, Name, NetworkId,
+        NetworkRecord, NodeId, Prefix, TableName,
+    },
+    netdb::{EntryView, SyncState},
+};
+use weft_driver::{
+    DataplaneView, Decoded, EncryptionView, InterfaceName, Route, SandboxPlace, Scope,
+};
+use weft_raft::RaftStatus;
+use weft_transport::NodeStatus;
 
 use super::{Applied, Certificate, DataplaneStatus, Disk, DockerEngine, Faults};
-use crate::{
-    core::{
-        model::{
-            ClusterId, DnsName, EndpointId, EndpointRecord, Labels, Mac, Name, NetworkId,
-            NetworkRecord, NodeId, Prefix, TableName,
-        },
-        netdb::{EntryView, SyncState},
-    },
-    driver::{DataplaneView, Decoded, EncryptionView, InterfaceName, Route, SandboxPlace, Scope},
-    raft::RaftStatus,
-    runtime::NodeStatus,
-};
 
 /// `POST /v1/networks`: the network to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -27,7 +27,7 @@ pub struct CreateNetwork {
     /// Its name, unique in the cluster.
     pub name: Name,
     /// The driver; `overlay` by default.
-    #[serde(default = "overlay", with = "crate::core::model::driver_name")]
+    #[serde(default = "overlay", with = "weft_core::model::driver_name")]
     #[schemars(with = "String")]
     pub driver: Name,
     /// Options that are passed to the driver unchanged.
@@ -67,7 +67,7 @@ fn overlay() -> Name {
 #[serde(deny_unknown_fields)]
 pub struct CreateIpam {
     /// Its name.
-    #[serde(with = "crate::core::model::driver_name")]
+    #[serde(with = "weft_core::model::driver_name")]
     #[schemars(with = "String")]
     pub driver: Name,
     /// Options that are passed to the driver unchanged.
@@ -289,7 +289,8 @@ pub struct StatusView {
 impl StatusView {
     /// Returns the leader, unless it is down. Only voters detect missing heartbeats; other nodes keep the last leader until a new one
     /// is elected.
-    pub(crate) fn live_leader(&self, members: &[NamedMember]) -> Option<NodeId> {
+    #[doc(hidden)]
+    pub fn live_leader(&self, members: &[NamedMember]) -> Option<NodeId> {
         let is_down = |node: &NodeId| {
             let mut down = members.iter().filter(|view| !view.member.state.is_alive());
             down.any(|view| view.member.node == *node)
@@ -318,7 +319,7 @@ pub struct EngineView {
 #[derive(Clone, Debug)]
 pub struct NamedMember {
     /// Its state in the failure detector.
-    pub member: crate::runtime::MemberView,
+    pub member: weft_transport::MemberView,
     /// Its name; `None` until its record arrives.
     pub name: Option<Name>,
     /// The version of its program.
@@ -334,7 +335,7 @@ pub struct NamedMember {
     /// Its last state change.
     pub last: Option<super::NamedTransition>,
     /// Its stale entries, if its daemon is away and its endpoints answer.
-    pub away: Option<crate::core::stale::AwayMember>,
+    pub away: Option<weft_core::stale::AwayMember>,
 }
 
 /// Kind of a driver.
@@ -364,7 +365,7 @@ impl DriverKind {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DriverInfo {
     /// Its name.
-    #[serde(with = "crate::core::model::driver_name")]
+    #[serde(with = "weft_core::model::driver_name")]
     #[schemars(with = "String")]
     pub name: Name,
     /// Kind of the driver.

@@ -15,7 +15,9 @@ mod fault_point;
 mod file;
 mod intent;
 mod medium;
+mod own_label_keys;
 mod record;
+mod used_ports;
 
 /// A disk that fails on request, for tests. The program does not refer to it, so the linker omits it.
 #[expect(clippy::unwrap_used, reason = "a test may panic")]
@@ -222,7 +224,7 @@ impl Store {
         self.set_meta(LEFT, &codec::encode(&cluster))
     }
 
-    /// Deletes everything except the start counter: the node has left its cluster.
+    /// Deletes everything except the start counter and the used ports: the node has left its cluster.
     pub fn clear(&self) -> Result<(), StoreError> {
         let cleared = self.write(|transaction| {
             let names: Vec<_> = transaction.list_tables()?.collect();
@@ -329,6 +331,7 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     transaction.open_table(ENTRIES)?;
     intent::create_tables(transaction)?;
     containers::create_table(transaction)?;
+    own_label_keys::create_table(transaction)?;
     decisions::create_tables(transaction)?;
     container_engine::create_tables(transaction)
 }

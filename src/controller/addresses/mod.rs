@@ -9,23 +9,21 @@ mod unleased;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use weft_core::{
+    allocator::{
+        Action, ActionResult, AllocatorError, LeaseClient, LeaseReply, LeaseRequest, LeaseStep,
+        ReturnableLease,
+    },
+    ipam::AddressError,
+    model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
+};
+use weft_raft::Raft;
+use weft_store::FormerAddress;
+use weft_transport::{Handle, Stopped, clock::next_tick, streams::Dialer};
 
 use super::{
     Context, ControllerError, Dependencies, MemberDirectory,
     context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
-};
-use crate::{
-    core::{
-        allocator::{
-            Action, ActionResult, AllocatorError, LeaseClient, LeaseReply, LeaseRequest, LeaseStep,
-            ReturnableLease,
-        },
-        ipam::AddressError,
-        model::{Family, NetworkId, NetworkRecord, Prefix, Subnet},
-    },
-    raft::Raft,
-    runtime::{Handle, Stopped, clock::next_tick, streams::Dialer},
-    store::FormerAddress,
 };
 
 /// Interval of the check for unused leases.

@@ -5,14 +5,13 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use crate::{
-    controller::{AddressLeases, ControllerError, context::propose, ipam::NetworkIpam},
-    core::{
-        allocator::{Action, AllocatorError, TransferReply, WantedAddress},
-        model::{Hlc, NetworkId, NetworkRecord, Prefix},
-        tables::BLOCKS,
-    },
+use weft_core::{
+    allocator::{Action, AllocatorError, TransferReply, WantedAddress},
+    model::{Hlc, NetworkId, NetworkRecord, Prefix},
+    tables::BLOCKS,
 };
+
+use crate::{AddressLeases, ControllerError, context::propose, ipam::NetworkIpam};
 
 impl AddressLeases {
     /// Stops assigning addresses from the leases that this node knows, until the leader has confirmed them.

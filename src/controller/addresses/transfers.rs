@@ -10,26 +10,24 @@ use std::{cmp::Reverse, collections::BTreeMap, future::Future, net::IpAddr, time
 use bincode::{Decode, Encode};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
+use weft_core::{
+    allocator::{
+        AddressSearch, AllocatorError, LeaseClient, LeaseRequest, SearchStep, Transfer,
+        TransferReply, WantedAddress,
+    },
+    ipam::AddressBlock,
+    model::{BlockRecord, Family, NetworkId, NetworkRecord, NodeId},
+    tables::BLOCKS,
+    wire::codec,
+};
+use weft_transport::{
+    clock,
+    streams::{Service, StreamError},
+};
 
 use crate::{
-    controller::{
-        AddressLeases, ControllerError, addresses::APPLIED_WITHIN, context::lookups::has_address,
-        trust::requests::TrustRequest,
-    },
-    core::{
-        allocator::{
-            AddressSearch, AllocatorError, LeaseClient, LeaseRequest, SearchStep, Transfer,
-            TransferReply, WantedAddress,
-        },
-        ipam::AddressBlock,
-        model::{BlockRecord, Family, NetworkId, NetworkRecord, NodeId},
-        tables::BLOCKS,
-        wire::codec,
-    },
-    runtime::{
-        clock,
-        streams::{Service, StreamError},
-    },
+    AddressLeases, ControllerError, addresses::APPLIED_WITHIN, cluster::requests::MemberRequest,
+    context::lookups::has_address,
 };
 
 /// Time limit for the search for a free address. It begins again when the cluster log advances, up to the second limit: other searches
@@ -40,7 +38,7 @@ const CROWDED_SEARCH_MAX: Duration = Duration::from_secs(120);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How long a request of another node waits for an operation in the same network.
 const LOCK_WITHIN: Duration = Duration::from_secs(2);
-/// Nodes that support this version of [actions](crate::core::allocator::ACTIONS_VERSION) can transfer addresses.
+/// Nodes that support this version of [actions](weft_core::allocator::ACTIONS_VERSION) can transfer addresses.
 const TRANSFER_VERSION: u8 = 5;
 /// Pause before a request is repeated.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
@@ -303,7 +301,7 @@ impl AddressLeases {
         if let Err(older) = self.members.check_versions(TRANSFER_VERSION).await {
             return Err(self.context.with_names(older).await.to_string());
         }
-        let query = TrustRequest::TransferAddress(AddressQuery { network, wanted });
+        let query = MemberRequest::TransferAddress(AddressQuery { network, wanted });
         let (dialer, query) = (&self.dialer, codec::encode(&query).into());
         let call = dialer.call(node, addr, Service::Keys, query, ANSWER_WITHIN);
         let reply = match call.await {

@@ -2,13 +2,12 @@
 
 use std::net::IpAddr;
 
-use crate::{
-    controller::{AddressLeases, ControllerError},
-    core::{
-        allocator::{LeaseRequest, Transfer, WantedAddress},
-        model::{Family, NetworkRecord},
-    },
+use weft_core::{
+    allocator::{LeaseRequest, Transfer, WantedAddress},
+    model::{Family, NetworkRecord},
 };
+
+use crate::{AddressLeases, ControllerError};
 
 impl AddressLeases {
     /// Finds addresses as for an endpoint, and returns their leases. Another node may lease them again at any time.

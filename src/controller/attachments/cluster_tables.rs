@@ -4,16 +4,14 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use futures_util::future::try_join_all;
 use tokio::sync::oneshot;
+use weft_core::model::NetworkId;
+use weft_driver::{Driver, TableInterest};
+use weft_transport::Stopped;
 
 use super::{
     NetworkAttachments,
     feed::{Feed, FeedPositions},
     report_initial_sync,
-};
-use crate::{
-    core::model::NetworkId,
-    driver::{Driver, TableInterest},
-    runtime::Stopped,
 };
 
 impl NetworkAttachments {

@@ -10,6 +10,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use weft_core::{
+    model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
+    netdb::WriteError,
+};
+use weft_driver::{Driver, NodePlace, Registry, RegistryKind, Scope, TableInterest};
+use weft_store::{NetworkIntent, StoredEndpoint};
+use weft_transport::{Backoff, Handle, PutError, RetryLog, Stopped};
 
 use super::{
     Context, ControllerError, Dependencies, Endpoints, EntryPublisher, IpamDrivers,
@@ -20,15 +27,6 @@ use super::{
     error::ignore_refusal,
     ipam::{AddressOwner, NetworkIpam, for_driver, journal::ReleaseScope},
     networks::encryption,
-};
-use crate::{
-    core::{
-        model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
-        netdb::WriteError,
-    },
-    driver::{Driver, NodePlace, Registry, RegistryKind, Scope, TableInterest},
-    runtime::{Backoff, Handle, PutError, RetryLog, Stopped},
-    store::{NetworkIntent, StoredEndpoint},
 };
 
 /// First and maximum delay before a retry.

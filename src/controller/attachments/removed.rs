@@ -2,16 +2,15 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
-use crate::{
-    controller::{ControllerError, NetworkAttachments, error::ignore_refusal},
-    core::{
-        model::{EndpointId, NetworkId, NetworkRecord},
-        services::hosts,
-    },
-    driver::RegistryError,
-    runtime::Stopped,
-    store::{NetworkIntent, Store},
+use weft_core::{
+    model::{EndpointId, NetworkId, NetworkRecord},
+    services::hosts,
 };
+use weft_driver::RegistryError;
+use weft_store::{NetworkIntent, Store};
+use weft_transport::Stopped;
+
+use crate::{ControllerError, NetworkAttachments, error::ignore_refusal};
 
 /// Interval of the check. It is long enough for existing networks to be synced before.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);

@@ -4,15 +4,13 @@ use std::collections::BTreeMap;
 
 use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
-
-use crate::{
-    controller::{NetworkAttachments, networks::allocation},
-    core::{
-        model::{NetworkId, NetworkRecord},
-        tables::NETWORKS,
-    },
-    runtime::{RowEvent, Stopped},
+use weft_core::{
+    model::{NetworkId, NetworkRecord},
+    tables::NETWORKS,
 };
+use weft_transport::{RowEvent, Stopped};
+
+use crate::{NetworkAttachments, networks::allocation};
 
 impl NetworkAttachments {
     pub(crate) async fn follow_networks(self) -> Result<(), Stopped> {

@@ -4,15 +4,13 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::{
-    controller::{Context, ControllerError},
-    core::{
-        model::{Generation, Name, NetworkId, NodeId},
-        netdb::BarrierResult,
-        node::PropagationDelays,
-    },
+use weft_core::{
+    model::{Generation, Name, NetworkId, NodeId},
+    netdb::BarrierResult,
+    node::PropagationDelays,
 };
+
+use crate::{Context, ControllerError};
 
 /// `POST /v1/networks/{network}/applied`: whether all live members have applied the changes that this node had written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -113,15 +111,14 @@ impl Context {
     }
 
     /// Returns how long the entries of other nodes have taken to arrive.
-    pub(crate) async fn propagation_delays(&self) -> Result<PropagationDelays, ControllerError> {
+    #[doc(hidden)]
+    pub async fn propagation_delays(&self) -> Result<PropagationDelays, ControllerError> {
         Ok(self.handle.propagation_delays().await?)
     }
 
     /// Returns the other live nodes that are attached to a network.
-    pub(crate) async fn other_members(
-        &self,
-        network: NetworkId,
-    ) -> Result<Vec<NodeId>, ControllerError> {
+    #[doc(hidden)]
+    pub async fn other_members(&self, network: NetworkId) -> Result<Vec<NodeId>, ControllerError> {
         let mut members = self.handle.attached(network).await?;
         members.retain(|member| *member != self.node);
         Ok(members)

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    controller::{Context, ControllerError, error::allocator},
-    core::{
-        allocator::AllocatorError,
-        model::{EndpointId, Name, NetworkId},
-    },
-    dataplane::DataplaneError,
-    driver::DriverError,
+use weft_core::{
+    allocator::AllocatorError,
+    model::{EndpointId, Name, NetworkId},
 };
+use weft_dataplane::DataplaneError;
+use weft_driver::DriverError;
+
+use crate::{Context, ControllerError, error::allocator};
 
 /// Names of the objects on this node.
 struct ObjectNames {

@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 
 use tokio::{sync::oneshot, task::spawn_blocking};
+use weft_core::model::{EndpointId, EndpointRecord, Name, NetworkId};
+use weft_store::{EndpointIndex, Store, StoreError, StoredEndpoint};
 
 use super::result_of;
-use crate::{
-    controller::ControllerError,
-    core::model::{EndpointId, EndpointRecord, Name, NetworkId},
-    store::{EndpointIndex, Store, StoreError, StoredEndpoint},
-};
+use crate::ControllerError;
 
 /// The data file of this node.
 #[derive(Clone)]

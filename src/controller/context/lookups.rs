@@ -2,15 +2,14 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use crate::{
-    controller::{Context, ControllerError, EndpointState, EndpointView, Sandbox},
-    core::{
-        model::{EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord},
-        tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES},
-    },
-    driver::Joined,
-    store::StoredEndpoint,
+use weft_core::{
+    model::{EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord},
+    tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES},
 };
+use weft_driver::Joined;
+use weft_store::StoredEndpoint;
+
+use crate::{Context, ControllerError, EndpointState, EndpointView, Sandbox};
 
 impl Context {
     pub(crate) async fn endpoints_of(

@@ -21,20 +21,18 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_util::task::TaskTracker;
+use weft_core::{
+    allocator::{Action, ActionResult, AllocatorError},
+    model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
+};
+use weft_raft::{ProposeError, Raft};
+use weft_transport::{
+    Handle,
+    clock::{self, Clock},
+};
 
 use self::local_store::LocalStore;
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
-use crate::{
-    core::{
-        allocator::{Action, ActionResult, AllocatorError},
-        model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
-    },
-    raft::{ProposeError, Raft},
-    runtime::{
-        Handle,
-        clock::{self, Clock},
-    },
-};
 
 /// How long other operations wait for the setup of a network.
 const SETUP_DEADLINE: Duration = Duration::from_secs(5);

@@ -7,8 +7,7 @@ use std::{
 
 use tokio::sync::OwnedMutexGuard;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
-
-use crate::core::{
+use weft_core::{
     allocator::LeaseClient,
     model::{NetworkId, Prefix},
 };

@@ -3,14 +3,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio::sync::watch;
-
-use crate::{
-    core::{
-        model::{Key, NetworkId, TableName},
-        netdb::WriteError,
-    },
-    runtime::{Handle, PutError},
+use weft_core::{
+    model::{Key, NetworkId, TableName},
+    netdb::WriteError,
 };
+use weft_transport::{Handle, PutError};
 
 /// Delay before the first retry. It doubles with each failure.
 pub(crate) const FIRST_RETRY: Duration = Duration::from_millis(50);

@@ -3,17 +3,15 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use futures_util::future::join_all;
+use weft_core::{
+    model::{Name, NetworkRecord, driver_name},
+    tables::{ENDPOINTS, NETWORKS},
+};
+use weft_driver::{RegistryError, Scope};
+use weft_transport::Stopped;
 
 use crate::{
-    controller::{
-        ControllerError, DriverReports, Faults, Setup, ipam::NetworkIpam, networks::allocation,
-    },
-    core::{
-        model::{Name, NetworkRecord, driver_name},
-        tables::{ENDPOINTS, NETWORKS},
-    },
-    driver::{RegistryError, Scope},
-    runtime::Stopped,
+    ControllerError, DriverReports, Faults, Setup, ipam::NetworkIpam, networks::allocation,
 };
 
 /// Pause between two checks.
@@ -46,7 +44,8 @@ impl DriverReports {
     }
 
     /// Returns the plugins that networks use, each with the reason if it does not work.
-    pub(crate) fn plugin_faults(&self) -> BTreeMap<Name, Option<String>> {
+    #[doc(hidden)]
+    pub fn plugin_faults(&self) -> BTreeMap<Name, Option<String>> {
         self.plugin_faults.borrow().clone()
     }
 

@@ -1,24 +1,23 @@
 //! Details for diagnosis: drivers, plugins and the data plane.
 
 mod health;
+mod tunnel_guard;
 mod underlays;
 mod warnings;
 
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, vec};
 
 use tokio::sync::watch;
+use weft_core::model::{Name, NetworkRecord};
+use weft_driver::{
+    DEFAULT_IPAM, DataplaneView, NULL_IPAM, PluginHealth, PluginListed, Registry, RegistryError,
+    Scope,
+};
+use weft_transport::Handle;
 
 use super::{
     Context, ControllerError, Dependencies, DriverInfo, DriverKind, Networks, ipam::NetworkIpam,
     members::faults::FaultTable,
-};
-use crate::{
-    core::model::{Name, NetworkRecord},
-    driver::{
-        DEFAULT_IPAM, DataplaneView, NULL_IPAM, PluginHealth, PluginListed, Registry,
-        RegistryError, Scope,
-    },
-    runtime::Handle,
 };
 
 /// Reports the state of drivers and plugins.

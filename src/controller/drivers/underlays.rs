@@ -4,18 +4,16 @@ use std::{convert::Infallible, sync::Arc};
 
 use rand::RngExt;
 use tokio::sync::watch;
+use weft_core::{
+    model::{NetworkId, NodeId},
+    overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret},
+    tables::{KEYS, Table, TableRecord, UNDERLAYS, WIREGUARD},
+};
+use weft_driver::{Encryption, Overlay};
+use weft_transport::{PutError, RowEvent, Stopped};
 
 use super::DriverReports;
-use crate::{
-    controller::context::{entropy, pending_removals::FIRST_RETRY},
-    core::{
-        model::{NetworkId, NodeId},
-        overlay::{ProbeKey, Underlay, UnderlayRecord, WireguardSecret},
-        tables::{KEYS, Table, TableRecord, UNDERLAYS, WIREGUARD},
-    },
-    driver::{Encryption, Overlay},
-    runtime::{PutError, RowEvent, Stopped},
-};
+use crate::context::{entropy, pending_removals::FIRST_RETRY};
 
 impl DriverReports {
     /// Publishes the underlay and the WireGuard keys of this node. Returns when the node stops.

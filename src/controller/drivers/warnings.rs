@@ -4,18 +4,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::MissedTickBehavior;
-
-use crate::{
-    controller::{ControllerError, DriverReports, status::OVERLAY},
-    core::{
-        diagnosis::{Check, Finding},
-        model::{Name, NetworkId, NodeId},
-        overlay::{Tunnel, TunnelFault},
-    },
-    dataplane::WIREGUARD_INTERFACE,
-    driver::{DataplaneHealth, DataplaneWarning},
-    runtime::Stopped,
+use weft_core::{
+    diagnosis::{Check, Finding},
+    model::{Name, NetworkId, NodeId},
+    overlay::{Tunnel, TunnelFault},
 };
+use weft_dataplane::WIREGUARD_INTERFACE;
+use weft_driver::{DataplaneHealth, DataplaneWarning};
+use weft_transport::Stopped;
+
+use crate::{ControllerError, DriverReports, status::OVERLAY};
 
 /// Interval at which new warnings are logged.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -5,13 +5,12 @@
 
 use std::{path::Path, time::Duration};
 
+use weft_core::model::{EndpointId, EndpointRecord, NetworkRecord};
+use weft_store::{Store, StoreError};
+use weft_transport::{Backoff, RetryLog};
+
 use super::{Endpoints, sandboxes::is_sandbox_gone};
-use crate::{
-    controller::{ControllerError, EndpointRequest},
-    core::model::{EndpointId, EndpointRecord, NetworkRecord},
-    runtime::{Backoff, RetryLog},
-    store::{Store, StoreError},
-};
+use crate::{ControllerError, EndpointRequest};
 
 /// Time in which containers can start again with their endpoints, which needs no leader.
 const KEPT_FOR: Duration = Duration::from_secs(30);

@@ -15,27 +15,24 @@ use std::{
 
 use tokio::{sync::watch, time::sleep};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::{
+    allocator::{TransferReply, WantedAddress},
+    model::{
+        EndpointId, EndpointRecord, Family, Instant, Name, NetworkId, NetworkRecord, NodeId, Prefix,
+    },
+};
+use weft_raft::Raft;
+use weft_store::{StoredContainer, StoredEndpoint};
 
 use crate::{
-    controller::{
-        AddressLeases, Context, ControllerError, Dependencies, EndpointView, Endpoints,
-        EngineEndpoint, EngineView, EntryPublisher, IpamDrivers, Networks, ReservedAddress,
-        addresses::{needs_leader, requests, transfers::AddressQuery, with_length},
-        context::{
-            entropy, local_store::LocalStore, lookups::has_address, network_locks::NetworkLocks,
-        },
-        endpoints::{mac_of, sandboxes::is_without_sandbox},
-        ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
+    AddressLeases, Context, ControllerError, Dependencies, EndpointView, Endpoints, EngineEndpoint,
+    EngineView, EntryPublisher, IpamDrivers, Networks, ReservedAddress,
+    addresses::{needs_leader, requests, transfers::AddressQuery, with_length},
+    context::{
+        entropy, local_store::LocalStore, lookups::has_address, network_locks::NetworkLocks,
     },
-    core::{
-        allocator::{TransferReply, WantedAddress},
-        model::{
-            EndpointId, EndpointRecord, Family, Instant, Name, NetworkId, NetworkRecord, NodeId,
-            Prefix,
-        },
-    },
-    raft::Raft,
-    store::{StoredContainer, StoredEndpoint},
+    endpoints::{mac_of, sandboxes::is_without_sandbox},
+    ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
 };
 
 /// How long after its start a node expects other nodes to boot: until then an engine's request waits for a leader.
@@ -46,15 +43,15 @@ const ELECTION_MAX: Duration = Duration::from_secs(10);
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
 /// How long the stop of a container may wait until other nodes know of it, so that they send no packets to a removed address.
-const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+pub(crate) const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 
 /// A container of the engine that had an address, and does not use it now.
-pub(crate) struct StoppedContainer {
+pub struct StoppedContainer {
     /// The engine's id.
-    pub(crate) id: String,
-    pub(crate) address: IpAddr,
+    pub id: String,
+    pub address: IpAddr,
     /// Whether it has a restart policy.
-    pub(crate) restarts: bool,
+    pub restarts: bool,
 }
 
 /// The networks, addresses and endpoints of the container engine on this host.
@@ -136,18 +133,21 @@ impl EngineEndpoints {
     }
 
     /// Records that this host has no Docker engine.
-    pub(crate) fn clear_state(&self) {
+    #[doc(hidden)]
+    pub fn clear_state(&self) {
         self.state.send_replace(None);
     }
 
     /// Returns whether the engine answers, as far as this node knows.
-    pub(crate) fn is_running(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_running(&self) -> bool {
         let state = self.state.borrow();
         state.as_ref().is_some_and(|state| state.version.is_some())
     }
 
     /// Returns whether this node has started recently, and has no leader yet.
-    pub(crate) fn is_booting_alone(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_booting_alone(&self) -> bool {
         self.raft.leader().is_none() && self.context.now().since_start() < BOOT_MAX
     }
 
@@ -247,7 +247,8 @@ impl EngineEndpoints {
     }
 
     /// Stores the addresses of a container's endpoints for its next start. Those in other networks remain.
-    pub(crate) async fn remember_container(
+    #[doc(hidden)]
+    pub async fn remember_container(
         &self,
         id: &str,
         restarts: bool,
@@ -281,22 +282,47 @@ impl EngineEndpoints {
             .await
     }
 
-    /// Forgets the addresses of a removed container.
-    pub(crate) async fn forget_container(&self, id: &str) -> Result<(), ControllerError> {
-        let id = id.to_owned();
+    /// Stores which labels are the own ones of these containers, until they are removed.
+    #[doc(hidden)]
+    pub async fn remember_own_label_keys(
+        &self,
+        containers: BTreeMap<String, BTreeSet<String>>,
+    ) -> Result<(), ControllerError> {
         self.store
-            .access(move |store| store.set_container(&id, None))
+            .access(move |store| store.put_own_label_keys(&containers))
             .await
     }
 
-    /// Returns the ids of the containers with stored addresses.
-    pub(crate) async fn remembered_containers(&self) -> Result<BTreeSet<String>, ControllerError> {
+    /// Returns the stored keys by the id of the container.
+    #[doc(hidden)]
+    pub async fn own_label_keys(
+        &self,
+    ) -> Result<BTreeMap<String, BTreeSet<String>>, ControllerError> {
+        self.store.access(|store| store.own_label_keys()).await
+    }
+
+    /// Forgets the addresses and the label keys of a removed container.
+    #[doc(hidden)]
+    pub async fn forget_container(&self, id: &str) -> Result<(), ControllerError> {
+        let id = id.to_owned();
+        let forgotten = self.store.access(move |store| {
+            store.remove_own_label_keys(&id)?;
+            store.set_container(&id, None)
+        });
+        forgotten.await
+    }
+
+    /// Returns the ids of the containers with stored addresses or label keys.
+    #[doc(hidden)]
+    pub async fn remembered_containers(&self) -> Result<BTreeSet<String>, ControllerError> {
         let containers = self.store.access(|store| store.containers()).await?;
-        Ok(containers.into_keys().collect())
+        let labelled = self.own_label_keys().await?;
+        Ok(containers.into_keys().chain(labelled.into_keys()).collect())
     }
 
     /// Returns the containers with a last address in a network that is not in use on this node, the one that stopped last first.
-    pub(crate) async fn stopped_containers(
+    #[doc(hidden)]
+    pub async fn stopped_containers(
         &self,
         network: NetworkId,
         family: Family,

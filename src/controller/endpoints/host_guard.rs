@@ -5,12 +5,10 @@
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
+use weft_dataplane::{HostLink, HostRules, OpenSandbox};
+use weft_driver::{Joined, SandboxPlace};
 
-use crate::{
-    controller::ServiceError,
-    dataplane::{HostLink, HostRules, OpenSandbox},
-    driver::{Joined, SandboxPlace},
-};
+use crate::ServiceError;
 
 /// The rules of this host. All clones share them.
 #[derive(Clone, Default)]

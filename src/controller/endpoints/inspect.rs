@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use weft_core::{model::TableEntry, netdb::EntryView, tables::ENDPOINTS};
+use weft_driver::Driver;
+use weft_store::StoredEndpoint;
 
 use super::{Endpoints, publish::entry_keys};
-use crate::{
-    controller::{ControllerError, EndpointDetailView, EntryDetail},
-    core::{model::TableEntry, netdb::EntryView, tables::ENDPOINTS},
-    driver::Driver,
-    store::StoredEndpoint,
-};
+use crate::{ControllerError, EndpointDetailView, EntryDetail};
 
 /// Maximum number of table entries that a driver is asked to decode.
 const EXPLAINED_MAX: usize = 64;
@@ -95,7 +93,7 @@ impl Endpoints {
 }
 
 /// Asks a driver to decode an entry. Returns `None` if the driver cannot decode it or fails.
-async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<crate::driver::Decoded> {
+async fn explain(driver: &dyn Driver, entry: &EntryView) -> Option<weft_driver::Decoded> {
     let asked = TableEntry {
         table: entry.table.clone(),
         key: entry.key.clone(),

@@ -3,6 +3,7 @@
 mod abandoned;
 pub(super) mod engine;
 pub(super) mod host_guard;
+pub(super) mod ignored;
 mod inspect;
 mod missing_addresses;
 pub(super) mod names;
@@ -13,6 +14,18 @@ mod taps;
 
 use std::{net::IpAddr, path::Path, sync::Arc, time::Duration, vec};
 
+use weft_core::{
+    allocator::LeaseClient,
+    model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
+    services::hosts,
+    tables::describes_endpoints,
+};
+use weft_dataplane::DnsServers;
+use weft_dns::SandboxDns;
+use weft_driver::{Driver, DriverError, Joined, Registry, RegistryError, Scope};
+use weft_store::StoredEndpoint;
+use weft_transport::Handle;
+
 use super::{
     AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
     EntryPublisher, IpamDrivers, SandboxRequest,
@@ -20,19 +33,6 @@ use super::{
     endpoints::{host_guard::HostGuard, names::with_aliases, sandboxes::remember_sandbox},
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
     networks::mtu,
-};
-use crate::{
-    core::{
-        allocator::LeaseClient,
-        model::{EndpointId, EndpointRecord, Mac, Name, NetworkRecord, Prefix, TableEntry},
-        services::hosts,
-        tables::describes_endpoints,
-    },
-    dataplane::DnsServers,
-    dns::SandboxDns,
-    driver::{Driver, DriverError, Joined, Registry, RegistryError, Scope},
-    runtime::Handle,
-    store::StoredEndpoint,
 };
 
 /// Creates endpoints, and joins them to sandboxes.
@@ -49,6 +49,7 @@ pub struct Endpoints {
     sandbox_dns: SandboxDns,
     host_guard: HostGuard,
     lost: sandboxes::LostSandboxes,
+    ignored: ignored::IgnoredInputs,
 }
 
 impl Endpoints {
@@ -74,6 +75,7 @@ impl Endpoints {
             sandbox_dns: sandbox_dns.clone(),
             host_guard: host_guard.clone(),
             lost: sandboxes::LostSandboxes::default(),
+            ignored: ignored::IgnoredInputs::default(),
         }
     }
 

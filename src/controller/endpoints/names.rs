@@ -2,20 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    controller::{ControllerError, Endpoints, endpoints::properties},
-    core::{
-        model::{
-            DnsName, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
-        },
-        services::labels::SERVICE,
-        tables::{CONTAINER_LABELS, DNS_NAMES, NAMES},
-    },
-    store::StoredEndpoint,
+use weft_core::{
+    model::{DnsName, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId},
+    services::labels::SERVICE,
+    tables::{CONTAINER_LABELS, DNS_NAMES, NAMES},
 };
+use weft_store::StoredEndpoint;
+
+use crate::{ControllerError, Endpoints, endpoints::properties};
 
 /// Number of digits of an endpoint's id in a name that is derived from it.
 const SHORT_ID: usize = 12;
+/// Maximum number of aliases that an endpoint collects through changes of its names and labels. Beyond it, former ones are dropped with
+/// a warning. So many of the longest names fit into one entry.
+const ALIASES_MAX: usize = 250;
 
 /// The names of an endpoint, as its engine lists them.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -135,13 +135,24 @@ pub(super) fn refresh_aliases(endpoint: &mut StoredEndpoint) {
     put_aliases(endpoint, aliases(endpoint));
 }
 
-/// Replaces the aliases of an endpoint. Its name is no alias, and the service in its labels always is one.
+/// Replaces the aliases of an endpoint; the first have priority. Its name is no alias, and the service in its labels always is one.
 fn put_aliases(endpoint: &mut StoredEndpoint, mut all: Vec<DnsName>) {
     let labels = properties::record(endpoint, CONTAINER_LABELS).unwrap_or_default();
-    all.extend(labels.get(SERVICE).and_then(|it| DnsName::new(it).ok()));
-    all.retain(|name| name.as_str() != endpoint.record.name.as_str());
+    all.splice(
+        0..0,
+        labels
+            .get(SERVICE)
+            .and_then(|service| DnsName::new(service).ok()),
+    );
+    let mut seen = BTreeSet::new();
+    all.retain(|name| name.as_str() != endpoint.record.name.as_str() && seen.insert(name.clone()));
+    if all.len() > ALIASES_MAX {
+        let name = &endpoint.record.name;
+        let dropped = all.len() - ALIASES_MAX;
+        tracing::warn!(endpoint = %name, dropped, "endpoint has more than {ALIASES_MAX} aliases, some dropped");
+        all.truncate(ALIASES_MAX);
+    }
     all.sort();
-    all.dedup();
     let (short, long): (Vec<DnsName>, Vec<DnsName>) =
         all.into_iter().partition(|name| short(name).is_some());
     let id = endpoint.record.id;

@@ -2,17 +2,16 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_core::{
+    model::{ContainerLabels, EndpointId, NetworkId, NetworkRecord},
+    services::labels,
+    tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
+};
+use weft_store::StoredEndpoint;
+use weft_transport::clock;
 
 use super::names::refresh_aliases;
-use crate::{
-    controller::{ControllerError, EndpointView, Endpoints},
-    core::{
-        model::{ContainerLabels, EndpointId, NetworkId, NetworkRecord},
-        services::labels,
-        tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
-    },
-    store::StoredEndpoint,
-};
+use crate::{ControllerError, EndpointView, Endpoints};
 
 /// `PATCH /v1/networks/{network}/endpoints/{endpoint}`: changes of an endpoint of this node. Missing fields keep their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -44,7 +43,8 @@ impl Endpoints {
     }
 
     /// The same for endpoints of one network that may not exist. An update without effect takes no lock.
-    pub(crate) async fn update_all(
+    #[doc(hidden)]
+    pub async fn update_all(
         &self,
         network: NetworkId,
         updates: Vec<(EndpointId, UpdateEndpoint)>,
@@ -64,6 +64,7 @@ impl Endpoints {
         stored: &StoredEndpoint,
         update: UpdateEndpoint,
     ) -> Result<(), ControllerError> {
+        let update = self.ignored.record(network, stored.record.id, update);
         let mut now = stored.clone();
         update.apply(network, &mut now);
         if now == *stored {
@@ -103,7 +104,8 @@ impl UpdateEndpoint {
         set_record(endpoint, READINESS, (!is_ready).then_some(&readiness));
         if let Some(all) = &self.labels {
             let chosen = labels::replicated(network, &endpoint.record.name, all);
-            if record(endpoint, CONTAINER_LABELS).unwrap_or_default() != chosen {
+            let stored = record(endpoint, CONTAINER_LABELS).unwrap_or_default();
+            if let Some(chosen) = labels::changed(stored, chosen, clock::wall()) {
                 set_record(
                     endpoint,
                     CONTAINER_LABELS,

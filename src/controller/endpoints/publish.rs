@@ -9,24 +9,22 @@ use std::{
 
 use tokio::task::JoinSet;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::{
+    model::{EndpointId, EndpointRecord, TableEntry},
+    tables::{ENDPOINTS, READINESS, describes_endpoints, has_reserved_prefix},
+};
+use weft_dns::SandboxDns;
+use weft_store::StoredEndpoint;
+use weft_transport::{Backoff, Handle, Stopped};
 
 use crate::{
-    controller::{
-        ControllerError, Dependencies,
-        context::{
-            local_store::LocalStore,
-            network_locks::NetworkLocks,
-            pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
-        },
-        endpoints::missing_addresses,
+    ControllerError, Dependencies,
+    context::{
+        local_store::LocalStore,
+        network_locks::NetworkLocks,
+        pending_removals::{FIRST_RETRY, LAST_RETRY, PendingRemovals, Place, remove_entry},
     },
-    core::{
-        model::{EndpointId, EndpointRecord, TableEntry},
-        tables::{ENDPOINTS, READINESS, describes_endpoints, has_reserved_prefix},
-    },
-    dns::SandboxDns,
-    runtime::{Backoff, Handle, Stopped},
-    store::StoredEndpoint,
+    endpoints::missing_addresses,
 };
 
 /// Publishes the table entries of this node, and removes them.

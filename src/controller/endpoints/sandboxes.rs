@@ -15,19 +15,17 @@ use std::{
 
 use tokio::time::timeout;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::{
+    model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
+    netdb::SyncState,
+};
+use weft_dataplane::DnsServers;
+use weft_dns::SandboxedPlace;
+use weft_store::{StoredEndpoint, StoredSandbox};
+use weft_transport::{Backoff, RetryLog};
 
 use crate::{
-    controller::{
-        ControllerError, Endpoints, context::local_store::LocalStore, endpoints::publish::created,
-    },
-    core::{
-        model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
-        netdb::SyncState,
-    },
-    dataplane::DnsServers,
-    dns::SandboxedPlace,
-    runtime::{Backoff, RetryLog},
-    store::{StoredEndpoint, StoredSandbox},
+    ControllerError, Endpoints, context::local_store::LocalStore, endpoints::publish::created,
 };
 
 /// Changes with every boot of the host.
@@ -100,7 +98,8 @@ impl Endpoints {
     }
 
     /// The same for the endpoints of an earlier run. It takes no locks, so it must end before the controller receives requests.
-    pub(crate) async fn restore_sandboxes(&self) -> Result<(), ControllerError> {
+    #[doc(hidden)]
+    pub async fn restore_sandboxes(&self) -> Result<(), ControllerError> {
         let stored = self.store.access(|store| {
             Ok((
                 store.endpoints()?,

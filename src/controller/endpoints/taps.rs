@@ -4,15 +4,11 @@ use std::{io, path::Path};
 
 use nix::net::if_::if_nametoindex;
 use tun_rs::{DeviceBuilder, Layer};
+use weft_core::model::{EndpointId, EndpointRecord, NetworkRecord};
+use weft_dataplane::{DataplaneError, Kernel};
+use weft_driver::{DriverError, Joined};
 
-use crate::{
-    controller::{
-        ControllerError, EndpointView, Endpoints, endpoints::sandboxes::remember_sandbox,
-    },
-    core::model::{EndpointId, EndpointRecord, NetworkRecord},
-    dataplane::{DataplaneError, Kernel},
-    driver::{DriverError, Joined},
-};
+use crate::{ControllerError, EndpointView, Endpoints, endpoints::sandboxes::remember_sandbox};
 
 /// The stored sandbox of such an endpoint is `tap:NAME`. Like a namespace, it counts as removed after a reboot.
 const PREFIX: &str = "tap:";

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use crate::core::{
+use weft_core::{
     allocator::AllocatorError,
     ipam::COOL_DOWN,
     model::{Name, NetworkId, NetworkRecord, NodeId, Subnet},
@@ -93,8 +93,9 @@ fn unusable(address: IpAddr, network: &NetworkRecord) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::model::Prefix;
+
     use super::*;
-    use crate::core::model::Prefix;
 
     #[test]
     fn rejected_requests_are_described_with_names() {

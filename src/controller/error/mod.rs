@@ -6,18 +6,16 @@ mod service;
 use std::{fmt, net::IpAddr};
 
 pub use self::service::ServiceError;
-use crate::{
-    core::{
-        allocator::AllocatorError,
-        ipam::{NoAddressReason, ReservedRange},
-        model::{LabelError, LimitError, Name, NetworkId, NodeId},
-        netdb::WriteError,
-    },
-    driver::{DriverError, IpamError, RegistryError, SourceError},
-    raft::ProposeError,
-    runtime::{PutError, Stopped},
-    store::StoreError,
+use weft_core::{
+    allocator::AllocatorError,
+    ipam::{NoAddressReason, ReservedRange},
+    model::{LabelError, LimitError, Name, NetworkId, NodeId},
+    netdb::WriteError,
 };
+use weft_driver::{DriverError, IpamError, RegistryError, SourceError};
+use weft_raft::ProposeError;
+use weft_store::StoreError;
+use weft_transport::{PutError, Stopped};
 
 /// Error of an operation. Its changes were undone, so the caller may retry.
 #[derive(Debug, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! Errors of services, published ports and hosts as members of a network.
 
-use crate::core::model::{Name, Port, PortError, Prefix};
+use weft_core::model::{Name, Port, PortError, Prefix};
 
 /// Error of an operation on a service or a host.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -8,14 +8,13 @@
 
 use std::net::IpAddr;
 
+use weft_core::model::{NetworkId, NetworkRecord, Prefix};
+use weft_driver::{AddressRequest, DriverError, IpamDriver, IpamError, Pool};
+use weft_store::AddressIntent;
+
 use crate::{
-    controller::{
-        ControllerError, IpamDrivers,
-        ipam::{AddressOwner, NetworkIpam},
-    },
-    core::model::{NetworkId, NetworkRecord, Prefix},
-    driver::{AddressRequest, DriverError, IpamDriver, IpamError, Pool},
-    store::AddressIntent,
+    ControllerError, IpamDrivers,
+    ipam::{AddressOwner, NetworkIpam},
 };
 
 /// Selects the addresses to release.

@@ -10,21 +10,22 @@ pub(super) mod journal;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
+use weft_core::model::{
+    EndpointId, EndpointRecord, Family, Mac, Name, NetworkRecord, Prefix, Subnet,
+};
+use weft_driver::{
+    AddressRequest, Capability, DriverError, IpamDriver, IpamError, Pool, PoolRequest, Registry,
+    Scope, pick_pool,
+};
+use weft_store::AddressIntent;
+use weft_transport::RetryLog;
+
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, SubnetRequest,
     addresses::requests,
     context::{local_store::LocalStore, network_locks::NetworkLocks},
     ipam::journal::ReleaseScope,
     networks::allocation,
-};
-use crate::{
-    core::model::{EndpointId, EndpointRecord, Family, Mac, Name, NetworkRecord, Prefix, Subnet},
-    driver::{
-        AddressRequest, Capability, DriverError, IpamDriver, IpamError, Pool, PoolRequest,
-        Registry, Scope, pick_pool,
-    },
-    runtime::RetryLog,
-    store::AddressIntent,
 };
 
 /// Prefix of these options.

@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, sync::PoisonError};
 
 use tracing_mutex::stdsync::Mutex;
-
-use crate::core::diagnosis::{Check, Finding, Severity};
+use weft_core::diagnosis::{Check, Finding, Severity};
 
 /// The current faults that one task has found. Each text states what failed and the command or setting that helps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,7 +21,8 @@ impl Faults {
     }
 
     /// Adds the texts of findings.
-    pub(crate) fn add(&mut self, findings: Vec<Finding>) {
+    #[doc(hidden)]
+    pub fn add(&mut self, findings: Vec<Finding>) {
         for finding in findings {
             match finding.severity {
                 Severity::Problem => self.problems.push(finding.text),

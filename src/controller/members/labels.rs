@@ -5,16 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    controller::{ControllerError, MemberDirectory, context::pending_removals::remove_entry},
-    core::{
-        model::{
-            CapabilitiesRecord, LabelChange, Labels, LabelsRecord, Name, NetworkId, NodeId,
-            TableEntry,
-        },
-        tables::{CAPABILITIES, LABELS},
+use weft_core::{
+    model::{
+        CapabilitiesRecord, LabelChange, Labels, LabelsRecord, Name, NetworkId, NodeId, TableEntry,
     },
+    tables::{CAPABILITIES, LABELS},
 };
+
+use crate::{ControllerError, MemberDirectory, context::pending_removals::remove_entry};
 
 /// Maximum number of capabilities of a node that are shown. No version has as many.
 const CAPABILITIES_MAX: usize = 64;

@@ -2,17 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::MemberDirectory;
-use crate::{
-    controller::context::pending_removals::{FIRST_RETRY, remove_entry},
-    core::{
-        model::{LeaderRecord, NetworkId},
-        netdb::RemovalReason,
-        tables::LEADER,
-    },
-    raft::{Leadership, RaftHint},
-    runtime::{PutError, RowEvent, Stopped, clock::next_tick},
+use weft_core::{
+    model::{LeaderRecord, NetworkId},
+    netdb::RemovalReason,
+    tables::LEADER,
 };
+use weft_raft::{Leadership, RaftHint};
+use weft_transport::{PutError, RowEvent, Stopped, clock::next_tick};
+
+use super::MemberDirectory;
+use crate::context::pending_removals::{FIRST_RETRY, remove_entry};
 
 /// Interval at which the leader checks whether the voters have changed.
 const VOTERS_EVERY: Duration = Duration::from_millis(500);

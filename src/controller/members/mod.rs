@@ -10,18 +10,16 @@ pub(super) mod voters;
 use std::{collections::BTreeMap, sync::Arc, vec};
 
 use tokio::sync::watch;
+use weft_core::{
+    membership::TransitionCause,
+    model::{Labels, Name, NodeId},
+    tables::{MEMBERS, NODES},
+};
+use weft_raft::Raft;
+use weft_transport::{self as runtime, Handle, MembershipView, Stopped};
 
 use super::{
     Context, ControllerError, Dependencies, NamedMember, context::local_store::LocalStore,
-};
-use crate::{
-    core::{
-        membership::TransitionCause,
-        model::{Labels, Name, NodeId},
-        tables::{MEMBERS, NODES},
-    },
-    raft::Raft,
-    runtime::{self, Handle, MembershipView, Stopped},
 };
 
 /// Maximum number of transitions to read at once.

@@ -16,21 +16,19 @@ use bincode::{Decode, Encode};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tracing_mutex::stdsync::Mutex;
-
-use crate::{
-    controller::{Context, Dependencies, Faults, members::faults::FaultTable},
-    core::{
-        diagnosis::{Check, Finding, host::UNREACHABLE},
-        membership::MemberUpdate,
-        model::NodeId,
-        wire::codec,
-    },
-    runtime::{
-        Handle, Stopped,
-        clock::next_tick,
-        streams::{CallRejection, Caller, Dialer, Service, StreamError, Tls},
-    },
+use weft_core::{
+    diagnosis::{Check, Finding, host::UNREACHABLE},
+    membership::MemberUpdate,
+    model::NodeId,
+    wire::codec,
 };
+use weft_transport::{
+    Handle, Stopped,
+    clock::next_tick,
+    streams::{CallRejection, Caller, Dialer, Service, StreamError, Tls},
+};
+
+use crate::{Context, Dependencies, Faults, members::faults::FaultTable};
 
 /// Time limit of the connection that checks the address of a node. Overload extends it.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(1_500);
@@ -45,7 +43,7 @@ const CHECKS_MAX: usize = 8;
 /// Maximum number of callers that are remembered. Further ones are not checked.
 const CALLERS_MAX: usize = 1_024;
 /// The sources of faults that concern addresses.
-pub(crate) const OWN_ADDRESS: &str = "own address";
+pub const OWN_ADDRESS: &str = "own address";
 const OTHER_ADDRESSES: &str = "addresses of members";
 
 /// Asks a member whether it reaches the calling node.

@@ -2,12 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    controller::{ControllerError, MemberDirectory},
-    core::model::{Name, NodeId},
-};
+use weft_core::model::{Name, NodeId};
 
-pub use crate::raft::{VoterReason, VoterReport, VoterRole, VotersReport, VotersWait};
+use crate::{ControllerError, MemberDirectory};
+
+pub use weft_raft::{VoterReason, VoterReport, VoterRole, VotersReport, VotersWait};
 
 /// No other node can replace the vote of this node at the moment, so the cluster would lose its leader without it.
 #[derive(Debug, thiserror::Error)]

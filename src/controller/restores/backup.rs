@@ -3,44 +3,43 @@
 use anyhow::{Context, ensure};
 use bincode::{Decode, Encode};
 use tokio::time::{sleep, timeout};
+use weft_core::{
+    allocator::Allocator,
+    membership::MemberUpdate,
+    model::{Name, NodeId, UnixMillis},
+    wire::codec,
+};
+use weft_raft::RaftBackup;
+use weft_transport::{clock, trust::digest};
 
 use super::{CONFIRM_WITHIN, RETRY, Restores};
-use crate::{
-    controller::ControllerError,
-    core::{
-        allocator::Allocator,
-        membership::MemberUpdate,
-        model::{Name, NodeId, UnixMillis},
-        wire::codec,
-    },
-    raft::RaftBackup,
-    runtime::{clock, trust::digest},
-};
+use crate::ControllerError;
 
 /// The first line of a backup. Its number is the version of the format.
 const MAGIC: &[u8] = b"weft backup 1\n";
 
 /// The state of a cluster, as one of its nodes had it.
 #[derive(Debug)]
-pub(crate) struct Backup {
-    pub(crate) header: BackupHeader,
-    pub(crate) raft: RaftBackup,
+#[doc(hidden)]
+pub struct Backup {
+    pub header: BackupHeader,
+    pub raft: RaftBackup,
 }
 
 /// The origin of a backup.
 #[derive(Debug, Encode, Decode)]
-pub(crate) struct BackupHeader {
-    pub(crate) node: NodeId,
-    pub(crate) name: Name,
-    pub(crate) made: UnixMillis,
+pub struct BackupHeader {
+    pub node: NodeId,
+    pub name: Name,
+    pub made: UnixMillis,
     /// The addresses of the members.
-    pub(crate) members: Vec<MemberUpdate>,
+    pub members: Vec<MemberUpdate>,
 }
 
 impl Backup {
     /// Returns the content of the file: the first line, the SHA-256 of the rest, the length of the header as four bytes in big
     /// endian, the header with the position in the Raft log, and the allocator's snapshot.
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let (meta, snapshot) = self.raft.encode();
         let header = codec::encode(&(&self.header, meta));
         let length = u32::try_from(header.len()).unwrap_or(u32::MAX);
@@ -49,7 +48,7 @@ impl Backup {
     }
 
     /// Decodes the content of a file.
-    pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
+    pub fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
         let unknown =
             "it is no backup of this version of weft, or a transfer as text has changed it";
         let damaged = "it is incomplete or damaged";
@@ -67,7 +66,7 @@ impl Backup {
 
 impl Restores {
     /// Returns the state of the cluster with all committed changes.
-    pub(crate) async fn backup(&self) -> Result<Backup, ControllerError> {
+    pub async fn backup(&self) -> Result<Backup, ControllerError> {
         let confirmed = self
             .raft
             .confirmed()

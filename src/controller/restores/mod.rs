@@ -15,21 +15,19 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
+use weft_core::{
+    allocator::{ReceivedLog, StateComparison},
+    membership::MemberStatus,
+    model::{Hlc, LeaderRecord, NodeId},
+    tables::{CAPABILITIES, CLAIMS, LEADER},
+};
+use weft_raft::Raft;
+use weft_transport::{Backoff, Handle, RowEvent, Stopped, clock, streams::Tls};
 
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher, Faults,
-    NetworkAttachments, PeerReachability, TrustServices, context::local_store::LocalStore,
-    members::versions::actions_version, trust::requests::TrustRequest,
-};
-use crate::{
-    core::{
-        allocator::{ReceivedLog, StateComparison},
-        membership::MemberStatus,
-        model::{Hlc, LeaderRecord, NodeId},
-        tables::{CAPABILITIES, CLAIMS, LEADER},
-    },
-    raft::Raft,
-    runtime::{Backoff, Handle, RowEvent, Stopped, clock, streams::Tls},
+    NetworkAttachments, PeerReachability, TrustServices, cluster::requests::MemberRequest,
+    context::local_store::LocalStore, members::versions::actions_version,
 };
 
 /// First and maximum pause before a comparison is repeated.
@@ -51,7 +49,7 @@ const FAULTS: &str = "restore";
 
 /// Compares the leader's state with what this node knows, and repairs differences.
 #[derive(Clone)]
-pub(crate) struct Restores {
+pub struct Restores {
     context: Context,
     handle: Handle,
     raft: Raft,
@@ -116,7 +114,7 @@ impl Restores {
     }
 
     /// Waits until this node is the only voter, and lacks decisions. Returns the time up to which a member has received them.
-    pub(crate) async fn until_recovery_is_due(&self) -> Hlc {
+    pub async fn until_recovery_is_due(&self) -> Hlc {
         let mut lacks_until = self.lacks_until.subscribe();
         loop {
             let until = *lacks_until.borrow_and_update();
@@ -279,7 +277,7 @@ impl Restores {
             None if received.position == 0 || self.raft.status().voters == [node] => Vec::new(),
             None => self.random_members().await?,
         };
-        let request = &TrustRequest::Compare(node, received);
+        let request = &MemberRequest::Compare(node, received);
         let answers = (0..).zip(peers).map(|(turn, peer)| async move {
             sleep(ASK_EVERY * turn).await;
             if let Some(answer) = self.trust.client.ask_voter(peer, request).await {

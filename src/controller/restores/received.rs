@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
+use weft_core::{
+    allocator::ReceivedLog,
+    model::{Hlc, NetworkId, NodeId},
+};
+use weft_store::Store;
+use weft_transport::{Stopped, clock};
 
 use super::Restores;
-use crate::{
-    controller::ControllerError,
-    core::{
-        allocator::ReceivedLog,
-        model::{Hlc, NetworkId, NodeId},
-    },
-    runtime::{Stopped, clock},
-    store::Store,
-};
+use crate::ControllerError;
 
 /// Minimum time between two checks whether the log has grown. A rollback of only the decisions in this time before a crash of this
 /// node is not detected.
@@ -38,7 +36,7 @@ impl Restores {
     }
 
     /// Stores the position if it has increased.
-    pub(crate) async fn store_received(&self) -> Result<(), ControllerError> {
+    pub async fn store_received(&self) -> Result<(), ControllerError> {
         let received = self.received().await?;
         let written = self
             .store

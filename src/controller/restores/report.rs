@@ -6,20 +6,19 @@
 
 use std::net::IpAddr;
 
+use weft_core::{
+    allocator::{Action, AllocatorError},
+    model::{EndpointRecord, NetworkRecord},
+    overlay::{is_encrypted, set_encrypted},
+    tables::{CLAIMS, MEMBERS},
+};
+use weft_store::{NetworkIntent, Store};
+use weft_transport::trust::{NodeKey, key_digest};
+
 use super::{CONFIRM_WITHIN, ComparisonProgress, Restores};
 use crate::{
-    controller::{
-        ControllerError,
-        context::{lookups::has_address, propose},
-    },
-    core::{
-        allocator::{Action, AllocatorError},
-        model::{EndpointRecord, NetworkRecord},
-        overlay::{is_encrypted, set_encrypted},
-        tables::{CLAIMS, MEMBERS},
-    },
-    runtime::trust::{NodeKey, key_digest},
-    store::{NetworkIntent, Store},
+    ControllerError,
+    context::{lookups::has_address, propose},
 };
 
 impl Restores {

@@ -3,18 +3,17 @@
 use std::time::Duration;
 
 use tempfile::{TempDir, tempdir};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+use weft_core::{
+    model::{NetworkId, NetworkRecord, NodeId, TableEntry, TableName, Value},
+    netdb::{PutMode, SyncState},
+    watch::WatchFilter,
+};
+use weft_transport::{Watcher, WatcherEvent};
 
 use super::cluster::{Node, Spy, TestCluster, key, name};
-use crate::{
-    controller::{EndpointState, Setup},
-    core::{
-        model::{NetworkId, NetworkRecord, NodeId, TableEntry, TableName, Value},
-        netdb::{PutMode, SyncState},
-        watch::WatchFilter,
-    },
-    runtime::{Watcher, WatcherEvent},
-};
+use crate::{EndpointState, Setup, endpoints::engine::APPLIED_WITHIN};
 
 /// Time limit for events that must happen.
 const LONG: Duration = Duration::from_secs(10);
@@ -86,6 +85,37 @@ async fn leave_succeeds_and_names_nodes_that_do_not_answer() {
     // The barrier does not wait for a node that is down.
     let applied = a.controller.context.applied("app", LONG).await.unwrap();
     assert_eq!(applied.lacking, []);
+}
+
+/// Other hosts send packets to a container until they know that it leaves, so its interface is removed last.
+#[tokio::test]
+async fn container_is_withdrawn_first_and_disconnected_after_the_wait_for_other_nodes() {
+    let disks = (tempdir().unwrap(), tempdir().unwrap());
+    let spy = Spy::new().0;
+    let (a, b, network) = start_pair(&disks, &spy).await;
+    let web = super::join(&a, "web").await;
+    a.controller.context.applied("app", LONG).await.unwrap();
+    tokio::time::pause();
+    b.stop_responding();
+    let begun = Instant::now();
+
+    let leave = a.controller.engine.leave(network.id, web.record.id);
+    let observe = async {
+        a.until(network.id, "endpoints", |entries| entries == 0)
+            .await;
+        sleep_until(begun + APPLIED_WITHIN * 9 / 10).await;
+        spy.called("leave")
+    };
+    let (left, disconnected_early) = tokio::join!(leave, observe);
+
+    left.unwrap();
+    assert_eq!(disconnected_early, 0);
+    assert_eq!(spy.called("leave"), 1);
+    assert!(
+        begun.elapsed() < 2 * APPLIED_WITHIN,
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -290,8 +320,8 @@ fn state(network: &NetworkRecord, state: Option<SyncState>) -> WatcherEvent {
     }
 }
 
-fn second_node() -> crate::controller::LaggingMember {
-    crate::controller::LaggingMember {
+fn second_node() -> crate::LaggingMember {
+    crate::LaggingMember {
         node: NodeId(2),
         name: Some(name("n2")),
     }

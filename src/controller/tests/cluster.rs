@@ -6,35 +6,33 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing_mutex::stdsync::Mutex;
-
-use crate::{
-    controller::{Controller, Dependencies, Lifetimes, RaftStreams, reads_actions},
-    core::{
-        allocator::{
-            Action, ActionResult, Allocator, LeaseReply, LeaseRequest, NetworkSpec, Proposal,
-            Secret, TokenSecret,
-        },
-        membership::MembershipConfig,
-        model::{
-            ClusterId, EndpointId, EndpointRecord, Family, Generation, Hlc, Instant, Key, Labels,
-            Name, NetworkId, NetworkRecord, NodeId, Prefix, TableEntry, TableName, Value,
-        },
-        netdb, node,
-        wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
+use weft_core::{
+    allocator::{
+        Action, ActionResult, Allocator, LeaseReply, LeaseRequest, NetworkSpec, Proposal, Secret,
+        TokenSecret,
     },
-    driver::{
-        Agreed, Capability, Driver, DriverError, EventBatch, Joined, ObjectType, Origin, Progress,
-        Registry, Scope, TableEvent, TableInterest,
+    membership::MembershipConfig,
+    model::{
+        ClusterId, EndpointId, EndpointRecord, Family, Generation, Hlc, Instant, Key, Labels, Name,
+        NetworkId, NetworkRecord, NodeId, Prefix, TableEntry, TableName, Value,
     },
-    raft::{Raft, RaftConfig, RaftTimings},
-    runtime::{
-        self, Sockets,
-        clock::{self, Clock},
-        streams::{self, Dialer, Limits, Tls},
-        trust::{Ca, CertifiedName, Credentials, NodeKey, VALID_FOR},
-    },
-    store::{NodeIdentity, Store, StoreError},
+    netdb, node,
+    wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
 };
+use weft_driver::{
+    Agreed, Capability, Driver, DriverError, EventBatch, Joined, ObjectType, Origin, Progress,
+    Registry, Scope, TableEvent, TableInterest,
+};
+use weft_raft::{Raft, RaftConfig, RaftTimings};
+use weft_store::{NodeIdentity, Store, StoreError};
+use weft_transport::{
+    self as runtime, Sockets,
+    clock::{self, Clock},
+    streams::{self, Dialer, Limits, Tls},
+    trust::{Ca, CertifiedName, Credentials, NodeKey, VALID_FOR},
+};
+
+use crate::{Controller, Dependencies, Lifetimes, RaftStreams, reads_actions};
 
 /// Time limit for expected events.
 pub(super) const SOON: Duration = Duration::from_secs(10);
@@ -68,7 +66,7 @@ impl TestCluster {
     pub(super) fn new() -> Self {
         let cluster = ClusterId(7);
         let ca = Ca::create(cluster).unwrap();
-        let key = ClusterKey::random(&mut crate::controller::context::entropy());
+        let key = ClusterKey::random(&mut crate::context::entropy());
         let mut this = Self {
             cluster,
             keyring: Keyring::new(KeyId(1), key),
@@ -251,7 +249,7 @@ impl TestCluster {
             keyring: self.keyring.clone(),
             membership: MembershipConfig::local(),
             signer: tls.signer().clone(),
-            newest: crate::core::wire::versions::NEWEST,
+            newest: weft_core::wire::versions::NEWEST,
             netdb: netdb::NetDbConfig::default(),
             seed: number,
         };

@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 
 use tempfile::tempdir;
+use weft_core::model::{DNS_NAMES_TABLE, DnsName, EndpointId, Family};
 
 use super::cluster::{Spy, TestCluster, name};
-use crate::{
-    controller::{ControllerError, EndpointNames, EngineEndpoint, ReservedAddress},
-    core::model::{DNS_NAMES_TABLE, DnsName, EndpointId, Family},
-};
+use crate::{ControllerError, EndpointNames, EngineEndpoint, ReservedAddress};
 
 const ENDPOINT: EndpointId = EndpointId(5);
 

@@ -1,13 +1,11 @@
 //! Calls to drivers that outlive the daemon: after a crash, the next daemon reverts incomplete ones.
 
 use tempfile::tempdir;
+use weft_core::model::{EndpointId, EndpointRecord, Mac, NetworkId};
+use weft_store::{NetworkIntent, Store};
 
 use super::cluster::{Node, Spy, TestCluster, name};
-use crate::{
-    controller::ControllerError,
-    core::model::{EndpointId, EndpointRecord, Mac, NetworkId},
-    store::{NetworkIntent, Store},
-};
+use crate::ControllerError;
 
 #[tokio::test]
 async fn endpoint_that_was_not_stored_is_deleted_from_its_driver() {
@@ -90,7 +88,7 @@ async fn allocation_state_cannot_be_set_by_users() {
     let cluster = TestCluster::new();
     let disk = tempdir().unwrap();
     let a: Node = cluster.start(1, &disk, Spy::new().0).await;
-    let request = crate::controller::CreateNetwork {
+    let request = crate::CreateNetwork {
         name: name("app"),
         driver: name("spy"),
         options: [("weft.allocation".to_owned(), "made".to_owned())].into(),

@@ -5,29 +5,25 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tempfile::tempdir;
+use weft_core::{
+    allocator::Action,
+    model::{ClusterId, NodeId},
+    wire::{
+        ca_rotation::CommittedAuthorities,
+        codec,
+        keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
+    },
+};
+use weft_transport::{
+    streams::{CallRejection, Caller, Handler, Service},
+    trust::{Ca, CaSigned, Credentials},
+};
 
 use super::cluster::{Node, Spy, TestCluster};
 use crate::{
-    controller::{
-        context::{entropy, propose},
-        trust::{
-            authority::AuthoritiesReply,
-            requests::{TrustRequest, VoterReply},
-        },
-    },
-    core::{
-        allocator::Action,
-        model::{ClusterId, NodeId},
-        wire::{
-            ca_rotation::CommittedAuthorities,
-            codec,
-            keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
-        },
-    },
-    runtime::{
-        streams::{CallRejection, Caller, Handler, Service},
-        trust::{Ca, CaSigned, Credentials},
-    },
+    cluster::requests::{MemberRequest, VoterReply},
+    context::{entropy, propose},
+    trust::authority::AuthoritiesReply,
 };
 
 const CLUSTER: ClusterId = ClusterId(7);
@@ -46,20 +42,21 @@ impl Handler for Attacker {
         _service: Service,
         request: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, CallRejection>> {
-        let answer = match codec::decode::<TrustRequest>(&request).unwrap() {
-            TrustRequest::Ring => codec::encode(&VoterReply::Has(self.ring.clone())),
-            TrustRequest::Authorities => codec::encode(&VoterReply::Has(self.authorities.clone())),
-            TrustRequest::Fetch(_)
-            | TrustRequest::Certify(_)
-            | TrustRequest::Trust(_)
-            | TrustRequest::RotateCa { .. }
-            | TrustRequest::Effect(_)
-            | TrustRequest::Diagnose(_)
-            | TrustRequest::NetworkOptions(_)
-            | TrustRequest::Bench(_)
-            | TrustRequest::Compare(..)
-            | TrustRequest::Relay(_)
-            | TrustRequest::TransferAddress(_) => panic!("unexpected request"),
+        let answer = match codec::decode::<MemberRequest>(&request).unwrap() {
+            MemberRequest::Ring => codec::encode(&VoterReply::Has(self.ring.clone())),
+            MemberRequest::Authorities => codec::encode(&VoterReply::Has(self.authorities.clone())),
+            MemberRequest::Fetch(_)
+            | MemberRequest::Certify(_)
+            | MemberRequest::Trust(_)
+            | MemberRequest::RotateCa { .. }
+            | MemberRequest::Effect(_)
+            | MemberRequest::Ports(_)
+            | MemberRequest::Diagnose(_)
+            | MemberRequest::NetworkOptions(_)
+            | MemberRequest::Bench(_)
+            | MemberRequest::Compare(..)
+            | MemberRequest::Relay(_)
+            | MemberRequest::TransferAddress(_) => panic!("unexpected request"),
         };
         Box::pin(async { Ok(answer.into()) })
     }

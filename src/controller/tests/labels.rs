@@ -1,15 +1,13 @@
 //! Labels and capabilities of nodes, and their lifetime.
 
 use tempfile::tempdir;
+use weft_core::{
+    model::{Label, LabelChange, LabelError, Labels, NetworkId, NodeId},
+    netdb::BarrierResult,
+};
 
 use super::cluster::{Node, SOON, Spy, TestCluster};
-use crate::{
-    controller::{ControllerError, NamedMember},
-    core::{
-        model::{Label, LabelChange, LabelError, Labels, NetworkId, NodeId},
-        netdb::BarrierResult,
-    },
-};
+use crate::{ControllerError, NamedMember};
 
 #[tokio::test]
 async fn changed_labels_are_published_and_survive_a_restart() {

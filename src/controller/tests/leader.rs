@@ -3,22 +3,19 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use tempfile::tempdir;
+use weft_core::{
+    allocator::Action,
+    model::{ClusterId, NetworkId, NodeId, TableName},
+};
+use weft_transport::{
+    join::{JoinRefusal, JoinRequest, VERSION},
+    streams::Caller,
+    trust::{CertifiedName, NodeKey},
+};
 
 use super::cluster::{Node, SECRET, SOON, Spy, TIMINGS, TestCluster, key, name};
 use crate::{
-    controller::{
-        ControllerError, CreateIpam, CreateNetwork, context::propose,
-        trust::certificate::CertifyReply,
-    },
-    core::{
-        allocator::Action,
-        model::{ClusterId, NetworkId, NodeId, TableName},
-    },
-    runtime::{
-        join::{JoinRefusal, JoinRequest, VERSION},
-        streams::Caller,
-        trust::{CertifiedName, NodeKey},
-    },
+    ControllerError, CreateIpam, CreateNetwork, context::propose, trust::certificate::CertifyReply,
 };
 
 #[tokio::test]

@@ -15,17 +15,15 @@ mod restarts;
 mod tables;
 
 use tempfile::tempdir;
+use weft_core::{
+    model::{TableEntry, TableName, Value},
+    netdb::{PutMode, WriteError},
+};
+use weft_driver::Scope;
+use weft_transport::PutError;
 
 use self::cluster::{Spy, TestCluster, key, name};
 use super::{ControllerError, EndpointState};
-use crate::{
-    core::{
-        model::{TableEntry, TableName, Value},
-        netdb::{PutMode, WriteError},
-    },
-    driver::Scope,
-    runtime::PutError,
-};
 
 /// Each change of an entry is sent once to the drivers of other nodes. The driver that published the entry does not have to remove
 /// it.

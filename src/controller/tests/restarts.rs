@@ -3,12 +3,10 @@
 use std::{fs, net::IpAddr, time::Duration};
 
 use tempfile::tempdir;
+use weft_core::model::{EndpointId, Family, Mac, NetworkId, Prefix};
 
 use super::cluster::{Node, Spy, TestCluster, name};
-use crate::{
-    controller::{EndpointState, EngineEndpoint},
-    core::model::{EndpointId, Family, Mac, NetworkId, Prefix},
-};
+use crate::{EndpointState, EngineEndpoint};
 
 const ENDPOINT: EndpointId = EndpointId(5);
 

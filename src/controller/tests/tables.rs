@@ -1,16 +1,14 @@
 //! Built-in tables: users and drivers cannot write them, and drivers can follow those of the cluster scope.
 
 use tempfile::tempdir;
+use weft_core::{
+    model::{NetworkId, NodeId, TableEntry, TableName, Value},
+    netdb::PutMode,
+    tables::{LABELS, NETWORKS},
+};
 
 use super::cluster::{Spy, TestCluster, key, name};
-use crate::{
-    controller::ControllerError,
-    core::{
-        model::{NetworkId, NodeId, TableEntry, TableName, Value},
-        netdb::PutMode,
-        tables::{LABELS, NETWORKS},
-    },
-};
+use crate::ControllerError;
 
 #[tokio::test]
 async fn drivers_and_users_cannot_write_built_in_tables() {

@@ -31,7 +31,7 @@ pub enum Mutation {
     CompleteTruncatedLog,
     /// A replica below a floor does not receive the list of current log entries.
     SkipSnapshot,
-    /// If two nodes own a key, the log that was received first is visible.
+    /// If two nodes own a key, the version that was written or received first is visible.
     IgnoreOrder,
     /// A log entry is not pushed past ring neighbours that do not answer.
     KeepSilentNeighbours,

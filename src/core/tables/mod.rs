@@ -80,6 +80,10 @@ pub const LEADER: Table<NodeId, LeaderRecord> = Table::released("leader", Nodes)
 /// The prefixes that each node routes. Automatic subnets avoid them.
 pub const ROUTES: Table<NodeId, Vec<Prefix>> = Table::released("routes", Nodes);
 
+/// The addresses from which the containers and virtual machines of each node can send: their subnets, and those of the host.
+pub const HOST_ADDRESSES: Table<NodeId, Vec<Prefix>> =
+    Table::new("weft-7c1e94b2.host-addresses", Nodes);
+
 /// The tunnel endpoint of each node. Nodes of release 0.1.0, which do not respond to probes, have no entry.
 pub const UNDERLAYS: Table<NodeId, UnderlayRecord> = Table::released("underlays", Nodes);
 

@@ -130,6 +130,15 @@ fn released_tables_keep_their_bytes() {
 }
 
 #[test]
+fn host_addresses_keep_their_bytes() {
+    let addresses = vec![Prefix("10.9.9.9/32".parse().unwrap())];
+
+    let entry = HOST_ADDRESSES.entry(&NODE, &addresses);
+
+    assert_eq!(entry.value.as_bytes(), [1, 0, 10, 9, 9, 9, 32]);
+}
+
+#[test]
 fn entry_of_another_owner_is_no_row() {
     let key = MEMBERS.key(&NODE);
 

@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{
-    core::{
-        model::{Key, NetworkId, NodeId, TableName, Value},
-        netdb::{EntryChange, EntryView},
-    },
-    driver::TableEvent,
+use weft_core::{
+    model::{Key, NetworkId, NodeId, TableName, Value},
+    netdb::{EntryChange, EntryView},
 };
+use weft_driver::TableEvent;
 
 type Place = (TableName, Key);
 
@@ -89,11 +87,12 @@ impl DeliveredEntries {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::core::{
+    use weft_core::{
         model::Hlc,
         netdb::{EntryChangeKind, RemovalReason},
     };
+
+    use super::*;
 
     #[test]
     fn entry_and_removal_are_each_sent_once() {

@@ -16,19 +16,17 @@ use std::{
 };
 
 use tokio::sync::{oneshot, watch};
+use weft_core::{
+    model::{NetworkId, TableName},
+    netdb::SyncState,
+    watch::WatchFilter,
+};
+use weft_driver::{Driver, TableEvent, TableInterest};
+use weft_transport::{Backoff, ChangeReader, Handle, RetryLog, Stopped, clock};
 
 use self::{
     delivered::DeliveredEntries,
     outbox::{EventOutbox, PositionLost},
-};
-use crate::{
-    core::{
-        model::{NetworkId, TableName},
-        netdb::SyncState,
-        watch::WatchFilter,
-    },
-    driver::{Driver, TableEvent, TableInterest},
-    runtime::{Backoff, ChangeReader, Handle, RetryLog, Stopped, clock},
 };
 
 /// How long to wait for the entries of other nodes before the first snapshot, if the driver may have entries from before.
