@@ -8,11 +8,9 @@ mod tests;
 
 use serde::{Deserialize, Deserializer};
 
-// The paths of release 0.2.0.
-pub use crate::runtimes::{cni, podman};
-
 /// Decodes `null` as the default value: programs in Go write it for an empty list or map.
-pub(crate) fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+#[doc(hidden)]
+pub fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,

@@ -15,6 +15,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_core::model::{Generation, Name, NetworkId, NodeId, TableName};
 
 use super::{
     client::{Client, ClientError},
@@ -26,7 +27,6 @@ use super::{
         },
     },
 };
-use crate::core::model::{Generation, Name, NetworkId, NodeId, TableName};
 
 /// A socket server that stops at the end of its test.
 struct Served {

@@ -16,14 +16,11 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
-
-use crate::{
-    api::http::{
-        self, UnixServer, UnixServerError,
-        types::{Code, Failure},
-    },
-    runtime::RetryLog,
+use weft_api::http::{
+    self, UnixServer, UnixServerError,
+    types::{Code, Failure},
 };
+use weft_transport::RetryLog;
 
 /// How long a status request waits for the end of the start. Most starts take less.
 const UP_WITHIN: Duration = Duration::from_secs(1);

@@ -20,6 +20,29 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_api::http::{
+    self,
+    types::{Code, Failure},
+};
+use weft_containers::docker::{
+    engine::{self, ChangeNotifier, StartingContainers},
+    plugin as docker,
+};
+use weft_controller::{Controller, DaemonListeners, Dependencies, Lifetimes, RaftStreams};
+use weft_core::{
+    model::Hlc, netdb, node, services::ports::PortRanges, tables::NODES,
+    wire::renewal::CertificateStatus,
+};
+use weft_dataplane::Kernel;
+use weft_dns::{self as dns, Upstream};
+use weft_driver::Overlay;
+use weft_raft::{ClusterLogUpdate, Raft, RaftConfig, RaftTimings};
+use weft_store::Store;
+use weft_transport::{
+    self as runtime, Handle, Sockets,
+    clock::{self, Clock},
+    streams::{self, Dialer, Limits, Tls},
+};
 
 use super::{
     DaemonError, StartedNode,
@@ -36,29 +59,7 @@ use super::{
     threads::{CallDispatcher, ProtocolThread, run_on},
     token_file,
 };
-use crate::{
-    api::http::{
-        self,
-        types::{Code, Failure},
-    },
-    config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected},
-    controller::{Controller, DaemonListeners, Dependencies, Lifetimes, RaftStreams},
-    core::{model::Hlc, netdb, node, tables::NODES, wire::renewal::CertificateStatus},
-    dataplane::Kernel,
-    dns::{self, Upstream},
-    driver::Overlay,
-    raft::{ClusterLogUpdate, Raft, RaftConfig, RaftTimings},
-    runtime::{
-        self, Handle, Sockets,
-        clock::{self, Clock},
-        streams::{self, Dialer, Limits, Tls},
-    },
-    runtimes::docker::{
-        engine::{self, ChangeNotifier, StartingContainers},
-        plugin as docker,
-    },
-    store::Store,
-};
+use crate::config::{Config, ContainerDns, HostDefaults, Profile, is_docker_expected};
 
 /// Time that a node which has left continues to gossip, so that all members receive its departure.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
@@ -76,7 +77,7 @@ const ASK_EVERY: Duration = Duration::from_millis(10);
 
 /// Reason for the end of the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExitReason {
+pub enum ExitReason {
     /// A signal stopped it; the node is still a member.
     Signal,
     /// The node has left the cluster.
@@ -100,7 +101,7 @@ impl ExitReason {
 }
 
 /// A running node.
-pub(crate) struct Daemon {
+pub struct Daemon {
     member: LocalMember,
     advertised: Advertised,
     /// Receives the next address, when it must change.
@@ -133,6 +134,7 @@ impl Daemon {
         sockets: Sockets,
         listeners: Listeners,
         config: &Config,
+        publish_ports: PortRanges,
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
         let tls = Tls::with_version(config.wire_version, &member.credentials);
@@ -224,6 +226,8 @@ impl Daemon {
             port: sockets.addr.port(),
             dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
         });
+        let policy = listeners.port_policy(publish_ports, sockets.addr, config.wireguard_port);
+        controller.services.set_port_policy(policy);
         progress.begin("checking its certificate against the time of the other members");
         reject_expired_certificate(&tls, &controller, &raft).await?;
         progress.begin("restoring its endpoints");
@@ -410,6 +414,8 @@ impl Daemon {
         ));
         let journal = EntryJournal::next_to(&self.socket);
         self.spawn(journal.run(self.handle.clone(), self.member.identity.node));
+        let guarded = self.controller.drivers.clone();
+        self.spawn(guarded.guard_tunnels(self.overlay.shared_dataplane()));
         let exchange = self.controller.clone();
         let exchange = exchange.drivers.exchange_underlays(self.overlay.clone());
         self.spawn(exchange);
@@ -432,7 +438,7 @@ impl Daemon {
     }
 
     /// Returns the values that are printed once the node is up.
-    pub(crate) fn up(&self) -> StartedNode<'_> {
+    pub fn up(&self) -> StartedNode<'_> {
         StartedNode {
             node: self.member.identity.node,
             name: &self.member.identity.name,
@@ -453,7 +459,7 @@ impl Daemon {
     }
 
     /// Keeps the current join token in a file.
-    pub(crate) fn offer_token(&self, path: &Path) {
+    pub fn offer_token(&self, path: &Path) {
         self.spawn(token_file::keep_current(
             self.controller.clone(),
             path.to_owned(),
@@ -461,7 +467,7 @@ impl Daemon {
     }
 
     /// Waits until the node has left or was removed, or a service has failed.
-    pub(crate) async fn until_ended(&mut self) -> Result<ExitReason, DaemonError> {
+    pub async fn until_ended(&mut self) -> Result<ExitReason, DaemonError> {
         tokio::select! {
             () = self.controller.left() => {
                 tracing::info!("this node has left the cluster");
@@ -485,7 +491,7 @@ impl Daemon {
     }
 
     /// Stops all parts: the servers first, the event loop last. A leader transfers its leadership.
-    pub(crate) async fn stop(self, ended: ExitReason) -> Result<(), DaemonError> {
+    pub async fn stop(self, ended: ExitReason) -> Result<(), DaemonError> {
         let (store, node) = (self.store.clone(), self.member.identity.node);
         if timeout(STOP_MAX, self.stop_in_order(ended)).await.is_err() {
             tracing::warn!("the shutdown timed out; stored data is consistent");

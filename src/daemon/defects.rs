@@ -2,10 +2,8 @@
 //!
 //! Only debug builds and builds with the feature `mutations` contain this module.
 
-use crate::{
-    core::model::{Mutated, Mutation},
-    store::{Store, StoreError},
-};
+use weft_core::model::{Mutated, Mutation};
+use weft_store::{Store, StoreError};
 
 /// Activates the defects of the store, at the start of the daemon.
 pub(super) fn damage(store: &Store) -> Result<(), StoreError> {

@@ -3,11 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
+use weft_store::StoreError;
 
-use crate::{
-    daemon::{DaemonError, control::StartProgress},
-    store::StoreError,
-};
+use crate::{DaemonError, control::StartProgress};
 
 /// Interval between attempts while the disk is full.
 const TRY_EVERY: Duration = Duration::from_secs(1);
@@ -38,8 +36,9 @@ pub(super) async fn wait_for<T: Send + 'static>(
 mod tests {
     use std::fs;
 
+    use weft_store::{FILE_NAME, Store, faulty_disk::FaultyDisk};
+
     use super::*;
-    use crate::store::{FILE_NAME, Store, faulty_disk::FaultyDisk};
 
     #[tokio::test(start_paused = true)]
     async fn start_waits_for_free_space_but_not_after_other_errors() {

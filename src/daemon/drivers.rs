@@ -11,26 +11,25 @@ use nix::{
     unistd::{AccessFlags, access},
 };
 use tokio_util::sync::CancellationToken;
+use weft_api::http::types::Code;
+use weft_containers::docker::{engine, plugin as docker};
+use weft_controller::{BENCH_CAPABILITY, reads_actions};
+use weft_core::{
+    model::{Name, NetworkId, NodeId, Vtep},
+    overlay::{Underlay, WireguardKeys},
+};
+use weft_dataplane::{Dataplane, Kernel, Memory};
+use weft_dns as dns;
+use weft_driver::{Encryption, Overlay, Plugins, Registry};
+use weft_plugin::{self as plugin, Directories, Getter};
+use weft_store::Store;
+use weft_transport::{clock, host_address::source_towards};
 
 use super::address::Advertised;
 use super::{entry_journal::EntryJournal, listeners::PluginListener};
 use crate::{
-    api::http::types::Code,
+    DaemonError,
     config::{Config, DataplaneMode, DockerSockets, HostDefaults},
-    controller::{BENCH_CAPABILITY, reads_actions},
-    core::{
-        model::{Name, NetworkId, NodeId, Vtep},
-        overlay::{Underlay, WireguardKeys},
-    },
-    daemon::DaemonError,
-    dataplane::{Dataplane, Kernel, Memory},
-    dns,
-    driver::{Encryption, Overlay, Plugins, Registry},
-    plugin::{self, Directories, Getter},
-    runtime::clock,
-    runtime::host_address::source_towards,
-    runtimes::docker::{engine, plugin as docker},
-    store::Store,
 };
 
 /// Socket of the Docker engine, unless it is rootless.
@@ -53,6 +52,8 @@ pub(super) async fn overlay(
             );
         }
     };
+    let guarded = kernel.start_guard(vtep).await;
+    guarded.map_err(anyhow::Error::from)?;
     let endpoints = store.endpoints()?;
     let joined = endpoints.iter().filter(|endpoint| endpoint.joined);
     let networks: BTreeSet<NetworkId> = joined.map(|endpoint| endpoint.record.network).collect();
@@ -135,7 +136,7 @@ pub(super) async fn clear_if_removed(
     remove_stale_names(&config.socket).await;
     // If the kernel data plane cannot be opened, no earlier run has used it.
     if let Ok(kernel) = Kernel::open(namespaces(&config.socket)).await
-        && let Err(error) = kernel.keep_only(&BTreeSet::new()).await
+        && let Err(error) = kernel.clear().await
     {
         tracing::warn!(%error, "cannot remove kernel state of earlier runs");
     }
@@ -143,7 +144,7 @@ pub(super) async fn clear_if_removed(
 }
 
 /// Ends the DNS process, and removes the journal of entries, which the daemon with this control socket has left.
-pub(crate) async fn remove_stale_names(socket: &Path) {
+pub async fn remove_stale_names(socket: &Path) {
     dns::process::stop(socket).await;
     EntryJournal::next_to(socket).remove().await;
 }
@@ -164,7 +165,7 @@ pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<Name> {
 }
 
 /// Returns the directory of the network namespaces of the daemon with this control socket.
-pub(crate) fn namespaces(socket: &Path) -> PathBuf {
+pub fn namespaces(socket: &Path) -> PathBuf {
     socket.parent().unwrap_or(Path::new("/")).join("netns")
 }
 
@@ -253,8 +254,11 @@ mod tests {
         time::Duration,
     };
 
+    use weft_core::model::Instant;
+    use weft_driver::RegistryError;
+    use weft_plugin::GetterTimings;
+
     use super::*;
-    use crate::{core::model::Instant, driver::RegistryError, plugin::GetterTimings};
 
     #[test]
     fn own_plugin_socket_is_ignored_whatever_its_name() {

@@ -1,4 +1,4 @@
-//! The journal of the entries that can become [stale](crate::core::stale), in the runtime directory.
+//! The journal of the entries that can become [stale](weft_core::stale), in the runtime directory.
 //!
 //! A node that restarts while the daemon of another host is away cannot receive that host's entries. It reads them from this file.
 //! The file is a cache: after any error, the node starts without it.
@@ -14,16 +14,13 @@ use std::{
 };
 
 use tokio::{fs, io::AsyncWriteExt, time::sleep};
-
-use crate::{
-    core::{
-        model::{Key, NetworkId, NodeId, TableEntry, TableName, Value},
-        stale::{EarlierEntry, is_kept},
-        watch::{EntryScope, WatchFilter},
-        wire::codec,
-    },
-    runtime::{ChangeReader, Handle, RetryLog, Stopped},
+use weft_core::{
+    model::{Key, NetworkId, NodeId, TableEntry, TableName, Value},
+    stale::{EarlierEntry, is_kept},
+    watch::{EntryScope, WatchFilter},
+    wire::codec,
 };
+use weft_transport::{ChangeReader, Handle, RetryLog, Stopped};
 
 const FORMAT: u8 = 1;
 /// Pause after a write, so that a series of changes shares one, and after an error.
@@ -148,8 +145,9 @@ fn append(bytes: &mut Vec<u8>, record: &JournalRecord) {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::tables::ENDPOINTS;
+
     use super::*;
-    use crate::core::tables::ENDPOINTS;
 
     #[tokio::test]
     async fn complete_records_of_the_same_node_are_read() {

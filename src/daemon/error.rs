@@ -1,13 +1,11 @@
 //! Errors of the start and the stop of the daemon.
 
-use crate::{
-    api::http::{
-        UnixServerError,
-        types::{Code, Failure},
-    },
-    runtime::BindError,
-    store::StoreError,
+use weft_api::http::{
+    UnixServerError,
+    types::{Code, Failure},
 };
+use weft_store::StoreError;
+use weft_transport::BindError;
 
 /// Reason why the daemon did not start, or has ended.
 #[derive(Debug, thiserror::Error)]

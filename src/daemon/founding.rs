@@ -9,35 +9,33 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use weft_core::{
+    allocator::{Action, Secret, TokenSecret},
+    model::{ClusterId, Name, NodeId},
+    wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
+};
+use weft_raft::{
+    ProposeError, Raft, RaftConfig, RaftService, RaftTimings, RaftTransport, TransportError,
+};
+use weft_store::{NodeIdentity, Store};
+use weft_transport::{
+    clock,
+    trust::{Ca, CertifiedName, JoinToken, NodeKey, VALID_FOR},
+};
 
 use super::DaemonError;
-use crate::{
-    config::Config,
-    core::{
-        allocator::{Action, Secret, TokenSecret},
-        model::{ClusterId, Name, NodeId},
-        wire::keyring::{ClusterKey, CommittedKeyring, KeyId, Keyring},
-    },
-    raft::{
-        ProposeError, Raft, RaftConfig, RaftService, RaftTimings, RaftTransport, TransportError,
-    },
-    runtime::{
-        clock,
-        trust::{Ca, CertifiedName, JoinToken, NodeKey, VALID_FOR},
-    },
-    store::{NodeIdentity, Store},
-};
+use crate::config::Config;
 
 /// Target number of Raft voters.
 pub(crate) const VOTERS: usize = 3;
 
 /// Returns the lifetime of certificates that this node issues.
-pub(crate) fn certificate_lifetime(config: &Config) -> Duration {
+pub fn certificate_lifetime(config: &Config) -> Duration {
     config.certificate_life.map_or(VALID_FOR, |life| life.0)
 }
 
 /// Opens the data file on a blocking thread.
-pub(crate) async fn open(directory: &Path) -> Result<Store, DaemonError> {
+pub async fn open(directory: &Path) -> Result<Store, DaemonError> {
     let directory = directory.to_owned();
     let opened = tokio::task::spawn_blocking(move || Store::open(&directory)).await;
     Ok(opened.map_err(anyhow::Error::from)??)
@@ -45,7 +43,7 @@ pub(crate) async fn open(directory: &Path) -> Result<Store, DaemonError> {
 
 /// Initialises a cluster with this node as its only member. The identity is written last, so an interrupted initialisation
 /// can be repeated.
-pub(crate) async fn init_cluster(
+pub async fn init_cluster(
     store: &Store,
     name: Name,
     (life, settings): (Duration, Vec<Action>),
@@ -142,7 +140,7 @@ impl RaftTransport for NoPeersTransport {
 }
 
 /// Writes the join token of a new cluster. If that fails, the cluster is removed again.
-pub(crate) fn write_token_or_clear(
+pub fn write_token_or_clear(
     store: &Store,
     path: Option<&Path>,
     token: &JoinToken,
@@ -162,7 +160,7 @@ pub(crate) fn write_token(path: &Path, token: &JoinToken) -> Result<(), DaemonEr
 }
 
 /// Replaces a file atomically with one that only its owner can read.
-pub(crate) fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
     let directory = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty());
@@ -175,8 +173,11 @@ pub(crate) fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use weft_api::http::pools::to_default_pools;
+    use weft_raft::Recovery;
+    use weft_transport::trust::Credentials;
+
     use super::*;
-    use crate::{api::http::pools::to_default_pools, raft::Recovery, runtime::trust::Credentials};
 
     #[tokio::test]
     async fn initialised_node_has_an_identity_that_matches_the_token() {
@@ -194,7 +195,7 @@ mod tests {
             (credentials.node, credentials.cluster),
             (identity.node, identity.cluster)
         );
-        let digest = crate::runtime::trust::digest(&credentials.ca_cert_der);
+        let digest = weft_transport::trust::digest(&credentials.ca_cert_der);
         assert_eq!(digest, token.ca_digest);
     }
 

@@ -14,28 +14,25 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
+use weft_api::http::types::{Code, Failure};
+use weft_controller::{Controller, is_removal_error};
+use weft_core::{
+    membership::{MemberStatus, MemberUpdate},
+    model::NodeId,
+    node::{MEMBERS_REQUEST, decode_member_list},
+    wire::codec,
+};
+use weft_store::Store;
+use weft_transport::{
+    Handle, MemberView, RetryLog, Stopped,
+    streams::{Dialer, Service, StreamError},
+};
 
 use super::{
     address::Advertised,
     member::{self, LocalMember},
 };
-use crate::{
-    api::http::types::{Code, Failure},
-    config::Seed,
-    controller::{Controller, is_removal_error},
-    core::{
-        membership::{MemberStatus, MemberUpdate},
-        model::NodeId,
-        node::{MEMBERS_REQUEST, decode_member_list},
-        wire::codec,
-    },
-    daemon::DaemonError,
-    runtime::{
-        Handle, MemberView, RetryLog, Stopped,
-        streams::{Dialer, Service, StreamError},
-    },
-    store::Store,
-};
+use crate::{DaemonError, config::Seed};
 
 /// Pause after a write of the member list, for each member in it, so that the written bytes per second do not grow with the
 /// cluster. A small cluster needs a short pause: after a power failure, the last changes may be its only valid addresses.

@@ -2,8 +2,8 @@
 
 mod address;
 mod api_tls;
+pub mod config;
 mod control;
-#[expect(clippy::module_inception, reason = "the type is the daemon")]
 mod daemon;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod defects;
@@ -11,12 +11,15 @@ mod disk_space;
 mod drivers;
 mod entry_journal;
 mod error;
-pub(crate) mod founding;
+#[doc(hidden)]
+pub mod founding;
 mod known_members;
 mod listeners;
 mod member;
-pub(crate) mod node_names;
-pub(crate) mod recovery;
+#[doc(hidden)]
+pub mod node_names;
+#[doc(hidden)]
+pub mod recovery;
 mod stale;
 #[cfg(test)]
 mod tests;
@@ -29,42 +32,48 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
 
 pub use self::error::DaemonError;
-pub(crate) use self::{
+#[doc(hidden)]
+pub use self::{
     address::default_source,
     daemon::{Daemon, ExitReason},
     drivers::{namespaces, remove_stale_names},
     threads::may_block,
 };
+use weft_core::{
+    model::{ClusterId, Name, NodeId},
+    services::ports::PortRanges,
+};
+use weft_store::Store;
+use weft_transport::Sockets;
+
 use self::{
     control::{ControlServer, StartProgress},
     listeners::Listeners,
     member::LocalMember,
 };
-use crate::{
-    config::Config,
-    core::model::{ClusterId, Name, NodeId},
-    runtime::Sockets,
-    store::Store,
-};
+use crate::config::Config;
 
 /// What `weft up` prints once the node is up.
 #[derive(Debug, Serialize)]
-pub(crate) struct StartedNode<'a> {
-    pub(crate) node: NodeId,
-    pub(crate) name: &'a Name,
-    pub(crate) cluster: ClusterId,
-    pub(crate) address: std::net::SocketAddr,
-    pub(crate) socket: PathBuf,
+#[doc(hidden)]
+pub struct StartedNode<'a> {
+    pub node: NodeId,
+    pub name: &'a Name,
+    pub cluster: ClusterId,
+    pub address: std::net::SocketAddr,
+    pub socket: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) dns: Option<std::net::SocketAddr>,
+    pub dns: Option<std::net::SocketAddr>,
 }
 
 /// Starts the daemon, and waits until the node is up. Returns whether the node is new.
 ///
 /// With `may_found`, a node without a cluster initialises one. A node that has left its cluster joins another one only if the user
 /// requested this, and not when a service manager restarts the daemon.
-pub(crate) async fn start(
+#[doc(hidden)]
+pub async fn start(
     config: &Config,
+    publish_ports: PortRanges,
     may_found: bool,
     is_requested: bool,
 ) -> Result<(Daemon, bool), DaemonError> {
@@ -86,8 +95,17 @@ pub(crate) async fn start(
     let listeners = Listeners::open(config, control?).await?;
     let sockets = Sockets::bind(config.listen)?;
     let member = LocalMember::find(config, &store, sockets.addr, may_found, &progress).await?;
-    let daemon =
-        Daemon::start(member, is_new, store, sockets, listeners, config, &progress).await?;
+    let daemon = Daemon::start(
+        member,
+        is_new,
+        store,
+        sockets,
+        listeners,
+        config,
+        publish_ports,
+        &progress,
+    )
+    .await?;
     daemon.until_ready().await?;
     Ok((daemon, is_new))
 }
@@ -103,7 +121,7 @@ fn raise_open_files_limit() {
 /// Sets a fault point for tests: `before:2` aborts the daemon before its second write of an endpoint, `after:2` after it.
 #[cfg(any(debug_assertions, feature = "mutations"))]
 fn set_test_fault_point(store: &Store) {
-    use crate::store::FaultSide;
+    use weft_store::FaultSide;
 
     let wanted = std::env::var("WEFT_ABORT_AT").unwrap_or_default();
     let side = match wanted.split(':').next() {

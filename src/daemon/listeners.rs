@@ -1,14 +1,22 @@
 //! Sockets of the servers: control API, metrics, Docker plugin and DNS.
 
+use std::net::{Ipv6Addr, SocketAddr};
+
+use weft_api::http::{
+    SocketPolicy, TcpServer, UnixServer,
+    types::{Code, Failure},
+};
+use weft_containers::docker::engine;
+use weft_core::{
+    model::PortProtocol::{Tcp, Udp},
+    services::ports::{PortPolicy, PortRanges},
+};
+use weft_transport::{BindError, Sockets};
+
 use crate::{
-    api::http::{
-        SocketPolicy, TcpServer, UnixServer,
-        types::{Code, Failure},
-    },
+    DaemonError, api_tls,
     config::{Config, DockerSockets, TlsApi},
-    daemon::{DaemonError, api_tls, control::ControlServer},
-    runtime::{BindError, Sockets},
-    runtimes::docker::engine,
+    control::ControlServer,
 };
 
 /// The listening plugin socket, and the engine that uses it.
@@ -52,6 +60,34 @@ impl Listeners {
             docker,
             dns,
         })
+    }
+
+    /// Returns the rules for published ports, which exclude these sockets and those for other nodes.
+    pub(super) fn port_policy(
+        &self,
+        allowed: PortRanges,
+        listen: SocketAddr,
+        wireguard_port: u16,
+    ) -> PortPolicy {
+        let dns = self.dns.as_ref().map(|sockets| sockets.addr);
+        let api = self.api.as_ref().map(|(server, _)| server.address());
+        let metrics = self.metrics.as_ref().map(TcpServer::address);
+        let wireguard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, wireguard_port));
+        let mut policy = PortPolicy::new(allowed);
+        for (protocol, address, setting) in [
+            (Tcp, Some(listen), "listen"),
+            (Udp, Some(listen), "listen"),
+            (Udp, Some(wireguard), "wireguard-port"),
+            (Tcp, dns, "dns"),
+            (Udp, dns, "dns"),
+            (Tcp, api, "api"),
+            (Tcp, metrics, "metrics"),
+        ] {
+            if let Some(address) = address {
+                policy.reserve(protocol, address, setting);
+            }
+        }
+        policy
     }
 }
 

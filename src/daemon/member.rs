@@ -12,23 +12,25 @@ use std::{
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weft_resolver::lookup;
+use weft_api::http::types::{Code, Failure};
+use weft_core::{
+    model::NodeId,
+    wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
+};
+use weft_lookup::lookup;
+use weft_store::{NodeIdentity, Store};
+use weft_transport::{
+    RetryLog, clock,
+    join::{self, Admission, JoinError, JoinRefusal, JoiningNode},
+    trust::{self, Credentials, JoinToken, NodeKey, PrivateKey},
+};
 use zeroize::Zeroizing;
 
 use crate::{
-    api::http::types::{Code, Failure},
+    DaemonError,
     config::{Config, Seed, read_text},
-    core::{
-        model::NodeId,
-        wire::{codec, keyring::CommittedKeyring, renewal::CertificateStatus},
-    },
-    daemon::{DaemonError, control::StartProgress, founding},
-    runtime::{
-        RetryLog, clock,
-        join::{self, Admission, JoinError, JoinRefusal, JoiningNode},
-        trust::{self, Credentials, JoinToken, NodeKey, PrivateKey},
-    },
-    store::{NodeIdentity, Store},
+    control::StartProgress,
+    founding,
 };
 
 /// Time for one attempt to join through the seeds; then a warning is logged and the next attempt begins.

@@ -3,14 +3,11 @@
 use std::{collections::BTreeMap, sync::PoisonError};
 
 use tracing_mutex::stdsync::Mutex;
-
-use crate::{
-    core::{
-        model::{Name, NodeId},
-        tables::MEMBERS,
-    },
-    runtime::{Handle, Stopped},
+use weft_core::{
+    model::{Name, NodeId},
+    tables::MEMBERS,
 };
+use weft_transport::{Handle, Stopped};
 
 /// Limit of known names. At the limit, the one with the lowest id is forgotten.
 const NAMES_MAX: usize = 16_384;
@@ -34,7 +31,7 @@ pub(super) async fn follow(handle: Handle) -> Result<(), Stopped> {
 }
 
 /// Replaces the ids of known nodes by their names.
-pub(crate) fn replace_ids(text: &str) -> String {
+pub fn replace_ids(text: &str) -> String {
     let names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
     let mut replaced = String::new();

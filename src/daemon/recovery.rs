@@ -4,25 +4,23 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Context;
 use rand::RngExt;
-
-use super::{DaemonError, founding};
-use crate::{
-    controller::Backup,
-    core::{
-        allocator::{NodeAdmission, TokenSecret},
-        membership::MemberUpdate,
-        model::{Hlc, NodeId, UnixMillis},
-    },
-    raft::{RecoverError, Recovery},
-    runtime::{
-        clock,
-        trust::{Ca, NodeKey, key_digest},
-    },
-    store::{NodeIdentity, Store},
+use weft_controller::Backup;
+use weft_core::{
+    allocator::{NodeAdmission, TokenSecret},
+    membership::MemberUpdate,
+    model::{Hlc, NodeId, UnixMillis},
+};
+use weft_raft::{RecoverError, Recovery};
+use weft_store::{NodeIdentity, Store};
+use weft_transport::{
+    clock,
+    trust::{Ca, NodeKey, key_digest},
 };
 
+use super::{DaemonError, founding};
+
 /// Creates a node that replaces the one that made the backup. Returns its identity, and the members that it contacts.
-pub(crate) fn successor(
+pub fn successor(
     backup: Backup,
     life: Duration,
 ) -> anyhow::Result<(Recovery, NodeIdentity, Vec<MemberUpdate>)> {
@@ -55,7 +53,7 @@ pub(crate) fn successor(
 }
 
 /// Makes a node the only voter, and replaces the join token. The lost decisions were made until `lost_until`, if that is known.
-pub(crate) fn recover(
+pub fn recover(
     mut found: Recovery,
     store: &Store,
     keep: &BTreeSet<NodeId>,

@@ -1,15 +1,14 @@
-//! Connects the [stale entries](crate::core::stale) of the node with its overlay driver, which sends their echoes.
+//! Connects the [stale entries](weft_core::stale) of the node with its overlay driver, which sends their echoes.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
 
+use weft_core::{model::NodeId, stale::AwayMember};
+use weft_driver::{EchoSender, Overlay};
+use weft_store::Store;
+use weft_transport::{Handle, Stopped};
+
 use super::{DaemonError, entry_journal::EntryJournal};
-use crate::{
-    config::Config,
-    core::{model::NodeId, stale::AwayMember},
-    driver::{EchoSender, Overlay},
-    runtime::{Handle, Stopped},
-    store::Store,
-};
+use crate::config::Config;
 
 /// Lets the node keep stale entries. If its previous run has left endpoints, it begins with the entries of that run.
 pub(super) async fn start(

@@ -24,8 +24,7 @@ use tokio::{
     runtime::{Builder, Handle, Runtime},
     task::JoinSet,
 };
-
-use crate::runtime::streams::{CallRejection, Caller, Handler, Service};
+use weft_transport::streams::{CallRejection, Caller, Handler, Service};
 
 /// Maximum number of threads for Raft's access to the disk; further operations wait.
 const BLOCKING_MAX: usize = 4;
@@ -35,7 +34,7 @@ thread_local! {
 }
 
 /// Returns `false` on the threads of gossip and Raft.
-pub(crate) fn may_block() -> bool {
+pub fn may_block() -> bool {
     MAY_BLOCK.get()
 }
 

@@ -3,9 +3,11 @@
 use std::{path::PathBuf, time::Duration};
 
 use tokio::time::sleep;
+use weft_controller::Controller;
+use weft_transport::RetryLog;
 
 use super::founding;
-use crate::{config::read_text, controller::Controller, runtime::RetryLog};
+use crate::config::read_text;
 
 /// Interval between comparisons. The token is a secret of the voters, so no table announces a change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -18,7 +18,7 @@ use tokio::{
     net::UnixStream,
     time::{Instant, timeout},
 };
-use weft_resolver::connect;
+use weft_lookup::connect;
 
 use super::{
     breaker::Breaker,
@@ -27,8 +27,10 @@ use super::{
     tls::{self, TlsFiles},
 };
 
-/// Maximum size of a response in bytes. The largest known response is the engine's list of plugins.
+/// Maximum size of a plugin's response in bytes.
 pub(super) const ANSWER_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a document or an event of the engine. Those of a container have all its labels, which the engine does not limit.
+pub(super) const DOCUMENT_MAX: usize = 32 * 1024 * 1024;
 
 /// The media type of plugin calls, as in Docker.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
@@ -97,8 +99,11 @@ pub enum CallError {
         /// The error message of the plugin.
         message: String,
     },
-    /// The response is longer than 4 MiB.
-    #[error("the response of {address} to {method} is longer than {ANSWER_MAX} bytes")]
+    /// The response is longer than 4 MiB, or a document longer than 32 MiB.
+    #[error(
+        "the response of {address} to {method} is longer than {} bytes",
+        answer_max(method)
+    )]
     TooLarge {
         /// The address.
         address: PluginAddress,
@@ -403,7 +408,7 @@ impl Client {
             };
             let response = response.map_err(broken)?;
             let status = response.status();
-            match response.read(ANSWER_MAX).await {
+            match response.read(answer_max(method)).await {
                 Ok(body) => Ok((status, body)),
                 Err(ReadError::TooLarge(_)) => Err(CallError::TooLarge {
                     address: self.address.clone(),
@@ -434,6 +439,15 @@ impl Client {
             method: method.to_owned(),
             reason: reasons.join(": "),
         }
+    }
+}
+
+/// Returns the maximum size of the response to a plugin's method, or to the path of a document.
+fn answer_max(method: &str) -> usize {
+    if method.starts_with('/') {
+        DOCUMENT_MAX
+    } else {
+        ANSWER_MAX
     }
 }
 

@@ -1,16 +1,16 @@
 //! A client for HTTP APIs that are not plugins, such as the engine's API: JSON documents, and streams with one document
 //! per line.
 
-use std::io;
+use std::io::{self, BufReader, Read};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::Full;
 use hyper::{Method, Request, StatusCode, header};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{net::UnixStream, time::timeout};
+use tokio::{net::UnixStream, sync::mpsc, task::spawn_blocking, time::timeout};
 
 use super::{
-    client::{ANSWER_MAX, CallError, Client, PluginAddress, error_text},
+    client::{CallError, Client, DOCUMENT_MAX, PluginAddress, error_text},
     response::ResponseStream,
 };
 
@@ -35,8 +35,48 @@ impl Client {
         self.document(Method::DELETE, path, Bytes::new()).await
     }
 
+    /// Requests a list of any length. It is decoded while it arrives, so fields that `T` lacks take no memory. Only for Unix sockets.
+    pub async fn list<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &str,
+    ) -> Result<Vec<T>, CallError> {
+        let mut response = self.open(path).await?;
+        let (sender, parts) = mpsc::channel(1);
+        let body = BodyReader {
+            parts,
+            unread: Bytes::new(),
+        };
+        let decoded = spawn_blocking(|| serde_json::from_reader(BufReader::new(body)));
+        let received = async move {
+            while let Some(part) = response.next().await {
+                // The decoder has found an error.
+                if sender.send(part?).await.is_err() {
+                    break;
+                }
+            }
+            hyper::Result::Ok(())
+        };
+        timeout(self.deadline(), received)
+            .await
+            .map_err(|_elapsed| self.timeout_error(path))?
+            .map_err(|error| self.broken(path, &error))?;
+        let decoded = decoded.await.map_err(|error| self.broken(path, &error))?;
+        decoded.map_err(|source| self.malformed(path, source))
+    }
+
     /// Opens a stream with one document per line, until the server ends it. Only for Unix sockets.
     pub async fn lines(&self, path: &str) -> Result<Lines, CallError> {
+        Ok(Lines {
+            client: self.clone(),
+            path: path.to_owned(),
+            response: self.open(path).await?,
+            unread: BytesMut::new(),
+            searched: 0,
+            is_skipping: false,
+        })
+    }
+
+    async fn open(&self, path: &str) -> Result<ResponseStream, CallError> {
         let request = self.request(Method::GET, path, Bytes::new())?;
         let opened = async {
             let stream = match self.address() {
@@ -57,12 +97,7 @@ impl Client {
                     message: format!("status {}", response.status()),
                 });
             }
-            Ok(Lines {
-                client: self.clone(),
-                path: path.to_owned(),
-                response,
-                unread: BytesMut::new(),
-            })
+            Ok(response)
         };
         timeout(self.deadline(), opened)
             .await
@@ -109,23 +144,61 @@ impl Client {
     }
 }
 
+/// The body of a response, for a thread that may block.
+struct BodyReader {
+    parts: mpsc::Receiver<Bytes>,
+    unread: Bytes,
+}
+
+impl Read for BodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.unread.is_empty() {
+            match self.parts.blocking_recv() {
+                Some(part) => self.unread = part,
+                None => return Ok(0),
+            }
+        }
+        (&mut self.unread).reader().read(buffer)
+    }
+}
+
 /// A stream of documents.
 pub struct Lines {
     client: Client,
     path: String,
     response: ResponseStream,
     unread: BytesMut,
+    /// The number of unread bytes that are known to have no line feed.
+    searched: usize,
+    /// Whether the unread bytes begin within a line that was too long.
+    is_skipping: bool,
 }
 
 impl Lines {
     /// Waits for the next line. Returns `None` when the server has ended the stream. Safe to cancel.
+    ///
+    /// After [`CallError::TooLarge`], the stream continues with the next line.
     pub async fn next(&mut self) -> Result<Option<Bytes>, CallError> {
         loop {
-            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+            let mut new = self.unread[self.searched..].iter();
+            if let Some(end) = new.position(|byte| *byte == b'\n') {
+                let end = std::mem::take(&mut self.searched) + end;
                 let line = self.unread.split_to(end + 1);
+                if self.unread.is_empty() {
+                    // Frees the buffer of a long line.
+                    self.unread = BytesMut::new();
+                }
+                if std::mem::take(&mut self.is_skipping) {
+                    continue;
+                }
                 return Ok(Some(line.freeze().slice(..end)));
             }
-            if self.unread.len() > ANSWER_MAX {
+            if self.is_skipping {
+                self.unread.clear();
+            }
+            self.searched = self.unread.len();
+            if self.searched > DOCUMENT_MAX {
+                (self.unread, self.searched, self.is_skipping) = (BytesMut::new(), 0, true);
                 return Err(CallError::TooLarge {
                     address: self.client.address().clone(),
                     method: self.path.clone(),
@@ -144,6 +217,7 @@ impl Lines {
 mod tests {
     use std::time::Duration;
 
+    use serde::de::IgnoredAny;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::UnixListener,
@@ -154,26 +228,56 @@ mod tests {
 
     #[tokio::test]
     async fn lines_are_returned_one_by_one_regardless_of_chunks() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("engine.sock");
-        let listener = UnixListener::bind(&path).unwrap();
-        let mut server = JoinSet::new();
-        server.spawn(async move {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            let mut request = [0; 1024];
-            let _ = stream.read(&mut request).await.unwrap();
-            let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
-            stream.write_all(head.as_bytes()).await.unwrap();
-            for part in ["3\r\none\r\n", "5\r\n\ntwo\n\r\n", "0\r\n\r\n"] {
-                stream.write_all(part.as_bytes()).await.unwrap();
-            }
-        });
-        let client = Client::new(PluginAddress::Unix(path), Duration::from_secs(10));
+        let (client, _server) = serve(&["one", "\ntwo\n"]);
 
         let mut lines = client.lines("/events").await.unwrap();
 
         assert_eq!(lines.next().await.unwrap().as_deref(), Some(&b"one"[..]));
         assert_eq!(lines.next().await.unwrap().as_deref(), Some(&b"two"[..]));
         assert_eq!(lines.next().await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn stream_continues_after_a_line_that_is_too_long() {
+        let (client, _server) = serve(&[&"x".repeat(DOCUMENT_MAX + 1), "rest\nnext\n"]);
+
+        let mut lines = client.lines("/events").await.unwrap();
+
+        assert!(matches!(
+            lines.next().await,
+            Err(CallError::TooLarge { .. })
+        ));
+        assert_eq!(lines.next().await.unwrap().as_deref(), Some(&b"next"[..]));
+    }
+
+    #[tokio::test]
+    async fn list_may_be_longer_than_a_document() {
+        let (client, _server) = serve(&["[\"", &"x".repeat(DOCUMENT_MAX), "\", 1]"]);
+
+        let list = client.list::<IgnoredAny>("/containers/json").await;
+
+        assert_eq!(list.unwrap().len(), 2);
+    }
+
+    /// Answers one request with these chunks.
+    fn serve(chunks: &[&str]) -> (Client, JoinSet<()>) {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("engine.sock");
+        let listener = UnixListener::bind(&path).unwrap();
+        let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_owned();
+        let chunks = chunks.iter().chain(&[""]);
+        let chunks = chunks.map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len()));
+        let parts: Vec<String> = [head].into_iter().chain(chunks).collect();
+        let mut server = JoinSet::new();
+        server.spawn(async move {
+            let _directory = directory;
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let _ = stream.read(&mut [0; 1024]).await.unwrap();
+            for part in parts {
+                stream.write_all(part.as_bytes()).await.unwrap();
+            }
+        });
+        let client = Client::new(PluginAddress::Unix(path), Duration::from_secs(120));
+        (client, server)
     }
 }

@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use hyper::Method;
+use weft_controller::BENCH_MAX;
 
 use super::{
     Client, ClientError, NO_BODY,
     uri::{network_uri, with_wait},
 };
-use crate::{
-    api::http::{
-        bench::{BenchPlan, BenchRun},
-        types::AppliedOn,
-    },
-    controller::BENCH_MAX,
+use crate::http::{
+    bench::{BenchPlan, BenchRun},
+    types::AppliedOn,
 };
 
 impl Client {

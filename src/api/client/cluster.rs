@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::Method;
 
 use super::{Client, ClientError, NO_BODY, uri::with_wait};
-use crate::api::http::{
+use crate::http::{
     authority::{Authority, RotateAuthority},
     cluster::{ClusterBackup, Freshness, Voters},
     pools::{PoolInUse, SetPools},

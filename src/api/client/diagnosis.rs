@@ -2,14 +2,12 @@
 
 use bytes::Bytes;
 use hyper::Method;
+use weft_plugin::ResponseStream;
 
 use super::{Client, ClientError, NO_BODY, request, uri::trace_uri};
-use crate::{
-    api::http::{
-        diagnosis::{ClusterStatus, Diagnosis, Trace, TraceQuery, Verification},
-        types::Status,
-    },
-    plugin::ResponseStream,
+use crate::http::{
+    diagnosis::{ClusterStatus, Diagnosis, Trace, TraceQuery, Verification},
+    types::Status,
 };
 
 impl Client {
@@ -39,12 +37,14 @@ impl Client {
     }
 
     /// Requests a route, and returns the body unchanged.
-    pub(crate) async fn get_bytes(&self, uri: &str) -> Result<Bytes, ClientError> {
+    #[doc(hidden)]
+    pub async fn get_bytes(&self, uri: &str) -> Result<Bytes, ClientError> {
         self.exchange(request(Method::GET, uri, NO_BODY)?).await
     }
 
     /// Requests a route. The body is not read yet, and may be an error.
-    pub(crate) async fn get_stream(&self, uri: &str) -> Result<ResponseStream, ClientError> {
+    #[doc(hidden)]
+    pub async fn get_stream(&self, uri: &str) -> Result<ResponseStream, ClientError> {
         let opened = self.open(request(Method::GET, uri, NO_BODY)?);
         self.with_timeout("the daemon", opened).await
     }

@@ -1,18 +1,16 @@
 //! Requests about members, and about the labels of this node.
 
 use hyper::Method;
+use weft_core::model::{LabelChange, Labels};
 
 use super::{
     Client, ClientError, WatchStream,
     uri::{member_uri, member_watch_uri},
 };
-use crate::{
-    api::http::{
-        members::{ChangeLabels, MemberDetail, MembershipSettings},
-        transitions::MemberEvent,
-        types::Member,
-    },
-    core::model::{LabelChange, Labels},
+use crate::http::{
+    members::{ChangeLabels, MemberDetail, MembershipSettings},
+    transitions::MemberEvent,
+    types::Member,
 };
 
 impl Client {

@@ -24,6 +24,8 @@ use tokio::net::UnixStream;
 
 pub use watch::WatchStream;
 
+use weft_plugin::ResponseStream;
+
 use self::uri::{
     driver_uri, endpoint_uri, entry_uri, join_uri, network_uri, plugin_uri, table_uri, watch_uri,
     with_wait,
@@ -35,7 +37,6 @@ use super::http::types::{
     UpdatedNetwork, WatchQuery,
 };
 use super::http::{dataplane::NetworkDataplane, ipam::Pool};
-use crate::plugin::ResponseStream;
 
 /// Maximum length of a response, in bytes.
 const ANSWER_MAX: usize = 256 * 1024 * 1024;
@@ -143,7 +144,8 @@ impl Client {
     }
 
     /// Like [`Self::status`], but waits for a daemon that is starting, as all other requests do.
-    pub(crate) async fn status_after_start(&self) -> Result<Status, ClientError> {
+    #[doc(hidden)]
+    pub async fn status_after_start(&self) -> Result<Status, ClientError> {
         match self.status().await {
             Err(ClientError::Refused(failure)) if failure.code == Code::NotReady => {
                 self.networks().await?;

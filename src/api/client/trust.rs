@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::Method;
 
 use super::{Client, ClientError, NO_BODY, uri::member_removal_uri};
-use crate::api::http::trust::{KeyRotationReport, Keys, RemovedMember, RotateKeys};
+use crate::http::trust::{KeyRotationReport, Keys, RemovedMember, RotateKeys};
 
 /// Maximum duration of a rotation: each step waits for unresponsive members.
 const KEY_ROTATION_TIMEOUT: Duration = Duration::from_secs(45);

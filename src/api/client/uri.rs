@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::http::{
+use crate::http::{
     diagnosis::TraceQuery,
     types::{Blob, Encoding, JoinQuery, KeyQuery, WatchQuery},
 };

@@ -6,7 +6,7 @@ use hyper::Method;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Client, ClientError, NO_BODY, request};
-use crate::api::http::types::Status;
+use crate::http::types::Status;
 
 /// Time until the first status request, and between two of them.
 const ASK_EVERY: Duration = Duration::from_secs(2);

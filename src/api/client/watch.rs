@@ -6,14 +6,12 @@ use std::{
 };
 
 use serde::de::DeserializeOwned;
+use weft_plugin::ResponseStream;
 
 use super::{ClientError, connection_error};
-use crate::{
-    api::http::{
-        sse::{SseError, SseReader},
-        types::WatchEvent,
-    },
-    plugin::ResponseStream,
+use crate::http::{
+    sse::{SseError, SseReader},
+    types::WatchEvent,
 };
 
 /// A running watch, of entries by default. It ends when the daemon stops, or when the caller stops reading for too long.

@@ -3,11 +3,11 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_controller::Controller;
 
 use super::{error::Failure, extract::Body, route_table::Routes};
-use crate::controller::Controller;
 
-pub use crate::controller::Authority;
+pub use weft_controller::Authority;
 
 /// `POST /v1/cluster/authority/rotate`: starts a rotation, or continues the current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

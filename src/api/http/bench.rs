@@ -1,15 +1,15 @@
 //! `POST /v1/bench`: runs a benchmark. It ends when the client closes the connection.
 
 use axum::{Json, extract::State};
+use weft_controller::{BenchError, Controller};
 
 use super::{
     error::{Code, Failure},
     extract::Body,
     route_table::Routes,
 };
-use crate::controller::{BenchError, Controller};
 
-pub use crate::controller::{
+pub use weft_controller::{
     BENCH_NETWORK, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries, SkippedNode,
 };
 

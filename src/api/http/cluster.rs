@@ -5,17 +5,17 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_controller::{
+    self as controller, Controller, VoterReason, VoterReport, VotersReport, VotersWait,
+};
+use weft_core::model::{Name, NodeId};
 
 use super::{
     blob::Blob, error::Failure, extract::QueryString, route_table::Routes, routes::limit,
     types::WaitQuery,
 };
-use crate::{
-    controller::{self, Controller, VoterReason, VoterReport, VotersReport, VotersWait},
-    core::model::{Name, NodeId},
-};
 
-pub use crate::controller::Freshness;
+pub use weft_controller::Freshness;
 
 /// Default waiting time of a confirmation.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(10);

@@ -4,6 +4,12 @@ use axum::{extract::State, response::sse::Event};
 use futures_util::stream;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_controller::{ClusterChange, EndpointView};
+use weft_core::{
+    model::{EndpointId, Name, NetworkId},
+    netdb::EntryChange,
+    tables::{ENDPOINTS, NETWORKS, READINESS, SERVICES},
+};
 
 use super::{
     error::Failure,
@@ -12,14 +18,6 @@ use super::{
     transitions::{self, Transition},
     types::{ChangeKind, Endpoint, EndpointState},
     views::{self, NameIndex},
-};
-use crate::{
-    controller::{ClusterChange, EndpointView},
-    core::{
-        model::{EndpointId, Name, NetworkId},
-        netdb::EntryChange,
-        tables::{ENDPOINTS, NETWORKS, READINESS, SERVICES},
-    },
 };
 
 /// An event.

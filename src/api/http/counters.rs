@@ -2,12 +2,11 @@
 
 use std::borrow::Cow;
 
-use crate::{
-    core::{model::NodeId, netdb::RejectReason},
-    runtime::{
-        NodeStatus,
-        streams::{CloseReason, StreamStats},
-    },
+use weft_core::{model::NodeId, netdb::RejectReason};
+use weft_dns::DnsLimit;
+use weft_transport::{
+    NodeStatus,
+    streams::{CloseReason, StreamStats},
 };
 
 const REFUSED_MESSAGES: &str = "netdb_messages_refused_total";
@@ -111,6 +110,10 @@ pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<CounterSample>
         }),
     );
     counts.extend(rejected(stats));
+    counts.extend(
+        DnsLimit::ALL
+            .map(|limit| CounterSample::of("dns_limited_total", limit.as_str(), limit.total())),
+    );
     let refused = netdb.refused.iter();
     counts.extend(
         refused.map(|(why, count)| CounterSample::of(REFUSED_MESSAGES, why.as_str(), *count)),
@@ -136,7 +139,7 @@ pub(super) fn initial(own: NodeId) -> impl Iterator<Item = CounterSample> {
     messages.into_iter().chain(streams).chain([faulty])
 }
 
-fn rejected(stats: &crate::core::node::NodeStats) -> [CounterSample; 8] {
+fn rejected(stats: &weft_core::node::NodeStats) -> [CounterSample; 8] {
     let rejected = &stats.rejections;
     [
         ("too_short", rejected.too_short),
@@ -155,8 +158,9 @@ fn rejected(stats: &crate::core::node::NodeStats) -> [CounterSample; 8] {
 mod tests {
     use std::time::Duration;
 
+    use weft_core::node::NodeStats;
+
     use super::*;
-    use crate::core::node::NodeStats;
 
     #[test]
     fn docs_list_every_counter_and_reason() {

@@ -3,18 +3,16 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_controller::Controller;
+use weft_core::{
+    model::{Name, NetworkId, NetworkRecord},
+    overlay::{ComparedItem, StateItemKind},
+};
+use weft_driver::{DataplaneView, Reconciled};
 
 use super::{error::Failure, extract::PathParams, route_table::Routes};
-use crate::{
-    controller::Controller,
-    core::{
-        model::{Name, NetworkId, NetworkRecord},
-        overlay::{ComparedItem, StateItemKind},
-    },
-    driver::{DataplaneView, Reconciled},
-};
 
-pub use crate::controller::{DataplaneReadiness, DataplaneStatus};
+pub use weft_controller::{DataplaneReadiness, DataplaneStatus};
 
 /// Kernel state of one network on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -3,6 +3,7 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_core::{diagnosis::trace::SourceError, model::Port};
 
 use super::{
     cluster_events,
@@ -11,15 +12,12 @@ use super::{
     route_table::Routes,
     routes::{Api, JsonResult},
 };
-use crate::core::{diagnosis::trace::SourceError, model::Port};
-pub use crate::{
-    controller::ChangeSpread,
-    core::diagnosis::{
-        Check, Diagnosis, Finding, Severity,
-        cluster::ClusterStatus,
-        replicas::Verification,
-        trace::{StepResult, Trace, TraceStage},
-    },
+pub use weft_controller::ChangeSpread;
+pub use weft_core::diagnosis::{
+    Check, Diagnosis, Finding, Severity,
+    cluster::ClusterStatus,
+    replicas::Verification,
+    trace::{StepResult, Trace, TraceStage},
 };
 
 /// The query of `GET /v1/trace`.

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_controller as controller;
+use weft_core::model::{EndpointId, Name};
+use weft_plugin::{PluginHealth, PluginListed, PluginOrigin};
 
 use super::{
     dataplane::{self, NetworkDataplane},
     types::{Applied, Endpoint, Entry},
     views::{self, NameIndex},
-};
-use crate::{
-    controller,
-    core::model::{EndpointId, Name},
-    plugin::{PluginHealth, PluginListed, PluginOrigin},
 };
 
 /// State of a plugin.
@@ -57,7 +55,7 @@ pub struct EndpointDetail {
     #[serde(flatten)]
     pub endpoint: Endpoint,
     /// The driver of its network.
-    #[serde(with = "crate::core::model::driver_name")]
+    #[serde(with = "weft_core::model::driver_name")]
     #[schemars(with = "String")]
     pub driver: Name,
     /// Its table entries on this node.

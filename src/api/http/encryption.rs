@@ -5,15 +5,12 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use metrics::{counter, gauge};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::{
-    core::{
-        model::{Name, NodeId, Vtep},
-        overlay::wireguard_node,
-    },
-    dataplane::WireguardKind,
-    driver::EncryptionView,
+use weft_core::{
+    model::{Name, NodeId, Vtep},
+    overlay::wireguard_node,
 };
+use weft_dataplane::WireguardKind;
+use weft_driver::EncryptionView;
 
 /// The encryption of container traffic on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

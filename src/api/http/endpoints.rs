@@ -1,6 +1,8 @@
 //! Routes of endpoints and their handlers.
 
 use axum::{Json, extract::State, response::NoContent};
+use weft_controller::{DrainedEndpoint, EndpointRequest, SandboxRequest, UpdateEndpoint};
+use weft_driver::SandboxPlace;
 
 use super::{
     drivers as show,
@@ -11,10 +13,6 @@ use super::{
     routes::{Api, JsonResult, limit},
     types::{CreateEndpoint, Endpoint, EndpointDetail, JoinQuery, LeftEndpoint, WaitQuery},
     views,
-};
-use crate::{
-    controller::{DrainedEndpoint, EndpointRequest, SandboxRequest, UpdateEndpoint},
-    driver::SandboxPlace,
 };
 
 /// Maximum number of aliases of an endpoint, as for containers of an engine.

@@ -1,12 +1,11 @@
 //! Converts errors of the controller to errors of the control API.
 
+use weft_controller::{ControllerError, ServiceError};
+use weft_core::{allocator::AllocatorError, ipam::PoolError, model::NodeId};
+use weft_dataplane::DataplaneError;
+use weft_driver::{DriverError, IpamError, RegistryError};
+
 use super::error::{Code, Failure};
-use crate::{
-    controller::{ControllerError, ServiceError},
-    core::{allocator::AllocatorError, ipam::PoolError, model::NodeId},
-    dataplane::DataplaneError,
-    driver::{DriverError, IpamError, RegistryError},
-};
 
 impl From<ControllerError> for Failure {
     fn from(error: ControllerError) -> Self {
@@ -173,8 +172,9 @@ fn pool_code(error: &PoolError) -> Code {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::{model::NetworkId, netdb::WriteError};
+
     use super::*;
-    use crate::core::{model::NetworkId, netdb::WriteError};
 
     #[test]
     fn each_rejected_write_has_its_code_and_owner() {

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::error::{Code, Failure};
 
 /// A JSON body.
-pub(in crate::api) struct Body<T>(pub(in crate::api) T);
+pub(crate) struct Body<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     type Rejection = Failure;
@@ -25,7 +25,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 }
 
 /// The query parameters.
-pub(in crate::api) struct QueryString<T>(pub(in crate::api) T);
+pub(crate) struct QueryString<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryString<T> {
     type Rejection = Failure;
@@ -37,7 +37,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryString<T>
 }
 
 /// The path parameters.
-pub(in crate::api) struct PathParams<T>(pub(in crate::api) T);
+pub(crate) struct PathParams<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathParams<T> {
     type Rejection = Failure;
@@ -77,7 +77,8 @@ impl From<PathRejection> for Failure {
 }
 
 /// Adds error responses in JSON for unknown routes and methods.
-pub(crate) fn with_fallbacks(routes: Router) -> Router {
+#[doc(hidden)]
+pub fn with_fallbacks(routes: Router) -> Router {
     routes
         .method_not_allowed_fallback(no_such_method)
         .fallback(no_such_route)

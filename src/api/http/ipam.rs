@@ -2,7 +2,7 @@
 
 use metrics::gauge;
 
-pub use crate::controller::{BlockUsage, SubnetUsage as Pool};
+pub use weft_controller::{BlockUsage, SubnetUsage as Pool};
 
 /// Records the gauges of a scrape.
 #[expect(

@@ -5,19 +5,17 @@ use std::{net::SocketAddr, time::Duration};
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_controller::{Controller, NamedMember};
+use weft_core::{
+    membership::{self, MemberStatus as CoreState, MembershipConfig, Profile, TUNABLES},
+    model::{LabelChange, Labels, Name, NodeId},
+};
 
 use super::{
     error::Failure,
     extract::{Body, PathParams},
     route_table::Routes,
     transitions::{self, Transition},
-};
-use crate::{
-    controller::{Controller, NamedMember},
-    core::{
-        membership::{self, MemberStatus as CoreState, MembershipConfig, Profile, TUNABLES},
-        model::{LabelChange, Labels, Name, NodeId},
-    },
 };
 
 /// Number of members by state.

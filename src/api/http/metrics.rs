@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use metrics::{Label, counter, gauge, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use weft_core::model::{Name, driver_name};
 
 use super::{
     counters::{self, CounterSample},
@@ -15,7 +16,6 @@ use super::{
     metric_help,
     types::Status,
 };
-use crate::core::model::{Name, driver_name};
 
 /// Counters of release 0.1.0, and their names with the unit at the end. Both are exported.
 const RENAMED: [(&str, &str); 3] = [
@@ -115,10 +115,11 @@ fn record(status: &Status) {
 mod tests {
     use std::collections::BTreeMap;
 
+    use weft_core::model::{ClusterId, Name, NetworkId, NodeId, Prefix};
+
     use super::*;
-    use crate::{
-        api::http::types::{Disk, MemberCounts, NetworkCounts, RaftSummary, SyncCounts, SyncState},
-        core::model::{ClusterId, Name, NetworkId, NodeId, Prefix},
+    use crate::http::types::{
+        Disk, MemberCounts, NetworkCounts, RaftSummary, SyncCounts, SyncState,
     };
 
     #[test]

@@ -41,8 +41,11 @@ mod views;
 
 pub use blob::Base64Error;
 pub use error::Exit;
-pub(crate) use extract::with_fallbacks;
+#[doc(hidden)]
+pub use extract::with_fallbacks;
 pub use routes::{metrics_routes, routes};
-pub(crate) use tcp_server::TcpServer;
-pub(crate) use unix_server::serve_without_fallbacks;
+#[doc(hidden)]
+pub use tcp_server::TcpServer;
+#[doc(hidden)]
+pub use unix_server::serve_without_fallbacks;
 pub use unix_server::{SocketPolicy, UnixServer, UnixServerError, serve};

@@ -222,7 +222,7 @@ impl<T: JsonSchema> Describe for Events<T> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use crate::api::http::routes::table;
+    use crate::http::routes::table;
 
     #[test]
     fn operations_have_unique_ids_and_are_in_the_docs() {

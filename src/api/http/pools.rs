@@ -5,17 +5,15 @@ use std::str::FromStr;
 use axum::{Json, extract::State, response::NoContent};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use super::{error::Failure, extract::Body, route_table::Routes};
-use crate::{
-    controller::Controller,
-    core::{
-        ipam::{AddressSpaceName, DefaultPools, SubnetPool},
-        model::Prefix,
-    },
+use weft_controller::Controller;
+use weft_core::{
+    ipam::{AddressSpaceName, DefaultPools, SubnetPool},
+    model::Prefix,
 };
 
-pub use crate::controller::PoolInUse;
+use super::{error::Failure, extract::Body, route_table::Routes};
+
+pub use weft_controller::PoolInUse;
 
 /// A default pool. On the command line `base=10.10.0.0/16,size=24`, optionally with `space=local`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

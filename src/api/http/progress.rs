@@ -5,10 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::types::Endpoint;
 
-pub use crate::{
-    controller::{Applied, LaggingMember, ListedNetwork, LogPosition},
-    core::netdb::SyncState,
-};
+pub use weft_controller::{Applied, LaggingMember, ListedNetwork, LogPosition};
+pub use weft_core::netdb::SyncState;
 
 /// Number of attached networks by progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,6 +1,6 @@
 //! The histogram `weft_propagation_delay_seconds`. The recorder of the other metrics accepts only single values, not buckets.
 
-use crate::core::node::PropagationDelays;
+use weft_core::node::PropagationDelays;
 
 const NAME: &str = "weft_propagation_delay_seconds";
 

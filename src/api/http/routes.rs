@@ -11,6 +11,12 @@ use axum::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
+use weft_controller::{Controller, EndpointView};
+use weft_core::{
+    model::{Key, LimitError, TableEntry, TableName, Value, driver_name},
+    services::hosts::HOSTS_OPTION,
+};
+use weft_transport::streams::Tls;
 
 use super::{
     cluster, drivers as show,
@@ -29,14 +35,6 @@ use super::{
         Token, UpdateNetwork, UpdatedNetwork, WaitQuery, WatchEvent, WatchQuery,
     },
     views::{self, NameIndex},
-};
-use crate::{
-    controller::{Controller, EndpointView},
-    core::{
-        model::{Key, LimitError, TableEntry, TableName, Value, driver_name},
-        services::hosts::HOSTS_OPTION,
-    },
-    runtime::streams::Tls,
 };
 
 /// Maximum number of concurrent watches.

@@ -6,12 +6,10 @@ use axum::response::sse::Event;
 use futures_util::{Stream, stream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
+use weft_core::netdb::EntryView;
+use weft_transport::{self as runtime, Watcher};
 
 use super::{types::WatchEvent, views};
-use crate::{
-    core::netdb::EntryView,
-    runtime::{self, Watcher},
-};
 
 /// Events to send before the watcher is polled again.
 #[derive(Default)]

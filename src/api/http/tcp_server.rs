@@ -20,12 +20,12 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use weft_transport::{BindError, listen_tcp};
 
 use super::{
     extract::with_fallbacks,
     unix_server::{DRAIN, WriteTimeoutStream, with_body_limit},
 };
-use crate::runtime::{BindError, listen_tcp};
 
 /// Maximum number of open connections of one server; further ones wait until another one ends.
 const CONNECTIONS_MAX: usize = 128;
@@ -36,31 +36,32 @@ const HEAD_MAX: usize = 64 * 1024;
 
 /// A listening TCP socket.
 #[derive(Debug)]
-pub(crate) struct TcpServer {
+#[doc(hidden)]
+pub struct TcpServer {
     listener: TcpListener,
     address: SocketAddr,
 }
 
 impl TcpServer {
     /// Opens the socket, even if the host does not have the address yet.
-    pub(crate) fn open(address: SocketAddr) -> Result<Self, BindError> {
+    pub fn open(address: SocketAddr) -> Result<Self, BindError> {
         let (listener, address) = listen_tcp(address)?;
         Ok(Self { listener, address })
     }
 
     /// Returns the address, with the actual port if port 0 was configured.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Serves routes without encryption and authentication until `stop`.
-    pub(crate) async fn serve_public(self, routes: Router, stop: CancellationToken) {
+    pub async fn serve_public(self, routes: Router, stop: CancellationToken) {
         let plain = |stream| std::future::ready(Ok(stream));
         self.serve(with_fallbacks(routes), plain, stop).await;
     }
 
     /// Serves the control API until `stop`, to the clients that `handshake` accepts.
-    pub(crate) async fn serve_tls<F>(
+    pub async fn serve_tls<F>(
         self,
         routes: Router,
         handshake: impl Fn(TcpStream) -> F,

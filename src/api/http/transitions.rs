@@ -8,15 +8,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
+use weft_controller::{MemberWatch, MemberWatchEvent, NamedTransition};
+use weft_core::{
+    membership::{TransitionCause, TransitionKind},
+    model::{Name, NodeId},
+};
 
 use super::members::{self, Member, MemberState};
-use crate::{
-    controller::{MemberWatch, MemberWatchEvent, NamedTransition},
-    core::{
-        membership::{TransitionCause, TransitionKind},
-        model::{Name, NodeId},
-    },
-};
 
 /// Kind of a state change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -3,15 +3,15 @@
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_controller::Controller;
 
 use super::{
     error::Failure,
     extract::{Body, PathParams, QueryString},
     route_table::Routes,
 };
-use crate::controller::Controller;
 
-pub use crate::controller::{Certificate, KeyRotationReport, Keys, RemovedMember};
+pub use weft_controller::{Certificate, KeyRotationReport, Keys, RemovedMember};
 
 /// `POST /v1/keys/rotate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

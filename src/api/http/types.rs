@@ -9,11 +9,11 @@ use std::{
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use super::encryption::EncryptionStatus;
-use crate::core::model::{
+use weft_core::model::{
     ClusterId, DnsName, EndpointId, Mac, Name, NetworkId, NodeId, Prefix, TableName,
 };
+
+use super::encryption::EncryptionStatus;
 
 pub use super::blob::Blob;
 pub use super::dataplane::{DataplaneReadiness, DataplaneStatus};
@@ -25,16 +25,14 @@ pub use super::progress::{
     SyncState, WaitQuery,
 };
 pub use super::trust::Certificate;
-pub use crate::{
-    controller::{
-        CreateIpam, CreateNetwork, Disk, DockerEngine, DriverInfo as Driver, DriverKind,
-        EndpointState, OutdatedNode, Sandbox, Setup, SubnetRequest as CreateSubnet,
-        TableSummary as Table, UpdateNetwork, UpdatedNetwork,
-    },
-    core::{model::NetworkRecord as Network, netdb::PutMode},
-    dns::{NameMethod, NamesStatus},
-    driver::{InterfaceName as Interface, Route, Scope},
+pub use weft_controller::{
+    CreateIpam, CreateNetwork, Disk, DockerEngine, DriverInfo as Driver, DriverKind, EndpointState,
+    OutdatedNode, Sandbox, Setup, SubnetRequest as CreateSubnet, TableSummary as Table,
+    UpdateNetwork, UpdatedNetwork,
 };
+pub use weft_core::{model::NetworkRecord as Network, netdb::PutMode};
+pub use weft_dns::{NameMethod, NamesStatus};
+pub use weft_driver::{InterfaceName as Interface, Route, Scope};
 
 /// `GET /v1/status`: state of this node and its view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -217,7 +217,8 @@ pub async fn serve(listening: UnixServer, routes: Router, stop: CancellationToke
 }
 
 /// Serves routes without the fallbacks of the control API.
-pub(crate) async fn serve_without_fallbacks(
+#[doc(hidden)]
+pub async fn serve_without_fallbacks(
     listening: UnixServer,
     routes: Router,
     stop: CancellationToken,

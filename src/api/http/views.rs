@@ -2,6 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use weft_controller::{EndpointView, NamedMember, NetworkView, StatusView};
+use weft_core::{
+    model::{Name, NetworkId, NetworkRecord, NodeId},
+    netdb::{self, EntryView, RemovalReason},
+    watch::RevisedChange,
+};
+use weft_transport::streams::StreamStats;
+
 use super::{
     counters, encryption,
     error::{Code, Failure},
@@ -10,15 +18,6 @@ use super::{
         Blob, Change, ChangeKind, ClockStatus, Endpoint, Entry, NetworkCounts, NetworkDetail,
         RaftSummary, Setup, Status, SyncCounts, SyncState,
     },
-};
-use crate::{
-    controller::{EndpointView, NamedMember, NetworkView, StatusView},
-    core::{
-        model::{Name, NetworkId, NetworkRecord, NodeId},
-        netdb::{self, EntryView, RemovalReason},
-        watch::RevisedChange,
-    },
-    runtime::streams::StreamStats,
 };
 
 /// Names of nodes and networks, if known.

@@ -22,19 +22,17 @@ use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
 };
+use weft_core::{
+    membership::{MemberStatus, MemberUpdate},
+    model::NodeId,
+};
+use weft_transport::{
+    RetryLog,
+    host_address::{is_own, source_towards},
+};
 
 use super::member;
-use crate::{
-    config::{AdvertisedName, Config, Seed},
-    core::{
-        membership::{MemberStatus, MemberUpdate},
-        model::NodeId,
-    },
-    runtime::{
-        RetryLog,
-        host_address::{is_own, source_towards},
-    },
-};
+use crate::config::{AdvertisedName, Config, Seed};
 
 /// Documentation addresses (RFC 5737, RFC 3849). The route to them is the default route.
 const FAR: [IpAddr; 2] = [
@@ -283,7 +281,7 @@ impl RouteTargets<'_> {
 }
 
 /// Returns the source address of the default route in the family of an address.
-pub(crate) fn default_source(family_of: IpAddr) -> Option<IpAddr> {
+pub fn default_source(family_of: IpAddr) -> Option<IpAddr> {
     source_towards(FAR[usize::from(family_of.is_ipv6())]).ok()
 }
 

@@ -10,19 +10,19 @@ use std::{
 };
 
 use tokio::time::Instant;
+use weft_controller::{Controller, Faults, OWN_ADDRESS};
+use weft_core::{membership::MemberStatus, model::NodeId};
+use weft_transport::{
+    Handle, RetryLog, Stopped,
+    clock::next_tick,
+    host_address::{is_own, source_towards},
+    streams::StreamError,
+};
 
 use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, resolve_name};
 use crate::{
     config::{AdvertisedName, Seed},
-    controller::{Controller, Faults, OWN_ADDRESS},
-    core::{membership::MemberStatus, model::NodeId},
-    daemon::member,
-    runtime::{
-        Handle, RetryLog, Stopped,
-        clock::next_tick,
-        host_address::{is_own, source_towards},
-        streams::StreamError,
-    },
+    member,
 };
 
 /// Interval at which the advertised name is resolved, and the routes to the members are compared.
@@ -36,15 +36,15 @@ const MISSING_MAX: Duration = Duration::from_secs(30);
 const ISOLATED_WARNING_AFTER: Duration = Duration::from_secs(10);
 
 /// Follows the address of this host while the daemon runs.
-pub(in crate::daemon) struct AddressMonitor {
-    pub(in crate::daemon) advertised: Advertised,
-    pub(in crate::daemon) controller: Controller,
-    pub(in crate::daemon) handle: Handle,
+pub(crate) struct AddressMonitor {
+    pub(crate) advertised: Advertised,
+    pub(crate) controller: Controller,
+    pub(crate) handle: Handle,
     /// How long no datagram may arrive before a member is asked.
-    pub(in crate::daemon) time_limit: Duration,
-    pub(in crate::daemon) seeds: Vec<Seed>,
+    pub(crate) time_limit: Duration,
+    pub(crate) seeds: Vec<Seed>,
     /// The name in `--advertise`.
-    pub(in crate::daemon) name: Option<AdvertisedName>,
+    pub(crate) name: Option<AdvertisedName>,
 }
 
 /// Evidence that other members reach this node.
@@ -72,7 +72,7 @@ enum AddressFinding {
 
 impl AddressMonitor {
     /// Runs until this node must advertise another address, and returns it.
-    pub(in crate::daemon) async fn run(self) -> Result<IpAddr, Stopped> {
+    pub(crate) async fn run(self) -> Result<IpAddr, Stopped> {
         let now = Instant::now();
         let mut evidence = ReachabilityEvidence {
             datagrams: 0,

@@ -71,12 +71,12 @@ fn has_program() -> bool {
 }
 
 /// Returns whether an engine is expected at this socket, so that `weft status` shows it before it has answered.
-pub(crate) fn is_docker_expected(socket: &Path) -> bool {
+pub fn is_docker_expected(socket: &Path) -> bool {
     socket != Path::new(ENGINE) || is_installed()
 }
 
 /// Returns the configuration file of the installed engine.
-pub(crate) fn docker_settings() -> PathBuf {
+pub fn docker_settings() -> PathBuf {
     settings_of(Path::new(SNAP_SETTINGS).exists(), has_program()).into()
 }
 

@@ -2,19 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{ConfigError, HostDefaults, Layer};
+use super::{ConfigError, HostDefaults, Layer, Settings};
 
 /// The configuration file of the packages.
-pub(crate) const SYSTEM_FILE: &str = "/etc/weft.toml";
+pub const SYSTEM_FILE: &str = "/etc/weft.toml";
 
-impl Layer {
+impl Settings {
     /// Adds the settings of the named file, or else those of `/etc/weft.toml`. That file describes the node of the host, so it does not
     /// apply to users other than root, nor to another data directory.
-    pub(crate) fn with_file(
-        self,
-        named: Option<&Path>,
-        host: &HostDefaults,
-    ) -> Result<Self, ConfigError> {
+    pub fn with_file(self, named: Option<&Path>, host: &HostDefaults) -> Result<Self, ConfigError> {
         if let Some(path) = named {
             return Ok(self.over(Self::from_file(path)?));
         }
@@ -23,14 +19,29 @@ impl Layer {
             return Ok(self);
         }
         let file = Self::from_file(system);
-        let own = file.as_ref().ok().and_then(|file| file.data_dir.clone());
+        let own = file
+            .as_ref()
+            .ok()
+            .and_then(|file| file.layer.data_dir.clone());
         let own = own.unwrap_or_else(|| host.data_dir());
         let is_other =
             |chosen: &PathBuf| std::path::absolute(chosen).is_ok_and(|chosen| chosen != own);
-        match self.data_dir.as_ref().is_some_and(is_other) {
+        match self.layer.data_dir.as_ref().is_some_and(is_other) {
             true => Ok(self),
             false => Ok(self.over(file?)),
         }
+    }
+}
+
+impl Layer {
+    /// As [`Settings::with_file`], for commands that need no other settings.
+    #[doc(hidden)]
+    pub fn with_file(self, named: Option<&Path>, host: &HostDefaults) -> Result<Self, ConfigError> {
+        let settings = Settings {
+            layer: self,
+            ..Settings::default()
+        };
+        Ok(settings.with_file(named, host)?.layer)
     }
 
     /// Replaces `~` at the beginning of paths, as a shell does. Earlier releases have not, so a path that exists is kept.
@@ -59,7 +70,8 @@ impl HostDefaults {
     /// Returns the socket for clients: that of the file in `WEFT_CONFIG`, of the user's own daemon, or of the daemon of the host.
     ///
     /// An invalid or secret file does not keep clients from a running daemon.
-    pub(crate) fn client_socket(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn client_socket(&self) -> PathBuf {
         let of_file = |path: &Path| Layer::from_file(path).ok()?.socket;
         let named = std::env::var_os("WEFT_CONFIG").filter(|path| !path.is_empty());
         if let Some(socket) = named.and_then(|path| of_file(path.as_ref())) {

@@ -6,11 +6,11 @@ use serde::{
     Deserialize, Deserializer,
     de::{self, DeserializeSeed, MapAccess, Visitor},
 };
-
-use super::setting::RawSetting;
-use crate::core::membership::{
+use weft_core::membership::{
     MembershipConfig, Profile, Tunable, TunableError, TunableOverride, TunableValue,
 };
+
+use super::setting::RawSetting;
 
 /// The explicit settings of failure detection. The profile provides the others.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

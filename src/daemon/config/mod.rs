@@ -9,11 +9,11 @@ mod docker;
 mod files;
 mod membership;
 mod setting;
+mod settings;
 mod text;
 mod wireguard;
 
 use std::{
-    collections::BTreeMap,
     net::{Ipv6Addr, SocketAddr},
     num::NonZeroU16,
     path::{Path, PathBuf},
@@ -21,28 +21,33 @@ use std::{
 };
 
 use ipnet::IpNet;
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 
 pub use api::TlsApi;
 pub use dns::{AllowedSenders, ContainerDns};
 pub use docker::{DockerMode, DockerSockets};
-pub(crate) use docker::{docker_settings, is_docker_expected};
-pub(crate) use files::SYSTEM_FILE;
+#[doc(hidden)]
+pub use docker::{docker_settings, is_docker_expected};
+#[doc(hidden)]
+pub use files::SYSTEM_FILE;
 pub use membership::MembershipOverrides;
 pub use setting::{
     Advertise, AdvertiseSetting, AdvertisedName, CertificateLife, DataplaneMode, DnsListen, DnsTtl,
     HttpListen, KeepStaleFor, KeyRotation, Listen, LogFormat, Profile, Resolver, SecretSetting,
     Seed, SettingError, WireVersion,
 };
+#[doc(hidden)]
+pub use settings::Settings;
 pub use text::read_text;
 pub use wireguard::{WIREGUARD_PORT, WireguardMode};
 
-use self::text::FILE_MAX;
-use crate::core::{
+use weft_core::{
     membership::{MembershipConfig, TunableError},
     model::{Label, LabelError, Labels, LimitError, Name},
     wire::versions::NEWEST,
 };
+
+use self::text::FILE_MAX;
 
 /// Default port of all protocols: "weft" on a phone keypad.
 pub const PORT: u16 = 9338;
@@ -207,41 +212,7 @@ pub struct Layer {
 impl Layer {
     /// Reads a TOML file.
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
-        let text = read_text(path).map_err(|source| {
-            match source.kind() == std::io::ErrorKind::FileTooLarge {
-                true => ConfigError::TooLong(path.to_owned()),
-                false => ConfigError::Unreadable {
-                    path: path.to_owned(),
-                    source,
-                },
-            }
-        })?;
-        Ok(Self::from_toml(path, &text)?.with_home(std::env::var_os("HOME").map(PathBuf::from)))
-    }
-
-    fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        toml::from_str(text)
-            .map(Self::with_advertised_address)
-            .map_err(|error| {
-                let before = error
-                    .span()
-                    .and_then(|span| text.get(..span.start))
-                    .unwrap_or_default();
-                let lines_before = before.matches('\n').count();
-                let line = text.lines().nth(lines_before).unwrap_or_default();
-                let what = match quoted(line) {
-                    // Copied from a web page. It looks like a space.
-                    _ if line.contains('\u{a0}') => Some(
-                        "the line contains a non-breaking space: type its spaces again".to_owned(),
-                    ),
-                    quoted => quoted.map(|line| format!("quotation marks are missing: {line}")),
-                };
-                ConfigError::Malformed {
-                    path: path.to_owned(),
-                    line: lines_before + 1,
-                    what: what.unwrap_or_else(|| error.message().to_owned()),
-                }
-            })
+        Ok(Settings::from_file(path)?.layer)
     }
 
     /// Moves an address from `advertise_setting` to `advertise`.
@@ -306,21 +277,6 @@ impl Layer {
             wire_version: self.wire_version.or(lower.wire_version),
         }
     }
-}
-
-/// Returns a line `KEY = VALUE` with quotation marks, if it lacks them or has typographic ones.
-fn quoted(line: &str) -> Option<String> {
-    let (key, value) = line.split_once('=')?;
-    let is_valid = |value: &str| {
-        toml::from_str::<BTreeMap<String, IgnoredAny>>(&format!("value = {value}")).is_ok()
-    };
-    let value = value.split(" #").next().unwrap_or_default().trim();
-    let plain = value.trim_matches(['“', '”', '„', '‘', '’']);
-    let is_text = !plain.is_empty() && !plain.contains(['"', '\'', '[', ']', '{', '}']);
-    let fixed = format!("\"{plain}\"");
-    let key = key.trim();
-    let shown = if key == "token" { "\"…\"" } else { &fixed };
-    (is_text && !is_valid(value) && is_valid(&fixed)).then(|| format!("{key} = {shown}"))
 }
 
 /// The complete configuration of a daemon.

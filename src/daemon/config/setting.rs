@@ -10,8 +10,8 @@ use std::{
 use serde::{Deserialize, Deserializer, de};
 
 use super::{DockerMode, PORT};
-pub use crate::core::membership::Profile;
-use crate::core::wire::versions::{NEWEST, OLDEST};
+pub use weft_core::membership::Profile;
+use weft_core::wire::versions::{NEWEST, OLDEST};
 
 /// The port of DNS.
 const DNS_PORT: u16 = 53;
@@ -404,7 +404,7 @@ impl Seed {
 
     /// Resolves the host name. This call blocks.
     pub fn resolve(&self) -> std::io::Result<Vec<SocketAddr>> {
-        weft_resolver::lookup_blocking(&self.host, self.port)
+        weft_lookup::lookup_blocking(&self.host, self.port)
     }
 }
 

@@ -5,11 +5,13 @@ use std::time::Duration;
 use super::*;
 
 fn layer(toml: &str) -> Layer {
-    Layer::from_toml(Path::new("weft.toml"), toml).unwrap()
+    Settings::from_toml(Path::new("weft.toml"), toml)
+        .unwrap()
+        .layer
 }
 
 fn refused(toml: &str) -> String {
-    let error = Layer::from_toml(Path::new("weft.toml"), toml).unwrap_err();
+    let error = Settings::from_toml(Path::new("weft.toml"), toml).unwrap_err();
     error.to_string()
 }
 
@@ -59,6 +61,32 @@ fn file_accepts_every_setting() {
     assert_eq!(config.data_dir, Path::new("/srv/weft"));
     assert_eq!(config.dns_ttl, Some(DnsTtl(Duration::from_secs(60))));
     assert!(config.dns.is_some() && config.docker.is_some() && config.plugin_dir.is_some());
+}
+
+#[test]
+fn ports_to_publish_are_a_text_or_a_list() {
+    let ports = |toml| {
+        Settings::from_toml(Path::new("weft.toml"), toml)
+            .unwrap()
+            .publish_ports
+    };
+    let expected = Some("80,8000-8999/tcp".parse().unwrap());
+
+    assert_eq!(ports("publish-ports = \"80, 8000-8999/TCP\""), expected);
+    assert_eq!(ports("publish-ports = [80, \"8000-8999/tcp\"]"), expected);
+    assert_eq!(ports("publish-ports = []"), Some("none".parse().unwrap()));
+    assert_eq!(ports("name = \"n1\""), None);
+    for value in [
+        "0",
+        "\"9-1\"",
+        "65536",
+        "\"80/sctp\"",
+        "\"all,80\"",
+        "false",
+    ] {
+        let error = refused(&format!("\npublish-ports = {value}"));
+        assert!(error.starts_with("weft.toml:2: invalid ports"), "{error}");
+    }
 }
 
 #[test]
@@ -221,7 +249,7 @@ fn debug_output_hides_the_token() {
 
 #[test]
 fn examples_in_the_packaged_configuration_are_valid() {
-    let file = include_str!("../../packaging/weft.toml");
+    let file = include_str!("../../../packaging/weft.toml");
     let settings = file.lines().filter_map(|line| line.strip_prefix('#'));
     let settings: Vec<&str> = settings.filter(|line| !line.starts_with(' ')).collect();
 

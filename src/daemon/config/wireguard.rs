@@ -2,8 +2,9 @@
 
 use std::str::FromStr;
 
+use weft_dataplane::WireguardKind;
+
 use super::SettingError;
-use crate::dataplane::WireguardKind;
 
 /// The default UDP port.
 pub const WIREGUARD_PORT: u16 = 9339;

@@ -1,13 +1,12 @@
 //! Tests of address allocation through the control API: ranges, reserved addresses, IPv6, default pools, usage.
 
-use super::{Node, eventually, name, named, refused};
-use crate::{
-    api::http::{
-        pools::{DefaultPool, SetPools},
-        types::{Code, CreateEndpoint, CreateNetwork, CreateSubnet},
-    },
-    core::model::Prefix,
+use weft_api::http::{
+    pools::{DefaultPool, SetPools},
+    types::{Code, CreateEndpoint, CreateNetwork, CreateSubnet},
 };
+use weft_core::model::Prefix;
+
+use super::{Node, eventually, name, named, refused};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subnet_options_of_a_network_are_applied_and_shown() {
@@ -182,7 +181,7 @@ async fn create(
     node: &Node,
     endpoint: &str,
     address: Option<&str>,
-) -> Result<(), crate::api::client::ClientError> {
+) -> Result<(), weft_api::client::ClientError> {
     let requested = CreateEndpoint {
         address: address.map(|address| address.parse().unwrap()),
         ..CreateEndpoint::new(name(endpoint))

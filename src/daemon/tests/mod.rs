@@ -8,28 +8,26 @@ use std::{path::Path, time::Duration};
 
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
+use weft_api::{
+    client::{Client, ClientError, WatchStream},
+    http::{
+        Exit, UnixServer,
+        types::{
+            Change, ChangeKind, Code, CreateEndpoint, CreateNetwork, EndpointState, MemberState,
+            PutEntry, PutMode, WatchEvent, WatchQuery,
+        },
+    },
+};
+use weft_core::{model::Name, services::ports::PortRanges};
+use weft_plugin::{self as plugin, PluginAddress};
+use weft_transport::Sockets;
 
 use super::{
     ControlServer, Daemon, DaemonError, ExitReason, StartProgress, founding, listeners::Listeners,
     member::LocalMember,
 };
-use crate::{
-    api::{
-        client::{Client, ClientError, WatchStream},
-        http::{
-            Exit, UnixServer,
-            types::{
-                Change, ChangeKind, Code, CreateEndpoint, CreateNetwork, EndpointState,
-                MemberState, PutEntry, PutMode, WatchEvent, WatchQuery,
-            },
-        },
-    },
-    config::{
-        Config, DataplaneMode, DnsListen, HostDefaults, Layer, Profile, Resolver, SecretSetting,
-    },
-    core::model::Name,
-    plugin::{self, PluginAddress},
-    runtime::Sockets,
+use crate::config::{
+    Config, DataplaneMode, DnsListen, HostDefaults, Layer, Profile, Resolver, SecretSetting,
 };
 
 /// A node with its own directory.
@@ -67,8 +65,17 @@ impl Node {
             Listeners::open(&config, ControlServer::open(&socket, &progress).await?).await?;
         let sockets = Sockets::bind(config.listen)?;
         let member = LocalMember::find(&config, &store, sockets.addr, may_found, &progress).await?;
-        let daemon =
-            Daemon::start(member, false, store, sockets, listeners, &config, &progress).await?;
+        let daemon = Daemon::start(
+            member,
+            false,
+            store,
+            sockets,
+            listeners,
+            &config,
+            PortRanges::default(),
+            &progress,
+        )
+        .await?;
         daemon.until_ready().await?;
         Ok(Self {
             daemon,

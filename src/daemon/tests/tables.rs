@@ -6,18 +6,17 @@ use std::{
     time::Duration,
 };
 
-use super::{Node, change, eventually, name, named, refused};
-use crate::{
-    api::{
-        client::{Client, ClientError, WatchStream},
-        http::types::{
-            Blob, ChangeKind, Code, CreateNetwork, Encoding, Failure, PutEntry, PutMode, SyncState,
-            WatchEvent, WatchQuery,
-        },
+use weft_api::{
+    client::{Client, ClientError, WatchStream},
+    http::types::{
+        Blob, ChangeKind, Code, CreateNetwork, Encoding, Failure, PutEntry, PutMode, SyncState,
+        WatchEvent, WatchQuery,
     },
-    core::model::{NetworkId, TableName},
-    daemon::ExitReason,
 };
+use weft_core::model::{NetworkId, TableName};
+
+use super::{Node, change, eventually, name, named, refused};
+use crate::ExitReason;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_write_names_the_owner() {

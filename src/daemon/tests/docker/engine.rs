@@ -63,7 +63,7 @@ impl Engine {
     /// Sends an event that happens now.
     pub(super) fn emit(&self, kind: &str, action: &str, id: &str, attributes: &Value) {
         let actor = json!({"ID": id, "Attributes": attributes});
-        let time = crate::runtime::clock::wall().0 * 1_000_000;
+        let time = weft_transport::clock::wall().0 * 1_000_000;
         let line = format!(
             "{}\n",
             json!({"Type": kind, "Action": action, "Actor": actor, "timeNano": time})

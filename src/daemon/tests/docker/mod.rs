@@ -10,15 +10,12 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use weft_api::http::types::{CreateNetwork, CreateSubnet};
+use weft_plugin::{CallError, Client, PluginAddress};
 
 use self::engine::Engine;
 use super::{Node, eventually, name, named};
-use crate::{
-    api::http::types::{CreateNetwork, CreateSubnet},
-    config::Layer,
-    daemon::ExitReason,
-    plugin::{CallError, Client, PluginAddress},
-};
+use crate::{ExitReason, config::Layer};
 
 /// A network of the engine.
 const NETWORK: &str = "30091b7a69f7879f4850b36ee611c0750b8ee738d5ddf7acf663b98bbdba2f75";
@@ -269,7 +266,7 @@ async fn endpoint_needs_an_allocated_address_and_response_has_only_missing_value
     assert_eq!([&given, &again], [&json!({"Interface": {}}); 2]);
     assert!(changed.is_err());
     let mac = chosen["Interface"]["MacAddress"].as_str().unwrap();
-    assert!(mac.parse::<crate::core::model::Mac>().is_ok(), "{chosen}");
+    assert!(mac.parse::<weft_core::model::Mac>().is_ok(), "{chosen}");
     served.node.daemon.stop(ExitReason::Signal).await.unwrap();
 }
 
@@ -415,7 +412,7 @@ impl Served {
         let served = Self::in_directory(tempfile::tempdir().unwrap()).await;
         served.node.until_leader().await;
         let subnets = subnets.iter().map(|(subnet, gateway)| CreateSubnet {
-            prefix: Some(crate::core::model::Prefix(subnet.parse().unwrap())),
+            prefix: Some(weft_core::model::Prefix(subnet.parse().unwrap())),
             gateway: Some(gateway.parse().unwrap()),
             ..CreateSubnet::default()
         });

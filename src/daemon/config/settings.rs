@@ -1,0 +1,123 @@
+//! All settings of one source. [`Layer`] is public and can be built by a literal, so settings since release 0.4.0 are beside it.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use serde::{
+    Deserialize,
+    de::{self, IgnoredAny},
+};
+use toml::de::{DeTable, Deserializer};
+use weft_core::services::ports::PortRanges;
+
+use super::{ConfigError, Layer, read_text, setting::RawSetting};
+
+/// The key of [`Settings::publish_ports`] in a file.
+const PUBLISH_PORTS: &str = "publish-ports";
+
+/// Settings from one source. `None` leaves a setting to the next source.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct Settings {
+    pub layer: Layer,
+    /// The only ports that the node publishes.
+    pub publish_ports: Option<PortRanges>,
+}
+
+/// The part of a file that is not in a [`Layer`].
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct NewerSettings {
+    #[serde(default, deserialize_with = "port_ranges")]
+    publish_ports: Option<PortRanges>,
+}
+
+impl Settings {
+    /// Reads a TOML file.
+    pub(super) fn from_file(path: &Path) -> Result<Self, ConfigError> {
+        let text = read_text(path).map_err(|source| {
+            if source.kind() == std::io::ErrorKind::FileTooLarge {
+                return ConfigError::TooLong(path.to_owned());
+            }
+            let path = path.to_owned();
+            ConfigError::Unreadable { path, source }
+        })?;
+        let mut settings = Self::from_toml(path, &text)?;
+        let home = std::env::var_os("HOME").map(PathBuf::from);
+        settings.layer = settings.layer.with_home(home);
+        Ok(settings)
+    }
+
+    pub(super) fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
+        let read = || {
+            let mut table = DeTable::parse(text)?;
+            let newer = NewerSettings::deserialize(Deserializer::from(table.clone()))?;
+            table.get_mut().remove(PUBLISH_PORTS);
+            Ok(Self {
+                layer: Layer::deserialize(Deserializer::from(table))?.with_advertised_address(),
+                publish_ports: newer.publish_ports,
+            })
+        };
+        read().map_err(|error| malformed(path, text, &error))
+    }
+
+    /// Merges two sources. Settings of `self` override those of `lower`.
+    pub(super) fn over(self, lower: Self) -> Self {
+        Self {
+            layer: self.layer.over(lower.layer),
+            publish_ports: self.publish_ports.or(lower.publish_ports),
+        }
+    }
+}
+
+/// Reads ports as on the command line, or a list of texts and numbers.
+fn port_ranges<'de, D: de::Deserializer<'de>>(value: D) -> Result<Option<PortRanges>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a list of ports")]
+    enum ListedPorts {
+        One(RawSetting),
+        Items(Vec<RawSetting>),
+    }
+    let items = match ListedPorts::deserialize(value)? {
+        ListedPorts::One(text) => vec![text],
+        ListedPorts::Items(items) => items,
+    };
+    let items: Vec<String> = items.into_iter().map(RawSetting::text).collect();
+    items.join(",").parse().map(Some).map_err(de::Error::custom)
+}
+
+fn malformed(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let lines_before = before.unwrap_or_default().matches('\n').count();
+    let line = text.lines().nth(lines_before).unwrap_or_default();
+    let what = match quoted(line) {
+        // Copied from a web page. It looks like a space.
+        _ if line.contains('\u{a0}') => {
+            "the line contains a non-breaking space: type its spaces again".to_owned()
+        }
+        Some(line) => format!("quotation marks are missing: {line}"),
+        None => error.message().to_owned(),
+    };
+    ConfigError::Malformed {
+        path: path.to_owned(),
+        line: lines_before + 1,
+        what,
+    }
+}
+
+/// Returns a line `KEY = VALUE` with quotation marks, if it lacks them or has typographic ones.
+fn quoted(line: &str) -> Option<String> {
+    let (key, value) = line.split_once('=')?;
+    let is_valid = |value: &str| {
+        toml::from_str::<BTreeMap<String, IgnoredAny>>(&format!("value = {value}")).is_ok()
+    };
+    let value = value.split(" #").next().unwrap_or_default().trim();
+    let plain = value.trim_matches(['“', '”', '„', '‘', '’']);
+    let is_text = !plain.is_empty() && !plain.contains(['"', '\'', '[', ']', '{', '}']);
+    let fixed = format!("\"{plain}\"");
+    let key = key.trim();
+    let shown = if key == "token" { "\"…\"" } else { &fixed };
+    (is_text && !is_valid(value) && is_valid(&fixed)).then(|| format!("{key} = {shown}"))
+}
