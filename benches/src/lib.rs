@@ -1,7 +1,6 @@
 //! Shared code of the benchmarks for speed and memory use.
 //!
 //! - `benches/*.rs`: Criterion benchmarks, one file per module: `wire`, `netdb`, `watch`, `allocator`, `reconcile`.
-//! - `src/bin/memory.rs`: memory use of an entry without its key and value.
 //! - `src/bin/counts.rs`: instructions and allocations of each operation in `work`, compared with the report in
 //!   `counts.md`.
 //! - `src/bin/latency.rs`: real processes: the time from a put on one node to the watch event on another, and the
@@ -10,8 +9,8 @@
 //!
 //! `docs/performance.md` contains the results that users need.
 
-pub mod cluster;
 pub mod corpus;
 pub mod process;
 pub mod processor;
+pub mod program;
 pub mod work;

@@ -2,27 +2,9 @@
 
 use std::{fs, io, time::Duration};
 
-/// Identifies a process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Process {
-    /// This process.
-    Own,
-    /// Another process, by its id.
-    Other(u32),
-}
-
-impl Process {
-    fn read(self, file: &str) -> io::Result<String> {
-        match self {
-            Self::Own => fs::read_to_string(format!("/proc/self/{file}")),
-            Self::Other(id) => fs::read_to_string(format!("/proc/{id}/{file}")),
-        }
-    }
-}
-
 /// Returns the resident memory of a process in bytes (`VmRSS` of proc_pid_status(5)).
-pub fn resident(process: Process) -> io::Result<u64> {
-    let status = process.read("status")?;
+pub fn resident(pid: u32) -> io::Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kilobytes = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))
@@ -37,11 +19,8 @@ pub fn resident(process: Process) -> io::Result<u64> {
 
 /// Returns the processor time of the running threads of a process: the first number of `/proc/…/schedstat`, in
 /// nanoseconds.
-pub fn processor_time(process: Process) -> io::Result<Duration> {
-    let threads = match process {
-        Process::Own => fs::read_dir("/proc/self/task")?,
-        Process::Other(id) => fs::read_dir(format!("/proc/{id}/task"))?,
-    };
+pub fn processor_time(pid: u32) -> io::Result<Duration> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))?;
     let mut total = Duration::ZERO;
     for thread in threads {
         let line = fs::read_to_string(thread?.path().join("schedstat"))?;
@@ -58,11 +37,11 @@ mod tests {
 
     #[test]
     fn running_process_has_resident_memory() {
-        assert!(resident(Process::Own).unwrap() > 100_000);
+        assert!(resident(std::process::id()).unwrap() > 100_000);
     }
 
     #[test]
     fn missing_process_returns_an_error() {
-        assert!(resident(Process::Other(u32::MAX)).is_err());
+        assert!(resident(u32::MAX).is_err());
     }
 }

@@ -5,18 +5,17 @@ use std::io::{self, Write};
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, presets};
 use serde::Serialize;
-
-use crate::core::model::{controls_terminal, printable};
+use weft_core::model::{controls_terminal, printable};
 
 /// Output format of a command.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Output {
+pub struct Output {
     json: bool,
 }
 
 /// Style of a text, by meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tone {
+pub enum Tone {
     /// Normal text.
     Plain,
     /// A healthy state.
@@ -44,7 +43,7 @@ impl Tone {
     }
 
     /// Adds the escape codes of this style. They are removed on output if it is not a terminal.
-    pub(super) fn paint(self, text: &str) -> String {
+    pub fn paint(self, text: &str) -> String {
         let style = self.style();
         format!("{style}{text}{style:#}")
     }
@@ -52,12 +51,12 @@ impl Tone {
 
 impl Output {
     /// Creates an output, in JSON or as text.
-    pub(super) fn new(json: bool) -> Self {
+    pub fn new(json: bool) -> Self {
         Self { json }
     }
 
     /// Prints a value as indented JSON, or the text that `show` returns.
-    pub(super) fn answer<T: Serialize>(
+    pub fn answer<T: Serialize>(
         self,
         value: &T,
         show: impl FnOnce(&T) -> String,
@@ -70,11 +69,7 @@ impl Output {
     }
 
     /// Prints one of several values: JSON on a single line, or the text that `show` returns.
-    pub(super) fn each<T: Serialize>(
-        self,
-        value: &T,
-        show: impl FnOnce(&T) -> String,
-    ) -> io::Result<()> {
+    pub fn each<T: Serialize>(self, value: &T, show: impl FnOnce(&T) -> String) -> io::Result<()> {
         if self.json {
             self.line(&serde_json::to_string(value)?)
         } else {
@@ -83,19 +78,19 @@ impl Output {
     }
 
     /// Prints a line, unless the output is JSON.
-    pub(super) fn print_line(self, line: &str) -> io::Result<()> {
+    pub fn print_line(self, line: &str) -> io::Result<()> {
         if self.json { Ok(()) } else { self.line(line) }
     }
 
     /// Writes bytes unchanged.
-    pub(super) fn bytes(self, bytes: &[u8]) -> io::Result<()> {
+    pub fn bytes(self, bytes: &[u8]) -> io::Result<()> {
         let mut out = io::stdout().lock();
         out.write_all(bytes)?;
         out.flush()
     }
 
     /// Returns whether the output is JSON.
-    pub(super) fn is_json(self) -> bool {
+    pub fn is_json(self) -> bool {
         self.json
     }
 
@@ -111,24 +106,24 @@ fn to_json<T: Serialize>(value: &T) -> io::Result<String> {
 }
 
 /// Writes a line to standard error. Errors are ignored.
-pub(super) fn print_error(line: &str) {
+pub fn print_error(line: &str) {
     let _ = writeln!(anstream::stderr().lock(), "{line}");
 }
 
 /// Writes a warning or a note about the progress to standard error.
-pub(super) fn print_notice(line: &str) {
+pub fn print_notice(line: &str) {
     print_error(&Tone::Warning.paint(&printable(line)));
 }
 
 /// A table without borders. Colours apply to entire rows, so that the columns stay aligned.
-pub(super) struct Listing {
+pub struct Listing {
     table: comfy_table::Table,
     tones: Vec<Tone>,
 }
 
 impl Listing {
     /// Creates a table with these columns.
-    pub(super) fn new(columns: &[&str]) -> Self {
+    pub fn new(columns: &[&str]) -> Self {
         let mut table = comfy_table::Table::new();
         table
             .load_style(presets::NOTHING)
@@ -144,7 +139,7 @@ impl Listing {
     }
 
     /// Adds a row.
-    pub(super) fn row(&mut self, tone: Tone, cells: Vec<String>) {
+    pub fn row(&mut self, tone: Tone, cells: Vec<String>) {
         // A line end would break the table, and other control characters the terminal.
         let plain = |cell: String| -> String {
             cell.chars()
@@ -156,7 +151,7 @@ impl Listing {
     }
 
     /// Returns the formatted lines.
-    pub(super) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         let tones = std::iter::once(Tone::Heading).chain(self.tones.iter().copied());
         let lines = self.table.lines().zip(tones);
         lines

@@ -8,22 +8,23 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Context, ensure};
-use benches::{
-    cluster::{Cluster, Member, build},
-    process::{Process, resident},
-};
+use anyhow::{Context, anyhow, ensure};
+use benches::{process::resident, program::build};
 use clap::Parser;
 use hdrhistogram::Histogram;
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    signal::ctrl_c,
+    time::{Instant, sleep},
+};
 use weft::{
     api::{
-        client::WatchStream,
+        client::{Client, WatchStream},
         http::types::{Blob, CreateNetwork, NetworkCounts, WatchEvent, WatchQuery},
     },
     core::model::{Name, TableName},
 };
+use weft_lab::local::LocalCluster;
 
 /// The network and table of the test entries.
 const NETWORK: &str = "bench";
@@ -32,6 +33,8 @@ const TABLE: &str = "bench";
 const MEDIAN_MAX_MS: f64 = 2.0;
 const RESIDENT_MAX: u64 = 25 * 1024 * 1024;
 const SENT_MAX: f64 = 1_000.0;
+/// Time limit until all nodes see each other.
+const START_WITHIN: Duration = Duration::from_secs(30);
 /// Wait before the measurements, in which voters are added and members find each other.
 const SETTLE_FOR: Duration = Duration::from_secs(5);
 
@@ -62,6 +65,12 @@ struct Args {
     /// Exit 1 if a result exceeds its limit
     #[arg(long)]
     check: bool,
+}
+
+/// A running node.
+struct Member {
+    client: Client,
+    process: u32,
 }
 
 /// A distribution, in milliseconds.
@@ -106,9 +115,13 @@ async fn main() -> anyhow::Result<()> {
         Some(program) => program.clone(),
         None => build()?,
     };
-    let cluster = Cluster::start(&program, usize::from(args.nodes), &args.profile).await?;
-    let report = measure(&args, &cluster).await;
-    cluster.end().await?;
+    let mut cluster = LocalCluster::new(program, args.nodes.into(), &args.profile, false)?;
+    // The nodes are in process groups of their own, so ctrl-C does not reach them.
+    let report = tokio::select! {
+        report = measure(&args, &mut cluster) => report,
+        _ = ctrl_c() => Err(anyhow!("interrupted")),
+    };
+    cluster.stop().await;
     let report = report?;
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
@@ -119,16 +132,23 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn measure(args: &Args, cluster: &Cluster) -> anyhow::Result<Report> {
-    let members = &cluster.members;
+async fn measure(args: &Args, cluster: &mut LocalCluster) -> anyhow::Result<Report> {
+    cluster.start_all(START_WITHIN).await?;
+    let mut members = Vec::new();
+    for index in 0..usize::from(args.nodes) {
+        members.push(Member {
+            client: cluster.get(index).client.clone(),
+            process: cluster.pid(index).context("a node has exited")?,
+        });
+    }
     let (first, last) = (&members[0], &members[members.len() - 1]);
     let requested = CreateNetwork::overlay(Name::new(NETWORK)?);
     first.client.network_create(&requested).await?;
-    for member in members {
+    for member in &members {
         until_attached(member).await?;
     }
     sleep(SETTLE_FOR).await;
-    let idle = idle(members, Duration::from_secs(args.idle)).await?;
+    let idle = idle(&members, Duration::from_secs(args.idle)).await?;
 
     let mut here = synced_watch(first).await?;
     let mut there = synced_watch(last).await?;
@@ -242,7 +262,7 @@ async fn used(member: &Member) -> anyhow::Result<NodeCounters> {
     Ok(NodeCounters {
         datagrams: counter("datagram_bytes_sent_total")?,
         streams: counter("stream_bytes_sent_total")?,
-        processor: benches::process::processor_time(Process::Other(member.process))?,
+        processor: benches::process::processor_time(member.process)?,
     })
 }
 
@@ -261,7 +281,7 @@ async fn idle(members: &[Member], time: Duration) -> anyhow::Result<Vec<Idle>> {
         let streams = (after.streams - before.streams) as f64;
         let processor = after.processor.saturating_sub(before.processor);
         idle.push(Idle {
-            resident_bytes: resident(Process::Other(member.process))?,
+            resident_bytes: resident(member.process)?,
             sent_bytes_per_second: (datagrams + streams) / seconds,
             datagram_bytes_per_second: datagrams / seconds,
             cpu_percent: 100.0 * processor.as_secs_f64() / seconds,

@@ -11,6 +11,7 @@ mod capture;
 mod checked_watch;
 mod command;
 mod compose;
+mod datagrams;
 mod engines;
 
 mod fake_clock;
@@ -38,6 +39,7 @@ pub use capture::Capture;
 pub use checked_watch::CheckedWatch;
 pub use command::{CommandOutput, interrupted, run};
 pub use compose::{Compose, Docker, Service, TableWatch};
+pub use datagrams::{Inbox, Origin, VxlanPacket, ipv4_packet};
 pub use engines::{EngineHost, Engines, PublicDns};
 
 pub use fake_clock::FakeClock;

@@ -6,7 +6,7 @@ use std::{
     io::{ErrorKind, Write},
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus},
     time::Duration,
 };
 
@@ -14,12 +14,12 @@ use anyhow::{Context, bail, ensure};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sys::signal::{Signal, kill},
-    unistd::Pid,
 };
 use weft::{
     api::{client::Client, http::types::Status},
     core::model::NodeId,
 };
+use weft_lab::local::launcher::{self, NodeFiles, NodeProcess, UpArguments};
 
 use super::{
     command::{CommandOutput, run},
@@ -29,8 +29,6 @@ use super::{
 
 /// Time limit of API calls: longer than a cluster without a leader needs to return an error.
 const CALL_MAX: Duration = Duration::from_secs(30);
-/// Name of the directory for driver plugins.
-const PLUGINS: &str = "plugins";
 /// The files next to the control socket that outlive the daemon, but not a reboot.
 pub(super) const VOLATILE: [&str; 4] = ["dns.sock", "entries", "wireguard.keys", "wireguard.sock"];
 /// Number of log lines that are shown when a test fails.
@@ -50,7 +48,7 @@ pub enum OnDisk {
 pub struct Node {
     name: String,
     program: PathBuf,
-    directory: PathBuf,
+    files: NodeFiles,
     listen: SocketAddr,
     profile: &'static str,
     client: Client,
@@ -58,7 +56,7 @@ pub struct Node {
     host: Option<PathBuf>,
     /// The value of `--dataplane`.
     dataplane: &'static str,
-    child: Option<Child>,
+    child: Option<NodeProcess>,
     /// Additional environment variables.
     settings: Vec<(&'static str, String)>,
     /// Mount point of the separate disk.
@@ -73,16 +71,16 @@ impl Node {
         (name, address): (String, IpAddr),
         profile: &'static str,
     ) -> anyhow::Result<Self> {
-        let directory = place.join(&name);
-        fs::create_dir(&directory)?;
-        fs::create_dir(directory.join(PLUGINS))?;
+        let files = NodeFiles::new(place.join(&name));
+        fs::create_dir(files.directory())?;
+        fs::create_dir(files.plugins())?;
         Ok(Self {
             name,
             program: program.to_owned(),
             listen: (address, 0).into(),
             profile,
-            client: Client::new(directory.join("sock")).with_deadline(CALL_MAX),
-            directory,
+            client: Client::new(files.socket()).with_deadline(CALL_MAX),
+            files,
             host: None,
             // Several nodes in one namespace would create conflicting tunnels.
             dataplane: "none",
@@ -96,7 +94,7 @@ impl Node {
     pub(super) fn mount_disk(&mut self, holds: OnDisk, bytes: u64) -> anyhow::Result<()> {
         let at = match holds {
             OnDisk::Data => self.data_dir(),
-            OnDisk::Everything => self.directory.clone(),
+            OnDisk::Everything => self.files.directory().to_owned(),
         };
         fs::create_dir_all(&at)?;
         let size = format!("size={bytes},mode=700");
@@ -137,16 +135,7 @@ impl Node {
 
     /// Deletes all data of the node.
     pub fn lose_data(&self) -> anyhow::Result<()> {
-        // Keep the directory itself: it may be the mount point of the disk.
-        for entry in fs::read_dir(self.data_dir())? {
-            let path = entry?.path();
-            if path.is_dir() {
-                fs::remove_dir_all(path)?;
-            } else {
-                fs::remove_file(path)?;
-            }
-        }
-        Ok(())
+        Ok(self.files.erase_data()?)
     }
 
     fn filler_path(&self) -> anyhow::Result<PathBuf> {
@@ -186,7 +175,7 @@ impl Node {
 
     /// Returns the directory of the network namespaces of the node's networks.
     pub fn namespaces(&self) -> PathBuf {
-        self.directory.join("netns")
+        self.files.directory().join("netns")
     }
 
     /// Returns its name.
@@ -201,12 +190,12 @@ impl Node {
 
     /// Returns the data directory.
     pub fn data_dir(&self) -> PathBuf {
-        self.directory.join("data")
+        self.files.data()
     }
 
     /// Returns the node's own directory for driver plugins, so that it does not use those of the machine.
     pub fn plugin_dir(&self) -> PathBuf {
-        self.directory.join(PLUGINS)
+        self.files.plugins()
     }
 
     /// Returns the listen address. The port is 0 before the first start and does not change after it.
@@ -221,7 +210,7 @@ impl Node {
 
     /// Returns the process id, if it runs.
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.child.as_ref().map(NodeProcess::pid)
     }
 
     /// Returns a `weft` command that uses this node's socket and no other `WEFT_` variables.
@@ -230,11 +219,7 @@ impl Node {
     }
 
     fn clean(&self, mut command: Command) -> Command {
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("WEFT_") {
-                command.env_remove(name);
-            }
-        }
+        launcher::remove_inherited_settings(&mut command, &[]);
         command.env("WEFT_SOCKET", self.client.socket());
         command.env("NO_COLOR", "1");
         // The nodes share this machine's Docker engine, and only one daemon can serve it.
@@ -263,14 +248,15 @@ impl Node {
     pub fn up_as(&self, name: &str) -> Command {
         let mut command = self.clean(self.on_host(&self.program));
         command.envs(self.settings.iter().map(|(name, value)| (name, value)));
-        command
-            .args(["up", "--name", name, "--profile", self.profile])
-            .args(["--dataplane", self.dataplane])
-            .args(["--listen", &self.listen.to_string()])
-            .arg("--data-dir")
-            .arg(self.data_dir())
-            .arg("--plugin-dir")
-            .arg(self.plugin_dir());
+        let arguments = UpArguments {
+            name,
+            files: &self.files,
+            profile: self.profile,
+            dataplane: self.dataplane,
+            listen: Some(self.listen),
+        };
+        arguments.add_to(&mut command);
+        command.arg("--plugin-dir").arg(self.plugin_dir());
         command
     }
 
@@ -314,12 +300,8 @@ impl Node {
     /// Starts the node with a command derived from [`Self::up`].
     pub fn start_as(&mut self, mut command: Command) -> anyhow::Result<()> {
         ensure!(self.child.is_none(), "{} is already running", self.name);
-        let log = File::options().create(true).append(true).open(self.log())?;
-        let started = command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn();
+        launcher::log_to(&mut command, &self.log())?;
+        let started = NodeProcess::spawn(&mut command);
         self.child = Some(started.with_context(|| format!("cannot start {}", self.name))?);
         Ok(())
     }
@@ -354,10 +336,9 @@ impl Node {
 
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = self
-            .pid()
-            .with_context(|| format!("{} is not running", self.name))?;
-        Ok(kill(Pid::from_raw(pid.try_into()?), signal)?)
+        let child = self.child.as_ref();
+        let child = child.with_context(|| format!("{} is not running", self.name))?;
+        Ok(child.signal(signal)?)
     }
 
     /// Kills the process (SIGKILL), as in a crash, and waits until it has exited. Its endpoints keep their traffic and names.
@@ -391,7 +372,7 @@ impl Node {
         let Some(child) = &mut self.child else {
             bail!("{} was not started", self.name);
         };
-        let status = child.try_wait()?;
+        let status = child.exit_status()?;
         if status.is_some() {
             self.child = None;
         }
@@ -449,24 +430,21 @@ impl Node {
             let _ = fs::remove_file(namespace.path());
         }
         for name in VOLATILE {
-            let _ = fs::remove_file(self.directory.join(name));
+            let _ = fs::remove_file(self.files.directory().join(name));
         }
     }
 
     pub(super) fn log(&self) -> PathBuf {
-        self.directory.join("log")
+        self.files.log()
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // The process may have exited already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        // Kills the daemon, and waits until it has exited.
+        drop(self.child.take());
         // The DNS process and the network namespaces of its networks are designed to outlive the daemon.
-        if let Some(process) = dns_process(&self.directory) {
+        if let Some(process) = dns_process(self.files.directory()) {
             let _ = kill(process, Signal::SIGKILL);
         }
         self.remove_volatile_files();

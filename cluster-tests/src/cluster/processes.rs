@@ -551,5 +551,5 @@ fn loopback_net() -> ([u8; 3], u8) {
     static CLUSTERS: AtomicU8 = AtomicU8::new(0);
     let cluster = CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let [.., high, low] = std::process::id().to_be_bytes();
-    ([127, high | 1, low], (cluster % 15) * 16)
+    ([127, high % 255 + 1, low], (cluster % 15) * 16)
 }

@@ -138,9 +138,9 @@ async fn wrong_wall_clocks_are_reported_and_do_not_change_the_delays() -> anyhow
 }
 
 #[tokio::test]
-#[ignore = "needs the previous release"]
-async fn node_of_the_previous_release_is_named_and_not_measured() -> anyhow::Result<()> {
-    let mut cluster = Cluster::empty(&Release::PREVIOUS.program()?, Profile::Wan)?;
+#[ignore = "needs the program of release 0.2.0"]
+async fn before_release_node_of_0_2_0_is_named_and_not_measured() -> anyhow::Result<()> {
+    let mut cluster = Cluster::empty(&Release("0.2.0").program()?, Profile::Wan)?;
     cluster.init_node().await?;
     for count in [2, 3] {
         let at = cluster.add()?;

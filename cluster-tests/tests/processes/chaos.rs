@@ -11,7 +11,7 @@ use nix::{
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::{
-    io::{AsyncBufReadExt, BufReader},
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     process::Command,
 };
 
@@ -78,34 +78,28 @@ async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The first node owns the common keys. The others restart and write them during its partition, so each side receives its own
-/// log first. The longer rounds are needed only on a slow machine.
+/// At the start of the partition, `n1` and `n2` write the same new key. With the defect, each keeps its own value.
 #[tokio::test]
 #[ignore = "needs user namespaces"]
-async fn replicas_that_prefer_their_first_log_do_not_converge() -> anyhow::Result<()> {
-    let round = |seconds| {
-        format!(
-            "[[fault]]\ntype = 'partition'\nnodes = 1\nfor = '{seconds}s'\n\
-             [[fault]]\ntype = 'kill'\nnodes = [2, 3]\noverlap-after = '0s'\nfor = '0s'\n"
-        )
-    };
-    let place = with_scenario(&[10, 30, 90].map(round).concat())?;
+async fn replicas_that_prefer_their_first_version_do_not_converge() -> anyhow::Result<()> {
+    let place = with_scenario("[[fault]]\ntype = 'partition'\nnodes = 1\nfor = '0s'")?;
     let mut chaos = chaos(
         &place,
-        "--nodes 3 --seed 1 --scenario s.toml --converge-within 3s",
+        "--nodes 3 --seed 1 --scenario s.toml --converge-within 5s",
     );
+    chaos.env("WEFT_DEFECTS", "ignore-order");
 
-    let mut ran = chaos.env("WEFT_DEFECTS", "ignore-order").output().await?;
-    // The defect shows only if the writes of the clients conflict, which depends on their timing.
-    for _ in 0..2 {
-        if ran.status.success() {
-            ran = chaos.output().await?;
-        }
-    }
+    let ran = run(chaos).await?;
 
-    let report: Value = serde_json::from_slice(&ran.stdout)?;
-    assert_eq!(ran.status.code(), Some(1));
-    assert_eq!(report["violations"][0]["check"], "convergence", "{report}");
+    assert_eq!(ran.code, Some(1), "{ran:?}");
+    let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+    let violation = &report["violations"][0];
+    assert_eq!(violation["check"], "convergence", "{report}");
+    let message = violation["message"].as_str().context("no message")?;
+    assert!(
+        message.ends_with(r#"is "n2" on n2, but "n1" on n1"#),
+        "{message}"
+    );
     Ok(())
 }
 
@@ -161,6 +155,57 @@ async fn interrupted_run_leaves_nothing_behind() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
+async fn interrupted_run_reports_its_complete_rounds() -> anyhow::Result<()> {
+    let pause = |length| format!("[[fault]]\ntype = 'pause'\nnodes = 2\nfor = '{length}'\n");
+    let place = with_scenario(&["1s", "1h"].map(pause).concat())?;
+    let arguments = "chaos --nodes 3 --scenario s.toml --report r.html --history h.jsonl";
+    let mut chaos = weft(&place, arguments).stdout(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(chaos.stdout.take().context("no standard output")?).lines();
+    // The row of a fault is printed after the checks of its round.
+    while !lines
+        .next_line()
+        .await?
+        .context("no row")?
+        .contains("pause")
+    {}
+
+    let pid = chaos.id().context("it has exited")?;
+    kill(Pid::from_raw(pid.try_into()?), Signal::SIGINT)?;
+
+    let mut summary = String::new();
+    lines.into_inner().read_to_string(&mut summary).await?;
+    assert_eq!(chaos.wait().await?.code(), Some(1));
+    let page = fs::read_to_string(place.path().join("r.html"))?;
+    for text in [summary, page] {
+        assert!(text.contains("The run ended early (interrupted)"), "{text}");
+        assert!(text.contains("replicas converge"), "{text}");
+    }
+    assert!(fs::metadata(place.path().join("h.jsonl"))?.len() > 0);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn run_with_a_failed_command_has_a_report() -> anyhow::Result<()> {
+    let place = with_scenario("[[fault]]\ntype = 'pause'\nnodes = 2\nfor = '0s'")?;
+
+    let ran = run(chaos(
+        &place,
+        "--nodes 3 --scenario s.toml --report r.html -- false",
+    ))
+    .await?;
+
+    assert_eq!(ran.code, Some(1), "{ran:?}");
+    assert!(ran.stderr.contains("the command failed"), "{ran:?}");
+    let report: Value = serde_json::from_str(&ran.stdout)?;
+    assert_eq!(report["rounds"], 1);
+    assert!(report["ended_early"].is_string(), "{report}");
+    assert!(place.path().join("r.html").exists());
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn wrong_scenario_is_refused_with_its_line() -> anyhow::Result<()> {
     let place = with_scenario("[[fault]]\ntype = 'kill'\nnodes = 4\nfor = '1s'")?;
 
@@ -174,12 +219,17 @@ async fn wrong_scenario_is_refused_with_its_line() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `weft chaos --json`, which runs in a directory and has its temporary files there.
+/// Returns `weft chaos --json`.
 fn chaos(place: &TempDir, arguments: &str) -> Command {
+    weft(place, &format!("--json chaos {arguments}"))
+}
+
+/// Returns a `weft` command that runs in a directory and has its temporary files there.
+fn weft(place: &TempDir, arguments: &str) -> Command {
     let mut command = Command::new("unshare");
     command
         .args(WITHOUT_ROOT)
-        .args([WEFT, "--json", "chaos"])
+        .arg(WEFT)
         .args(arguments.split(' '));
     command
         .current_dir(place)

@@ -1,13 +1,12 @@
 //! A result as an HTML report.
 
+use crate::report::{Axis, Colour, Figure, Page, Stroke};
+use weft_api::http::bench::{BenchEvent, BenchKind, BenchRun};
+
 use super::{
     BenchOutput, command_name,
     statistics::{Delays, delay},
     terminal::{self, DELAY_COLUMNS, DELAY_MIN, NODE_COLUMNS, show_delay},
-};
-use crate::{
-    api::http::bench::{BenchEvent, BenchKind, BenchRun},
-    report::{Axis, Colour, Figure, Page, Stroke},
 };
 
 /// Number of the slowest nodes that are listed.

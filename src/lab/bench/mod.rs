@@ -9,28 +9,24 @@ mod tests;
 use std::{
     fs::{self, File},
     io::Read,
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::Context;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::{Deserialize, Serialize};
-
-use self::statistics::{Analysis, Prediction};
-use super::{
-    args::{BenchCommand, BenchReportArgs, SimulateArgs},
-    error::CliError,
-    output::Output,
-};
-use crate::api::{
+use weft_api::{
     client::Client,
     http::{
-        Exit,
         bench::{BENCH_NETWORK, BenchKind, BenchPlan, BenchRun},
         types::{Encoding, WatchEvent, WatchQuery},
     },
 };
+use weft_output::Output;
+
+use self::statistics::{Analysis, Prediction};
+use crate::LabError;
 
 /// Size limit of a saved result. The largest run needs about half of it.
 const FILE_MAX: u64 = 64 << 20;
@@ -58,58 +54,48 @@ struct SavedResult {
     run: BenchRun,
 }
 
-pub(super) async fn run(
+/// What is printed and written besides the figures of a run.
+#[derive(Debug)]
+pub struct BenchOptions {
+    /// The file for the report in HTML.
+    pub report: Option<PathBuf>,
+    /// The file with an earlier result.
+    pub compare: Option<PathBuf>,
+    /// The packet loss in percent with which the simulator predicts the result.
+    pub simulate: Option<f64>,
+}
+
+/// Presents a result that was saved with `--json`.
+pub fn show(output: Output, file: &Path, options: &BenchOptions) -> Result<(), LabError> {
+    let run = read_result(file)?;
+    let earlier = check_files(options, run.plan.kind)?;
+    present(output, &run, earlier, options)
+}
+
+/// Runs a benchmark, and presents its result.
+pub async fn run(
     client: &Client,
     output: Output,
-    command: BenchCommand,
-) -> Result<(), CliError> {
-    let (kind, (count, rate, size), args, simulate) = match command {
-        BenchCommand::Convergence {
-            count,
-            rate,
-            size,
-            run,
-            simulate,
-        } => (BenchKind::Convergence, (count, rate, size), run, simulate),
-        BenchCommand::Endpoints { count, rate, run } => {
-            let simulate = SimulateArgs::default();
-            (BenchKind::Endpoints, (count, rate, 0), run, simulate)
-        }
-        BenchCommand::Show {
-            file,
-            report,
-            simulate,
-        } => {
-            let run = read_result(&file)?;
-            let earlier = check_files(&report, run.plan.kind)?;
-            return present(output, &run, earlier, &report, &simulate);
-        }
-    };
-    let plan = BenchPlan {
-        kind,
-        count,
-        rate,
-        size,
-        all_nodes: args.all_nodes,
-        timeout_ms: u32::try_from(args.timeout.as_millis()).unwrap_or(u32::MAX),
-    };
-    let earlier = check_files(&args.report, kind)?;
+    plan: BenchPlan,
+    options: &BenchOptions,
+) -> Result<(), LabError> {
+    let earlier = check_files(options, plan.kind)?;
     // indicatif draws only if standard error is a terminal.
-    let progress = ProgressBar::new(u64::from(count) * u64::from(plan.phases()));
+    let progress = ProgressBar::new(u64::from(plan.count) * u64::from(plan.phases()));
     let run = tokio::select! {
         run = client.bench(&plan) => run,
-        never = show_progress(client, kind, &progress) => match never {},
+        never = show_progress(client, plan.kind, &progress) => match never {},
     };
     progress.finish_and_clear();
-    present(output, &run?, earlier, &args.report, &simulate)
+    present(output, &run?, earlier, options)
 }
 
 /// Checks the named files before the run, and returns the result to compare with.
-fn check_files(args: &BenchReportArgs, kind: BenchKind) -> Result<Option<BenchRun>, CliError> {
+fn check_files(args: &BenchOptions, kind: BenchKind) -> Result<Option<BenchRun>, LabError> {
     let directory = args.report.as_deref().and_then(Path::parent);
     if let Some(missing) = directory.filter(|it| !it.as_os_str().is_empty() && !it.is_dir()) {
         let message = format!("cannot write the report: {missing:?} is no directory");
-        return Err(CliError::Usage(message));
+        return Err(LabError::Usage(message));
     }
     let Some(path) = &args.compare else {
         return Ok(None);
@@ -118,14 +104,14 @@ fn check_files(args: &BenchReportArgs, kind: BenchKind) -> Result<Option<BenchRu
     if earlier.plan.kind != kind {
         let (theirs, ours) = (command_name(earlier.plan.kind), command_name(kind));
         let message = format!("{path:?} is a result of `{theirs}`, not of `{ours}`");
-        return Err(CliError::Usage(message));
+        return Err(LabError::Usage(message));
     }
     Ok(Some(earlier))
 }
 
-fn read_result(path: &Path) -> Result<BenchRun, CliError> {
+fn read_result(path: &Path) -> Result<BenchRun, LabError> {
     let invalid = |why: String| {
-        CliError::Usage(format!(
+        LabError::Usage(format!(
             "cannot read a result of `weft bench --json` from {path:?}: {why}"
         ))
     };
@@ -207,15 +193,14 @@ fn present(
     output: Output,
     run: &BenchRun,
     earlier: Option<BenchRun>,
-    args: &BenchReportArgs,
-    simulate: &SimulateArgs,
-) -> Result<(), CliError> {
-    if simulate.simulate.is_some() && run.plan.kind != BenchKind::Convergence {
+    args: &BenchOptions,
+) -> Result<(), LabError> {
+    if args.simulate.is_some() && run.plan.kind != BenchKind::Convergence {
         let message = "--simulate predicts only results of `weft bench convergence`";
-        return Err(CliError::Usage(message.to_owned()));
+        return Err(LabError::Usage(message.to_owned()));
     }
     let (now, earlier) = (Analysis::of(run), earlier.as_ref().map(Analysis::of));
-    let simulated = simulate.simulate.map(|loss| Prediction::of(run, loss));
+    let simulated = args.simulate.map(|loss| Prediction::of(run, loss));
     let result = BenchOutput {
         now: &now,
         earlier: earlier.as_ref(),
@@ -232,7 +217,7 @@ fn present(
     printed?;
     match now.missing == 0 && run.errors.is_empty() {
         true => Ok(()),
-        false => Err(CliError::Reported(Exit::Failed)),
+        false => Err(LabError::Reported),
     }
 }
 

@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
-
-use crate::{
-    api::http::bench::{BenchEvent, BenchRun, BenchSeries},
-    sim::{DelayHistogram, LoadSimulation, SimulationSettings},
-};
+use weft_api::http::bench::{BenchEvent, BenchRun, BenchSeries};
+use weft_sim::{DelayHistogram, LoadSimulation, SimulationSettings};
 
 /// Sorted delays.
 #[derive(Clone, Debug)]

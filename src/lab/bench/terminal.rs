@@ -1,13 +1,12 @@
 //! A result as text, and the tables and sentences that the report has too.
 
+use weft_api::http::bench::BenchNode;
+
 use super::{
     BenchOutput,
     statistics::{Delays, NodeAnalysis},
 };
-use crate::{
-    api::http::bench::BenchNode,
-    cli::output::{Listing, Tone},
-};
+use weft_output::{Listing, Tone};
 
 /// Number of the slowest nodes that are listed.
 const SLOWEST: usize = 5;

@@ -1,10 +1,9 @@
 //! Tests of the figures and of their presentation.
 
+use weft_api::http::bench::{BenchEvent, BenchNode, BenchSeries, SkippedNode};
+use weft_core::model::Name;
+
 use super::*;
-use crate::{
-    api::http::bench::{BenchEvent, BenchNode, BenchSeries, SkippedNode},
-    core::model::Name,
-};
 
 #[test]
 fn times_until_half_most_and_all_nodes_are_taken_for_each_entry() {

@@ -11,6 +11,7 @@ use std::{
 
 use futures_util::future::join_all;
 use tokio::{task::JoinSet, time::sleep};
+use weft_api::http::types::Network;
 
 use super::{
     clients::{self, ClientState, Worker},
@@ -20,7 +21,6 @@ use super::{
     recovery::until,
     report::{ChaosCheck, ChaosReport, ChaosViolation},
 };
-use crate::api::http::types::Network;
 
 /// Number of clients per node.
 const CLIENTS: usize = 2;
@@ -102,9 +102,8 @@ async fn create_permanent(slots: &[NodeSlot], shared: &Arc<ClientState>) {
     join_all(slots.iter().map(create)).await;
 }
 
-/// Checks a complete history, and counts its calls.
+/// Checks a complete history.
 pub(super) fn check(records: &[Record], report: &mut ChaosReport) {
-    report.calls = count(records);
     match check_all(records) {
         Ok(locks) => report.allocations_checked = locks,
         Err(broken) => {
@@ -116,7 +115,8 @@ pub(super) fn check(records: &[Record], report: &mut ChaosReport) {
     }
 }
 
-fn count(records: &[Record]) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
+/// Counts the calls by type and result.
+pub(super) fn count(records: &[Record]) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
     let mut calls: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for record in records {
         let kind = match record.call {

@@ -13,18 +13,16 @@ use std::{
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::sleep;
 use tracing_mutex::stdsync::Mutex;
+use weft_api::{
+    client::ClientError,
+    http::types::{Code, CreateEndpoint, CreateNetwork, CreateSubnet, Network},
+};
+use weft_core::model::{Name, NetworkId, Prefix, Vni};
 
 use super::{
     cluster::NodeSlot,
     history::{Call, CallResult, CreatedNetwork, Lock, Recorder},
     networks::REQUEST,
-};
-use crate::{
-    api::{
-        client::ClientError,
-        http::types::{Code, CreateEndpoint, CreateNetwork, CreateSubnet, Network},
-    },
-    core::model::{Name, NetworkId, Prefix, Vni},
 };
 
 /// The names of endpoints begin with this.

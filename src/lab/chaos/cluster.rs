@@ -13,20 +13,18 @@ use anyhow::{Context, anyhow, bail, ensure};
 use nix::{sys::signal::Signal, unistd::geteuid};
 use tempfile::TempDir;
 use tokio::{sync::RwLock, time::timeout};
+use weft_api::{
+    client::{Client, ClientError},
+    http::types::Code,
+};
+use weft_core::model::NodeId;
+use weft_dataplane::VirtualHost;
+use weft_transport::clock;
 
 use super::{fault::FaultLimits, recovery::until};
 use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::types::Code,
-    },
-    cli::{
-        compose::containers::{NodeContainer, docker, log_since},
-        local::{LocalCluster, StartMode, check_neighbour_limit},
-    },
-    core::model::NodeId,
-    dataplane::VirtualHost,
-    runtime::clock,
+    compose::containers::{NodeContainer, docker, log_since},
+    local::{LocalCluster, StartMode, check_neighbour_limit},
 };
 
 /// Time limit for a daemon to start, to stop, or to be removed.

@@ -8,19 +8,17 @@ use std::{
 
 use tokio::{task::JoinSet, time::sleep};
 use tracing_mutex::stdsync::Mutex;
+use weft_api::http::{
+    members::MemberState,
+    transitions::{MemberEvent, MemberEventKind},
+};
+use weft_core::model::NodeId;
+use weft_transport::clock;
 
 use super::{
     cluster::NodeSlot,
     history::Recorder,
     report::{FalseDetection, FaultReport},
-};
-use crate::{
-    api::http::{
-        members::MemberState,
-        transitions::{MemberEvent, MemberEventKind},
-    },
-    core::model::NodeId,
-    runtime::clock,
 };
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -242,7 +240,7 @@ async fn follow(slot: NodeSlot, recorder: Recorder, changes: Arc<Mutex<Vec<ViewC
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::chaos::fault::{FaultKind, PartitionDirection};
+    use crate::chaos::fault::{FaultKind, PartitionDirection};
 
     #[test]
     fn fault_is_detected_when_the_last_observer_declares_the_node_down() {

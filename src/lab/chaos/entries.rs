@@ -4,6 +4,7 @@
 //! Each client writes keys of its own, one call at a time, and never uses a deleted key again. After a call without a response it
 //! does not touch the key again, because the call may take effect at any later time. All clients also write a few common keys,
 //! for which all nodes must only agree on the value. Such a key gets a second owner while the first one is regarded as down.
+//! That depends on timing, so [`write_conflict`] also gives a new key two owners at the start of a partition.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,13 +19,13 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
 };
+use weft_api::{client::ClientError, http::types::Blob};
 
 use super::{
     cluster::NodeSlot,
     networks::MAIN,
     report::{ChaosCheck, ChaosViolation},
 };
-use crate::api::{client::ClientError, http::types::Blob};
 
 const TABLE: &str = "chaos";
 /// Time between two writes in the whole cluster.
@@ -236,6 +237,20 @@ impl EntryWriter {
             .put(MAIN, TABLE, &key.as_str().into(), value.as_str().into())
             .await;
         self.acknowledged += u64::from(result.is_ok());
+    }
+}
+
+/// Writes a new key on a victim of a partition and on another node. Neither has received the other's entry, so both own the key.
+pub(super) async fn write_conflict(slots: &[NodeSlot], victims: &[usize], number: u64) {
+    let key = Blob::from(format!("conflict-{number}").as_str());
+    for is_victim in [true, false] {
+        let is_on_side = |slot: &&NodeSlot| victims.contains(&slot.node) == is_victim;
+        if let Some(slot) = slots.iter().find(is_on_side) {
+            let value = slot.name.as_str().into();
+            // A partition in one direction may let the first entry pass, and the second is then rejected. The replicas must agree
+            // whatever the result is.
+            let _ = slot.client.put(MAIN, TABLE, &key, value).await;
+        }
     }
 }
 

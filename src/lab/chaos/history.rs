@@ -15,9 +15,9 @@ use std::{
 use serde::Serialize;
 use tokio::time::Instant;
 use tracing_mutex::stdsync::Mutex;
+use weft_core::model::{Name, NetworkId, Prefix, Vni};
 
 use super::linear::{LockOperation, Operation, Violation, check};
-use crate::core::model::{Name, NetworkId, Prefix, Vni};
 
 /// A resource that only one network or endpoint may use at a time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]

@@ -1,10 +1,11 @@
 //! The report as an HTML page: a time line with one row per node, one with a row per fault, and the results of the checks.
 
+use crate::report::{Axis, Colour, Figure, Page};
+
 use super::{
     fault::FaultKind,
     report::{COLUMNS, ChaosReport, FaultReport, NodeReport},
 };
-use crate::report::{Axis, Colour, Figure, Page};
 
 /// The colours of faults, in the order in which they are drawn. Those of loss and delay are pale, because they overlap others.
 const LOSS: (Colour, &str) = (Colour(0xfb_ee_c8), "loss");
@@ -27,6 +28,9 @@ pub(super) fn render(report: &ChaosReport) -> String {
         report.seed
     );
     let mut page = Page::new("Weft chaos test", &subtitle);
+    if let Some(notice) = report.early_end_notice() {
+        page.verdict(false, &notice);
+    }
     let checks = report.checks();
     match checks.iter().filter(|(_, found)| !found.is_empty()).count() {
         0 => page.verdict(true, &format!("All {} checks passed.", checks.len())),
@@ -227,7 +231,7 @@ fn seconds(millis: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::chaos::{
+    use crate::chaos::{
         fault::PartitionDirection,
         report::{ChaosCheck, ChaosViolation},
     };
@@ -252,6 +256,22 @@ mod tests {
 
         assert!(page.contains("1 of 7 checks failed."));
         assert!(page.contains("&lt;b&gt;ERROR"));
+    }
+
+    #[test]
+    fn interrupted_run_shows_only_the_checks_of_complete_rounds() {
+        let mut report = split_in_halves(3);
+        report.ended_early = Some("interrupted".to_owned());
+        report.allocations_checked = 0;
+
+        report.faults[1].recovered_ms = None;
+        let in_second_round = render(&report);
+        report.faults[0].recovered_ms = None;
+        let in_first_round = render(&report);
+
+        assert!(in_second_round.contains("The run ended early (interrupted)."));
+        assert!(in_second_round.contains("replicas converge"));
+        assert!(!in_first_round.contains("replicas converge"));
     }
 
     /// Returns a run with a partition and a kill, which the nodes detect one after the other.

@@ -3,7 +3,8 @@
 //! A seed ([`fault`]) or a file ([`scenario`]) gives rounds of faults. [`nemesis`] applies each round to the [`cluster`], while
 //! [`entries`], [`allocations`] and [`traffic`] use it. After each round, [`run`](mod@run) waits for the [`recovery`] and checks.
 //!
-//! **Invariant:** every fault is undone, and the networks and local nodes are removed, also after an error or a signal.
+//! **Invariant:** every fault is undone, and the networks and local nodes are removed, also after an error or a signal. Once a
+//! round has begun, the report is written in these cases too.
 
 mod allocations;
 mod clients;
@@ -24,9 +25,11 @@ mod traffic;
 mod user_command;
 
 use std::{
+    ffi::OsString,
     fs,
     io::{self, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context, anyhow};
@@ -37,7 +40,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(super) use scenario::parse_time;
+pub use scenario::parse_time;
+
+use weft_output::{self as output, Output};
+use weft_transport::clock;
 
 use self::{
     cluster::ChaosCluster,
@@ -47,24 +53,47 @@ use self::{
     run::ChaosRun,
     user_command::UserCommand,
 };
-use super::{
-    args::ChaosArgs,
-    error::CliError,
-    local::quote,
-    output::{self, Output},
-};
-use crate::{api::http::Exit, runtime::clock};
+use crate::{LabError, local::quote};
 
 /// Log texts that always indicate a defect.
 const NEVER_LOGGED: [&str; 2] = ["panicked at", "ERROR"];
 
-/// Runs the test with `program` as local nodes. `isolated` is the result of [`super::local::isolate`].
-pub(super) async fn run(
+/// Options of a run.
+#[derive(Debug)]
+pub struct ChaosOptions {
+    /// Number of nodes to start on this machine.
+    pub nodes: u8,
+    /// Use a running Compose cluster instead, optionally with the name of its project.
+    pub compose: Option<Option<String>>,
+    /// The faults: a TOML file, or one of the examples loss, leader and wan.
+    pub scenario: Option<PathBuf>,
+    /// Seed of the faults and of the clients.
+    pub seed: Option<u64>,
+    /// Number of rounds, each with up to three random faults.
+    pub rounds: u32,
+    /// Begin new rounds for this time instead.
+    pub duration: Option<Duration>,
+    /// After the last round, continue until the clients have made this number of calls about networks and endpoints.
+    pub calls: u64,
+    /// Maximum length of a random fault.
+    pub longest: Duration,
+    /// Time that replicas and traffic have to become correct after the recovery of the nodes.
+    pub converge_within: Duration,
+    /// Write a report with a time line, as one HTML file.
+    pub report: Option<PathBuf>,
+    /// Write each call about networks and endpoints with its result, as one JSON object per line.
+    pub history: Option<PathBuf>,
+    /// Run this command instead of the clients, with WEFT_SOCKET set. The faults of each round last until it ends.
+    pub command: Vec<OsString>,
+}
+
+/// Runs the test with `program` as local nodes. `isolated` is the result of [`crate::local::isolate`].
+pub async fn run(
     output: Output,
-    args: ChaosArgs,
+    args: ChaosOptions,
     program: PathBuf,
     isolated: Result<(), String>,
-) -> Result<(), CliError> {
+) -> Result<(), LabError> {
     let stop = CancellationToken::new();
     let _signals = cancel_on_signals(&stop)?;
     // Before the run, which may take hours.
@@ -74,7 +103,7 @@ pub(super) async fn run(
             Err(_) => fs::File::options().append(true).open(path).map(drop),
         };
         opened.map_err(|error| {
-            CliError::Usage(format!("cannot write {}: {error}", path.display()))
+            LabError::Usage(format!("cannot write {}: {error}", path.display()))
         })?;
     }
     let mut cluster = match &args.compose {
@@ -132,23 +161,32 @@ pub(super) async fn run(
         ));
     }
     cluster.end().await;
-    if was_interrupted && report.violations.is_empty() {
-        return Err(anyhow!("interrupted; all faults are undone").into());
+    let result = if was_interrupted && report.violations.is_empty() {
+        Err(anyhow!("interrupted; all faults are undone").into())
+    } else {
+        result
+    };
+    if report.rounds == 0 && report.violations.is_empty() && result.is_err() {
+        return result;
     }
+    report.ended_early = if was_interrupted {
+        Some("interrupted".to_owned())
+    } else {
+        result.as_ref().err().map(ToString::to_string)
+    };
     check_logs(&cluster, &mut report).await?;
-    match result {
-        Err(error) if !report.violations.is_empty() => {
-            output::print_error(&format!("weft: {error}"));
-        }
-        result => result?,
-    }
     report.repeat = repeat(&args, &cluster, &report);
     write_files(&args, &report, &recorder)?;
-    output.answer(&report, ChaosReport::summary)?;
-    match report.violations.is_empty() {
-        true => Ok(()),
-        false => Err(CliError::Reported(Exit::Failed)),
+    let printed = output.answer(&report, ChaosReport::summary);
+    if report.violations.is_empty() {
+        result?;
+        return Ok(printed?);
     }
+    if let Err(error) = result {
+        output::print_error(&format!("weft: {error}"));
+    }
+    printed?;
+    Err(LabError::Reported)
 }
 
 fn cancel_on_signals(stop: &CancellationToken) -> io::Result<JoinSet<()>> {
@@ -169,12 +207,12 @@ fn cancel_on_signals(stop: &CancellationToken) -> io::Result<JoinSet<()>> {
 }
 
 fn rounds(
-    args: &ChaosArgs,
+    args: &ChaosOptions,
     cluster: &ChaosCluster,
     seed: u64,
-) -> Result<Box<dyn Iterator<Item = Round>>, CliError> {
+) -> Result<Box<dyn Iterator<Item = Round>>, LabError> {
     if let Some(path) = &args.scenario {
-        let rounds = scenario::load(path, cluster.limits()).map_err(CliError::Usage)?;
+        let rounds = scenario::load(path, cluster.limits()).map_err(LabError::Usage)?;
         return Ok(Box::new(rounds.into_iter()));
     }
     let random = fault::random_rounds(seed, cluster.limits(), args.longest);
@@ -214,7 +252,7 @@ async fn check_logs(cluster: &ChaosCluster, report: &mut ChaosReport) -> anyhow:
 }
 
 /// Returns the command that repeats the faults up to the last round.
-fn repeat(args: &ChaosArgs, cluster: &ChaosCluster, report: &ChaosReport) -> String {
+fn repeat(args: &ChaosOptions, cluster: &ChaosCluster, report: &ChaosReport) -> String {
     let mut line = match cluster.project() {
         Some(project) => format!("weft chaos --compose {}", quote(project)),
         None => format!("weft chaos --nodes {}", args.nodes),
@@ -239,7 +277,11 @@ fn repeat(args: &ChaosArgs, cluster: &ChaosCluster, report: &ChaosReport) -> Str
     line
 }
 
-fn write_files(args: &ChaosArgs, report: &ChaosReport, recorder: &Recorder) -> anyhow::Result<()> {
+fn write_files(
+    args: &ChaosOptions,
+    report: &ChaosReport,
+    recorder: &Recorder,
+) -> anyhow::Result<()> {
     if let Some(path) = &args.report {
         write(path, html::render(report).as_bytes())?;
     }

@@ -8,16 +8,17 @@ use anyhow::Context;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+use weft_dataplane::{LinkEffect, LinkFault};
 
 use super::{
     cluster::ChaosCluster,
+    entries,
     fault::{FaultKind, Round, Victims},
     history::{Call, CallResult, Recorder},
     recovery::RecoveredCluster,
     report::FaultReport,
     user_command::UserCommand,
 };
-use crate::dataplane::{LinkEffect, LinkFault};
 
 pub(super) struct Nemesis<'a> {
     cluster: &'a mut ChaosCluster,
@@ -92,6 +93,7 @@ impl<'a> Nemesis<'a> {
                 && command.is_none()
             {
                 due.push((Instant::now() + round[slot].length, slot));
+                stop.run_until_cancelled(self.write_conflict(slot)).await;
             }
         }
         if let Some(command) = command {
@@ -104,6 +106,16 @@ impl<'a> Nemesis<'a> {
             command.run(node.client.socket(), stop).await;
         }
         Ok(())
+    }
+
+    /// Creates a conflict if the fault is a partition and the first of its round. After other faults, a node may not answer, which
+    /// would delay the round.
+    async fn write_conflict(&self, slot: usize) {
+        let fault = &self.active[&slot];
+        let is_first = self.active.len() == 1 && self.ended.is_empty();
+        if is_first && matches!(fault.report.kind, FaultKind::Partition { .. }) {
+            entries::write_conflict(&self.cluster.slots, &fault.report.nodes, fault.called).await;
+        }
     }
 
     /// Returns `false` if no victim remains: a node has at most one fault besides those of links.

@@ -3,20 +3,18 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, ensure};
+use weft_api::{
+    client::ClientError,
+    http::{
+        Exit,
+        types::{Code, CreateNetwork, CreateSubnet, Network},
+    },
+};
+use weft_core::model::{Name, Prefix};
 
 use super::{
     cluster::NodeSlot,
     recovery::{RECOVERED_WITHIN, until},
-};
-use crate::{
-    api::{
-        client::ClientError,
-        http::{
-            Exit,
-            types::{Code, CreateNetwork, CreateSubnet, Network},
-        },
-    },
-    core::model::{Name, Prefix},
 };
 
 /// The option with the number of the request that created a network; not a number for a permanent network.

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep};
+use weft_api::http::{cluster::WaitCondition, types::Status};
+use weft_core::model::NodeId;
 
 use super::cluster::{ChaosCluster, NodeSlot};
-use crate::{
-    api::http::{cluster::WaitCondition, types::Status},
-    core::model::NodeId,
-};
 
 /// Time limit of a recovery.
 pub(super) const RECOVERED_WITHIN: Duration = Duration::from_secs(120);

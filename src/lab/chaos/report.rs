@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 use serde::{Serialize, Serializer};
 
 use super::fault::FaultKind;
-use crate::cli::output::Tone;
+use weft_output::Tone;
 
 /// The columns of [`FaultReport::cells`].
 pub(super) const COLUMNS: [&str; 7] = [
@@ -27,6 +27,9 @@ pub(super) struct ChaosReport {
     pub(super) repeat: String,
     pub(super) duration_ms: u64,
     pub(super) rounds: u32,
+    /// Why the run did not reach its end. The checks then cover only the complete rounds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ended_early: Option<String>,
     /// Whether the clients ran, and not a command of the user.
     pub(super) has_clients: bool,
     pub(super) nodes: Vec<NodeReport>,
@@ -36,7 +39,7 @@ pub(super) struct ChaosReport {
     pub(super) writes: u64,
     /// Number of calls about networks and endpoints, by type and result.
     pub(super) calls: BTreeMap<&'static str, BTreeMap<String, u64>>,
-    /// Number of names, VNIs, subnets and addresses; zero after a violation.
+    /// Number of names, VNIs, subnets and addresses; zero after a violation or an interruption.
     pub(super) allocations_checked: usize,
     pub(super) violations: Vec<ChaosViolation>,
     /// Directory with the logs of the nodes, if there are violations.
@@ -189,26 +192,35 @@ impl ChaosReport {
             ),
             (ChaosCheck::Logs, "no node logs an error".to_owned()),
         ];
+        let is_checked = |fault: &FaultReport| fault.recovered_ms.is_some();
+        let has_checked_round = if self.ended_early.is_some() {
+            self.faults.iter().any(is_checked)
+        } else {
+            self.faults.last().is_some_and(is_checked)
+        };
         let checks = statements.into_iter().filter_map(|(check, statement)| {
             let violations = self.violations.iter().filter(|found| found.check == check);
             let messages = Vec::from_iter(violations.map(|found| found.message.as_str()));
             let has_run = match check {
-                ChaosCheck::Recovery | ChaosCheck::Logs => true,
+                ChaosCheck::Logs => true,
+                ChaosCheck::Recovery => self.ended_early.is_none() || has_checked_round,
                 ChaosCheck::Allocations => self.allocations_checked > 0,
                 ChaosCheck::Convergence
                 | ChaosCheck::Deletions
                 | ChaosCheck::Writes
-                | ChaosCheck::Traffic => {
-                    self.has_clients
-                        && self
-                            .faults
-                            .last()
-                            .is_some_and(|last| last.recovered_ms.is_some())
-                }
+                | ChaosCheck::Traffic => self.has_clients && has_checked_round,
             };
             (has_run || !messages.is_empty()).then_some((statement, messages))
         });
         checks.collect()
+    }
+
+    /// Returns the warning for a run that did not reach its end.
+    pub(super) fn early_end_notice(&self) -> Option<String> {
+        let reason = self.ended_early.as_ref()?.replace(char::is_control, " ");
+        Some(format!(
+            "The run ended early ({reason}). The checks cover only its complete rounds."
+        ))
     }
 
     /// Returns the text after the table of faults.
@@ -224,6 +236,9 @@ impl ChaosReport {
                     .iter()
                     .map(|message| format!("          {}", message.replace(char::is_control, " "))),
             );
+        }
+        if let Some(notice) = self.early_end_notice() {
+            lines.push(format!("\n{}", Tone::Warning.paint(&notice)));
         }
         lines.push(format!("\nrepeat with: {}", self.repeat));
         lines.extend(

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use weft_output::Output;
 
 use super::{
     allocations::{self, AllocationClients},
@@ -20,7 +21,7 @@ use super::{
     traffic::PingTraffic,
     user_command::UserCommand,
 };
-use crate::cli::{error::CliError, output::Output};
+use crate::LabError;
 
 /// Time without faults before each round.
 const REST: Duration = Duration::from_secs(2);
@@ -81,12 +82,29 @@ impl<'a> ChaosRun<'a> {
         mut self,
         rounds: impl Iterator<Item = Round>,
         calls: u64,
+        command: Option<UserCommand>,
+        output: Output,
+        stop: &CancellationToken,
+    ) -> Result<(), LabError> {
+        let result = self.run_rounds(rounds, command, output, stop).await;
+        if result.is_ok() {
+            stop.run_until_cancelled(self.finish_clients(calls)).await;
+        }
+        self.complete_report();
+        result
+    }
+
+    async fn run_rounds(
+        &mut self,
+        rounds: impl Iterator<Item = Round>,
         mut command: Option<UserCommand>,
         output: Output,
         stop: &CancellationToken,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), LabError> {
         for round in rounds {
-            stop.run_until_cancelled(sleep(REST)).await;
+            if stop.run_until_cancelled(sleep(REST)).await.is_none() {
+                break;
+            }
             let nemesis = Nemesis::new(self.cluster, &self.state, self.recorder);
             let (faults, injected) = nemesis.run(&round, command.as_mut(), stop).await;
             let first = self.report.faults.len();
@@ -108,6 +126,10 @@ impl<'a> ChaosRun<'a> {
                 .await
                 .is_none()
             {
+                // The report counts a round with a recovery time as checked.
+                for fault in &mut self.report.faults[first..] {
+                    fault.recovered_ms = None;
+                }
                 return Ok(());
             }
             if first == 0 {
@@ -121,7 +143,6 @@ impl<'a> ChaosRun<'a> {
                 break;
             }
         }
-        stop.run_until_cancelled(self.finish(calls)).await;
         Ok(())
     }
 
@@ -158,7 +179,8 @@ impl<'a> ChaosRun<'a> {
         self.report.false_detections.extend(wrong);
     }
 
-    async fn finish(mut self, calls: u64) {
+    /// Ends the clients, and checks their history. An interrupted history lacks the calls in progress, so it cannot be checked.
+    async fn finish_clients(&mut self, calls: u64) {
         if let Some((entries, mut allocations)) = self.clients.take() {
             drop(entries);
             if self.report.violations.is_empty() {
@@ -170,6 +192,11 @@ impl<'a> ChaosRun<'a> {
             }
             allocations::check(&self.recorder.records(), self.report);
         }
+    }
+
+    /// Adds what was observed during the whole run.
+    fn complete_report(self) {
+        self.report.calls = allocations::count(&self.recorder.records());
         self.report.duration_ms = self.recorder.now() / 1_000;
         let observed = self.views.down_counts().into_iter().zip(self.traffic.end());
         for (node, (down_for, pings)) in self.report.nodes.iter_mut().zip(observed) {

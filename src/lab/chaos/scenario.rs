@@ -4,9 +4,9 @@ use std::{fs::File, io::Read, ops::Range, path::Path, time::Duration};
 
 use serde::Deserialize;
 use toml::Spanned;
+use weft_dataplane::LinkFault;
 
 use super::fault::{Fault, FaultKind, FaultLimits, PartitionDirection, Round, Victims};
-use crate::dataplane::LinkFault;
 
 const EXAMPLES: [(&str, &str); 3] = [
     ("loss", include_str!("scenarios/loss.toml")),
@@ -250,7 +250,7 @@ fn value<T>(
 }
 
 /// Parses a number with the unit ms, s, m or h.
-pub(in crate::cli) fn parse_time(text: &str) -> Result<Duration, String> {
+pub fn parse_time(text: &str) -> Result<Duration, String> {
     let (number, unit) = split_unit(text);
     let unit = match unit {
         "ms" => Some(0.001),

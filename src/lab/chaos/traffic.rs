@@ -10,6 +10,8 @@ use anyhow::{Context, bail, ensure};
 use futures_util::future::try_join_all;
 use tokio::{task::JoinSet, time::sleep};
 use tracing_mutex::stdsync::Mutex;
+use weft_api::http::types::{CreateEndpoint, EndpointState, JoinQuery};
+use weft_core::model::Name;
 
 use super::{
     cluster::{ChaosCluster, NodeSlot},
@@ -18,11 +20,7 @@ use super::{
     recovery::until,
     report::PingReport,
 };
-use crate::{
-    api::http::types::{CreateEndpoint, EndpointState, JoinQuery},
-    cli::demo::traffic::Pinger,
-    core::model::Name,
-};
+use crate::demo::traffic::Pinger;
 
 /// Pause between two pings of a node.
 const PING_INTERVAL: Duration = Duration::from_millis(200);

@@ -14,19 +14,19 @@ const FORMAT: &str = r#"--format={{.Id}} {{index .Config.Labels "com.docker.comp
 
 /// A running container with a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cli) struct NodeContainer {
-    pub(in crate::cli) id: String,
-    pub(in crate::cli) project: String,
+pub(crate) struct NodeContainer {
+    pub(crate) id: String,
+    pub(crate) project: String,
     service: String,
     number: u32,
     /// Process id of the daemon, on the host of the engine.
-    pub(in crate::cli) pid: u32,
-    pub(in crate::cli) address: Ipv4Addr,
+    pub(crate) pid: u32,
+    pub(crate) address: Ipv4Addr,
 }
 
 impl NodeContainer {
     /// Lists the nodes of a project, or of the only one: `node1` to `node3`, then the copies of `node`.
-    pub(in crate::cli) async fn list(project: Option<&str>) -> anyhow::Result<Vec<Self>> {
+    pub(crate) async fn list(project: Option<&str>) -> anyhow::Result<Vec<Self>> {
         let of_project = match project {
             Some(project) => format!("--filter=label=com.docker.compose.project={project}"),
             None => "--filter=label=com.docker.compose.project".to_owned(),
@@ -53,7 +53,7 @@ impl NodeContainer {
     }
 
     /// Reads the current state of running containers, in the same order.
-    pub(in crate::cli) async fn inspect(ids: &[&str]) -> anyhow::Result<Vec<Self>> {
+    pub(crate) async fn inspect(ids: &[&str]) -> anyhow::Result<Vec<Self>> {
         let lines = docker(&[&["inspect", FORMAT], ids].concat()).await?;
         let parse = |line| {
             Self::parse(line).ok_or_else(|| {
@@ -77,13 +77,13 @@ impl NodeContainer {
 }
 
 /// Runs `docker`, and returns its standard output.
-pub(in crate::cli) async fn docker(arguments: &[&str]) -> anyhow::Result<String> {
+pub(crate) async fn docker(arguments: &[&str]) -> anyhow::Result<String> {
     let printed = printed(docker_command(arguments)).await;
     printed.with_context(|| format!("`docker {}` failed", arguments[0]))
 }
 
 /// Returns what the daemon in a container has logged since a time, in seconds since 1970.
-pub(in crate::cli) async fn log_since(id: &str, time: u64) -> anyhow::Result<String> {
+pub(crate) async fn log_since(id: &str, time: u64) -> anyhow::Result<String> {
     let command = docker_command(&["logs", &format!("--since={time}"), id]);
     let output = finish(command).await.context("`docker logs` failed")?;
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())

@@ -9,7 +9,8 @@ use super::containers::{docker, printed};
 
 const DOCKERFILE: &str = include_str!("../../../Dockerfile");
 
-pub(super) async fn build(program: &Path, tag: &str) -> anyhow::Result<()> {
+/// Builds the image `tag`.
+pub async fn build(program: &Path, tag: &str) -> anyhow::Result<()> {
     let context = tempfile::tempdir().context("cannot create a temporary directory")?;
     let root = context.path().join("root");
     copy(program, &root.join("weft"))?;

@@ -1,20 +1,19 @@
 //! `weft compose`: the image of this program, and the cluster of `docker-compose.yml`.
 
-pub(super) mod containers;
-mod image;
+pub(crate) mod containers;
+pub mod image;
 
 use std::{io, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, bail, ensure};
-use serde_json::json;
 use tokio::{
     process::Command,
     time::{Instant, sleep},
 };
+use weft_api::http::types::Status;
 
 use self::containers::docker;
-use super::{args::ComposeCommand, error::CliError, local::check_neighbour_limit, output::Output};
-use crate::api::http::types::Status;
+use crate::local::check_neighbour_limit;
 
 /// The services `node1` to `node3`.
 const FIXED_NODES: u8 = 3;
@@ -22,28 +21,8 @@ const FIXED_NODES: u8 = 3;
 const READY_WITHIN: Duration = Duration::from_secs(180);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(
-    output: Output,
-    command: ComposeCommand,
-    program: &Path,
-) -> Result<(), CliError> {
-    match command {
-        ComposeCommand::Image(image) => {
-            image::build(program, &image.tag).await?;
-            let built = json!({ "image": image.tag });
-            Ok(output.answer(&built, |_| format!("built the image {}", image.tag))?)
-        }
-        ComposeCommand::Up { nodes, image } => {
-            up(program, nodes, &image.tag).await?;
-            let started = json!({ "image": image.tag, "nodes": nodes });
-            Ok(output.answer(&started, |_| {
-                format!("{nodes} nodes are up; next: docker-compose exec node1 weft members")
-            })?)
-        }
-    }
-}
-
-async fn up(program: &Path, nodes: u8, tag: &str) -> anyhow::Result<()> {
+/// Builds the image `tag`, starts the cluster, and waits until all nodes see each other.
+pub async fn up(program: &Path, nodes: u8, tag: &str) -> anyhow::Result<()> {
     check_neighbour_limit(nodes.into())?;
     let compose = ComposeProgram::find(tag).await?;
     let services = compose.read(&["config", "--services"]).await;

@@ -4,6 +4,8 @@
 use std::{io, net::Ipv4Addr, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
+use weft_api::http::types::JoinQuery;
+use weft_dataplane::VirtualHost;
 
 use super::{
     StepError,
@@ -11,7 +13,7 @@ use super::{
     scenario::{CHANGE_TIMEOUT, NETWORK, RAFT_TIMEOUT, START_TIMEOUT, Scenario, call},
     traffic::{self, Pinger},
 };
-use crate::{api::http::types::JoinQuery, cli::local::StartMode, dataplane::VirtualHost};
+use crate::local::StartMode;
 
 /// Time between two pings while a new leader is elected.
 const PING_INTERVAL: Duration = Duration::from_millis(10);

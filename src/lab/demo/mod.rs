@@ -7,8 +7,8 @@ mod containers;
 mod poll;
 mod report;
 mod scenario;
-pub(super) mod traffic;
-mod web;
+pub(crate) mod traffic;
+pub mod web;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -16,21 +16,20 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,
 };
+use weft_output::{self as output, Output};
 
 use self::{report::DemoReport, scenario::Scenario};
-use super::{
-    error::CliError,
+use crate::{
+    LabError,
     local::{LocalCluster, LocalError},
-    output::{self, Output},
 };
-use crate::api::http::Exit;
 
 /// Time limit of all steps together.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Error of a step.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum StepError {
+pub(crate) enum StepError {
     /// The expected state was not reached.
     #[error("not reached within {:.1} s; last state: {last}", after.as_secs_f64())]
     Timeout {
@@ -48,7 +47,7 @@ pub(super) enum StepError {
         /// The command that sends the same request.
         request: String,
         /// The cause.
-        source: crate::api::client::ClientError,
+        source: weft_api::client::ClientError,
     },
     /// An operation of the operating system failed.
     #[error("{operation}: {source}")]
@@ -60,15 +59,17 @@ pub(super) enum StepError {
     },
 }
 
-/// Runs the demo with `program` as the nodes. `isolated` is the result of [`super::local::isolate`].
-pub(super) async fn run(
+/// Runs the demo with `program` as the nodes. `isolated` is the result of [`crate::local::isolate`].
+///
+/// With `web`, a successful demo returns its running nodes, and the caller must stop them.
+pub async fn run(
     output: Output,
     count: u8,
     keep: bool,
     web: bool,
     program: PathBuf,
     isolated: Result<(), String>,
-) -> Result<(), CliError> {
+) -> Result<Option<LocalCluster>, LabError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut report = DemoReport::new(output);
@@ -93,26 +94,25 @@ pub(super) async fn run(
             report.done()?;
             nodes.keep();
             output::print_error(&nodes.usage());
-            Ok(())
+            Ok(None)
         }
         Some(Ok(Ok(()))) => {
             report.done()?;
-            let served = match web {
-                true => web::serve(&mut nodes, output).await,
-                false => Ok(()),
-            };
+            if web {
+                return Ok(Some(nodes));
+            }
             nodes.stop().await;
-            served
+            Ok(None)
         }
         Some(Ok(Err(error))) => {
             fail(&mut report, &mut nodes, &error.to_string()).await?;
-            Err(CliError::Reported(Exit::Failed))
+            Err(LabError::Reported)
         }
         Some(Err(_elapsed)) => {
             let limit = SCENARIO_TIMEOUT.as_secs();
             let reason = format!("the demo exceeded its time limit of {limit} s");
             fail(&mut report, &mut nodes, &reason).await?;
-            Err(CliError::Reported(Exit::Failed))
+            Err(LabError::Reported)
         }
         None => {
             report.clear();
@@ -126,7 +126,7 @@ async fn fail(
     report: &mut DemoReport,
     nodes: &mut LocalCluster,
     reason: &str,
-) -> Result<(), CliError> {
+) -> Result<(), LabError> {
     if nodes.keeps_running() {
         report.failed(reason, &nodes.log_tails())?;
         nodes.keep();

@@ -4,18 +4,16 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
+use weft_api::client::{Client, ClientError};
+use weft_core::model::EndpointId;
 
 use super::StepError;
-use crate::{
-    api::client::{Client, ClientError},
-    cli::local::LocalCluster,
-    core::model::EndpointId,
-};
+use crate::local::LocalCluster;
 
 /// Interval of the check that all nodes still run.
 const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The table from which the overlay driver reads its peers.
-const PEERS: &str = crate::core::tables::OVERLAY_PEERS.as_str();
+const PEERS: &str = weft_core::tables::OVERLAY_PEERS.as_str();
 
 /// State of a node in one poll.
 pub(super) enum NodeObservation {

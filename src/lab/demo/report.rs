@@ -4,9 +4,10 @@ use std::{io, time::Duration};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use serde_json::json;
 use tokio::time::Instant;
-
-use crate::cli::output::{Output, Tone, print_error};
+use weft_core::model::printable;
+use weft_output::{Output, Tone, print_error};
 
 /// A finished step as JSON.
 #[derive(Debug, Serialize)]
@@ -83,10 +84,9 @@ impl DemoReport {
         let step = self.current.map_or("start", |(step, _)| step);
         self.end(false, reason)?;
         if self.output.is_json() {
-            print_error(&crate::cli::error::in_json(
-                "demo_failed",
-                &format!("{step}: {reason}"),
-            ));
+            let message = printable(&format!("{step}: {reason}"));
+            let error = json!({ "code": "demo_failed", "message": message });
+            print_error(&json!({ "error": error }).to_string());
         }
         for (node, tail) in logs {
             print_error(&format!(

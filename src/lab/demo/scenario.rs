@@ -3,25 +3,23 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
+use weft_api::{
+    client::{Client, ClientError},
+    http::{
+        Exit,
+        types::{
+            Code, CreateEndpoint, CreateNetwork, Endpoint, MemberState, Network, Setup, Status,
+        },
+    },
+};
+use weft_core::model::{EndpointId, Name, NodeId};
 
 use super::{
     StepError,
     poll::{self, ExpectedEntries, Polling, expect},
     report::DemoReport,
 };
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::{
-            Exit,
-            types::{
-                Code, CreateEndpoint, CreateNetwork, Endpoint, MemberState, Network, Setup, Status,
-            },
-        },
-    },
-    cli::local::{LocalCluster, StartMode},
-    core::model::{EndpointId, Name, NodeId},
-};
+use crate::local::{LocalCluster, StartMode};
 
 /// Time limit for nodes to start and join.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,13 +13,11 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
+use weft_core::model::Family;
+use weft_dataplane::{self as dataplane, VirtualHost};
+use weft_dns::query;
 
-use crate::{
-    cli::local::DNS,
-    core::model::Family,
-    dataplane::{self, VirtualHost},
-    dns::query,
-};
+use crate::local::DNS;
 
 /// The port of the HTTP server.
 const HTTP: u16 = 80;
@@ -27,13 +25,10 @@ const HTTP: u16 = 80;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends ICMP echo requests from a container to one address.
-pub(in crate::cli) struct Pinger(dataplane::Pinger);
+pub(crate) struct Pinger(dataplane::Pinger);
 
 impl Pinger {
-    pub(in crate::cli) async fn open(
-        container: &VirtualHost,
-        target: Ipv4Addr,
-    ) -> io::Result<Self> {
+    pub(crate) async fn open(container: &VirtualHost, target: Ipv4Addr) -> io::Result<Self> {
         container
             .run(move || dataplane::Pinger::open(target.into()))
             .await
@@ -41,7 +36,7 @@ impl Pinger {
     }
 
     /// Sends a request and waits for the reply.
-    pub(in crate::cli) async fn ping(&mut self) -> io::Result<()> {
+    pub(crate) async fn ping(&mut self) -> io::Result<()> {
         self.0.ping(0, RESPONSE_TIMEOUT).await.map(drop)
     }
 }

@@ -1,37 +1,25 @@
-//! `weft demo --web`: serves the page of the demo's cluster, and restarts the nodes that the user kills.
+//! `weft demo --web`: restarts the nodes that the user kills.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
+use weft_output::Output;
 
-use crate::cli::{
-    args::WebArgs,
-    error::CliError,
+use crate::{
+    LabError,
     local::{LocalCluster, StartMode},
-    output::Output,
-    web,
 };
 
 /// Interval of the check for killed nodes, and the time for which they stay down.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 const DOWN_FOR: Duration = Duration::from_secs(10);
 
-/// Runs until a signal.
-pub(super) async fn serve(nodes: &mut LocalCluster, output: Output) -> Result<(), CliError> {
-    let first = nodes.running().first().copied().unwrap_or_default();
-    let page = web::run(nodes.get(first).client.clone(), output, WebArgs::default());
-    tokio::select! {
-        biased;
-        served = page => served,
-        failed = restart_killed(nodes, first, output) => failed,
-    }
-}
-
-async fn restart_killed(
+/// Names a node other than `serving` that the user may kill, and restarts killed nodes. Returns only an error.
+pub async fn restart_killed(
     nodes: &mut LocalCluster,
     serving: usize,
     output: Output,
-) -> Result<(), CliError> {
+) -> Result<(), LabError> {
     // The address of the page is printed first.
     sleep(CHECK_EVERY).await;
     loop {

@@ -17,7 +17,7 @@ const FILLER: &str = "filler";
 
 impl LocalCluster {
     /// Gives each node a disk of its own. Call it after [`Self::connect`], and before the nodes start.
-    pub(in crate::cli) fn mount_disks(&self) -> io::Result<()> {
+    pub(crate) fn mount_disks(&self) -> io::Result<()> {
         for index in 0..self.len() {
             let disk = self.disk(index);
             fs::create_dir(&disk)?;
@@ -33,7 +33,7 @@ impl LocalCluster {
     }
 
     /// Uses all free space of a disk.
-    pub(in crate::cli) fn fill_disk(&self, index: usize) -> io::Result<()> {
+    pub(crate) fn fill_disk(&self, index: usize) -> io::Result<()> {
         let mut file = File::create(self.disk(index).join(FILLER))?;
         let block = vec![7; 1 << 20];
         loop {
@@ -45,22 +45,16 @@ impl LocalCluster {
     }
 
     /// Undoes [`Self::fill_disk`].
-    pub(in crate::cli) fn free_disk(&self, index: usize) -> io::Result<()> {
+    pub(crate) fn free_disk(&self, index: usize) -> io::Result<()> {
         fs::remove_file(self.disk(index).join(FILLER))
     }
 
     /// Deletes all data of a stopped node.
-    pub(in crate::cli) fn erase_disk(&self, index: usize) -> io::Result<()> {
-        for entry in fs::read_dir(self.disk(index))? {
-            match entry?.path() {
-                path if path.is_dir() => fs::remove_dir_all(path)?,
-                path => fs::remove_file(path)?,
-            }
-        }
-        Ok(())
+    pub(crate) fn erase_disk(&self, index: usize) -> io::Result<()> {
+        self.nodes[index].files.erase_data()
     }
 
     fn disk(&self, index: usize) -> PathBuf {
-        self.nodes[index].directory.join("data")
+        self.nodes[index].files.data()
     }
 }

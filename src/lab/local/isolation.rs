@@ -23,7 +23,7 @@ const USER_NAMESPACE_SYSCTLS: [(&str, &str); 4] = [
 /// setting that forbids it.
 ///
 /// The process must have one thread: the kernel allows no other process to enter a user namespace.
-pub(in crate::cli) fn isolate() -> Result<(), String> {
+pub fn isolate() -> Result<(), String> {
     enter().map_err(|error| {
         let has_seccomp_filter = status("Seccomp").as_deref() == Some("2");
         explain(&error, has_seccomp_filter, sysctl)

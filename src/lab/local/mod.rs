@@ -1,15 +1,17 @@
-//! A cluster on this machine, for `weft demo` and `weft chaos`: `weft up` processes, each with its data, socket and log in a
+//! A cluster on this machine, for `weft demo`, `weft chaos` and benches: `weft up` processes, each with its data, socket and log in a
 //! temporary directory.
 
 mod disks;
 mod isolation;
+pub mod launcher;
 
 use std::{
     fs::File,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::Command,
     time::Duration,
 };
 
@@ -17,25 +19,25 @@ use anyhow::Context;
 use ipnet::IpNet;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
-use tokio::{
-    process::{Child, Command},
-    time::timeout,
-};
+use tokio::time::{Instant, sleep, timeout};
 
-pub(super) use isolation::isolate;
+pub use isolation::isolate;
+pub use launcher::StartMode;
 
-pub(super) use crate::core::diagnosis::quote;
+pub(crate) use weft_core::diagnosis::quote;
 
-use crate::{
-    api::client::Client,
-    core::model::Prefix,
-    dataplane::{DataplaneError, VirtualHost},
-};
+use weft_api::client::Client;
+use weft_core::model::Prefix;
+use weft_dataplane::{DataplaneError, VirtualHost};
+
+use self::launcher::{NodeFiles, NodeProcess, UpArguments};
 
 /// Where each node answers DNS queries, in its own network namespace.
-pub(super) const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 53);
+pub(crate) const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 53);
 /// Time limit of an orderly shutdown; then the node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between requests for the status of a node that starts.
+const STATUS_INTERVAL: Duration = Duration::from_millis(20);
 /// Lines of each log that are printed after a failure.
 const TAIL_LINES: usize = 15;
 /// Bytes of a log that are read for them.
@@ -53,7 +55,7 @@ const NEIGHBOUR_LIMIT: &str = "net.ipv4.neigh.default.gc_thresh3";
 
 /// Error of a node's process.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LocalError {
+pub enum LocalError {
     /// A node exited without a request to do so.
     #[error("node {node} exited unexpectedly: {status}")]
     Exited {
@@ -73,7 +75,7 @@ pub(super) enum LocalError {
 }
 
 /// Returns an error if the ARP table of this machine is too small for nodes that all exchange packets.
-pub(super) fn check_neighbour_limit(nodes: usize) -> anyhow::Result<()> {
+pub(crate) fn check_neighbour_limit(nodes: usize) -> anyhow::Result<()> {
     // The setting is not visible inside a container.
     let limit = isolation::sysctl(NEIGHBOUR_LIMIT).and_then(|limit| limit.parse().ok());
     let (limit, needed) = (limit.unwrap_or(usize::MAX), nodes * nodes);
@@ -84,34 +86,24 @@ pub(super) fn check_neighbour_limit(nodes: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How a node starts.
-pub(super) enum StartMode {
-    /// It initialises the cluster.
-    Init,
-    /// It joins through this member, with a token.
-    Join(SocketAddr, String),
-    /// It restarts with its data.
-    Restart,
-}
-
 /// One node.
-pub(super) struct LocalNode {
+pub struct LocalNode {
     /// `n1`, `n2` …
-    pub(super) name: String,
+    pub name: String,
     /// Client of its control API.
-    pub(super) client: Client,
-    directory: PathBuf,
-    child: Option<Child>,
+    pub client: Client,
+    files: NodeFiles,
+    child: Option<NodeProcess>,
 }
 
 /// All nodes, and the directory with their files.
-pub(super) struct LocalCluster {
+pub struct LocalCluster {
     nodes: Vec<LocalNode>,
     temporary: Option<TempDir>,
     directory: PathBuf,
     program: PathBuf,
     /// The value of `--profile`.
-    profile: &'static str,
+    profile: String,
     keep: bool,
     /// The network namespace of each node; empty if the nodes run in that of this process.
     hosts: Vec<VirtualHost>,
@@ -119,23 +111,18 @@ pub(super) struct LocalCluster {
 
 impl LocalCluster {
     /// Creates the directory. Starts no node.
-    pub(super) fn new(
-        program: PathBuf,
-        count: usize,
-        profile: &'static str,
-        keep: bool,
-    ) -> io::Result<Self> {
+    pub fn new(program: PathBuf, count: usize, profile: &str, keep: bool) -> io::Result<Self> {
         let temporary = short_directory()?;
         let directory = temporary.path().to_owned();
         let node = |number: usize| {
             let name = format!("n{number}");
-            let directory = directory.join(&name);
-            std::fs::create_dir(&directory)?;
-            let client = Client::new(directory.join("sock")).with_deadline(Duration::from_secs(10));
+            let files = NodeFiles::new(directory.join(&name));
+            std::fs::create_dir(files.directory())?;
+            let client = Client::new(files.socket()).with_deadline(Duration::from_secs(10));
             Ok(LocalNode {
                 name,
                 client,
-                directory,
+                files,
                 child: None,
             })
         };
@@ -144,7 +131,7 @@ impl LocalCluster {
             temporary: Some(temporary),
             directory: directory.clone(),
             program,
-            profile,
+            profile: profile.to_owned(),
             keep,
             hosts: Vec::new(),
         })
@@ -152,7 +139,7 @@ impl LocalCluster {
 
     /// Creates a network namespace for each node, connected to the others. Without this call, the nodes run in the namespace
     /// of this process, and containers have no traffic.
-    pub(super) async fn connect(&mut self) -> anyhow::Result<()> {
+    pub async fn connect(&mut self) -> anyhow::Result<()> {
         isolation::mount_on_itself(&self.directory).context("cannot mount a directory")?;
         let addresses = (0..self.nodes.len()).map(|index| {
             let net = IpNet::new(address(UNDERLAY, index).into(), 24);
@@ -165,37 +152,33 @@ impl LocalCluster {
     }
 
     /// Returns the network namespace of a node; `None` if containers have no traffic.
-    pub(super) fn host(&self, index: usize) -> Option<&VirtualHost> {
+    pub(crate) fn host(&self, index: usize) -> Option<&VirtualHost> {
         self.hosts.get(index)
     }
 
     /// Creates the network namespace of a container.
-    pub(super) async fn create_container(&self, name: &str) -> Result<VirtualHost, DataplaneError> {
+    pub(crate) async fn create_container(&self, name: &str) -> Result<VirtualHost, DataplaneError> {
         VirtualHost::create(self.directory.join(NAMESPACES).join(name)).await
     }
 
     /// Returns a node; the index of `n1` is 0.
-    pub(super) fn get(&self, index: usize) -> &LocalNode {
+    pub fn get(&self, index: usize) -> &LocalNode {
         &self.nodes[index]
     }
 
     /// Returns the number of nodes, including stopped ones.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.nodes.len()
     }
 
     /// Returns the indices of the running nodes.
-    pub(super) fn running(&self) -> Vec<usize> {
+    pub fn running(&self) -> Vec<usize> {
         let is_running = |index: &usize| self.nodes[*index].child.is_some();
         (0..self.nodes.len()).filter(is_running).collect()
     }
 
     /// Starts a node.
-    pub(super) async fn start(
-        &mut self,
-        index: usize,
-        start: &StartMode,
-    ) -> Result<(), LocalError> {
+    pub async fn start(&mut self, index: usize, start: &StartMode) -> Result<(), LocalError> {
         let host = self.hosts.get(index);
         let (network, port, dataplane) = match host {
             Some(_) => (UNDERLAY, 9338, "kernel"),
@@ -206,65 +189,81 @@ impl LocalCluster {
             operation: format!("cannot start {}", node.name),
             source,
         };
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(node.directory.join("log"))
-            .map_err(failed)?;
         let mut command = Command::new(&self.program);
-        command
-            .args([
-                "up",
-                "--name",
-                &node.name,
-                "--listen",
-                &format!("{}:{port}", address(network, index)),
-                "--profile",
-                self.profile,
-                "--docker",
-                "off",
-                "--dataplane",
-                dataplane,
-            ])
-            .arg("--data-dir")
-            .arg(node.directory.join("data"))
-            .arg("--socket")
-            .arg(node.client.socket())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(failed)?)
-            .stderr(log)
-            // Ctrl-C in the terminal reaches only this process, which then stops the nodes.
-            .process_group(0)
-            .kill_on_drop(!self.keep);
-        for (name, _) in std::env::vars_os() {
-            let is_passed = name == "WEFT_LOG" || name == "WEFT_DEFECTS";
-            if name.to_string_lossy().starts_with("WEFT_") && !is_passed {
-                command.env_remove(name);
-            }
-        }
-        match start {
-            StartMode::Init => drop(command.arg("--init")),
-            StartMode::Join(seed, token) => {
-                // The list of processes would show a token on the command line.
-                command
-                    .args(["--join", &seed.to_string()])
-                    .env("WEFT_TOKEN", token);
-            }
-            StartMode::Restart => {}
-        }
+        launcher::remove_inherited_settings(&mut command, &["WEFT_LOG", "WEFT_DEFECTS"]);
+        launcher::log_to(&mut command, &node.files.log()).map_err(failed)?;
+        let arguments = UpArguments {
+            name: &node.name,
+            files: &node.files,
+            profile: &self.profile,
+            dataplane,
+            listen: Some((address(network, index), port).into()),
+        };
+        arguments.add_to(&mut command);
+        command.args(["--docker", "off"]);
+        command.arg("--socket").arg(node.client.socket());
+        start.add_to(&mut command);
+        // Ctrl-C in the terminal reaches only this process, which then stops the nodes.
+        command.process_group(0);
         let child = match host {
             Some(host) => {
                 command.args(["--dns", &DNS.to_string()]);
-                host.run(move || command.spawn()).await
+                host.run(move || NodeProcess::spawn(&mut command)).await
             }
-            None => command.spawn(),
+            None => NodeProcess::spawn(&mut command),
         };
-        node.child = Some(child.map_err(failed)?);
+        let mut child = child.map_err(failed)?;
+        if self.keep {
+            child.detach();
+        }
+        node.child = Some(child);
         Ok(())
     }
 
+    /// Starts all nodes as a new cluster, and waits until each sees all others and a leader.
+    pub async fn start_all(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let deadline = Instant::now() + limit;
+        self.start(0, &StartMode::Init).await?;
+        let seed = self.until_ready(0, 1, deadline).await?;
+        let join = StartMode::Join(seed, self.nodes[0].client.token().await?.token);
+        for index in 1..self.len() {
+            self.start(index, &join).await?;
+        }
+        for index in 0..self.len() {
+            self.until_ready(index, self.len(), deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a node is ready, and sees a leader and `members` members. Returns its address.
+    async fn until_ready(
+        &self,
+        index: usize,
+        members: usize,
+        deadline: Instant,
+    ) -> anyhow::Result<SocketAddr> {
+        let node = &self.nodes[index];
+        loop {
+            let seen = node.client.status().await;
+            if let Ok(status) = &seen
+                && status.ready
+                && status.leader.is_some()
+                && status.members.alive == members as u64
+            {
+                return Ok(status.address);
+            }
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "{} is not ready in time: {seen:?}\n{}",
+                node.name,
+                log_tail(node)
+            );
+            sleep(STATUS_INTERVAL).await;
+        }
+    }
+
     /// Kills a node with SIGKILL, and waits until it has exited.
-    pub(super) async fn kill(&mut self, index: usize) -> Result<(), LocalError> {
+    pub async fn kill(&mut self, index: usize) -> Result<(), LocalError> {
         let node = &mut self.nodes[index];
         let Some(mut child) = node.child.take() else {
             return Ok(());
@@ -276,23 +275,22 @@ impl LocalCluster {
     }
 
     /// Sends a signal to a node, if it runs.
-    pub(super) fn signal(&self, index: usize, signal: Signal) {
-        let pid = self.nodes[index].child.as_ref().and_then(Child::id);
-        if let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) {
+    pub fn signal(&self, index: usize, signal: Signal) {
+        if let Some(child) = &self.nodes[index].child {
             // Fails only if the node has exited already.
-            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
+            let _ = child.signal(signal);
         }
     }
 
     /// Waits until a node has exited after a signal. Returns an error unless it did so in time and with success.
-    pub(super) async fn until_stopped(
+    pub(crate) async fn until_stopped(
         &mut self,
         index: usize,
         limit: Duration,
     ) -> anyhow::Result<()> {
         let node = &mut self.nodes[index];
         if let Some(mut child) = node.child.take() {
-            let status = timeout(limit, child.wait()).await;
+            let status = timeout(limit, child.until_exited()).await;
             let status = status.with_context(|| format!("{} does not stop", node.name))??;
             anyhow::ensure!(status.success(), "{} stopped with {status}", node.name);
         }
@@ -300,25 +298,25 @@ impl LocalCluster {
     }
 
     /// Returns the address of a node in its network namespace.
-    pub(super) fn host_address(index: usize) -> Ipv4Addr {
+    pub(crate) fn host_address(index: usize) -> Ipv4Addr {
         address(UNDERLAY, index)
     }
 
     /// Returns the process id of a node that runs.
-    pub(super) fn pid(&self, index: usize) -> Option<u32> {
-        self.nodes[index].child.as_ref()?.id()
+    pub fn pid(&self, index: usize) -> Option<u32> {
+        self.nodes[index].child.as_ref().map(NodeProcess::pid)
     }
 
     /// Returns the path of a node's log.
-    pub(super) fn log(&self, index: usize) -> PathBuf {
-        self.nodes[index].directory.join("log")
+    pub fn log(&self, index: usize) -> PathBuf {
+        self.nodes[index].files.log()
     }
 
     /// Returns an error if a node has exited unexpectedly.
-    pub(super) fn check(&mut self) -> Result<(), LocalError> {
+    pub fn check(&mut self) -> Result<(), LocalError> {
         for node in &mut self.nodes {
             if let Some(child) = &mut node.child
-                && let Ok(Some(status)) = child.try_wait()
+                && let Ok(Some(status)) = child.exit_status()
             {
                 node.child = None;
                 return Err(LocalError::Exited {
@@ -331,39 +329,39 @@ impl LocalCluster {
     }
 
     /// Stops all running nodes with SIGTERM, and kills those that do not exit in time. Then ends their DNS processes.
-    pub(super) async fn stop(&mut self) {
+    pub async fn stop(&mut self) {
         for index in 0..self.nodes.len() {
             self.signal(index, Signal::SIGTERM);
         }
-        let mut children: Vec<Child> = self
+        let mut children: Vec<NodeProcess> = self
             .nodes
             .iter_mut()
             .filter_map(|node| node.child.take())
             .collect();
         for child in &mut children {
-            if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+            if timeout(STOP_TIMEOUT, child.until_exited()).await.is_err() {
                 let _ = child.kill().await;
             }
         }
         for node in &self.nodes {
-            crate::dns::process::stop(node.client.socket()).await;
+            weft_dns::process::stop(node.client.socket()).await;
         }
     }
 
     /// Returns whether the nodes continue to run after the demo.
-    pub(super) fn keeps_running(&self) -> bool {
+    pub(crate) fn keeps_running(&self) -> bool {
         self.keep
     }
 
     /// Keeps the files when this value is dropped.
-    pub(super) fn keep(&mut self) {
+    pub(crate) fn keep(&mut self) {
         if let Some(temporary) = self.temporary.take() {
             let _ = temporary.keep();
         }
     }
 
     /// Returns the commands that use the running nodes, and the one that stops them.
-    pub(super) fn usage(&self) -> String {
+    pub(crate) fn usage(&self) -> String {
         let running: Vec<&LocalNode> = self
             .running()
             .into_iter()
@@ -378,7 +376,7 @@ impl LocalCluster {
             .collect();
         let pids: Vec<String> = running
             .iter()
-            .filter_map(|node| Some(node.child.as_ref()?.id()?.to_string()))
+            .filter_map(|node| Some(node.child.as_ref()?.pid().to_string()))
             .collect();
         format!(
             "\nThe nodes are still running. Select one, then run commands such as `weft status`:\n{exports}\
@@ -389,12 +387,8 @@ impl LocalCluster {
     }
 
     /// Returns the last lines of each log.
-    pub(super) fn log_tails(&self) -> Vec<(String, String)> {
-        let tail = |node: &LocalNode| {
-            let lines = last_lines(&node.directory.join("log"))
-                .unwrap_or_else(|error| format!("(no log: {error})"));
-            (node.name.clone(), lines)
-        };
+    pub fn log_tails(&self) -> Vec<(String, String)> {
+        let tail = |node: &LocalNode| (node.name.clone(), log_tail(node));
         self.nodes.iter().map(tail).collect()
     }
 }
@@ -413,6 +407,10 @@ fn address(network: Ipv4Addr, index: usize) -> Ipv4Addr {
     let [a, b, c, _] = network.octets();
     let number = u8::try_from(index + 1).expect("the command line limits the number of nodes");
     Ipv4Addr::new(a, b, c, number)
+}
+
+fn log_tail(node: &LocalNode) -> String {
+    last_lines(&node.files.log()).unwrap_or_else(|error| format!("(no log: {error})"))
 }
 
 fn last_lines(log: &Path) -> io::Result<String> {

@@ -3,24 +3,41 @@
 mod plot;
 mod spark;
 
-use std::time::Duration;
+use std::{ops::Range, path::PathBuf, time::Duration};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use weft_daemon::config::Profile;
+use weft_output::{Listing, Output, Tone};
+use weft_sim::{DelayHistogram, LoadReport, LoadSimulation, SimulationSettings};
 
-use super::{
-    args::SimArgs,
-    error::CliError,
-    output::{Listing, Output, Tone},
-};
-use crate::{
-    api::http::Exit,
-    config::Profile,
-    sim::{DelayHistogram, LoadReport, LoadSimulation, SimulationSettings},
-};
+use crate::LabError;
 
 /// Width of the histogram in the terminal, in characters.
 const SPARK_WIDTH: usize = 48;
+
+/// Options of a simulation.
+#[derive(Debug)]
+pub struct SimOptions {
+    /// Number of nodes.
+    pub nodes: u16,
+    /// Packet loss in percent.
+    pub loss: f64,
+    /// Number of events.
+    pub events: u64,
+    /// Average number of events per second.
+    pub rate: f64,
+    /// Number of entries that exist at the start.
+    pub entries: u32,
+    /// One-way delay of datagrams: minimum and maximum.
+    pub delay: Range<Duration>,
+    /// Failure-detection preset.
+    pub profile: Profile,
+    /// Random seed.
+    pub seed: u64,
+    /// Write a plot of the propagation delay, as SVG.
+    pub plot: Option<PathBuf>,
+}
 
 /// Result of `weft sim`.
 #[derive(Debug, Serialize)]
@@ -81,7 +98,8 @@ impl Quantiles {
     }
 }
 
-pub(super) async fn run(args: SimArgs, output: Output) -> Result<(), CliError> {
+/// Runs the simulation, and prints its result.
+pub async fn run(args: SimOptions, output: Output) -> Result<(), LabError> {
     let load = load(&args);
     // The simulation uses one core until it ends.
     let simulated = tokio::task::spawn_blocking(move || simulate(&load)).await;
@@ -92,12 +110,12 @@ pub(super) async fn run(args: SimArgs, output: Output) -> Result<(), CliError> {
     let answer = answer(&args, &outcome);
     output.answer(&answer, |answer| show(&args, answer, &outcome))?;
     if outcome.missing + outcome.diverged > 0 {
-        return Err(CliError::Reported(Exit::Failed));
+        return Err(LabError::Reported);
     }
     Ok(())
 }
 
-fn load(args: &SimArgs) -> LoadSimulation {
+fn load(args: &SimOptions) -> LoadSimulation {
     LoadSimulation {
         nodes: usize::from(args.nodes),
         entries: usize::try_from(args.entries).unwrap_or(usize::MAX),
@@ -126,7 +144,7 @@ fn simulate(load: &LoadSimulation) -> LoadReport {
     outcome
 }
 
-fn answer(args: &SimArgs, outcome: &LoadReport) -> SimReport {
+fn answer(args: &SimOptions, outcome: &LoadReport) -> SimReport {
     let nodes = f64::from(args.nodes);
     let seconds = outcome.lasted.as_secs_f64();
     let bytes = outcome.tally.bytes as f64;
@@ -153,14 +171,14 @@ fn answer(args: &SimArgs, outcome: &LoadReport) -> SimReport {
     }
 }
 
-fn title(args: &SimArgs) -> String {
+fn title(args: &SimOptions) -> String {
     format!(
         "{} nodes, {} events at {} per second, {} % loss",
         args.nodes, args.events, args.rate, args.loss
     )
 }
 
-fn show(args: &SimArgs, answer: &SimReport, outcome: &LoadReport) -> String {
+fn show(args: &SimOptions, answer: &SimReport, outcome: &LoadReport) -> String {
     let mut delays = Listing::new(&["UNTIL", "P50", "P90", "P99", "P99.9", "MAX"]);
     for (until, quantiles) in [
         ("visible on a node", &answer.each_ms),
@@ -200,8 +218,8 @@ fn show(args: &SimArgs, answer: &SimReport, outcome: &LoadReport) -> String {
 mod tests {
     use super::*;
 
-    fn args() -> SimArgs {
-        SimArgs {
+    fn args() -> SimOptions {
+        SimOptions {
             nodes: 5,
             loss: 0.0,
             events: 20,

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use anyhow::anyhow;
 use plotters::prelude::*;
-
-use crate::sim::{DelayHistogram, LoadReport};
+use weft_sim::{DelayHistogram, LoadReport};
 
 const SIZE: (u32, u32) = (860, 480);
 const FONT: &str = "sans-serif";
@@ -89,8 +88,9 @@ fn failed<E: std::error::Error + Send + Sync>(error: DrawingAreaErrorKind<E>) ->
 mod tests {
     use std::time::Duration;
 
+    use weft_sim::{SimulationCounters, TrafficCounters};
+
     use super::*;
-    use crate::sim::{SimulationCounters, TrafficCounters};
 
     #[test]
     fn plot_has_a_title_and_a_legend() {

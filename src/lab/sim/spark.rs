@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::sim::DelayHistogram;
+use weft_sim::DelayHistogram;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 /// Percentile up to which delays are drawn; the few longer ones would compress the rest.

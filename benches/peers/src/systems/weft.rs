@@ -15,7 +15,7 @@ use weft_core::{
     watch::WatchFilter,
     wire::keyring::{ClusterKey, KeyId, Keyring},
 };
-use weft_runtime::{
+use weft_transport::{
     self as runtime, Handle, Sockets, Watcher, WatcherEvent, clock,
     streams::{self, CallRejection, Caller, Dialer, Handler, Limits, Service, Tls},
     trust::{Ca, CertifiedName, NodeKey, VALID_FOR},

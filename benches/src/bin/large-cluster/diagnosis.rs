@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use crate::{
-    lab::{self, Host},
+    hosts::{self, Host},
     system::{NETWORK, call},
     workloads::{median, print, repeated},
 };
@@ -84,7 +84,7 @@ pub(crate) async fn measure_commands(program: &Path, nodes: Host) -> anyhow::Res
 
 /// Opens the page of the first node, and changes an endpoint of the last.
 pub(crate) async fn measure_page(program: &Path, nodes: Host) -> anyhow::Result<()> {
-    lab::run("ip link set lo up", "")?;
+    hosts::run("ip link set lo up", "")?;
     let mut command = weft(program);
     command.args(["--json", "web"]);
     let (_server, url) = serve_page(command).await?;
@@ -150,8 +150,6 @@ async fn until_shown(browser: &mut Browser, text: &str) -> anyhow::Result<()> {
 
 fn weft(program: &Path) -> Command {
     let mut command = Command::new(program);
-    command
-        .arg("--socket")
-        .arg(lab::directory(1).join("weft.sock"));
+    command.arg("--socket").arg(hosts::files(1).socket());
     command
 }

@@ -6,7 +6,6 @@ use std::{
     fs,
     io::Write as _,
     ops::RangeInclusive,
-    path::PathBuf,
     process::{self, Stdio},
     time::Duration,
 };
@@ -14,21 +13,22 @@ use std::{
 use anyhow::{Context, ensure};
 use nix::{time::clock_getcpuclockid, unistd::Pid};
 use tokio::process::Command;
+use weft_lab::local::launcher::NodeFiles;
 
 /// A host, numbered from 1. Its address is `10.1.0.NUMBER`.
 pub(crate) type Host = u8;
 
 /// The hosts of one cluster. This process must be the first one of new mount, network and process namespaces.
-pub(crate) struct Lab {
+pub(crate) struct Hosts {
     size: u8,
     /// The processor time of each process when it was seen last.
     spent: BTreeMap<i32, Duration>,
 }
 
-impl Lab {
+impl Hosts {
     /// Creates the hosts. Their directories are in memory, and their neighbour entries are static.
     pub(crate) fn create(size: u8) -> anyhow::Result<Self> {
-        let lab = Self {
+        let hosts = Self {
             size,
             spent: BTreeMap::new(),
         };
@@ -38,7 +38,7 @@ impl Lab {
         run("sysctl -qwe net.bridge.bridge-nf-call-iptables=0", "")?;
         let mut links = "link add br0 up type bridge mcast_snooping 0\n".to_owned();
         let mut forwarding = String::new();
-        for host in lab.hosts() {
+        for host in hosts.all() {
             let mac = mac(host);
             writeln!(links, "netns add h{host}")?;
             writeln!(
@@ -50,21 +50,21 @@ impl Lab {
         }
         run("ip -batch -", &links)?;
         run("bridge -batch -", &forwarding)?;
-        for host in lab.hosts() {
-            fs::create_dir_all(directory(host))?;
+        for host in hosts.all() {
+            fs::create_dir_all(files(host).directory())?;
             let mut commands = format!(
                 "link set lo up\nlink set eth0 addrgenmode none\nlink set eth0 up\naddress add 10.1.0.{host}/24 dev eth0\n"
             );
-            for other in lab.hosts().filter(|other| *other != host) {
+            for other in hosts.all().filter(|other| *other != host) {
                 let mac = mac(other);
                 writeln!(commands, "neigh add 10.1.0.{other} lladdr {mac} dev eth0")?;
             }
             run(&format!("ip -netns h{host} -batch -"), &commands)?;
         }
-        Ok(lab)
+        Ok(hosts)
     }
 
-    pub(crate) fn hosts(&self) -> RangeInclusive<Host> {
+    pub(crate) fn all(&self) -> RangeInclusive<Host> {
         1..=self.size
     }
 
@@ -84,9 +84,9 @@ impl Lab {
     }
 }
 
-/// Returns the directory of a host.
-pub(crate) fn directory(host: Host) -> PathBuf {
-    format!("/run/netns/.hosts/{host}").into()
+/// Returns the files of the node on a host.
+pub(crate) fn files(host: Host) -> NodeFiles {
+    NodeFiles::new(format!("/run/netns/.hosts/{host}").into())
 }
 
 /// Returns a command that runs a program on a host.

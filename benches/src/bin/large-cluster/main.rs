@@ -13,7 +13,7 @@
 )]
 
 mod diagnosis;
-mod lab;
+mod hosts;
 mod observations;
 mod report;
 mod system;

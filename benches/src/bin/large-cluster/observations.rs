@@ -10,7 +10,7 @@ use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
-use crate::lab::Host;
+use crate::hosts::Host;
 
 /// Time limit for a state that a workload waits for.
 const WAIT_MAX: Duration = Duration::from_secs(180);

@@ -1,6 +1,6 @@
 //! The measured systems: how to start, observe and write to a node.
 
-use std::{convert::Infallible, path::PathBuf, time::Duration};
+use std::{convert::Infallible, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
@@ -8,12 +8,13 @@ use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::UnixStream,
-    process::{ChildStdout, Command},
+    process::ChildStdout,
     time::sleep,
 };
+use weft_lab::local::launcher::{StartMode, UpArguments};
 
 use crate::{
-    lab::{self, Host},
+    hosts::{self, Host},
     observations::{Item, Observations},
 };
 
@@ -37,19 +38,26 @@ pub(crate) enum System {
 impl System {
     /// Adds the command line of a node. Host 1 founds the cluster.
     pub(crate) fn add_daemon(&self, command: &mut Command, host: Host, token: &str) {
-        let (directory, name) = (lab::directory(host), format!("n{host}"));
+        let name = format!("n{host}");
         match self {
             Self::Weft(program) => {
-                command.arg(program).args(["up", "--name", &name]);
-                command.args(["--docker", "off", "--dataplane", "kernel"]);
-                command.args(["--wireguard", "userspace"]);
-                command.arg("--data-dir").arg(directory.join("data"));
-                command.arg("--plugin-dir").arg(directory.join("plugins"));
-                command.arg("--socket").arg(directory.join("weft.sock"));
-                match host {
-                    1 => command.arg("--init"),
-                    _ => command.args(["--join", "10.1.0.1", "--token", token]),
+                let files = hosts::files(host);
+                let arguments = UpArguments {
+                    name: &name,
+                    files: &files,
+                    profile: "lan",
+                    dataplane: "kernel",
+                    listen: None,
                 };
+                arguments.add_to(command.arg(program));
+                command.args(["--docker", "off", "--wireguard", "userspace"]);
+                command.arg("--plugin-dir").arg(files.plugins());
+                command.arg("--socket").arg(files.socket());
+                let start = match host {
+                    1 => StartMode::Init,
+                    _ => StartMode::Join(([10, 1, 0, 1], 9338).into(), token.to_owned()),
+                };
+                start.add_to(command);
             }
             Self::Serf => {
                 let address = format!("10.1.0.{host}");
@@ -71,7 +79,7 @@ impl System {
                 call(host, "PUT", &path, json!({ "value": value })).await?;
             }
             Self::Serf => {
-                let mut command = lab::command(host);
+                let mut command = hosts::command(host);
                 command.args(["serf", "event", "-coalesce=false", key, &value]);
                 let output = command.output().await?;
                 ensure!(output.status.success(), "serf event failed: {output:?}");
@@ -192,7 +200,7 @@ async fn request(
     path: &str,
     body: &Value,
 ) -> anyhow::Result<BufReader<UnixStream>> {
-    let mut stream = UnixStream::connect(lab::directory(host).join("weft.sock")).await?;
+    let mut stream = UnixStream::connect(hosts::files(host).socket()).await?;
     let body = match body.is_null() {
         true => String::new(),
         false => body.to_string(),

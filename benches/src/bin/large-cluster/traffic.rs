@@ -15,7 +15,7 @@ use nix::{
 };
 use tokio::time::sleep;
 
-use crate::lab::Host;
+use crate::hosts::Host;
 
 const PORT: u16 = 7000;
 /// Number of attempts for each pair, and the pause after each round of them.

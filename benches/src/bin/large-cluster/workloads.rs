@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs,
     net::IpAddr,
     process::Stdio,
     time::Duration,
@@ -11,21 +11,19 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use futures_util::future::try_join_all;
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{
-    process::Child,
+    process::ChildStdout,
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
 };
+use weft_lab::local::launcher::{self, NodeProcess};
 
 use crate::{
     Run, diagnosis,
-    lab::{self, Host, Lab},
+    hosts::{self, Host, Hosts},
     observations::{Item, Observations},
     report::Figure,
     system::{self, NETWORK, System, call},
@@ -67,7 +65,7 @@ pub(crate) enum Workload {
 /// Runs the join and the selected workloads.
 pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
     let mut cluster = MeasuredCluster {
-        lab: Lab::create(run.nodes)?,
+        hosts: Hosts::create(run.nodes)?,
         run,
         token: String::new(),
         daemons: BTreeMap::new(),
@@ -103,10 +101,10 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
 
 struct MeasuredCluster {
     run: Run,
-    lab: Lab,
+    hosts: Hosts,
     token: String,
     /// The running daemons, and the tasks that observe them.
-    daemons: BTreeMap<Host, (Child, JoinSet<()>)>,
+    daemons: BTreeMap<Host, (NodeProcess, JoinSet<()>)>,
     seen: Observations,
     /// One entry of each node.
     entries: Vec<Item>,
@@ -132,7 +130,7 @@ impl MeasuredCluster {
             let (answer, _) = repeated(1, "GET", "token", Value::Null).await?;
             self.token = answer["token"].as_str().context("no token")?.to_owned();
         }
-        let others: Vec<Host> = self.lab.hosts().skip(1).collect();
+        let others: Vec<Host> = self.hosts.all().skip(1).collect();
         let mark = self.start(&others).await?;
         let took = self.until_whole(mark.at).await?;
         print(
@@ -150,8 +148,8 @@ impl MeasuredCluster {
         for (host, (_, tasks)) in &mut self.daemons {
             tasks.spawn(system::follow_entries(*host, self.seen.clone()));
         }
-        let keys: Vec<String> = self.lab.hosts().map(|host| format!("n{host}")).collect();
-        let writes = self.lab.hosts().zip(&keys);
+        let keys: Vec<String> = self.hosts.all().map(|host| format!("n{host}")).collect();
+        let writes = self.hosts.all().zip(&keys);
         try_join_all(writes.map(|(host, key)| self.run.system.write(host, key))).await?;
         self.entries = keys.into_iter().map(Item::Entry).collect();
         self.until_whole(Instant::now()).await?;
@@ -174,7 +172,7 @@ impl MeasuredCluster {
         let failures = self.seen.state().false_failures;
         for loss in [0, 30] {
             let lossy = (loss > 0).then(|| format!("numgen random mod 100 < {loss}"));
-            lab::drop_packets(lossy.as_slice())?;
+            hosts::drop_packets(lossy.as_slice())?;
             let this = &*self;
             let writes = (0..WRITES).map(|number| async move {
                 sleep(WRITE_EVERY * number).await;
@@ -194,7 +192,7 @@ impl MeasuredCluster {
             let title = format!("writes that take more than 10 s, {loss} % loss");
             print(&title, late as f64);
         }
-        lab::drop_packets(&[])?;
+        hosts::drop_packets(&[])?;
         self.until_whole(Instant::now()).await?;
         let failures = self.seen.state().false_failures - failures;
         print("writes: healthy members reported as down", failures.into());
@@ -203,7 +201,7 @@ impl MeasuredCluster {
 
     async fn kill(&mut self) -> anyhow::Result<()> {
         let mut took = Vec::new();
-        for victim in self.lab.hosts().rev().take(KILLS) {
+        for victim in self.hosts.all().rev().take(KILLS) {
             self.seen.state().separated = [victim].into();
             let start = Instant::now();
             self.stop(&[victim], Signal::SIGKILL).await?;
@@ -240,7 +238,7 @@ impl MeasuredCluster {
     }
 
     async fn restart(&mut self) -> anyhow::Result<()> {
-        let all: Vec<Host> = self.lab.hosts().collect();
+        let all: Vec<Host> = self.hosts.all().collect();
         self.stop(&all, Signal::SIGTERM).await?;
         let mark = self.start(&all).await?;
         let took = self.until_whole(mark.at).await?;
@@ -262,7 +260,9 @@ impl MeasuredCluster {
         self.seen.state().separated = (1..=half).collect();
         let mark = self.mark()?;
         let directions = [(&low, &high), (&high, &low)];
-        lab::drop_packets(&directions.map(|(from, to)| format!("ip saddr {from} ip daddr {to}")))?;
+        hosts::drop_packets(
+            &directions.map(|(from, to)| format!("ip saddr {from} ip daddr {to}")),
+        )?;
         let members: Vec<Item> = (1..=half).map(Item::Member).collect();
         let hidden = self
             .seen
@@ -275,7 +275,7 @@ impl MeasuredCluster {
         sleep_until(mark.at + PARTITION).await;
         self.finish("partition", &mark).await?;
         let mark = self.mark()?;
-        lab::drop_packets(&[])?;
+        hosts::drop_packets(&[])?;
         let took = self.until_whole(mark.at).await?;
         self.seen.state().separated.clear();
         print("healing: until all entries are back, s", took.as_secs_f64());
@@ -310,7 +310,7 @@ impl MeasuredCluster {
             json!({ "name": name, "driver": driver, "subnets": subnets, "options": options });
         repeated(1, "POST", "networks", network).await?;
         let path = format!("networks/{name}?wait_ms=30000");
-        let hosts = self.lab.hosts();
+        let hosts = self.hosts.all();
         try_join_all(hosts.map(|host| repeated(host, "GET", &path, Value::Null))).await?;
         Ok(())
     }
@@ -322,9 +322,9 @@ impl MeasuredCluster {
         network: &'static str,
         prefix: &str,
     ) -> anyhow::Result<()> {
-        let hosts = self.lab.hosts();
+        let hosts = self.hosts.all();
         let namespaces = hosts.clone().map(|it| format!("netns add {prefix}{it}\n"));
-        lab::run("ip -batch -", &namespaces.collect::<String>())?;
+        hosts::run("ip -batch -", &namespaces.collect::<String>())?;
         let (peers, mut watches) = (Observations::default(), JoinSet::new());
         for host in hosts.clone() {
             watches.spawn(system::follow_peers(host, network, peers.clone()));
@@ -373,22 +373,20 @@ impl MeasuredCluster {
         let mut inputs = Vec::new();
         for &host in hosts {
             let logs = self.run.logs.clone();
-            let logs = logs.unwrap_or_else(|| lab::directory(host));
+            let logs = logs.unwrap_or_else(|| hosts::files(host).directory().to_owned());
             fs::create_dir_all(&logs)?;
-            let path = logs.join(format!("n{host}.log"));
-            let log = File::options().append(true).create(true).open(path)?;
-            let mut command = lab::command(host);
+            let mut command = hosts::command(host).into_std();
+            launcher::log_to(&mut command, &logs.join(format!("n{host}.log")))?;
             command.args(["sh", "-c", r#"read _; exec "$@""#, "sh"]);
             self.run.system.add_daemon(&mut command, host, &self.token);
-            let output = match self.is_weft() {
-                true => log.try_clone()?.into(),
-                false => Stdio::piped(),
-            };
-            command.stdin(Stdio::piped()).stdout(output).stderr(log);
-            let mut child = command.spawn()?;
-            inputs.push(child.stdin.take());
-            let (mut tasks, seen) = (JoinSet::new(), self.seen.clone());
-            match child.stdout.take() {
+            if !self.is_weft() {
+                command.stdout(Stdio::piped());
+            }
+            let mut child = NodeProcess::spawn(command.stdin(Stdio::piped()))?;
+            inputs.push(child.take_stdin());
+            let mut tasks = JoinSet::new();
+            let seen = self.seen.clone();
+            match child.take_stdout().map(ChildStdout::from_std).transpose()? {
                 Some(log) => tasks.spawn(system::follow_serf(host, log, seen)),
                 None => tasks.spawn(system::follow_members(host, seen)),
             };
@@ -402,24 +400,23 @@ impl MeasuredCluster {
     }
 
     async fn stop(&mut self, hosts: &[Host], signal: Signal) -> anyhow::Result<()> {
-        self.lab.processor_time()?;
+        self.hosts.processor_time()?;
         let mut children = Vec::new();
         for host in hosts {
             let (child, _aborted) = self.daemons.remove(host).context("no such daemon")?;
-            let pid = child.id().context("the daemon has ended")?;
-            kill(Pid::from_raw(pid.try_into()?), signal)?;
+            child.signal(signal)?;
             self.seen.forget(*host);
             children.push(child);
         }
         for mut child in children {
-            child.wait().await?;
+            child.until_exited().await?;
         }
         Ok(())
     }
 
     /// Waits until all nodes show all members and entries.
     async fn until_whole(&self, start: Instant) -> anyhow::Result<Duration> {
-        let members = self.lab.hosts().map(Item::Member);
+        let members = self.hosts.all().map(Item::Member);
         let items: Vec<Item> = members.chain(self.entries.clone()).collect();
         self.seen.until_shown(&items, self.size(), start).await
     }
@@ -428,9 +425,9 @@ impl MeasuredCluster {
     async fn calm(&mut self) -> anyhow::Result<()> {
         let (step, limit) = (Duration::from_millis(500), self.size().max(20) as u32);
         for _ in 0..60 {
-            let before = self.lab.processor_time()?;
+            let before = self.hosts.processor_time()?;
             sleep(step).await;
-            if self.lab.processor_time()? - before < step * limit / 100 {
+            if self.hosts.processor_time()? - before < step * limit / 100 {
                 break;
             }
         }
@@ -440,8 +437,8 @@ impl MeasuredCluster {
     fn mark(&mut self) -> anyhow::Result<Mark> {
         self.seen.state().false_failures = 0;
         Ok(Mark {
-            processor: self.lab.processor_time()?,
-            sent: lab::sent()?,
+            processor: self.hosts.processor_time()?,
+            sent: hosts::sent()?,
             at: Instant::now(),
         })
     }

@@ -1,0 +1,25 @@
+//! Errors of experiments.
+
+use std::io;
+
+use weft_api::client::ClientError;
+
+/// Error of an experiment. The command line converts it to a message and an exit code.
+#[derive(Debug, thiserror::Error)]
+pub enum LabError {
+    /// The daemon returned an error, or did not answer.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// An option, or a file that it names, is invalid.
+    #[error("{0}")]
+    Usage(String),
+    /// The output could not be written.
+    #[error("cannot write the output: {0}")]
+    Output(#[from] io::Error),
+    /// Any other error.
+    #[error("{0:#}")]
+    Failed(#[from] anyhow::Error),
+    /// A check of the experiment has failed, and the output already shows it.
+    #[error("a check failed")]
+    Reported,
+}
