@@ -3,24 +3,25 @@
 use std::path::Path;
 
 use serde::Serialize;
+use weft_api::http::{
+    pools::to_default_pools,
+    types::{Code, Failure},
+};
+use weft_core::{
+    allocator::Action,
+    ipam::DefaultPools,
+    model::{ClusterId, Name, NodeId},
+};
+use weft_daemon::{
+    config::{Config, HostDefaults, PORT},
+    founding::{certificate_lifetime, init_cluster, open, write_token_or_clear},
+};
 
 use super::{
     args::{GlobalArgs, InitArgs},
     error::CliError,
     output::Output,
-};
-use crate::{
-    api::http::{
-        pools::to_default_pools,
-        types::{Code, Failure},
-    },
-    config::{Config, HostDefaults, PORT},
-    core::{
-        allocator::Action,
-        ipam::DefaultPools,
-        model::{ClusterId, Name, NodeId},
-    },
-    daemon::founding::{certificate_lifetime, init_cluster, open, write_token_or_clear},
+    secret_file::check_token_file,
 };
 
 /// Result of `weft init`.
@@ -49,6 +50,9 @@ pub(super) async fn run(
     }
     if let Err(error) = pools.check_ranges() {
         return Err(CliError::Usage(error.to_string()));
+    }
+    if let Some(path) = &config.token_file {
+        check_token_file(path)?;
     }
     let store = open(&config.data_dir).await?;
     if let Some(identity) = store.identity()? {

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use crate::{
-    api::{client::Client, http::authority::Authority},
-    cli::{error::CliError, output::Output, status::show_duration},
-    core::model::Name,
-};
+use weft_api::{client::Client, http::authority::Authority};
+use weft_core::model::Name;
+
+use crate::{error::CliError, output::Output, status::show_duration};
 
 pub(super) async fn show(client: &Client, output: Output) -> Result<(), CliError> {
     output.answer(&client.authority().await?, describe)?;

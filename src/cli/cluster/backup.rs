@@ -1,19 +1,27 @@
 //! `weft cluster backup`, and reading the file that it writes.
 
-use std::{fs::File, io::Read, path::Path};
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
 
 use anyhow::ensure;
 use serde::Serialize;
+use weft_api::client::Client;
+use weft_controller::Backup;
+use weft_daemon::founding::write_secret;
 
 use crate::{
-    api::client::Client,
-    cli::{error::CliError, output::Output},
-    controller::Backup,
-    daemon::founding::write_secret,
+    error::CliError,
+    output::Output,
+    secret_file::{check_replaceable, is_standard_output, is_standard_stream},
 };
 
 /// Larger files are refused. The limit is twenty times the size of 10,000 networks and 200,000 leases.
 const FILE_MAX: u64 = 200 << 20;
+/// The beginning of a backup of any version.
+const BEGINNING: &[u8] = b"weft backup ";
 
 #[derive(Debug, Serialize)]
 struct WrittenBackup<'a> {
@@ -24,9 +32,13 @@ struct WrittenBackup<'a> {
 
 pub(super) async fn run(client: &Client, output: Output, file: &Path) -> Result<(), CliError> {
     let shown = file.display();
-    if file.metadata().is_ok_and(|existing| !existing.is_file()) {
-        return Err(CliError::Usage(format!("{shown} is not a regular file")));
+    if is_standard_output(file)? {
+        let backup = client.backup().await?;
+        // Not as an `io::Error`: a closed pipe would count as success.
+        let written = output.bytes(&backup.file.0);
+        return Ok(written.map_err(|error| anyhow::anyhow!("cannot write the backup: {error}"))?);
     }
+    check_replaceable(file, "backup of Weft", BEGINNING)?;
     let backup = client.backup().await?;
     write_secret(file, &backup.file.0)
         .map_err(|error| anyhow::anyhow!("cannot write {shown}: {error}"))?;
@@ -44,9 +56,12 @@ pub(super) async fn run(client: &Client, output: Output, file: &Path) -> Result<
 
 pub(super) fn read(file: &Path) -> anyhow::Result<Backup> {
     let mut bytes = Vec::new();
-    File::open(file)?
-        .take(FILE_MAX + 1)
-        .read_to_end(&mut bytes)?;
+    let input: Box<dyn Read> = if is_standard_stream(file) {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(file)?)
+    };
+    input.take(FILE_MAX + 1).read_to_end(&mut bytes)?;
     ensure!(
         bytes.len() as u64 <= FILE_MAX,
         "it is larger than {} MiB",

@@ -7,8 +7,9 @@ mod voters;
 
 pub(super) use voters::waits;
 
+use weft_api::client::Client;
+
 use super::{args::ClusterCommand, error::CliError, output::Output};
-use crate::api::client::Client;
 
 pub(super) async fn run(
     client: &Client,

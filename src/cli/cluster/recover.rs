@@ -7,20 +7,20 @@ use std::{
 };
 
 use serde::Serialize;
+use weft_api::http::types::{Code, Failure};
+use weft_core::{
+    model::{Hlc, Name, NodeId},
+    wire::codec,
+};
+use weft_daemon::{
+    config::{Config, HostDefaults, Layer},
+    founding, recovery,
+};
+use weft_raft::{RecoverError, Recovery};
+use weft_transport::clock;
 
 use super::backup;
-use crate::{
-    api::http::types::{Code, Failure},
-    cli::{args::RecoveryArgs, error::CliError, output::Output, status::show_duration},
-    config::{Config, HostDefaults, Layer},
-    core::{
-        model::{Hlc, Name, NodeId},
-        wire::codec,
-    },
-    daemon::{founding, recovery},
-    raft::{RecoverError, Recovery},
-    runtime::clock,
-};
+use crate::{args::RecoveryArgs, error::CliError, output::Output, status::show_duration};
 
 /// Result of a recovery, or of its preview.
 #[derive(Debug, Serialize)]

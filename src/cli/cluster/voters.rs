@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
+use weft_api::{
+    client::Client,
+    http::cluster::{RoleReason, Voter, VoterRole, VoterWait, Voters, WaitCondition},
+};
+use weft_core::model::Name;
+
 use crate::{
-    api::{
-        client::Client,
-        http::cluster::{RoleReason, Voter, VoterRole, VoterWait, Voters, WaitCondition},
-    },
-    cli::{
-        error::CliError,
-        output::{Listing, Output, Tone},
-        status::show_duration,
-    },
-    core::model::Name,
+    error::CliError,
+    output::{Listing, Output, Tone},
+    status::show_duration,
 };
 
 pub(super) async fn run(client: &Client, output: Output) -> Result<(), CliError> {
@@ -97,7 +96,7 @@ fn show_millis(millis: Option<u64>) -> String {
 }
 
 /// Describes the condition for the next change of the voters.
-pub(in crate::cli) fn waits(waits: &VoterWait) -> String {
+pub(crate) fn waits(waits: &VoterWait) -> String {
     let node = match (&waits.name, waits.node) {
         (Some(name), _) => name.to_string(),
         (None, Some(node)) => node.to_string(),
@@ -137,8 +136,9 @@ fn why(why: RoleReason) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::model::NodeId;
+
     use super::*;
-    use crate::core::model::NodeId;
 
     #[test]
     fn table_shows_each_role_with_its_reason_and_the_pending_change() {

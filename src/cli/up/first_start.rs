@@ -3,14 +3,12 @@
 use std::{fs, path::Path, time::Duration};
 
 use tokio::time::sleep;
+use weft_api::{client::Client, http::types::Status};
 
 use crate::{
-    api::{client::Client, http::types::Status},
-    cli::{
-        encryption::show_encryption,
-        output::Output,
-        status::{show_dataplane, show_docker},
-    },
+    encryption::show_encryption,
+    output::Output,
+    status::{show_dataplane, show_docker},
 };
 
 /// How often to ask for the engine's version, which is requested from the engine during the start.

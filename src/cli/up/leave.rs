@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-
-use crate::{
-    api::client::{Client, ClientError},
-    api::http::{Exit, types::Code},
-    daemon::{Daemon, DaemonError, ExitReason},
+use weft_api::{
+    client::{Client, ClientError},
+    http::{Exit, types::Code},
 };
+use weft_daemon::{Daemon, DaemonError, ExitReason};
 
 /// Time limit of the leave; then the node stops and remains a member. `docker-compose.yml` allows more before SIGKILL.
 const LEAVE_WITHIN: Duration = Duration::from_secs(40);

@@ -8,14 +8,14 @@ use tracing_subscriber::{
     field::MakeExt,
     fmt::{self, format::Writer},
 };
+use weft_core::model::printable;
+use weft_daemon::{
+    config::{Config, LogFormat},
+    node_names,
+};
 
 use super::log_writer::{LogFlush, LogWriter};
-use crate::{
-    cli::error::CliError,
-    config::{Config, LogFormat},
-    core::model::printable,
-    daemon::node_names,
-};
+use crate::error::CliError;
 
 /// The level of all modules that `--log` does not name, and filters for dependencies: openraft logs an error for every unreachable
 /// voter. `--log openraft=info` enables its messages again.
@@ -69,6 +69,17 @@ fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> std::
     }
 }
 
+/// Replacements from a path below `weft::`, or a target of an earlier release, to the target in the log. They apply in this order.
+const RENAMED_TARGETS: [(&str, &str); 7] = [
+    ("weft::", "weft_"),
+    ("weft_docker", "weft_containers::docker"),
+    ("weft_runtimes", "weft_containers"),
+    ("weft_runtime", "weft_transport"),
+    ("weft_resolver", "weft_lookup"),
+    ("weft_config", "weft_daemon::config"),
+    ("weft_report", "weft_lab::report"),
+];
+
 /// Returns the directives for a value of `--log`, and a word that was probably meant as a level.
 ///
 /// A word that is not a level selects a module. Used alone, it would disable the log of all other modules.
@@ -96,8 +107,9 @@ fn directives(log: &str) -> (String, Option<&str>) {
         directives.extend(target.map(|target| format!("{target}=")));
         directives.push_str(level);
     }
-    // The target of release 0.2.0.
-    let directives = directives.replace("weft::docker", "weft::runtimes::docker");
+    for (path, target) in RENAMED_TARGETS {
+        directives = directives.replace(path, target);
+    }
     (directives, unknown)
 }
 
@@ -111,9 +123,11 @@ mod tests {
             ("warning", "warn"),
             ("Warning", "warn"),
             ("err", "error"),
-            ("debug, weft::dns = warning", "debug,weft::dns=warn"),
+            ("debug, weft::dns = warning", "debug,weft_dns=warn"),
             ("weft=debug", "weft=debug"),
-            ("weft::docker=debug", "weft::runtimes::docker=debug"),
+            ("weft::docker=debug", "weft_containers::docker=debug"),
+            ("weft::runtimes::cni=debug", "weft_containers::cni=debug"),
+            ("weft_runtime::join=trace", "weft_transport::join=trace"),
         ] {
             let expected = format!("{DEFAULT},{expected}");
             assert_eq!(directives(log), (expected, None), "{log}");

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use crate::daemon::may_block;
+use weft_daemon::may_block;
 
 /// Limit of waiting lines. Further ones are dropped, and their number is logged.
 const LINES_MAX: usize = 1_024;

@@ -13,6 +13,11 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     task::JoinSet,
 };
+use weft_api::client::Client;
+use weft_daemon::{
+    self as daemon, ExitReason, StartedNode,
+    config::{Config, HostDefaults},
+};
 
 use self::{notify::SystemdNotifier, watchdog::Watchdog};
 use super::{
@@ -20,11 +25,7 @@ use super::{
     daemon_process::Supervisor,
     error::CliError,
     output::Output,
-};
-use crate::{
-    api::client::Client,
-    config::{Config, HostDefaults},
-    daemon::{self, ExitReason, StartedNode},
+    secret_file::check_token_file,
 };
 
 pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
@@ -33,7 +34,13 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let leaves = args.leave_on_terminate;
     let is_requested =
         leaves || ((may_found || !args.join.is_empty()) && Supervisor::find().is_none());
-    let config = Config::resolve(args.layer(global).with_file(file.as_deref(), &host)?, &host)?;
+    let settings = args.settings(global).with_file(file.as_deref(), &host)?;
+    let config = Config::resolve(settings.layer, &host)?;
+    let publish_ports = settings.publish_ports.unwrap_or_default();
+    let written_token = config.token_file.as_deref().filter(|_| may_found);
+    if let Some(path) = written_token {
+        check_token_file(path)?;
+    }
     let log = log::start(&config)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -49,7 +56,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let notify = SystemdNotifier::from_environment();
     let watchdog = Watchdog::start()?;
 
-    let start = daemon::start(&config, may_found, is_requested);
+    let start = daemon::start(&config, publish_ports, may_found, is_requested);
     let (mut daemon, is_new) = tokio::select! {
         started = start => started?,
         why = &mut stopped => {
@@ -64,7 +71,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
         let client = Client::new(config.socket.clone());
         tasks.spawn(first_start::describe(client, output, may_found));
     }
-    if let Some(path) = config.token_file.as_deref().filter(|_| may_found) {
+    if let Some(path) = written_token {
         daemon.offer_token(path);
     }
 
