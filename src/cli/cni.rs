@@ -13,14 +13,12 @@ use std::{
 use anyhow::Context;
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
+use weft_api::client::Client;
+use weft_containers::{cni, podman};
+use weft_core::model::Name;
+use weft_daemon::config::{HostDefaults, read_text};
 
 use super::{args::CniCommand, error::CliError, output::Output};
-use crate::{
-    api::client::Client,
-    config::{HostDefaults, read_text},
-    core::model::Name,
-    runtimes::{cni, podman},
-};
 
 /// Bridge of the uplinks on the host. The containers of all networks share it.
 const BRIDGE: &str = "weft-uplink";

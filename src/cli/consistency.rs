@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use weft_api::{
+    client::Client,
+    http::types::{Code, Failure},
+};
+
 use super::{
     error::CliError,
     output::{Output, print_error},
-};
-use crate::api::{
-    client::Client,
-    http::types::{Code, Failure},
 };
 
 /// Maximum time for this node to apply all committed changes.

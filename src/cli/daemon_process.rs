@@ -4,8 +4,7 @@
 use std::{fs, time::Duration};
 
 use tokio::time::{Instant, sleep};
-
-use crate::api::client::Client;
+use weft_api::client::Client;
 
 /// Maximum time for a daemon to end after it has left: slightly more than the time limit of its own shutdown.
 const ENDED_WITHIN: Duration = Duration::from_secs(20);

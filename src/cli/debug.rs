@@ -1,6 +1,20 @@
 //! `weft debug`.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
+
+use weft_api::{
+    client::{Client, ClientError},
+    http::{
+        Exit,
+        dataplane::{KernelObject, NetworkDataplane},
+        diagnosis::Verification,
+        members::MembershipSettings,
+        types::{Code, Failure},
+    },
+};
+use weft_core::model::Name;
+use weft_daemon::{namespaces, remove_stale_names};
+use weft_dataplane::{Dataplane as _, Kernel, Missing};
 
 use super::{
     args::DebugCommand,
@@ -9,21 +23,6 @@ use super::{
     output::{Listing, Output, Tone},
     status_all::show_silent,
     transitions,
-};
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::{
-            Exit,
-            dataplane::{KernelObject, NetworkDataplane},
-            diagnosis::Verification,
-            members::MembershipSettings,
-            types::{Code, Failure},
-        },
-    },
-    core::model::Name,
-    daemon::{namespaces, remove_stale_names},
-    dataplane::{Dataplane as _, Kernel, Missing},
 };
 
 pub(super) async fn run(
@@ -98,7 +97,7 @@ async fn clean(client: &Client, output: Output) -> Result<(), CliError> {
     let place = namespaces(client.socket());
     let left = Kernel::left(&place);
     let kernel = open(&place).await?;
-    let cleaned = kernel.keep_only(&BTreeSet::new()).await;
+    let cleaned = kernel.clear().await;
     cleaned.map_err(anyhow::Error::from)?;
     Kernel::disconnect_stale_taps().await;
     remove_stale_names(client.socket()).await;
@@ -219,14 +218,13 @@ fn show_membership(membership: &MembershipSettings) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{
-        api::http::dataplane::{KernelObjectKind, LastReconciliation},
-        core::{
-            membership::{MembershipConfig, TUNABLES},
-            model::NetworkId,
-        },
+    use weft_api::http::dataplane::{KernelObjectKind, LastReconciliation};
+    use weft_core::{
+        membership::{MembershipConfig, TUNABLES},
+        model::NetworkId,
     };
+
+    use super::*;
 
     #[test]
     fn differences_are_shown_with_the_desired_state() {

@@ -1,4 +1,4 @@
-//! `weft docker setup`: adds Weft's DNS server to the configuration of the Docker engine.
+//! `weft docker setup` (deprecated): adds Weft's DNS server to the configuration of the Docker engine.
 
 use std::{
     fmt,
@@ -15,15 +15,19 @@ use serde::{
     de::{MapAccess, Visitor},
 };
 use serde_json::{Value, json};
+use weft_daemon::config::{DnsListen, Layer, SYSTEM_FILE, docker_settings, read_text};
+use weft_dns::second_resolver;
 
-use super::{args::DockerCommand, error::CliError, output::Output};
-use crate::{
-    config::{DnsListen, Layer, SYSTEM_FILE, docker_settings, read_text},
-    dns::second_resolver,
+use super::{
+    args::DockerCommand,
+    error::CliError,
+    output::{Output, print_notice},
 };
 
 /// The setting with the DNS servers of containers.
 const DNS: &str = "dns";
+
+const DEPRECATED: &str = "warning: `weft docker setup` is deprecated: containers resolve names without it on Linux 5.12 or later; on an older kernel, set `dns` in the engine's daemon.json";
 
 /// Result of the command.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -43,6 +47,10 @@ pub(super) fn run(output: Output, command: DockerCommand) -> Result<(), CliError
         revert,
         yes,
     } = command;
+    // With `--json`, standard error has only the error object.
+    if !output.is_json() {
+        print_notice(DEPRECATED);
+    }
     let file = file.unwrap_or_else(docker_settings);
     let changed = if revert {
         restore(&file, yes)?

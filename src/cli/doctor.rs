@@ -3,27 +3,27 @@
 use std::{net::IpAddr, path::Path, time::Duration};
 
 use futures_util::future::OptionFuture;
+use weft_api::{
+    client::{Client, ClientError},
+    http::Exit,
+};
+use weft_containers::docker::engine;
+use weft_controller::{HostSetup, check_host, engine_findings, kernel_finding, port_users};
+use weft_core::{
+    diagnosis::{Check, Diagnosis, Finding, Severity, label},
+    model::{Port, PortProtocol, printable},
+    overlay::TunnelSettings,
+};
+use weft_daemon::{
+    config::{Config, HostDefaults, Layer, is_docker_expected},
+    default_source,
+};
+use weft_dataplane::Kernel;
+use weft_store::FILE_NAME;
 
 use super::{
     error::CliError,
     output::{Output, Tone},
-};
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::Exit,
-    },
-    config::{Config, HostDefaults, Layer, is_docker_expected},
-    controller::{HostSetup, check_host, engine_findings, kernel_finding, port_users},
-    core::{
-        diagnosis::{Check, Diagnosis, Finding, Severity, label},
-        model::{Port, PortProtocol, printable},
-        overlay::TunnelSettings,
-    },
-    daemon::default_source,
-    dataplane::Kernel,
-    runtimes::docker::engine,
-    store::FILE_NAME,
 };
 
 /// Time limit for the answers of the Docker engine.

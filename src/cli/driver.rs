@@ -1,16 +1,15 @@
 //! `weft driver`.
 
+use weft_api::{
+    client::Client,
+    http::types::{Driver, Scope},
+};
+use weft_core::model::{Name, driver_name};
+
 use super::{
     args::DriverCommand,
     error::CliError,
     output::{Listing, Output, Tone},
-};
-use crate::{
-    api::{
-        client::Client,
-        http::types::{Driver, Scope},
-    },
-    core::model::{Name, driver_name},
 };
 
 pub(super) async fn run(
@@ -93,8 +92,9 @@ fn show_detail(drivers: &[Driver]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_api::http::types::DriverKind;
+
     use super::*;
-    use crate::api::http::types::DriverKind;
 
     #[test]
     fn driver_list_shows_all_kinds_with_origin_scope_capability_and_networks() {

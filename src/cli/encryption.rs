@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 
 use indicatif::DecimalBytes;
+use weft_api::http::encryption::{EncryptionPeer, EncryptionStatus};
 
 use super::output::Tone;
-use crate::api::http::encryption::{EncryptionPeer, EncryptionStatus};
 
 /// Maximum number of peers in the text: those with the oldest handshakes.
 const PEERS_MAX: usize = 10;

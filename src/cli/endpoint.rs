@@ -5,6 +5,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use weft_api::{
+    client::{Client, ClientError},
+    http::types::{
+        Blob, CreateEndpoint, Endpoint, EndpointDetail, EndpointState, JoinQuery, LaggingMember,
+    },
+};
+use weft_core::model::{Family, Name, driver_name};
+
 use super::{
     args::{EndpointCommand, EndpointName, EndpointNames, SandboxArgs},
     debug,
@@ -13,15 +21,6 @@ use super::{
     output::{Listing, Output, Tone},
     service::drain,
     several::{for_each, print_ids, with_full_id},
-};
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::types::{
-            Blob, CreateEndpoint, Endpoint, EndpointDetail, EndpointState, JoinQuery, LaggingMember,
-        },
-    },
-    core::model::{Family, Name, driver_name},
 };
 
 pub(super) async fn run(

@@ -2,19 +2,17 @@
 
 use std::io;
 
-use crate::{
-    api::{
-        client::ClientError,
-        http::{
-            Exit,
-            types::{Code, ErrorBody, Failure},
-        },
+use weft_api::{
+    client::ClientError,
+    http::{
+        Exit,
+        types::{Code, ErrorBody, Failure},
     },
-    config::ConfigError,
-    core::model::printable,
-    daemon::DaemonError,
-    store::StoreError,
 };
+use weft_core::model::printable;
+use weft_daemon::{DaemonError, config::ConfigError};
+use weft_lab::LabError;
+use weft_store::StoreError;
 
 /// `EX_CONFIG` (sysexits(3)); systemd shows it as `CONFIG`.
 const CONFIG: u8 = 78;
@@ -133,6 +131,18 @@ impl From<DaemonError> for CliError {
     }
 }
 
+impl From<LabError> for CliError {
+    fn from(error: LabError) -> Self {
+        match error {
+            LabError::Client(error) => Self::Client(error),
+            LabError::Usage(message) => Self::Usage(message),
+            LabError::Output(error) => Self::Output(error),
+            LabError::Failed(error) => Self::Failed(error),
+            LabError::Reported => Self::Reported(Exit::Failed),
+        }
+    }
+}
+
 impl From<StoreError> for CliError {
     fn from(error: StoreError) -> Self {
         DaemonError::from(error).into()
@@ -166,8 +176,9 @@ fn as_json(failure: &Failure) -> serde_json::Value {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::model::NodeId;
+
     use super::*;
-    use crate::core::model::NodeId;
 
     fn no_daemon() -> CliError {
         CliError::Client(ClientError::NoDaemon {

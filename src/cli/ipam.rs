@@ -1,17 +1,18 @@
 //! `weft ipam`.
 
-use super::{
-    args::IpamCommand,
-    consistency,
-    error::CliError,
-    output::{Listing, Output, Tone},
-};
-use crate::api::{
+use weft_api::{
     client::Client,
     http::{
         ipam::Pool,
         pools::{PoolInUse, SetPools},
     },
+};
+
+use super::{
+    args::IpamCommand,
+    consistency,
+    error::CliError,
+    output::{Listing, Output, Tone},
 };
 
 /// Percentage of addresses in use from which a subnet is shown as full.
@@ -122,8 +123,9 @@ fn show(pools: &[Pool]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::model::{Name, NetworkId, Prefix};
+
     use super::*;
-    use crate::core::model::{Name, NetworkId, Prefix};
 
     #[test]
     fn subnet_state_is_low_from_80_and_full_from_100_percent() {

@@ -2,16 +2,12 @@
 //! `compose`, `chaos`, `sim`, `version`, `man` and `completion` are clients of the control API.
 
 mod args;
-mod bench;
 mod bundle;
-mod chaos;
 mod cluster;
 mod cni;
-mod compose;
 mod consistency;
 mod daemon_process;
 mod debug;
-mod demo;
 mod docker;
 mod doctor;
 mod driver;
@@ -20,15 +16,14 @@ mod endpoint;
 mod error;
 mod init;
 mod ipam;
-mod local;
+mod lab;
 mod members;
 mod network;
-mod output;
 mod plugin;
 mod prune;
+mod secret_file;
 mod service;
 mod several;
-mod sim;
 mod status;
 mod status_all;
 mod table;
@@ -41,6 +36,12 @@ mod web;
 use std::{io, path::PathBuf, process::ExitCode};
 
 use clap::CommandFactory;
+use weft_api::client::Client;
+use weft_containers::podman_health as podman;
+use weft_daemon::config::HostDefaults;
+use weft_dns as dns;
+use weft_lab::{chaos, local, sim};
+use weft_output as output;
 
 use self::{
     args::{Args, Command},
@@ -48,7 +49,6 @@ use self::{
     error::CliError,
     output::Output,
 };
-use crate::{api::client::Client, config::HostDefaults, dns, runtimes::podman_health as podman};
 
 /// Maximum number of threads for blocking operations; further operations wait. The data file has one writer at a time and each
 /// thread has its own heap, so a low limit saves memory. Above one, reads need not wait for all writes while the disk is slow.
@@ -158,14 +158,14 @@ async fn dispatch(
         Command::Debug(command) => debug::run(&client(), output, command).await,
         // It has a progress bar.
         Command::Bench(command) => {
-            bench::run(&client().with_wait_notice(None), output, command).await
+            lab::bench(&client().with_wait_notice(None), output, command).await
         }
-        Command::Sim(args) => sim::run(args, output).await,
+        Command::Sim(args) => Ok(sim::run(args.into(), output).await?),
         Command::Demo { nodes, keep, web } => {
-            demo::run(output, nodes, keep, web, program?, isolated).await
+            lab::demo(output, nodes, keep, web, program?, isolated).await
         }
-        Command::Compose(command) => compose::run(output, command, &program?).await,
-        Command::Chaos(args) => chaos::run(output, args, program?, isolated).await,
+        Command::Compose(command) => lab::compose(output, command, &program?).await,
+        Command::Chaos(args) => Ok(chaos::run(output, args.into(), program?, isolated).await?),
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             let value = serde_json::json!({ "version": version, "commit": commit });

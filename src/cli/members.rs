@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
+use weft_api::{
+    client::{Client, ClientError},
+    http::types::{Member, MemberState},
+};
+use weft_core::model::{LabelChange, Labels, Name, UnixMillis};
+use weft_transport::clock;
+
 use super::{
     error::CliError,
     output::{Listing, Output, Tone},
     status::show_duration,
-};
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::types::{Member, MemberState},
-    },
-    core::model::{LabelChange, Labels, Name, UnixMillis},
-    runtime::clock,
 };
 
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), CliError> {
@@ -148,14 +147,13 @@ pub(super) fn show_rtt(micros: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{
-        api::http::{
-            members::ProbeHealth,
-            transitions::{MemberEventCause, MemberEventKind, Transition},
-        },
-        core::model::NodeId,
+    use weft_api::http::{
+        members::ProbeHealth,
+        transitions::{MemberEventCause, MemberEventKind, Transition},
     };
+    use weft_core::model::NodeId;
+
+    use super::*;
 
     #[test]
     fn members_table_shows_latency_role_and_reporting_node() {

@@ -2,6 +2,20 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use weft_api::{
+    client::Client,
+    http::types::{
+        Applied, Code, CreateIpam, CreateNetwork, CreateSubnet, Failure, LaggingMember,
+        ListedNetwork, Network, NetworkDetail, OutdatedNode, Setup, SyncState, UpdateNetwork,
+        UpdatedNetwork,
+    },
+};
+use weft_core::{
+    model::{INTERNAL_OPTION, Prefix, Subnet, Vni, driver_name, printable},
+    overlay::set_encrypted,
+    services::{hosts::HOSTS_OPTION, labels::LABELS_OPTION},
+};
+
 use super::{
     args::NetworkCommand,
     consistency,
@@ -11,21 +25,6 @@ use super::{
     output::{Listing, Output, Tone, print_notice},
     prune::prune,
     several::{for_each, print_ids},
-};
-use crate::{
-    api::{
-        client::Client,
-        http::types::{
-            Applied, Code, CreateIpam, CreateNetwork, CreateSubnet, Failure, LaggingMember,
-            ListedNetwork, Network, NetworkDetail, OutdatedNode, Setup, SyncState, UpdateNetwork,
-            UpdatedNetwork,
-        },
-    },
-    core::services::{hosts::HOSTS_OPTION, labels::LABELS_OPTION},
-    core::{
-        model::{INTERNAL_OPTION, Prefix, Subnet, Vni, driver_name, printable},
-        overlay::set_encrypted,
-    },
 };
 
 pub(super) async fn run(
@@ -441,11 +440,10 @@ fn show_detail(detail: &NetworkDetail) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_api::http::types::LogPosition;
+    use weft_core::model::{Generation, Name, NetworkId, NodeId};
+
     use super::*;
-    use crate::{
-        api::http::types::LogPosition,
-        core::model::{Generation, Name, NetworkId, NodeId},
-    };
 
     #[test]
     fn gateway_is_assigned_to_its_subnet() {

@@ -1,13 +1,14 @@
 //! `weft plugin`.
 
+use weft_api::{
+    client::Client,
+    http::types::{PluginInfo, PluginState},
+};
+
 use super::{
     args::PluginCommand,
     error::CliError,
     output::{Listing, Output, Tone},
-};
-use crate::api::{
-    client::Client,
-    http::types::{PluginInfo, PluginState},
 };
 
 pub(super) async fn run(

@@ -3,18 +3,16 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use weft_api::{
+    client::{Client, ClientError},
+    http::{
+        members::MemberState,
+        types::{Code, Failure, SyncState},
+    },
+};
+use weft_core::model::Name;
 
 use super::{error::CliError, output::Output};
-use crate::{
-    api::{
-        client::{Client, ClientError},
-        http::{
-            members::MemberState,
-            types::{Code, Failure, SyncState},
-        },
-    },
-    core::model::Name,
-};
 
 /// How long this node waits for the networks, and for the endpoints of each one.
 const SYNCED_WITHIN: Duration = Duration::from_secs(5);

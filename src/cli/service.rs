@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use weft_api::{
+    client::Client,
+    http::{
+        services::{CreateService, JoinHost, JoinedHost, Service, ServiceBackend, UpdateEndpoint},
+        types::{Code, Endpoint, Failure},
+    },
+};
+
 use super::{
     args::{HostCommand, ServiceCommand, ServiceNames},
     error::CliError,
     network::check_replicated,
     output::{Listing, Output, Tone},
     several::for_each,
-};
-use crate::api::{
-    client::Client,
-    http::{
-        services::{CreateService, JoinHost, JoinedHost, Service, ServiceBackend, UpdateEndpoint},
-        types::{Code, Endpoint, Failure},
-    },
 };
 
 pub(super) async fn run(
@@ -50,6 +51,13 @@ pub(super) async fn run(
         ServiceCommand::Inspect(ServiceNames { network, services }) => {
             for_each(output, services, async |name| {
                 Ok(output.answer(&client.service(&network, name).await?, show_detail)?)
+            })
+            .await
+        }
+        ServiceCommand::Retry(ServiceNames { network, services }) => {
+            for_each(output, services, async |name| {
+                let service = client.service_retry(&network, name).await?;
+                Ok(output.answer(&service, |service| show(std::slice::from_ref(service)))?)
             })
             .await
         }

@@ -1,17 +1,17 @@
 //! Commands that accept several objects, and shortened ids.
 
 use serde::Serialize;
-
-use super::{
-    error::CliError,
-    output::{Output, print_error},
-};
-use crate::api::{
+use weft_api::{
     client::ClientError,
     http::{
         Exit,
         types::{Code, Failure},
     },
+};
+
+use super::{
+    error::CliError,
+    output::{Output, print_error},
 };
 
 /// Least number of digits of a shortened id.

@@ -2,26 +2,25 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use weft_api::{
+    client::Client,
+    http::{
+        Exit,
+        cluster::{Voter, VoterRole, Voters, WaitCondition},
+        types::{
+            Certificate, ClockStatus, DataplaneReadiness, DataplaneStatus, DockerEngine, Left,
+            Member, MemberCounts, NameMethod, RaftSummary, Status, SyncState,
+        },
+    },
+};
+use weft_core::model::{Name, NodeId};
+
 use super::{
     cluster::waits,
     daemon_process::DaemonProcess,
     encryption::show_encryption,
     error::CliError,
     output::{Output, Tone},
-};
-use crate::{
-    api::{
-        client::Client,
-        http::{
-            Exit,
-            cluster::{Voter, VoterRole, Voters, WaitCondition},
-            types::{
-                Certificate, ClockStatus, DataplaneReadiness, DataplaneStatus, DockerEngine, Left,
-                Member, MemberCounts, NameMethod, RaftSummary, Status, SyncState,
-            },
-        },
-    },
-    core::model::{Name, NodeId},
 };
 
 /// Time limit for the answer of the leader.

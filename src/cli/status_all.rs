@@ -2,21 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use weft_api::{client::Client, http::Exit};
+use weft_core::{
+    diagnosis::{
+        Severity,
+        cluster::{ClusterStatus, SilentMember},
+        list,
+    },
+    model::printable,
+};
+
 use super::{
     doctor::show_finding,
     error::CliError,
     output::{Listing, Output, Tone},
-};
-use crate::{
-    api::{client::Client, http::Exit},
-    core::{
-        diagnosis::{
-            Severity,
-            cluster::{ClusterStatus, SilentMember},
-            list,
-        },
-        model::printable,
-    },
 };
 
 /// Maximum number of tunnels in the table. With more, only their number is shown.

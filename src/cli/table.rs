@@ -4,6 +4,15 @@ use std::io::Read;
 
 use serde::Serialize;
 use tokio::time::Instant;
+use weft_api::{
+    client::Client,
+    http::types::{
+        Blob, Change, ChangeKind, Encoding, Entry, PutEntry, PutMode, SyncState, Table, WatchEvent,
+        WatchQuery,
+    },
+};
+use weft_core::model::{NodeId, TableName, Value};
+use weft_transport::clock;
 
 use super::{
     args::{TableCommand, TableKey, WaitArgs},
@@ -12,17 +21,6 @@ use super::{
     output::{Listing, Output, Tone},
     status::NodeNames,
     transitions::show_time,
-};
-use crate::{
-    api::{
-        client::Client,
-        http::types::{
-            Blob, Change, ChangeKind, Encoding, Entry, PutEntry, PutMode, SyncState, Table,
-            WatchEvent, WatchQuery,
-        },
-    },
-    core::model::{NodeId, TableName, Value},
-    runtime::clock,
 };
 
 /// Maximum length of a value in a table, in characters.
@@ -337,8 +335,9 @@ fn show(blob: &Blob) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::model::NetworkId;
+
     use super::*;
-    use crate::core::model::NetworkId;
 
     #[test]
     fn long_or_binary_value_is_shown_on_one_short_line() {

@@ -1,19 +1,18 @@
 //! `weft trace`.
 
+use weft_api::{
+    client::Client,
+    http::{
+        Exit,
+        diagnosis::{StepResult, Trace, TraceQuery},
+    },
+};
+use weft_core::{diagnosis::label, model::printable};
+
 use super::{
     args::TraceArgs,
     error::CliError,
     output::{Output, Tone},
-};
-use crate::{
-    api::{
-        client::Client,
-        http::{
-            Exit,
-            diagnosis::{StepResult, Trace, TraceQuery},
-        },
-    },
-    core::{diagnosis::label, model::printable},
 };
 
 pub(super) async fn run(client: &Client, output: Output, args: TraceArgs) -> Result<(), CliError> {

@@ -1,6 +1,16 @@
 //! `weft members --watch` and `weft debug member`: state changes of members, with their causes.
 
 use tokio::signal::unix::{SignalKind, signal};
+use weft_api::{
+    client::Client,
+    http::{
+        members::MemberDetail,
+        transitions::{MemberEvent, MemberEventCause, MemberEventKind, Transition},
+        types::Member,
+    },
+};
+use weft_core::model::{Name, UnixMillis};
+use weft_transport::clock;
 
 use super::{
     error::CliError,
@@ -8,18 +18,6 @@ use super::{
     output::{Listing, Output, Tone},
     several::with_full_id,
     status::show_duration,
-};
-use crate::{
-    api::{
-        client::Client,
-        http::{
-            members::MemberDetail,
-            transitions::{MemberEvent, MemberEventCause, MemberEventKind, Transition},
-            types::Member,
-        },
-    },
-    core::model::{Name, UnixMillis},
-    runtime::clock,
 };
 
 /// Prints state changes of members until ctrl-C.
@@ -235,11 +233,10 @@ fn show_answers(member: &Member) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_api::http::{members::ProbeHealth, types::MemberState};
+    use weft_core::model::{Labels, NodeId};
+
     use super::*;
-    use crate::{
-        api::http::{members::ProbeHealth, types::MemberState},
-        core::model::{Labels, NodeId},
-    };
 
     fn transition(what: MemberEventKind, why: MemberEventCause) -> Transition {
         Transition {

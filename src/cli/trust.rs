@@ -1,5 +1,14 @@
 //! `weft keys` and `weft node`.
 
+use weft_api::{
+    client::Client,
+    http::{
+        trust::{KeyRotationReport, Keys, RemovedMember},
+        types::Member,
+    },
+};
+use weft_core::model::Name;
+
 use super::{
     args::{KeysCommand, NodeCommand},
     error::CliError,
@@ -8,16 +17,6 @@ use super::{
     several::{for_each, print_ids, with_full_id},
     status::show_certificate,
     transitions,
-};
-use crate::{
-    api::{
-        client::Client,
-        http::{
-            trust::{KeyRotationReport, Keys, RemovedMember},
-            types::Member,
-        },
-    },
-    core::model::Name,
 };
 
 pub(super) async fn keys(

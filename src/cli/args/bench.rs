@@ -7,7 +7,7 @@ use clap::Subcommand;
 use super::{sim::percent, wait::span};
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum BenchCommand {
+pub(crate) enum BenchCommand {
     /// Measure the time from the write of an entry until the other nodes have it
     #[command(after_help = "\
 The run uses a network of its own, weft-bench, and removes it, also after ctrl-C or a crash. Each node records when the \
@@ -70,32 +70,32 @@ Examples:
 
 /// Options of every run.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct BenchRunArgs {
+pub(crate) struct BenchRunArgs {
     /// Let all nodes make the changes in turn, not only this one
     #[arg(long)]
-    pub(in crate::cli) all_nodes: bool,
+    pub(crate) all_nodes: bool,
     /// How long to wait for the last change, at most 60s
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = span)]
-    pub(in crate::cli) timeout: Duration,
+    pub(crate) timeout: Duration,
     #[command(flatten)]
-    pub(in crate::cli) report: BenchReportArgs,
+    pub(crate) report: BenchReportArgs,
 }
 
 /// Options for the output.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct BenchReportArgs {
+pub(crate) struct BenchReportArgs {
     /// Write a report with figures, as one HTML file
     #[arg(long, value_name = "FILE")]
-    pub(in crate::cli) report: Option<PathBuf>,
+    pub(crate) report: Option<PathBuf>,
     /// Compare with a result that was saved with --json
     #[arg(long, value_name = "FILE")]
-    pub(in crate::cli) compare: Option<PathBuf>,
+    pub(crate) compare: Option<PathBuf>,
 }
 
 /// The option for a prediction.
 #[derive(Debug, Default, clap::Args)]
-pub(in crate::cli) struct SimulateArgs {
+pub(crate) struct SimulateArgs {
     /// Also show the prediction of `weft sim` for the same size, optionally with packet loss in percent: --simulate=30
     #[arg(long, value_name = "LOSS", num_args = 0..=1, require_equals = true, default_missing_value = "0", value_parser = percent)]
-    pub(in crate::cli) simulate: Option<f64>,
+    pub(crate) simulate: Option<f64>,
 }

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use crate::cli::chaos::parse_time;
+use weft_lab::chaos::parse_time;
 
 pub(super) const EXAMPLES: &str = "\
 Clients write entries, create networks and endpoints, and send pings. After each round of faults the cluster must recover, all \
@@ -17,41 +17,41 @@ Examples:
   weft chaos --scenario loss -- weft bench convergence     run a command during the faults";
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ChaosArgs {
+pub(crate) struct ChaosArgs {
     /// Number of nodes to start on this machine
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=200))]
-    pub(in crate::cli) nodes: u8,
+    pub(crate) nodes: u8,
     /// Use the running Compose cluster instead; needs root [default: $COMPOSE_PROJECT_NAME, or the only one]
     #[arg(long, value_name = "PROJECT", conflicts_with = "nodes")]
-    pub(in crate::cli) compose: Option<Option<String>>,
+    pub(crate) compose: Option<Option<String>>,
     /// The faults: a TOML file, or one of the examples loss, leader and wan [default: random faults]
     #[arg(long, value_name = "FILE", conflicts_with_all = ["rounds", "duration", "longest"])]
-    pub(in crate::cli) scenario: Option<PathBuf>,
+    pub(crate) scenario: Option<PathBuf>,
     /// Seed of the faults and of the clients [default: a random one]
     #[arg(long)]
-    pub(in crate::cli) seed: Option<u64>,
+    pub(crate) seed: Option<u64>,
     /// Number of rounds, each with up to three random faults
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub(in crate::cli) rounds: u32,
+    pub(crate) rounds: u32,
     /// Begin new rounds for this time instead
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "rounds")]
-    pub(in crate::cli) duration: Option<Duration>,
+    pub(crate) duration: Option<Duration>,
     /// After the last round, continue until the clients have made this number of calls about networks and endpoints
     #[arg(long, default_value_t = 0, value_name = "N")]
-    pub(in crate::cli) calls: u64,
+    pub(crate) calls: u64,
     /// Maximum length of a random fault
     #[arg(long, value_name = "TIME", default_value = "8s", value_parser = parse_time)]
-    pub(in crate::cli) longest: Duration,
+    pub(crate) longest: Duration,
     /// Time that replicas and traffic have to become correct after the recovery of the nodes
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_time)]
-    pub(in crate::cli) converge_within: Duration,
+    pub(crate) converge_within: Duration,
     /// Write a report with a time line, as one HTML file
     #[arg(long, value_name = "FILE")]
-    pub(in crate::cli) report: Option<PathBuf>,
+    pub(crate) report: Option<PathBuf>,
     /// Write each call about networks and endpoints with its result, as one JSON object per line
     #[arg(long, value_name = "FILE")]
-    pub(in crate::cli) history: Option<PathBuf>,
+    pub(crate) history: Option<PathBuf>,
     /// Run this command instead of the clients, with WEFT_SOCKET set. The faults of each round last until it ends
     #[arg(last = true, value_name = "COMMAND")]
-    pub(in crate::cli) command: Vec<OsString>,
+    pub(crate) command: Vec<OsString>,
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// List the voters, the reason for each node's role, and pending changes
     #[command(
         visible_alias = "ls",
@@ -20,6 +20,9 @@ Examples:
     )]
     Voters,
     /// Show the CA that signs the nodes' certificates, and the progress of a rotation
+    #[command(after_help = "\
+Examples:
+  weft cluster authority")]
     Authority,
     /// Replace the CA that signs the nodes' certificates, while the cluster runs
     #[command(after_help = "\
@@ -45,7 +48,7 @@ of the CA: store it as a secret. Make a new backup after `weft cluster rotate-ca
 Examples:
   weft cluster backup /root/weft.backup")]
     Backup {
-        /// The file; it is replaced if it exists
+        /// The file, or - for standard output. Only an earlier backup or an empty file is replaced
         file: PathBuf,
     },
     /// Create the only voter from a backup, after the data of all voters was lost
@@ -59,7 +62,7 @@ Examples:
   weft cluster restore /root/weft.backup
   weft cluster restore /root/weft.backup --yes")]
     Restore {
-        /// The file that `weft cluster backup` wrote
+        /// The file that `weft cluster backup` wrote, or - for standard input
         file: PathBuf,
         #[command(flatten)]
         recovery: RecoveryArgs,
@@ -80,7 +83,7 @@ Examples:
 }
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct RecoveryArgs {
+pub(crate) struct RecoveryArgs {
     /// Data directory of the node [default: /var/lib/weft; if you are not root, ~/.local/state/weft]
     #[arg(
         long,
@@ -88,14 +91,14 @@ pub(in crate::cli) struct RecoveryArgs {
         hide_env_values = true,
         value_name = "DIR"
     )]
-    pub(in crate::cli) data_dir: Option<PathBuf>,
+    pub(crate) data_dir: Option<PathBuf>,
     /// Read the data directory from this TOML file [default: /etc/weft.toml]
     #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
-    pub(in crate::cli) config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// A surviving voter, by name or id, that stays a member (repeatable)
     #[arg(long, value_name = "NODE")]
-    pub(in crate::cli) keep: Vec<String>,
+    pub(crate) keep: Vec<String>,
     /// Apply the changes; without it they are only printed
     #[arg(long)]
-    pub(in crate::cli) yes: bool,
+    pub(crate) yes: bool,
 }

@@ -4,11 +4,10 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use ipnet::Ipv4Net;
-
-use crate::core::model::Name;
+use weft_core::model::Name;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum CniCommand {
+pub(crate) enum CniCommand {
     /// Write a CNI configuration for a network, and link this program into the runtime's plugin directory
     #[command(after_help = "\
 Containers get an interface in the network, and an uplink with the default route and published ports. The uplink needs \

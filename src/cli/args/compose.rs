@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum ComposeCommand {
+pub(crate) enum ComposeCommand {
     /// Build a Docker image from this program, without a registry
     #[command(after_help = "\
 Examples:
@@ -28,7 +28,7 @@ Examples:
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ImageArgs {
+pub(crate) struct ImageArgs {
     /// Name of the image
     #[arg(
         long,
@@ -37,5 +37,5 @@ pub(in crate::cli) struct ImageArgs {
         default_value = "weft",
         value_name = "NAME"
     )]
-    pub(in crate::cli) tag: String,
+    pub(crate) tag: String,
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum DebugCommand {
+pub(crate) enum DebugCommand {
     /// Compare the desired with the actual kernel state of this node; exit 1 if they differ
     #[command(after_help = "\
 Shows links, gateway addresses, forwarding entries, neighbours and nftables sets of the networks on this node, as the daemon \
@@ -27,10 +27,17 @@ Examples:
         clean: bool,
     },
     /// Compare the replicas and the kernels of all nodes; exit 1 if they differ, 6 if a member does not answer
+    #[command(after_help = "\
+Examples:
+  weft debug verify")]
     Verify,
-    /// Write an archive for a bug report, without keys, tokens, and the entries of users' tables
+    /// Write an archive for a bug report, without keys, tokens, users' tables, and the values of options and labels
+    #[command(after_help = "\
+Examples:
+  weft debug bundle
+  weft debug bundle report.tar.gz")]
     Bundle {
-        /// The new file [default: weft-bundle-TIME.tar.gz]
+        /// The new file, or - for standard output [default: weft-bundle-TIME.tar.gz]
         file: Option<PathBuf>,
     },
     /// Show a member and the history of its state, as recorded by this node
@@ -48,6 +55,9 @@ Examples:
     /// Show the settings of failure detection, with their limits
     #[command(after_help = "\
 Change a setting with `weft up --membership NAME=VALUE`, or in the table [membership] of the configuration file. All nodes of a \
-cluster should have the same values.")]
+cluster should have the same values.
+
+Examples:
+  weft debug membership")]
     Membership,
 }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
-use crate::core::model::Port;
+use weft_core::model::Port;
 
 pub(super) const TRACE_EXAMPLES: &str = "\
 Works on any node. A container is NAME[.NETWORK][@NODE], an alias, the id of its endpoint, or its address. With a TCP port, the \
@@ -14,22 +14,22 @@ Examples:
   weft trace web dns --port 53/udp";
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct TraceArgs {
+pub(crate) struct TraceArgs {
     /// The container that connects
-    pub(in crate::cli) source: String,
+    pub(crate) source: String,
     /// The container or service that it connects to
-    pub(in crate::cli) destination: String,
+    pub(crate) destination: String,
     /// The port of the destination
     #[arg(long, value_name = "PORT[/udp]")]
-    pub(in crate::cli) port: Option<Port>,
+    pub(crate) port: Option<Port>,
 }
 
 #[derive(Debug, Default, clap::Args)]
-pub(in crate::cli) struct WebArgs {
+pub(crate) struct WebArgs {
     /// A loopback address to listen on [default: 127.0.0.1, with a free port]
     #[arg(long, value_name = "IP:PORT")]
-    pub(in crate::cli) listen: Option<SocketAddr>,
+    pub(crate) listen: Option<SocketAddr>,
     /// File with the token that the page needs [default: a random token, which is printed]
     #[arg(long, value_name = "FILE")]
-    pub(in crate::cli) token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<PathBuf>,
 }

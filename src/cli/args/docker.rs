@@ -3,14 +3,17 @@
 use std::{net::IpAddr, path::PathBuf};
 
 use clap::Subcommand;
+use weft_daemon::config::DnsListen;
 
 use super::trimmed;
-use crate::config::DnsListen;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum DockerCommand {
-    /// Make the containers of this host ask Weft for names: sets `dns` in the engine's configuration
+pub(crate) enum DockerCommand {
+    /// Deprecated: add Weft's DNS server to `dns` in the configuration of the Docker engine
     #[command(after_help = "\
+Containers resolve names without this command on Linux 5.12 or later. On an older kernel, set `dns` in the engine's daemon.json \
+yourself, as docs/dns.md describes.
+
 Without --yes the change is only shown. The other settings in the file are kept. Existing DNS servers stay in the list after \
 Weft's, and answer while the Weft daemon is stopped. Restart the engine to apply the change.
 

@@ -9,6 +9,7 @@ mod debug;
 mod diagnosis;
 mod docker;
 mod driver;
+mod groups;
 mod network;
 mod service;
 mod sim;
@@ -27,7 +28,7 @@ use clap::{
     },
 };
 
-pub(super) use bench::{BenchCommand, BenchReportArgs, SimulateArgs};
+pub(super) use bench::{BenchCommand, BenchReportArgs};
 pub(super) use chaos::ChaosArgs;
 pub(super) use cluster::{ClusterCommand, RecoveryArgs};
 pub(super) use cni::CniCommand;
@@ -45,17 +46,16 @@ pub(super) use table::{TableCommand, TableKey};
 pub(super) use trust::{KeysCommand, NodeCommand};
 pub(super) use wait::WaitArgs;
 
-use crate::{
-    api::http::pools::DefaultPool,
-    config::{
-        AdvertiseSetting, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen,
-        DnsTtl, DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat,
-        Profile, Resolver, SecretSetting, Seed, WireVersion, WireguardMode,
-    },
-    core::{
-        membership::TunableOverride,
-        model::{Label, Name},
-    },
+use weft_api::http::pools::DefaultPool;
+use weft_core::{
+    membership::TunableOverride,
+    model::{Label, Name},
+    services::ports::PortRanges,
+};
+use weft_daemon::config::{
+    AdvertiseSetting, AllowedSenders, CertificateLife, ContainerDns, DataplaneMode, DnsListen,
+    DnsTtl, DockerMode, HttpListen, KeepStaleFor, KeyRotation, Layer, Listen, LogFormat, Profile,
+    Resolver, SecretSetting, Seed, Settings, WireVersion, WireguardMode,
 };
 
 const STYLES: Styles = Styles::styled()
@@ -74,11 +74,10 @@ Examples:
   weft token                                  print the join token for new nodes
   weft up --join n1.example:9338 --token …    run another node
   weft network create app                     create a network
-  weft endpoint create app web --join         attach an endpoint to it, on this node
-  weft table watch app overlay_peers          follow the entries of a table
-  weft bench convergence                      measure how fast entries reach all nodes
-  weft sim --nodes 1000 --loss 5              simulate a larger cluster, in virtual time
-  weft chaos --nodes 5                        kill, pause and partition real nodes, and check the results
+  weft service create app web -p 8080:80      publish the containers `web` on every node
+  weft trace web db --port 5432               find out why a connection fails
+
+`weft help COMMAND` shows the options of a command, with examples.
 
 Exit codes:
   0  success
@@ -162,13 +161,21 @@ Examples:
     /// Leave the cluster permanently; the daemon deletes its state and stops
     #[command(after_help = "\
 The node's endpoints are removed from their networks, and the other nodes remove the node. The data directory then only \
-records that it has left: a restart does not join again, but `weft up --join` does.")]
+records that it has left: a restart does not join again, but `weft up --join` does.
+
+Examples:
+  weft leave
+  weft leave --force     this is the last node")]
     Leave {
         /// Leave even if this node is the last one, or the cluster cannot confirm the removal now
         #[arg(long)]
         force: bool,
     },
     /// Show the join token for new nodes
+    #[command(after_help = "\
+Examples:
+  weft token
+  weft token --rotate     the token may be known to others")]
     Token {
         /// Replace the token; the old one is rejected from then on
         #[arg(long)]
@@ -193,7 +200,11 @@ Examples:
     /// Check this host, also before it has a daemon or a cluster; exit 1 if it has a problem
     #[command(after_help = "\
 Checks the kernel, ports, firewalls, limits, MTU, routes, clock, Docker engine, disk and certificate, and probes the tunnels to \
-other nodes. It changes no setting; it prints the commands that do. Without a daemon, run it as root.")]
+other nodes. It changes no setting; it prints the commands that do. Without a daemon, run it as root.
+
+Examples:
+  weft doctor
+  weft doctor --config weft.toml     before the first start")]
     Doctor {
         /// Settings of the node, if no daemon runs [default: /etc/weft.toml]
         #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
@@ -203,6 +214,10 @@ other nodes. It changes no setting; it prints the commands that do. Without a da
     #[command(after_help = diagnosis::TRACE_EXAMPLES)]
     Trace(TraceArgs),
     /// Serve a read-only web page of the cluster on this host, until ctrl-C
+    #[command(after_help = "\
+Examples:
+  weft web
+  weft web --listen 127.0.0.1:8080")]
     Web(WebArgs),
     /// List the members of the cluster, as this node sees them
     #[command(after_help = "\
@@ -226,47 +241,99 @@ Examples:
     },
     /// Create, list, inspect and remove networks
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft network create app
+  weft network ls")]
     Network(NetworkCommand),
     /// Create, join, drain, leave, inspect, remove and list endpoints
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft endpoint ls
+  weft endpoint create app web --join --netns /run/netns/web")]
     Endpoint(EndpointCommand),
     /// Create, list, inspect and remove services: load-balanced addresses and published ports
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft service create app web --publish 8080:80
+  weft service ls")]
     Service(ServiceCommand),
     /// Join this host to a network, or remove it
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft host join app")]
     Host(HostCommand),
     /// List and inspect the drivers of this node
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft driver ls")]
     Driver(DriverCommand),
     /// List and inspect the plugins of this host, which can provide drivers
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft plugin ls")]
     Plugin(PluginCommand),
     /// Configure container runtimes with CNI, such as containerd
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft cni install app")]
     Cni(CniCommand),
     /// Show how many addresses are leased and in use, and the default pools
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft ipam status")]
     Ipam(IpamCommand),
     /// Read, write and watch the tables of a network
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft table put app greetings hello world
+  weft table watch app greetings")]
     Table(TableCommand),
     /// Show and rotate the keys that encrypt datagrams
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft keys rotate")]
     Keys(KeysCommand),
     /// Show the voters, rotate the CA, and recover from permanent loss of quorum
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft cluster voters
+  weft cluster backup /root/weft.backup")]
     Cluster(ClusterCommand),
     /// List the nodes, label this one, and remove others from the cluster
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft node ls
+  weft node label zone=a")]
     Node(NodeCommand),
-    /// Configure the Docker engine of this host
+    /// Deprecated: set the DNS servers of the Docker engine
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft docker setup --revert --yes     undo an earlier setup")]
     Docker(DockerCommand),
     /// Diagnose: kernel state, replicas, member history, failure detection; collect a bug report
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft debug verify
+  weft debug bundle")]
     Debug(DebugCommand),
     /// Print the version of this program and its commit
+    #[command(after_help = "\
+Examples:
+  weft version")]
     Version,
     /// Write the manual pages to a directory
     #[command(after_help = "\
@@ -288,6 +355,9 @@ Examples:
     },
     /// Measure how fast changes reach all nodes of this cluster
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft bench convergence")]
     Bench(BenchCommand),
     /// Simulate a cluster: latency and cost of propagating changes to all nodes
     #[command(after_help = sim::EXAMPLES)]
@@ -315,6 +385,9 @@ Examples:
     },
     /// Build the image, and start a cluster of containers on this machine
     #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft compose up --nodes 20")]
     Compose(ComposeCommand),
     /// Inject faults into a cluster on this machine, and check that it stays correct
     #[command(after_help = chaos::EXAMPLES)]
@@ -471,6 +544,9 @@ pub(super) struct UpArgs {
     /// UDP port of WireGuard [default: 9339]
     #[arg(long, env = "WEFT_WIREGUARD_PORT", hide_env_values = true, value_name = "PORT", value_parser = trimmed::<NonZeroU16>)]
     pub(super) wireguard_port: Option<NonZeroU16>,
+    /// The only ports that this node publishes for services, as in 80,443,8000-8999/tcp; or all, or none [default: all]
+    #[arg(long, env = "WEFT_PUBLISH_PORTS", hide_env_values = true, value_name = "PORTS", value_parser = trimmed::<PortRanges>)]
+    pub(super) publish_ports: Option<PortRanges>,
     /// Lifetime of node certificates issued while this node is leader, 5s to 3650d; nodes renew them after two thirds of it
     /// [default: 21d]
     #[arg(
@@ -588,7 +664,14 @@ impl PlaceArgs {
 
 impl UpArgs {
     /// Converts flags and environment variables to settings.
-    pub(super) fn layer(self, global: &GlobalArgs) -> Layer {
+    pub(super) fn settings(mut self, global: &GlobalArgs) -> Settings {
+        Settings {
+            publish_ports: self.publish_ports.take(),
+            layer: self.layer(global),
+        }
+    }
+
+    fn layer(self, global: &GlobalArgs) -> Layer {
         Layer {
             listen: self.listen,
             label: Some(self.label).filter(|label| !label.is_empty()),

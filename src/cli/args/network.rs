@@ -3,15 +3,13 @@
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::Subcommand;
+use weft_api::http::pools::DefaultPool;
+use weft_core::model::{Name, Prefix, driver_name};
 
 use super::wait::{WaitArgs, span};
-use crate::{
-    api::http::pools::DefaultPool,
-    core::model::{Name, Prefix, driver_name},
-};
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum NetworkCommand {
+pub(crate) enum NetworkCommand {
     /// Create a network; prints its id, subnets and VNIs
     #[command(after_help = "\
 Examples:
@@ -149,6 +147,9 @@ Examples:
     },
     /// Remove a network and its services; only hosts may have endpoints in it
     #[command(aliases = ["remove", "delete"])]
+    #[command(after_help = "\
+Examples:
+  weft network rm app")]
     Rm {
         /// Names or ids of the networks
         #[arg(required = true, value_name = "NETWORK")]
@@ -170,7 +171,7 @@ Examples:
 }
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum IpamCommand {
+pub(crate) enum IpamCommand {
     /// Show for each subnet how many addresses exist, are leased to nodes and are in use
     #[command(after_help = "\
 The number in use is this node's current view. From 80 % it is shown in yellow, and the leader logs a warning.
@@ -211,7 +212,7 @@ Examples:
 }
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum EndpointCommand {
+pub(crate) enum EndpointCommand {
     /// Create an endpoint on this node: allocates an IP and a MAC address, but does not attach it yet
     #[command(after_help = "\
 Examples:
@@ -275,7 +276,7 @@ Examples:
         /// Optionally the network, then the name or id of the endpoint
         #[arg(required = true, num_args = 1..=2, value_name = "NAME")]
         names: Vec<String>,
-        /// Wait until it has no open TCP connections; exit 6 on a timeout
+        /// Wait until it has no open TCP connections, which are counted only in networks with a service; exit 6 on a timeout
         #[arg(long)]
         wait: bool,
         /// Maximum waiting time: 500ms, 10s, 2m
@@ -293,9 +294,16 @@ Examples:
     Inspect(EndpointNames),
     /// Remove an endpoint of this node; it leaves its network first
     #[command(aliases = ["remove", "delete"])]
+    #[command(after_help = "\
+Examples:
+  weft endpoint rm app web")]
     Rm(EndpointNames),
     /// List the endpoints of one network, or of all, on all nodes
     #[command(visible_alias = "list")]
+    #[command(after_help = "\
+Examples:
+  weft endpoint ls
+  weft endpoint ls app --quiet")]
     Ls {
         /// Name or id of the network
         network: Option<String>,
@@ -307,33 +315,33 @@ Examples:
 
 /// Options for the interface of an endpoint.
 #[derive(Debug, Clone, clap::Args)]
-pub(in crate::cli) struct SandboxArgs {
+pub(crate) struct SandboxArgs {
     /// Network namespace to move the interface to: a path, or a name of `ip netns` [default: the interface stays in the host namespace for the caller to move]
     #[arg(long, value_name = "PATH")]
-    pub(in crate::cli) netns: Option<PathBuf>,
+    pub(crate) netns: Option<PathBuf>,
     /// Name of the interface there [default: the first free of eth0, eth1 …]
     #[arg(long, value_name = "NAME", requires = "netns")]
-    pub(in crate::cli) interface: Option<String>,
+    pub(crate) interface: Option<String>,
     /// Connect this TAP device, for a virtual machine; it is created unless it exists
     #[arg(long, value_name = "NAME", conflicts_with_all = ["netns", "interface"])]
-    pub(in crate::cli) tap: Option<String>,
+    pub(crate) tap: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct EndpointName {
+pub(crate) struct EndpointName {
     /// Name or id of the network
-    pub(in crate::cli) network: String,
+    pub(crate) network: String,
     /// Name or id of the endpoint
-    pub(in crate::cli) endpoint: String,
+    pub(crate) endpoint: String,
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct EndpointNames {
+pub(crate) struct EndpointNames {
     /// Name or id of the network
-    pub(in crate::cli) network: String,
+    pub(crate) network: String,
     /// Names or ids of the endpoints
     #[arg(required = true, value_name = "ENDPOINT")]
-    pub(in crate::cli) endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
 }
 
 fn prefix(text: &str) -> Result<Prefix, String> {

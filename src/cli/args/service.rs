@@ -3,11 +3,10 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-
-use crate::core::model::{Name, Port, PortMapping};
+use weft_core::model::{Name, Port, PortMapping};
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum ServiceCommand {
+pub(crate) enum ServiceCommand {
     /// Create a service: one address for all containers with its name or alias
     #[command(after_help = "\
 Waits until the service works on all live nodes. If it cannot work on one, the service is not created.
@@ -40,28 +39,46 @@ Examples:
     },
     /// List the services of one network, or of all
     #[command(visible_alias = "list")]
+    #[command(after_help = "\
+Examples:
+  weft service ls
+  weft service ls app")]
     Ls {
         /// Name or id of the network
         network: Option<String>,
     },
     /// Show a service and its containers
+    #[command(after_help = "\
+Examples:
+  weft service inspect app web")]
     Inspect(ServiceNames),
+    /// Try again to publish ports that another program was using
+    #[command(after_help = "\
+A node that has found a port in use does not take it by itself, because that program may only be restarting. This command lets all live
+nodes try again, also for labels that were refused, and waits until the service works.
+
+Examples:
+  weft service retry app web")]
+    Retry(ServiceNames),
     /// Remove a service; its containers keep running
     #[command(aliases = ["remove", "delete"])]
+    #[command(after_help = "\
+Examples:
+  weft service rm app web")]
     Rm(ServiceNames),
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ServiceNames {
+pub(crate) struct ServiceNames {
     /// Name or id of the network
-    pub(in crate::cli) network: String,
+    pub(crate) network: String,
     /// Names of the services
     #[arg(required = true, value_name = "SERVICE")]
-    pub(in crate::cli) services: Vec<String>,
+    pub(crate) services: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum HostCommand {
+pub(crate) enum HostCommand {
     /// Let the programs of this host reach the containers of a network, by address and by name
     #[command(after_help = "\
 The host stays in the network after a reboot. Its other containers get no access to it. Repeat the command to change the ports.
@@ -80,6 +97,9 @@ Examples:
         addresses: Vec<IpAddr>,
     },
     /// Remove this host from a network
+    #[command(after_help = "\
+Examples:
+  weft host leave app")]
     Leave {
         /// Name or id of the network
         network: String,

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, path::PathBuf, time::Duration};
 
-use crate::config::Profile;
+use weft_daemon::config::Profile;
 
 use super::profile;
 
@@ -20,34 +20,34 @@ Examples:
   weft sim --nodes 200 --rate 5000 --delay 5-20 --profile wan --plot arrivals.svg";
 
 #[derive(Debug, Clone, clap::Args)]
-pub(in crate::cli) struct SimArgs {
+pub(crate) struct SimArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(2..=10_000))]
-    pub(in crate::cli) nodes: u16,
+    pub(crate) nodes: u16,
     /// Packet loss in percent
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0, value_parser = percent)]
-    pub(in crate::cli) loss: f64,
+    pub(crate) loss: f64,
     /// Number of events
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
-    pub(in crate::cli) events: u64,
+    pub(crate) events: u64,
     /// Average number of events per second
     #[arg(long, value_name = "N", default_value_t = 1000.0, value_parser = rate)]
-    pub(in crate::cli) rate: f64,
+    pub(crate) rate: f64,
     /// Number of entries that exist at the start
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
-    pub(in crate::cli) entries: u32,
+    pub(crate) entries: u32,
     /// One-way delay of datagrams in milliseconds: minimum and maximum
     #[arg(long, value_name = "MIN-MAX", default_value = "0.2-1", value_parser = delay)]
-    pub(in crate::cli) delay: Range<Duration>,
+    pub(crate) delay: Range<Duration>,
     /// Failure-detection preset
     #[arg(long, default_value = "lan", value_parser = profile())]
-    pub(in crate::cli) profile: Profile,
+    pub(crate) profile: Profile,
     /// Random seed
     #[arg(long, value_name = "N", default_value_t = 0)]
-    pub(in crate::cli) seed: u64,
+    pub(crate) seed: u64,
     /// Write a plot of the propagation delay, as SVG
     #[arg(long, value_name = "FILE")]
-    pub(in crate::cli) plot: Option<PathBuf>,
+    pub(crate) plot: Option<PathBuf>,
 }
 
 /// Parses the packet loss.

@@ -5,9 +5,13 @@ use clap::Subcommand;
 use super::wait::WaitArgs;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum TableCommand {
+pub(crate) enum TableCommand {
     /// List the tables of a network, or the entries of one table
     #[command(visible_alias = "list")]
+    #[command(after_help = "\
+Examples:
+  weft table ls app
+  weft table ls app services")]
     Ls {
         /// Name or id of the network
         network: String,
@@ -43,6 +47,9 @@ Examples:
     },
     /// Remove an entry of this node
     #[command(aliases = ["remove", "delete"])]
+    #[command(after_help = "\
+Examples:
+  weft table rm app services web")]
     Rm {
         #[command(flatten)]
         at: TableKey,
@@ -76,14 +83,14 @@ Examples:
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct TableKey {
+pub(crate) struct TableKey {
     /// Name or id of the network
-    pub(in crate::cli) network: String,
+    pub(crate) network: String,
     /// Name of the table
-    pub(in crate::cli) table: String,
+    pub(crate) table: String,
     /// Key of the entry
-    pub(in crate::cli) key: String,
+    pub(crate) key: String,
     /// Key and value are encoded in base64
     #[arg(long)]
-    pub(in crate::cli) base64: bool,
+    pub(crate) base64: bool,
 }

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, ffi::OsStr};
 
 use clap::CommandFactory;
+use weft_daemon::config::MembershipOverrides;
 
 use super::*;
-use crate::config::MembershipOverrides;
 
 fn up(args: &[&str]) -> Layer {
     let words = ["weft", "up"].iter().chain(args);
@@ -45,6 +45,23 @@ fn every_command_and_argument_has_a_help_text() {
 }
 
 #[test]
+fn every_command_has_an_example_and_every_example_parses() {
+    fn check(command: &clap::Command, path: &[&str]) {
+        let parsed: Vec<Vec<String>> = examples(command)
+            .iter()
+            .map(|example| path_of(example))
+            .collect();
+        let is_own = |called: &Vec<String>| called.iter().take(path.len()).eq(path);
+        assert!(parsed.iter().any(is_own), "{path:?} has no example");
+        for inner in command.get_subcommands() {
+            check(inner, &[path, &[inner.get_name()]].concat());
+        }
+    }
+
+    check(&Args::command(), &[]);
+}
+
+#[test]
 fn each_setting_of_up_has_its_environment_variable() {
     let command = Args::command();
     let up = command.find_subcommand("up").unwrap();
@@ -60,7 +77,7 @@ fn each_setting_of_up_has_its_environment_variable() {
     for (setting, variable) in &variables {
         assert_eq!(*variable, format!("WEFT_{}", setting.to_uppercase()));
     }
-    assert_eq!(variables.len(), 35, "{variables:?}");
+    assert_eq!(variables.len(), 36, "{variables:?}");
 }
 
 #[test]
@@ -156,4 +173,28 @@ fn flags_are_converted_to_settings() {
 #[test]
 fn init_and_join_are_mutually_exclusive() {
     assert!(Args::try_parse_from(["weft", "up", "--init", "--join", "a:1"]).is_err());
+}
+
+/// Returns the calls of `weft` in the examples of a command, without comments and redirections.
+fn examples(command: &clap::Command) -> Vec<String> {
+    let help = command.get_after_help().map(ToString::to_string);
+    let help = help.unwrap_or_default();
+    let lines = help.lines().skip_while(|line| *line != "Examples:");
+    lines
+        .take_while(|line| !line.is_empty())
+        .filter_map(|line| line.trim_start().split("  ").next())
+        .flat_map(|line| line.split(" && "))
+        .filter_map(|call| call.trim_start_matches("sudo ").split(['<', '>']).next())
+        .filter(|call| call.starts_with("weft "))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Parses a call, and returns the names of its command and subcommand.
+fn path_of(call: &str) -> Vec<String> {
+    let matches = Args::command().try_get_matches_from(call.split_whitespace());
+    let matches = matches.unwrap_or_else(|error| panic!("{call}: {error}"));
+    std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand())
+        .map(|(name, _)| name.to_owned())
+        .collect()
 }

@@ -1,13 +1,15 @@
 //! Arguments of `weft keys` and `weft node`.
 
 use clap::Subcommand;
-
-use crate::core::model::LabelChange;
+use weft_core::model::LabelChange;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum KeysCommand {
+pub(crate) enum KeysCommand {
     /// Show the ids of the active key and of the previous keys that this node still accepts; never the keys themselves
     #[command(visible_alias = "list")]
+    #[command(after_help = "\
+Examples:
+  weft keys ls")]
     Ls,
     /// Replace the active key on all nodes, without losing datagrams
     #[command(after_help = "\
@@ -24,15 +26,22 @@ Examples:
 }
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum NodeCommand {
+pub(crate) enum NodeCommand {
     /// List the nodes of the cluster, the same as `weft members`
     #[command(visible_alias = "list")]
+    #[command(after_help = "\
+Examples:
+  weft node ls")]
     Ls {
         /// Print only the ids
         #[arg(long, short)]
         quiet: bool,
     },
     /// Show nodes with their history, the same as `weft debug member`
+    #[command(after_help = "\
+Examples:
+  weft node inspect n3
+  weft node inspect self")]
     Inspect {
         /// Names or ids of the nodes; `self` is this one
         #[arg(required = true, value_name = "NODE")]

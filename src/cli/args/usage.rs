@@ -6,13 +6,11 @@ use clap::{
     CommandFactory, FromArgMatches,
     error::{ContextKind, ContextValue},
 };
+use weft_api::http::Exit;
+use weft_core::model::printable;
 
-use super::Args;
-use crate::{
-    api::http::Exit,
-    cli::{error::in_json, output::print_error},
-    core::model::printable,
-};
+use super::{Args, groups::with_groups};
+use crate::{error::in_json, output::print_error};
 
 /// Commands and options of other programs, and what to use instead.
 const HINTS: [(&[&str], &str); 8] = [
@@ -35,7 +33,7 @@ const HINTS: [(&[&str], &str); 8] = [
     (&["info"], "to show this node: weft status"),
     (
         &["setup"],
-        "to configure the Docker engine: weft docker setup",
+        "the Docker engine needs no setup; to undo an earlier one: weft docker setup --revert",
     ),
     (
         &["ps"],
@@ -45,8 +43,9 @@ const HINTS: [(&[&str], &str); 8] = [
 ];
 
 /// Parses the arguments of the process. Returns the exit code after printing the help or an error.
-pub(in crate::cli) fn parse() -> Result<Args, ExitCode> {
-    let matches = without_empty_variables(Args::command()).try_get_matches();
+pub(crate) fn parse() -> Result<Args, ExitCode> {
+    let command = with_groups(Args::command());
+    let matches = without_empty_variables(command).try_get_matches();
     let args = matches.and_then(|mut matches| Args::from_arg_matches_mut(&mut matches));
     args.map_err(report)
 }

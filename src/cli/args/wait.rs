@@ -7,7 +7,7 @@ const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 
 /// Options for waiting until a change is replicated.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(in crate::cli) struct WaitArgs {
+pub(crate) struct WaitArgs {
     /// Wait until all live members of the network have applied the change; on a timeout exit 6 and name the others
     #[arg(long)]
     wait: bool,
@@ -18,7 +18,7 @@ pub(in crate::cli) struct WaitArgs {
 
 impl WaitArgs {
     /// Returns the maximum waiting time, or `None` without `--wait`.
-    pub(in crate::cli) fn limit(self) -> Option<Duration> {
+    pub(crate) fn limit(self) -> Option<Duration> {
         self.wait.then_some(self.timeout)
     }
 }

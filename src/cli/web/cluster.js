@@ -35,6 +35,8 @@ export class Cluster {
         this.changed = changed;
         this.name = "";
         this.error = "";
+        /** @type {Map<string, string>} The error of the last request for each subject that has failed. */
+        this.failures = new Map();
         this.isLoaded = false;
         /** @type {Map<string, Member>} */
         this.members = new Map();
@@ -51,18 +53,24 @@ export class Cluster {
         this.checkedAt = 0;
         /** @type {Change[]} */
         this.changes = [];
-        this.loadMembers = this.throttled(200, async () => {
+        this.loadMembers = this.throttled("nodes", 200, async () => {
             this.members = index(await this.get("members"), "node");
         });
-        this.loadNetworks = this.throttled(500, async () => {
+        this.loadNetworks = this.throttled("networks", 500, async () => {
             const [networks, services, pools] = await Promise.all(["networks", "services", "ipam"].map((it) => this.get(it)));
             [this.networks, this.services, this.pools] = [index(networks, "id"), services, pools];
         });
-        this.loadReport = this.throttled(2000, async () => {
-            this.report = await this.get("cluster/status");
+        this.loadReport = this.throttled("checks", 2000, async () => {
+            try {
+                this.report = await this.get("cluster/status");
+            } catch (error) {
+                // An old report would show a cluster as healthy that cannot be checked.
+                this.report = null;
+                throw error;
+            }
             this.checkedAt = Date.now();
         });
-        this.loadSpreads = this.throttled(1000, async () => {
+        this.loadSpreads = this.throttled("arrival times", 1000, async () => {
             const spreads = index(await this.get("cluster/arrivals"), "id");
             for (const change of this.changes) {
                 // A node that restarts receives old changes again.
@@ -89,6 +97,14 @@ export class Cluster {
     check() {
         this.loadReport();
         this.loadSpreads();
+        if (this.failures.has("nodes")) this.loadMembers();
+        if (this.failures.has("networks")) this.loadNetworks();
+    }
+
+    /** Returns why the page may show old data; empty if it is current. */
+    warning() {
+        if (this.error) return `Not connected, so the data may be old. ${this.error}`;
+        return [...this.failures].map(([subject, error]) => `Cannot load the ${subject}. ${error}`).join(" ");
     }
 
     async follow() {
@@ -162,16 +178,22 @@ export class Cluster {
     }
 
     /**
-     * Returns a function that runs `work` now, or once more after the current run and a pause. Old data stays after an error.
-     * @param {number} pause @param {() => Promise<void>} work
+     * Returns a function that runs `work` now, or once more after the current run and a pause. An error stays in `failures` until a run succeeds.
+     * @param {string} subject @param {number} pause @param {() => Promise<void>} work
      */
-    throttled(pause, work) {
+    throttled(subject, pause, work) {
         let [isRunning, isDue] = [false, false];
         const run = async () => {
             isDue = isRunning;
             if (isRunning) return;
             isRunning = true;
-            await work().then(this.changed, () => null);
+            try {
+                await work();
+                this.failures.delete(subject);
+            } catch (error) {
+                this.failures.set(subject, String(error));
+            }
+            this.changed();
             setTimeout(() => {
                 isRunning = false;
                 if (isDue) run();

@@ -31,8 +31,8 @@ function draw() {
     byId("count").textContent = count > 0 ? `(${count})` : "";
     const checked = cluster.report ? `, checked at ${new Date(cluster.checkedAt).toLocaleTimeString()}` : "";
     byId("source").textContent = cluster.isLoaded ? `as seen by ${cluster.name}${checked}` : "";
-    byId("error").textContent = `✗ Not connected, so the data may be old. ${cluster.error}`;
-    byId("error").hidden = cluster.error === "";
+    byId("error").textContent = `✗ ${cluster.warning()}`;
+    byId("error").hidden = cluster.warning() === "";
     byId("finder").hidden = name !== "networks";
     const shown = document.createElement("div");
     if (cluster.isLoaded) shown.append(...(VIEWS.get(name) || problems)(cluster, byId("search").value));

@@ -23,13 +23,11 @@ use rand::RngExt;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use weft_api::{client::Client, http::TcpServer};
+use weft_daemon::config::read_text;
+use weft_transport::clock;
 
 use super::{args::WebArgs, error::CliError, output::Output};
-use crate::{
-    api::{client::Client, http::TcpServer},
-    config::read_text,
-    runtime::clock,
-};
 
 /// The routes that are passed on, without their query.
 const ROUTES: [&str; 9] = [
