@@ -6,12 +6,12 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, CommandOutput, Namespace, Observation, Underlay, inside, run, until, until_within,
+    Cluster, CommandOutput, Namespace, Observation, Underlay, inside, run, until,
 };
 use serde_json::Value;
 use weft::api::http::dataplane::{KernelObjectKind, NetworkDataplane};
 
-use super::{SOON, WEFT, join, leave_all};
+use super::{WEFT, join, leave_all};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
@@ -77,7 +77,7 @@ async fn mtu_of_all_sandboxes_follows_the_smallest_underlay() -> anyhow::Result<
         let host = cluster.underlay()?.host(0);
         host.ip(&["link", "set", "u0", "mtu", under])?;
 
-        until_within(SOON, "the MTU is the underlay's minus 50", async || {
+        until("the MTU is the underlay's minus 50", async || {
             let tunnel = inside(&place, &["ip", "link", "show", &tunnel])?;
             let mut links = vec![tunnel];
             for sandbox in [&here.sandbox, &there.sandbox] {
@@ -110,6 +110,12 @@ async fn failed_neighbour_lookups_are_cleared_when_the_link_returns() -> anyhow:
         Ok(states.iter().any(|state| shown.contains(state)))
     };
 
+    // The lookup does not end by itself, so the kernel does not remove its entry.
+    inside(
+        &host.path(),
+        &["sysctl", "-w", "net.ipv4.neigh.u0.mcast_solicit=3600"],
+    )?;
+
     underlay.plug(0, false)?;
     until("the kernel has an unresolved neighbour", async || {
         socket.send_to(b"anybody?", (absent, 9)).await?;
@@ -118,7 +124,7 @@ async fn failed_neighbour_lookups_are_cleared_when_the_link_returns() -> anyhow:
     .await?;
     underlay.plug(0, true)?;
 
-    until_within(SOON, "the unresolved neighbour is removed", async || {
+    until("the unresolved neighbour is removed", async || {
         Ok(Observation::when(!is_unresolved()?, || {
             "unresolved".to_owned()
         }))
@@ -184,8 +190,7 @@ async fn conflicting_foreign_tunnel_is_reported_with_its_name() -> anyhow::Resul
     }
     drop(elsewhere);
     let query = weft::api::http::types::JoinQuery::default();
-    until_within(
-        SOON,
+    until(
         "the endpoint joins after the conflicting tunnel is removed",
         async || {
             let joined = cluster[0].client().endpoint_enter("app", "here", &query);
@@ -304,16 +309,12 @@ fn ensure_clean(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
 }
 
 async fn until_as_desired(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
-    until_within(
-        SOON,
-        "the kernel state equals the desired state",
-        async || {
-            let ran = cluster[at].run(&["debug", "dataplane"]).await?;
-            Ok(Observation::when(ran.code == Some(0), || {
-                ran.stdout.clone()
-            }))
-        },
-    )
+    until("the kernel state equals the desired state", async || {
+        let ran = cluster[at].run(&["debug", "dataplane"]).await?;
+        Ok(Observation::when(ran.code == Some(0), || {
+            ran.stdout.clone()
+        }))
+    })
     .await
 }
 

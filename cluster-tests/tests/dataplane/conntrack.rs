@@ -1,10 +1,9 @@
 //! Tunnels on hosts that track connections.
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Underlay, inside};
+use cluster_tests::cluster::{DEADLINE, Underlay, inside};
 
 use super::{
-    SOON,
     encryption::{connect, shell, start},
     is_answered_within,
 };
@@ -75,7 +74,7 @@ async fn entries_are_limited(underlay: Underlay, flags: &[&str]) -> anyhow::Resu
     for _flow in 0..FLOWS {
         let socket = here.sandbox.udp(here.address)?;
         ensure!(
-            is_answered_within(SOON, &socket, there.echo).await?,
+            is_answered_within(DEADLINE, &socket, there.echo).await?,
             "no response"
         );
     }

@@ -160,6 +160,29 @@ async fn trace_names_faults_of_containers_and_services() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn trace_names_a_firewall_that_it_cannot_read() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    let programs = tempfile::tempdir()?;
+    std::os::unix::fs::symlink("/bin/false", programs.path().join("nft"))?;
+    let path = format!("{}:{}", programs.path().display(), std::env::var("PATH")?);
+    cluster[1].set("PATH", &path);
+    cluster[1].restart_with(Path::new(WEFT)).await?;
+    cluster.until_members(2).await?;
+    cluster.until_leader().await?;
+    create_network(&cluster, "").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    let server = Backend::start(&cluster[1], "server").await?;
+
+    let open = "nft 'add table ip own; add chain ip own in { type filter hook input priority 0; }'";
+    shell(&server.sandbox.path(), open)?;
+
+    let unread = "the firewall inside server is not checked: cannot run `nft";
+    until_printed(&cluster[0], &format!("trace {TO_SERVER}"), 0, &[unread]).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and iptables"]
 async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
@@ -240,7 +263,7 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, nft and the program of the previous release"]
-async fn trace_follows_an_encrypted_network_and_names_an_older_node() -> anyhow::Result<()> {
+async fn trace_follows_an_encrypted_network_also_to_the_previous_release() -> anyhow::Result<()> {
     let mut cluster = super::encryption::start(Underlay::create(2)?, 2).await?;
     create_network(&cluster, "--encrypted").await?;
     let _client = join(&cluster, 0, "app", "client").await?;
@@ -267,6 +290,23 @@ async fn trace_follows_an_encrypted_network_and_names_an_older_node() -> anyhow:
 
     let previous = Release::PREVIOUS.program()?;
     cluster[1].restart_with(Path::new(&previous)).await?;
+    until_passed(&cluster[0], TO_SERVER).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and the program of release 0.2.0"]
+async fn before_release_trace_names_a_node_of_0_2_0() -> anyhow::Result<()> {
+    let mut cluster = super::encryption::start(Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "--encrypted").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    let _server = Backend::start(&cluster[1], "server").await?;
+    until_passed(&cluster[0], TO_SERVER).await?;
+
+    let program = Release("0.2.0").program()?;
+    cluster[1].restart_with(Path::new(&program)).await?;
+
+    let trace = format!("trace {TO_SERVER}");
     let older = "it runs weft 0.2.0";
     until_printed(&cluster[0], &trace, 0, &[older, "ok      probe"]).await?;
     until_printed(&cluster[0], "status --all --check", 6, &[older]).await?;
@@ -347,9 +387,10 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
         [ ! -d "$files/lib" ] || mount -t overlay lab -o "lowerdir=$files/lib:/lib" /lib
         export WEFT_SOCKET=/run/none WEFT_CONFIG=/run/weft.toml
         printf 'docker = "off"\ndata-dir = "/run/data/weft"\n' >$WEFT_CONFIG
-        # On a busy machine, a list of rules may exceed its time limit.
-        diagnose() { "$WEFT" doctor >/run/shown || true; ! grep -q 'cannot run' /run/shown || diagnose; }
-        fix() { diagnose; cat /run/shown; sed -n 's/^  fix: //p' /run/shown | sh -e; "$WEFT" doctor; }"#;
+        # Replaces nft with a script. `$nft` is the real program.
+        nft=$(command -v nft)
+        replace_nft() { mkdir /run/bin; printf '#!/bin/sh\n%s\n' "$1" >/run/bin/nft; chmod +x /run/bin/nft; PATH=/run/bin:$PATH; }
+        fix() { "$WEFT" doctor >/run/shown || true; cat /run/shown; sed -n 's/^  fix: //p' /run/shown | sh -e; "$WEFT" doctor; }"#;
     let ufw = "cp /usr/share/ufw/iptables/*.rules /usr/share/ufw/ufw.conf /etc/ufw; sed -i '/^IPT_SYSCTL/d' /etc/default/ufw; ufw --force enable; fix";
     let firewalld = r#"
         # This bus starts no services of the machine, such as polkit, which lacks the actions of an unpacked firewalld.
@@ -368,6 +409,9 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
         nft 'add table inet own; add chain inet own in { type filter hook input priority 0; policy drop; }'
         mount --bind /dev/null "$(command -v nft)"
         "$WEFT" doctor | grep 'firewall *not checked'"#;
+    let closed = "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }; add rule inet own in udp dport 4789 drop'";
+    let slow = format!(r#"{closed}; replace_nft "sleep 4; exec $nft \"\$@\""; ! "$WEFT" doctor"#);
+    let hanging = format!(r#"{closed}; replace_nft 'exec sleep 600'; ! "$WEFT" doctor"#);
     let ports = "drops the packets of other nodes to 9338/tcp, 4789/udp, 9338/udp";
 
     for (script, causes) in [
@@ -378,6 +422,8 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
         (stopped, &["no daemon answers"]),
         (mixed, &["to 4789/udp"]),
         (without_nft, &[]),
+        (slow.as_str(), &["to 4789/udp"]),
+        (hanging.as_str(), &["the firewall cannot be checked"]),
     ] {
         let underlay = Underlay::create(1)?;
         let mut command = Command::new("nsenter");

@@ -146,12 +146,12 @@ async fn running_network_becomes_encrypted_and_drops_plain_vxlan() -> anyhow::Re
         &here,
         receiver.local_addr()?.port(),
     )?;
-    let arrives_from = async |source| {
+    let arrives_from = async |source, limit| {
         let sender = udp_in(underlay.host(1).path(), SocketAddr::new(source, 0))?;
         sender.send_to(&plain, (underlay.address(0), 4789)).await?;
-        anyhow::Ok(timeout(ANSWER, receiver.recv(&mut [0; 64])).await.is_ok())
+        anyhow::Ok(timeout(limit, receiver.recv(&mut [0; 64])).await.is_ok())
     };
-    ensure!(arrives_from(underlay.address(1)).await?);
+    ensure!(arrives_from(underlay.address(1), DEADLINE).await?);
     let mut connection = tcp_connection(&here, &there).await?;
 
     cluster[1]
@@ -176,7 +176,10 @@ async fn running_network_becomes_encrypted_and_drops_plain_vxlan() -> anyhow::Re
     cluster[1].signal(Signal::SIGSTOP)?;
     shell(underlay.host(1), "nft flush ruleset")?;
     for source in [underlay.address(1), allowed] {
-        ensure!(!arrives_from(source).await?, "accepted from {source}");
+        ensure!(
+            !arrives_from(source, ANSWER).await?,
+            "accepted from {source}"
+        );
     }
     cluster[1].signal(Signal::SIGCONT)?;
     cluster.end().await

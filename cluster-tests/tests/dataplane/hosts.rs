@@ -4,7 +4,7 @@ use std::{io::ErrorKind, net::IpAddr, process::Stdio};
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, Namespace, Node, Observation, Underlay, inside, open_in, until,
+    Cluster, Namespace, Node, Observation, Sandbox, Underlay, inside, open_in, until,
 };
 use serde_json::Value;
 use tokio::{
@@ -13,11 +13,14 @@ use tokio::{
     process::{Child, Command},
     task::JoinSet,
 };
-use weft::api::http::services::UpdateEndpoint;
+use weft::api::http::services::JoinHost;
 
 use super::{
     WEFT,
-    servers::{Backend, addresses, connect, create_network, failure, serve, until_served_by, weft},
+    servers::{
+        Backend, addresses, connect, create_network, failure, serve, set_labels, until_served_by,
+        weft,
+    },
 };
 
 /// Starts D-Bus and systemd-resolved with their own `/run`, then runs its arguments.
@@ -46,7 +49,11 @@ async fn member_reaches_containers_and_stays_isolated() -> anyhow::Result<()> {
     let state = |host: &Namespace| {
         inside(
             &host.path(),
-            &["sh", "-c", "ip route; nft list tables | grep weft- || true"],
+            &[
+                "sh",
+                "-c",
+                "ip route; nft list tables | grep -e weft-host -e weft-ports || true",
+            ],
         )
     };
     let before = state(host)?;
@@ -161,18 +168,26 @@ async fn resolved_prometheus_and_traefik_find_containers_of_other_hosts() -> any
         ("traefik.http.services.web.loadbalancer.server.port", "8000"),
         ("password", "secret"),
     ];
-    let update = UpdateEndpoint {
-        labels: Some(
-            labels
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .into(),
-        ),
-        ..UpdateEndpoint::default()
-    };
-    cluster[1]
-        .client()
-        .endpoint_update("app", "far", &update)
-        .await?;
+    set_labels(&cluster[1], "app", "far", &labels).await?;
+    // Its router and its service have the same names.
+    weft(
+        &cluster[1],
+        "network create staging --container-labels traefik.",
+    )
+    .await?;
+    let _trial = Sandbox::join(&cluster[1], "staging", "trial").await?;
+    let labels = [
+        ("traefik.http.routers.web.rule", "Host(`staging.example`)"),
+        ("traefik.http.services.web.loadbalancer.server.port", "8000"),
+    ];
+    set_labels(&cluster[1], "staging", "trial", &labels).await?;
+    until("the document has a service for each network", async || {
+        let document = get(&cluster[0], "http://127.0.0.1:9341/v1/discovery/traefik").await?;
+        let services = &serde_json::from_str::<Value>(&document)?["http"]["services"];
+        let has_both = services["web:app"].is_object() && services["web:staging"].is_object();
+        Ok(Observation::when(has_both, || document))
+    })
+    .await?;
 
     let (node, directory) = (&cluster[0], tempfile::tempdir()?);
     let discovery = "http://127.0.0.1:9341/v1/discovery";
@@ -212,10 +227,10 @@ async fn resolved_prometheus_and_traefik_find_containers_of_other_hosts() -> any
         Ok(Observation::when(page == "answer 42\n", || page))
     })
     .await?;
+    let targets = get(node, &format!("{discovery}/prometheus")).await?;
     ensure!(
-        !get(node, &format!("{discovery}/prometheus"))
-            .await?
-            .contains("secret")
+        !targets.contains("secret") && !targets.contains("traefik"),
+        "{targets}"
     );
     let host = cluster.underlay()?.host(0).path();
     let answer = inside(
@@ -233,6 +248,41 @@ async fn resolved_prometheus_and_traefik_find_containers_of_other_hosts() -> any
     ensure!(!inside(&host, &["ip", "link"])?.contains("weft-app"));
     // This ends D-Bus and systemd-resolved, too.
     cluster.power_off(0).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, ip and nft"]
+async fn long_lists_of_ports_and_aliases_cause_no_panic() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "").await?;
+    let backend = Backend::start(&cluster[0], "box").await?;
+    let _server = serve(cluster.underlay()?.host(0), "host", 25_999)?;
+    let allow = async |count: u16| {
+        let ports = (10_000..10_000 + count).map(|port| port.to_string().parse());
+        let request = JoinHost {
+            allow: ports.collect::<Result<_, _>>()?,
+            ..JoinHost::default()
+        };
+        anyhow::Ok(cluster[0].client().host_join("app", &request).await?)
+    };
+
+    let refused = allow(20_000)
+        .await
+        .err()
+        .context("20,000 ports are accepted")?;
+    let joined = allow(16_000).await?;
+    // Each former name of the service stays an alias.
+    for number in 0..270 {
+        let name = format!("{number:061}.").repeat(4) + "long";
+        set_labels(&cluster[0], "app", "box", &[("weft.service", &name)]).await?;
+    }
+
+    ensure!(
+        refused.to_string().contains("at most 16000 ports"),
+        "{refused}"
+    );
+    until_served_by(&backend.sandbox, (joined.addresses[0], 25_999), &["host"]).await?;
     cluster.end().await
 }
 

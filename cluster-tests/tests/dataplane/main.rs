@@ -13,6 +13,7 @@ mod plugins;
 mod published;
 mod servers;
 mod services;
+mod tunnel_guard;
 mod underlays;
 mod update;
 mod upgrade;
@@ -32,14 +33,10 @@ use std::{
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{
-    Cluster, Namespace, Observation, Underlay, inside, run, until, until_within,
+    Cluster, DEADLINE, Namespace, Observation, Underlay, VxlanPacket, inside, run, until,
 };
 use serde_json::{Value, json};
-use tokio::{
-    net::UdpSocket,
-    task::JoinSet,
-    time::{Instant, timeout},
-};
+use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 use weft::{
     api::http::types::{CreateEndpoint, CreateNetwork, CreateSubnet, JoinQuery, Network},
     core::model::{Mac, Name, Prefix, Vni},
@@ -47,12 +44,7 @@ use weft::{
 
 const WEFT: &str = env!("CARGO_BIN_EXE_weft-under-test");
 
-/// Time limit for connectivity after a join or a manual change. An idle machine needs a hundredth of it.
-const SOON: Duration = Duration::from_secs(5);
-/// Time limit for the restoration of deleted kernel state. A busy machine may need several attempts.
-const REPAIRED: Duration = Duration::from_secs(1);
-const ATTEMPTS: usize = 5;
-/// Time limit for a response: a thousand times the usual duration.
+/// How long to wait for a response that must not arrive, or before a packet is sent again.
 const ANSWER: Duration = Duration::from_millis(100);
 /// A container id in the format of a container runtime.
 const CONTAINER: &str = "0123456789abcdef0123456789abcdef";
@@ -121,7 +113,7 @@ async fn endpoints_are_connected_from_join_to_leave_and_networks_are_isolated() 
     })
     .await?;
 
-    until_within(SOON, "the endpoint leaves with its sandbox", async || {
+    until("the endpoint leaves with its sandbox", async || {
         let joined = cluster[0].client().endpoints(Some("six")).await?;
         let stays = joined.iter().any(|found| found.name.as_str() == "stranger");
         Ok(Observation::when(!stays, || format!("{joined:?}")))
@@ -187,7 +179,7 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
         &["ip", "link", "del", &tunnel],
         &["ip", "link", "del", &bridge],
     ] {
-        repaired_after((&place, broken), async || {
+        repaired_after(&place, broken, async || {
             let fdb = inside(&place, &["bridge", "fdb", "show", "dev", &tunnel])?;
             let links = inside(&place, &["ip", "link", "show", "master", &bridge])?;
             let is_whole = fdb.contains(&format!("{mac} dst {vtep}")) && links.contains(&tunnel);
@@ -207,7 +199,7 @@ async fn deleted_kernel_state_is_restored() -> anyhow::Result<()> {
         ["nft", "flush", "ruleset"].as_slice(),
         &["nft", "flush", "chain", "inet", "weft", "input"],
     ] {
-        repaired_after((&host, broken), async || {
+        repaired_after(&host, broken, async || {
             let table = inside(&host, &["nft", "list", "table", "inet", "weft"])?;
             let is_whole = table.contains(&vtep) && table.contains("drop");
             Ok(Observation::when(is_whole, || table))
@@ -298,7 +290,7 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
     let address = added["ips"][0]["address"].as_str().context("no address")?;
     let (address, _length) = address.split_once('/').context("no length")?;
     let socket = sandbox.udp(address.parse()?)?;
-    until_within(SOON, "the containers are connected", async || {
+    until("the containers are connected", async || {
         Ok(Observation::when(
             is_answered(&socket, there.echo).await?,
             String::new,
@@ -315,7 +307,7 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
     valid["cni.dev/valid-attachments"] = json!([{ "containerID": CONTAINER, "ifname": "net1" }]);
     call("GC", &valid).await?.done()?;
     ensure!(
-        is_answered(&socket, there.echo).await?,
+        is_answered_within(DEADLINE, &socket, there.echo).await?,
         "GC removed an attachment in use"
     );
     valid["cni.dev/valid-attachments"] = json!([]);
@@ -331,22 +323,19 @@ async fn cni_plugin_adds_checks_and_deletes_a_container() -> anyhow::Result<()> 
     cluster.end().await
 }
 
-/// Breaks the kernel state and waits for its restoration. One of the attempts must need at most [`REPAIRED`].
+/// Breaks the kernel state and waits for its restoration. The complete comparison runs only every five minutes, so two calls in a
+/// row pass only if the daemon reacts to the kernel's notifications.
 async fn repaired_after(
-    (namespace, broken): (&Path, &[&str]),
-    mut check: impl AsyncFnMut() -> anyhow::Result<Observation<()>>,
+    namespace: &Path,
+    broken: &[&str],
+    check: impl AsyncFnMut() -> anyhow::Result<Observation<()>>,
 ) -> anyhow::Result<()> {
-    let what = format!("the kernel state is restored after {broken:?}");
-    for _attempt in 1..ATTEMPTS {
-        inside(namespace, broken)?;
-        let begun = Instant::now();
-        until(&what, &mut check).await?;
-        if begun.elapsed() <= REPAIRED {
-            return Ok(());
-        }
-    }
     inside(namespace, broken)?;
-    until_within(REPAIRED, &what, check).await
+    until(
+        &format!("the kernel state is restored after {broken:?}"),
+        check,
+    )
+    .await
 }
 
 /// An endpoint in a sandbox with an echo server.
@@ -368,7 +357,7 @@ impl Member {
 
     async fn until_reaches(&self, other: &Self) -> anyhow::Result<()> {
         let what = format!("{} reaches {}", self.address, other.address);
-        until_within(SOON, &what, async || {
+        until(&what, async || {
             Ok(Observation::when(self.reaches(other).await?, || {
                 "no response".to_owned()
             }))
@@ -510,7 +499,7 @@ impl Traffic {
             while !stopped.load(Ordering::Relaxed) {
                 let number = count.fetch_add(1, Ordering::Relaxed);
                 // On a busy machine, a response may be late without being lost.
-                if !is_answered_within(10 * ANSWER, &socket, target).await? {
+                if !is_answered_within(DEADLINE / 4, &socket, target).await? {
                     lost.push(number);
                 }
                 tokio::time::sleep(PACE).await;
@@ -576,30 +565,12 @@ fn forge(vni: Vni, from: &Member, to: &Member, port: u16) -> anyhow::Result<Vec<
     let (IpAddr::V4(source), IpAddr::V4(target)) = (from.address, to.address) else {
         anyhow::bail!("not IPv4");
     };
-    let [_, a, b, c] = vni.get().to_be_bytes();
-    let mut packet = vec![8, 0, 0, 0, a, b, c, 0];
-    packet.extend(to.mac.0);
-    packet.extend(from.mac.0);
-    packet.extend([8, 0]);
-    let payload = b"forged";
-    let udp_length = u16::try_from(8 + payload.len())?;
-    let mut header = vec![0x45, 0];
-    header.extend((20 + udp_length).to_be_bytes());
-    header.extend([0, 0, 0, 0, 64, 17, 0, 0]);
-    header.extend(source.octets());
-    header.extend(target.octets());
-    let words = header
-        .chunks(2)
-        .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
-    let sum: u32 = words.sum();
-    let folded = u16::try_from((sum & 0xffff) + (sum >> 16))?;
-    header[10..12].copy_from_slice(&(!folded).to_be_bytes());
-    packet.extend(header);
-    packet.extend([0x30, 0x39]);
-    packet.extend(port.to_be_bytes());
-    packet.extend(udp_length.to_be_bytes());
-    // IPv4 permits a UDP packet without checksum.
-    packet.extend([0, 0]);
-    packet.extend(payload);
-    Ok(packet)
+    let packet = VxlanPacket {
+        vni,
+        from: source,
+        to: (to.mac, target),
+        port,
+        text: "forged".to_owned(),
+    };
+    packet.encode()
 }

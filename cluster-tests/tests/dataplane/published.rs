@@ -2,14 +2,14 @@
 
 use std::{io::ErrorKind, net::IpAddr};
 
-use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Namespace, Observation, Underlay, inside, until};
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Cluster, Namespace, Observation, Release, Underlay, inside, until};
 
 use super::{
     WEFT,
     servers::{
-        Backend, ask, connect, create_network, echo, failure, flow, serve, until_refused,
-        until_served_by, weft,
+        Backend, ask, connect, create_network, echo, failure, flow, serve, set_labels,
+        until_refused, until_reported, until_served_by, weft,
     },
     services::until_as_desired,
 };
@@ -142,4 +142,150 @@ async fn replies_fit_a_path_with_a_small_mtu() -> anyhow::Result<()> {
     until_served_by(&client, entry, &["far"]).await?;
     echo(&connect(&client, entry)?.1, 2_000_000)?;
     cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, ip and nft"]
+async fn port_of_another_program_is_taken_only_after_a_command() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(4)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let _backend = Backend::start(&cluster[0], "box").await?;
+    let mut sshd = serve(cluster.underlay()?.host(1), "sshd", 22)?;
+    let labels = [("weft.service", "web"), ("weft.publish", "22:80,22:80/udp")];
+
+    set_labels(&cluster[0], "app", "box", &labels).await?;
+
+    until_reported(&cluster[0], "not created: on node n2, port 22/tcp").await?;
+    assert_eq!(cluster[0].client().services(None).await?, []);
+
+    // The daemon starts before the server, and the container's node evaluates the labels again.
+    sshd.shutdown().await;
+    cluster[0].stop().await?;
+    cluster.power_off(1).await?;
+    for at in [1, 0] {
+        cluster[at].start()?;
+    }
+    cluster.until_members(2).await?;
+    let report = until_reported(&cluster[0], "on node n2, port 22/tcp was in use by").await?;
+    let mut sshd = serve(cluster.underlay()?.host(1), "sshd", 22)?;
+    let retry = cluster[0].run_line(command_in(&report)?).await?;
+    retry.refused(5, &["node n2", "port 22/tcp is in use by"])?;
+    sshd.shutdown().await;
+    weft(&cluster[1], command_in(&report)?).await?;
+    let underlay = cluster.underlay()?;
+    until_served_by(underlay.host(3), (underlay.address(1), 22), &["box"]).await?;
+
+    // A node that joins later.
+    let mut sshd = serve(underlay.host(2), "sshd", 22)?;
+    cluster.join().await?;
+    until_reported(&cluster[2], "service web is not published on this node").await?;
+    sshd.shutdown().await;
+    cluster[2].stop().await?;
+    cluster[2].start()?;
+    let report = until_reported(&cluster[2], "was in use by").await?;
+    let underlay = cluster.underlay()?;
+    let client = underlay.host(3);
+    let late = (underlay.address(2), 22);
+    assert_eq!(failure(client, late)?, Some(ErrorKind::ConnectionRefused));
+    cluster.until_members(3).await?;
+    weft(&cluster[2], command_in(&report)?).await?;
+    until_served_by(client, late, &["box"]).await?;
+    assert_eq!(ask(&flow(client, late)?, 1).await?.server, "box");
+    for at in 0..3 {
+        let status = cluster[at].run_line("status").await?;
+        ensure!(!status.done()?.contains("service web"), "{status:?}");
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, ip, nft and the program of release 0.3.0"]
+async fn label_is_refused_for_a_port_in_use_on_an_older_node() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
+    cluster[1]
+        .restart_with(Release("0.3.0").program()?.as_ref())
+        .await?;
+    cluster.until_members(2).await?;
+    create_network(&cluster, "").await?;
+    let underlay = cluster.underlay()?;
+    let _backend = Backend::start(&cluster[0], "box").await?;
+    let mut sshd = serve(underlay.host(1), "sshd", 22)?;
+
+    set_labels(&cluster[0], "app", "box", &[("weft.publish", "22:80")]).await?;
+
+    let report = until_reported(&cluster[0], "not created: on node n2, port 22/tcp").await?;
+    assert_eq!(cluster[1].client().services(None).await?, []);
+    sshd.shutdown().await;
+    weft(&cluster[0], command_in(&report)?).await?;
+    until_served_by(underlay.host(2), (underlay.address(1), 22), &["box"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, ip and nft"]
+async fn node_publishes_neither_its_own_ports_nor_those_that_its_setting_excludes()
+-> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
+    cluster[0].set("WEFT_PUBLISH_PORTS", "8080/tcp");
+    cluster[1].set("WEFT_PUBLISH_PORTS", "1024-65535");
+    cluster[1].set("WEFT_WIREGUARD_PORT", "7001");
+    cluster[1].set("WEFT_METRICS", "127.0.0.1:7002");
+    cluster[1].set("WEFT_DNS", "127.0.0.1:7003");
+    for at in 0..2 {
+        cluster[at].restart_with(WEFT.as_ref()).await?;
+    }
+    cluster.until_members(2).await?;
+    create_network(&cluster, "").await?;
+    weft(&cluster[0], "network create other --option vxlan_port=7004").await?;
+    let _backend = Backend::start(&cluster[0], "box").await?;
+    let gossip = cluster[1].address().port().to_string();
+
+    for port in [
+        "7001/udp", "7002", "7003", "7003/udp", "7004/udp", "4789/udp", &gossip,
+    ] {
+        let create = format!("service create app web --publish {port}");
+        cluster[0]
+            .run_line(&create)
+            .await?
+            .refused(5, &["Weft itself"])?;
+    }
+    let excluded = cluster[0]
+        .run_line("service create app web --publish 80")
+        .await?;
+    excluded.refused(5, &["publish-ports excludes port 80/tcp"])?;
+    for (ports, reason) in [
+        ("7001/udp", "Weft itself (wireguard-port)"),
+        ("80", "excludes port 80/tcp"),
+    ] {
+        set_labels(&cluster[0], "app", "box", &[("weft.publish", ports)]).await?;
+        until_reported(&cluster[0], reason).await?;
+    }
+    assert_eq!(cluster[0].client().services(None).await?, []);
+
+    weft(
+        &cluster[0],
+        "service create app web -p 8080:80 -p 8081:80 -p 7005/udp",
+    )
+    .await?;
+
+    let underlay = cluster.underlay()?;
+    for (at, port) in [(0, 8080), (1, 8080), (1, 8081)] {
+        until_served_by(underlay.host(2), (underlay.address(at), port), &["box"]).await?;
+    }
+    let closed = failure(underlay.host(2), (underlay.address(0), 8081))?;
+    assert_eq!(closed, Some(ErrorKind::ConnectionRefused));
+    until_reported(&cluster[0], "closed on this node: 8081/tcp").await?;
+    let network = cluster[0]
+        .run_line("network create third --option vxlan_port=7005")
+        .await?;
+    network.refused(5, &["7005/udp is in use by service web"])?;
+    cluster.end().await
+}
+
+/// Returns the arguments of the first command in a text of the status.
+fn command_in(report: &str) -> anyhow::Result<&str> {
+    let command = report
+        .split_once("`weft ")
+        .and_then(|(_, rest)| rest.split('`').next());
+    command.with_context(|| format!("no command in {report}"))
 }

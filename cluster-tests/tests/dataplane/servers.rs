@@ -11,7 +11,10 @@ use anyhow::Context;
 use cluster_tests::cluster::{Cluster, Namespace, Node, Observation, open_in, udp_in, until};
 use tokio::{io::AsyncWriteExt, net::TcpListener, task::JoinSet};
 use weft::{
-    api::http::types::{CreateEndpoint, JoinQuery},
+    api::http::{
+        services::UpdateEndpoint,
+        types::{CreateEndpoint, JoinQuery},
+    },
     core::model::{DnsName, Name},
 };
 
@@ -187,6 +190,39 @@ pub(super) async fn until_served_by(
 /// Runs a command with `--json` on a node.
 pub(super) async fn weft(node: &Node, line: &str) -> anyhow::Result<serde_json::Value> {
     node.run_line(&format!("--json {line}")).await?.json()
+}
+
+/// Sets all labels of an endpoint.
+pub(super) async fn set_labels(
+    node: &Node,
+    network: &str,
+    endpoint: &str,
+    labels: &[(&str, &str)],
+) -> anyhow::Result<()> {
+    let labels = labels
+        .iter()
+        .map(|(key, value)| (key.to_string(), value.to_string()));
+    let update = UpdateEndpoint {
+        labels: Some(labels.collect()),
+        ..UpdateEndpoint::default()
+    };
+    node.client()
+        .endpoint_update(network, endpoint, &update)
+        .await?;
+    Ok(())
+}
+
+/// Waits until `weft status` prints a text, and returns the rest of its output.
+pub(super) async fn until_reported(node: &Node, text: &str) -> anyhow::Result<String> {
+    until(&format!("the status has {text:?}"), async || {
+        let status = node.run_line("status").await?.stdout;
+        let status = status.split_whitespace().collect::<Vec<_>>().join(" ");
+        Ok(match status.split_once(text) {
+            Some((_, rest)) => Observation::Satisfied(rest.to_owned()),
+            None => Observation::NotYet(status),
+        })
+    })
+    .await
 }
 
 /// Creates the network `app`, and waits until all nodes have it.

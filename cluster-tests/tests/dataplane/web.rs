@@ -113,6 +113,27 @@ async fn demo_serves_the_page_of_its_cluster() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs chromium-headless-shell"]
+async fn failed_check_replaces_the_last_report() -> anyhow::Result<()> {
+    let cluster = Cluster::start(WEFT, 1).await?;
+    let mut command = cluster[0].weft();
+    command.args(["--json", "web"]);
+    let (_server, url) = serve_page(command).await?;
+    let mut browser = Browser::start().await?;
+    browser.open(&url).await?;
+    browser.until_shown(&["checked at"]).await?;
+
+    let fail = "window.working = fetch; window.fetch = async () => new Response('too busy', {status: 503}); null";
+    browser.evaluate(fail).await?;
+
+    let failed = ["Cannot load the checks", "too busy", "Checking all nodes"];
+    browser.until_shown(&failed).await?;
+    browser.evaluate("window.fetch = working; null").await?;
+    browser.until_shown(&["checked at"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test]
+#[ignore = "needs chromium-headless-shell"]
 async fn token_of_a_file_opens_the_page_and_is_not_printed() -> anyhow::Result<()> {
     let cluster = Cluster::start(WEFT, 1).await?;
     let (file, token) = (cluster.place().join("page-token"), "0123456789-abcdef");

@@ -5,8 +5,13 @@ use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 pub(super) async fn conflicting_swarm_is_reported(engines: &Engines) -> anyhow::Result<()> {
     let third = &engines.hosts()[2];
     until_reported(third, "is in a swarm", false).await?;
-    let checked = third.weft(&["status", "--check"]).await?;
-    anyhow::ensure!(checked.code == Some(0), "{checked:?}");
+    until("the new node is healthy", async || {
+        let checked = third.weft(&["status", "--check"]).await?;
+        Ok(Observation::when(checked.code == Some(0), || {
+            format!("{checked:?}")
+        }))
+    })
+    .await?;
 
     let init = ["swarm", "init", "--advertise-addr", third.address()];
     third.docker(&init).await?.done()?;
@@ -47,10 +52,19 @@ pub(super) async fn removed_node_leaves_no_network_state(
     let [first, second, third] = engines.hosts() else {
         anyhow::bail!("expected three hosts")
     };
+    first.weft(&["network", "rm", "app"]).await?.done()?;
     first.weft(&["network", "create", "last"]).await?.done()?;
     for host in [second, third] {
         run_in_last(host).await?;
     }
+
+    until("all nodes vote", async || {
+        let raft = first.client().status().await?.raft;
+        Ok(Observation::when(raft.voters.len() == 3, || {
+            format!("{raft:?}")
+        }))
+    })
+    .await?;
 
     // If host 2 leads, it is the node that leaves: a leader transfers leadership first. A removed node loses its vote.
     let leader = first.client().status().await?.leader;

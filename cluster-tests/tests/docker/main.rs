@@ -9,8 +9,9 @@ mod encrypted;
 mod families;
 mod gone;
 mod images;
+mod instructions;
+mod isolation;
 mod killed;
-mod leaving;
 mod lost;
 mod managed_plugin;
 mod matrix;
@@ -41,6 +42,7 @@ async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Res
 
     step(new_node_shows_the_version_of_the_engine(&engines)).await?;
     step(network_is_created_on_every_engine(&engines)).await?;
+    // The following steps use the container `web` of this one.
     step(container_is_reachable_by_its_names(&engines)).await?;
     step(network_in_use_names_its_endpoints(&engines)).await?;
     step(killed::name_is_removed_when_its_container_is_killed(
@@ -49,19 +51,34 @@ async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Res
     .await?;
     step(restarted_daemon_keeps_its_containers(&mut engines)).await?;
     step(engine_started_after_a_network_receives_it(&mut engines)).await?;
-    // Meanwhile, the daemon of host 1 checks that the engine has removed its container.
+    step(restarted_engine_releases_addresses(&engines)).await?;
+    step(removed_network_is_deleted_on_every_engine(&engines)).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn options_of_networks_and_containers_take_effect() -> anyhow::Result<()> {
+    let engines = start_with_network().await?;
+
     step(families::containers_in_different_subnets_reach_each_other(
         &engines,
     ))
     .await?;
-    step(restarted_engine_releases_addresses(&engines)).await?;
     step(encrypted::option_of_docker_encrypts_a_network(&engines)).await?;
     step(update::running_containers_get_a_new_mtu(&engines)).await?;
     step(aliases::shared_alias_resolves_to_each_container_in_turn(
         &engines,
     ))
     .await?;
-    step(leaving::removed_interface_receives_no_packets(&engines)).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn engine_kernel_and_daemon_agree_after_changes_and_crashes() -> anyhow::Result<()> {
+    let mut engines = start_with_network().await?;
+
     step(matrix::containers_connect_and_disconnect(&engines)).await?;
     step(matrix::deleted_interface_is_recreated(&engines)).await?;
     step(matrix::containers_restart_after_engine_and_daemon_were_killed(&mut engines)).await?;
@@ -69,20 +86,53 @@ async fn containers_of_different_hosts_reach_each_other_by_name() -> anyhow::Res
         &mut engines,
     ))
     .await?;
-    step(matrix::concurrent_containers_are_removed_completely(
-        &engines,
-    ))
-    .await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn many_containers_start_at_once_and_leave_no_state() -> anyhow::Result<()> {
+    let engines = start_with_network().await?;
+
+    matrix::concurrent_containers_are_removed_completely(&engines).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn containers_of_a_lost_host_are_removed_and_return() -> anyhow::Result<()> {
+    let mut engines = start_with_network().await?;
+
+    // The following steps use the two containers of this one.
     step(lost::partitioned_host_is_removed_and_rediscovered(&engines)).await?;
     step(lost::container_loses_its_name_while_its_daemon_is_frozen(
         &engines,
     ))
     .await?;
     step(lost::failed_host_is_removed_and_returns(&mut engines)).await?;
+    engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn swarm_is_reported_and_removed_nodes_leave_no_state() -> anyhow::Result<()> {
+    let mut engines = start_with_network().await?;
+
     step(gone::conflicting_swarm_is_reported(&engines)).await?;
-    step(removed_network_is_deleted_on_every_engine(&engines)).await?;
     step(gone::removed_node_leaves_no_network_state(&mut engines)).await?;
     engines.end()
+}
+
+/// Starts three hosts whose engines have the network `app`, with the subnet 10.0.0.0/24.
+async fn start_with_network() -> anyhow::Result<Engines> {
+    let mut engines = Engines::start(WEFT, 3).await?;
+    engines.start_weft().await?;
+    let first = &engines.hosts()[0];
+    first.weft(&["network", "create", "app"]).await?.done()?;
+    for host in engines.hosts() {
+        until_driver(host, "app", "weft").await?;
+    }
+    Ok(engines)
 }
 
 /// Runs one step of the test, and prints its duration.
@@ -293,13 +343,23 @@ async fn restarted_engine_releases_addresses(engines: &Engines) -> anyhow::Resul
     let [first, second, ..] = engines.hosts() else {
         anyhow::bail!("expected at least two hosts")
     };
-    until_joined(first, &[]).await?;
+    until(
+        "the endpoint of the stopped container is removed",
+        async || {
+            let endpoints = first.client().endpoints(Some("app")).await?;
+            Ok(Observation::when(endpoints.is_empty(), || {
+                format!("{endpoints:?}")
+            }))
+        },
+    )
+    .await?;
     let gone = run_once(second, "nslookup web.app || echo gone").await?;
     anyhow::ensure!(gone.contains("gone"), "{gone}");
     first.docker(&["start", "web"]).await?.done()?;
     let asked = run_once(second, "wget -q -O - http://web/").await?;
     anyhow::ensure!(asked == "hello from web\n", "{asked}");
-    Ok(())
+    first.docker(&["rm", "--force", "web"]).await?.done()?;
+    matrix::until_cleaned_up(engines).await
 }
 
 async fn removed_network_is_deleted_on_every_engine(engines: &Engines) -> anyhow::Result<()> {

@@ -1,15 +1,13 @@
 //! Combinations of container options and host failures. After each, the engine, the kernel and Weft have the same state.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use cluster_tests::cluster::{CommandOutput, EngineHost, Engines, IMAGE, Observation, until};
 use serde_json::{Value, json};
-use tokio::{task::JoinSet, time::timeout};
+use tokio::task::JoinSet;
 
 use super::{run_once, until_joined};
 
-/// Time limit for a refused command: a hundred times the usual duration.
-const ENDS_WITHIN: Duration = Duration::from_secs(20);
 /// Number of containers to start concurrently on each host.
 const AT_ONCE: usize = 50;
 /// The container that sends pings, on the second host.
@@ -21,7 +19,6 @@ pub(super) async fn containers_connect_and_disconnect(engines: &Engines) -> anyh
     let [first, second, ..] = engines.hosts() else {
         anyhow::bail!("expected at least two hosts")
     };
-    first.docker(&["rm", "--force", "web"]).await?.done()?;
     create_manually(first).await?;
     let quiet = ["run", "--detach", "--name", "quiet", "--network", "inside"];
     let run = [&quiet[..], &SLEEPER].concat();
@@ -62,7 +59,7 @@ async fn create_manually(host: &EngineHost) -> anyhow::Result<()> {
     let add = [&["ip", "route", "add"][..], &route].concat();
     host.command(&add).await?.done()?;
     let automatic = [&create[..], &ipam, &named].concat();
-    let refused = timeout(ENDS_WITHIN, host.docker(&automatic)).await??;
+    let refused = host.docker(&automatic).await?;
     anyhow::ensure!(
         refused.stderr.contains("add --subnet 10.0.0.0/24"),
         "{refused:?}"
@@ -271,7 +268,7 @@ async fn remove_many(host: &EngineHost) -> anyhow::Result<()> {
 }
 
 /// Waits until the network has no containers and no reserved addresses in Weft, the engines and the kernel.
-async fn until_cleaned_up(engines: &Engines) -> anyhow::Result<()> {
+pub(super) async fn until_cleaned_up(engines: &Engines) -> anyhow::Result<()> {
     for host in engines.hosts() {
         let what = format!(
             "{} has no endpoints, addresses or interfaces left",

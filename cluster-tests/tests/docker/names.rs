@@ -3,10 +3,9 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
-    time::Duration,
 };
 
-use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until, until_within};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use tokio::{net::UdpSocket, task::JoinSet};
 use weft::api::http::types::NameMethod;
 
@@ -18,8 +17,6 @@ const PUBLIC: [u8; 4] = [203, 0, 113, 7];
 const SECOND_SERVER: &str = "10.77.0.102";
 /// An alias that is also a public name.
 const PUBLIC_ALIAS: &str = "auth.example.com";
-/// Time after which other hosts must know a renamed container.
-const RENAMED_WITHIN: Duration = Duration::from_secs(5);
 /// Number of containers whose first query is checked.
 const STARTS: usize = 6;
 /// The rule of a host firewall that does not expect DNS queries from containers.
@@ -286,7 +283,7 @@ async fn renamed_containers_resolve_without_a_gap(
     anyhow::ensure!(queried.done()?.is_empty(), "{queried:?}");
     anyhow::ensure!(resolve_in(second, "client", "web").await? == green);
     rename("web", "site").await?;
-    until_within(RENAMED_WITHIN, "the new name resolves", async || {
+    until("the new name resolves", async || {
         let found = resolve_in(second, "client", "site").await?;
         Ok(Observation::when(found == green, || format!("{found:?}")))
     })

@@ -3,9 +3,14 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use cluster_tests::cluster::{Engines, IMAGE, Observation, until};
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 
-use super::{WEFT, services::until_ready, until_driver};
+use super::{
+    WEFT,
+    instructions::{ICC, ensure_logged_once, until_services, until_status},
+    services::until_ready,
+    until_driver,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, Docker and Podman"]
@@ -36,6 +41,8 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
 
     ensure!(page == "hello from web\n", "{page}");
     labels_and_health_define_a_service(&engines).await?;
+    only_labels_of_the_user_count(podman).await?;
+    option_that_restricts_is_refused(podman).await?;
     containers_start_after_a_power_failure_before_the_daemon(&mut engines).await?;
     endpoint_is_removed_after_a_missed_teardown(&mut engines).await?;
     engines.end()
@@ -69,6 +76,44 @@ async fn labels_and_health_define_a_service(engines: &Engines) -> anyhow::Result
         until_ready(other, ready).await?;
     }
     host.podman("podman rm --force --time 0 api1", "").await?;
+    Ok(())
+}
+
+async fn only_labels_of_the_user_count(host: &EngineHost) -> anyhow::Result<()> {
+    let run = "podman import --quiet --change 'ENV PATH=/bin' --change 'LABEL WEFT.Service=db' \\
+            --change 'LABEL weft.publish=2222:80' ../image.tar foreign
+        seq 40 | while read -r n; do printf 'large%s=%050000d\\n' $n 0; done >labels
+        podman run --detach --network app --name tool foreign sleep 900
+        podman run --detach --network app --name own --label weft.sticky=true --label-file labels foreign sleep 900";
+
+    host.podman(run, "").await?;
+
+    until_services(host, &["own"]).await?;
+    ensure!(
+        host.client()
+            .service("app", "own")
+            .await?
+            .spec
+            .publish
+            .is_empty()
+    );
+    until_status(host, "labels of container own are too large").await?;
+    ensure_logged_once(host)?;
+    host.podman("podman rm --force --time 0 tool own", "")
+        .await
+        .map(drop)
+}
+
+async fn option_that_restricts_is_refused(host: &EngineHost) -> anyhow::Result<()> {
+    for option in ["isolate=true", &format!("{ICC}=false")] {
+        for existing in ["", "--opt weft.network=app"] {
+            let create = format!(
+                "! podman network create --driver weft {existing} --opt {option} quiet 2>&1"
+            );
+            let refused = host.podman(&create, "").await?;
+            ensure!(refused.contains("Weft cannot apply it"), "{refused}");
+        }
+    }
     Ok(())
 }
 

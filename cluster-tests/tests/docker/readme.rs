@@ -16,19 +16,16 @@ async fn readme_commands_work_as_printed() -> anyhow::Result<()> {
     let [one, two] = engines.hosts() else {
         bail!("there must be two hosts");
     };
-    // Replacements for the images: the test has no registry.
-    let images = format!(
-        "printf 'FROM {IMAGE}\nCMD httpd -f -h /www\n' | docker build --tag nginx - &&
-         docker tag {IMAGE} alpine"
-    );
+    // Replacement for the image: the test has no registry.
+    let image = format!("docker tag {IMAGE} busybox");
     for host in [one, two] {
         host.use_default_paths().await?;
-        host.shell(&images, &[]).await?;
+        host.shell(&image, &[]).await?;
     }
     let readme = fs::read_to_string(README)?;
-    let docker = blocks(&readme, "## Docker on two hosts")?;
+    let section = section(&readme, "## Docker on two hosts")?;
 
-    let outcome = run_blocks(one, two, &docker).await;
+    let outcome = run_blocks(one, two, section).await;
 
     // Also after a failure, so that no container and no daemon remains.
     for host in [two, one] {
@@ -39,26 +36,37 @@ async fn readme_commands_work_as_printed() -> anyhow::Result<()> {
     engines.end()
 }
 
-async fn run_blocks(one: &EngineHost, two: &EngineHost, docker: &[&str]) -> anyhow::Result<()> {
-    one.shell(docker[0], &[]).await?;
+async fn run_blocks(one: &EngineHost, two: &EngineHost, section: &str) -> anyhow::Result<()> {
+    let [file] = blocks(section, "yaml")[..] else {
+        bail!("the README must have one Compose file");
+    };
+    let [init, join, serve, request] = blocks(section, "sh")[..] else {
+        bail!("the README must have four blocks of commands");
+    };
+    for host in [one, two] {
+        let save = r#"mkdir -p hello && echo "$FILE" > hello/compose.yml"#;
+        host.shell(save, &[("FILE", file)]).await?;
+    }
+    one.shell(init, &[]).await?;
     let token = one.shell("weft token", &[]).await?;
     let joining = [("HOST1", one.address()), ("TOKEN", token.trim())];
-    two.shell(docker[1], &joining).await?;
-    for host in [one, two] {
-        host.shell(docker[2], &[]).await?;
-    }
-    one.shell(docker[3], &[]).await?;
-    let page = two.shell(docker[4], &[]).await?;
-    ensure!(page == "hello from web\n", "{page}");
+    two.shell(join, &joining).await?;
+    one.shell(serve, &[]).await?;
+    let page = two.shell(request, &[]).await?;
+    ensure!(blocks(section, "text") == [page.as_str()], "{page}");
     Ok(())
 }
 
-/// Returns the shell code blocks of a section.
-fn blocks<'a>(readme: &'a str, heading: &str) -> anyhow::Result<Vec<&'a str>> {
-    let (_, section) = readme.split_once(heading).context("no such heading")?;
-    let section = section.split("\n## ").next().unwrap_or_default();
-    let blocks = section.split("```sh\n").skip(1);
-    Ok(blocks
+fn section<'a>(readme: &'a str, heading: &str) -> anyhow::Result<&'a str> {
+    let (_, rest) = readme.split_once(heading).context("no such heading")?;
+    Ok(rest.split("\n## ").next().unwrap_or_default())
+}
+
+/// Returns the code blocks in a language.
+fn blocks<'a>(section: &'a str, language: &str) -> Vec<&'a str> {
+    let start = format!("```{language}\n");
+    let blocks = section.split(&start).skip(1);
+    blocks
         .filter_map(|block| block.split("```").next())
-        .collect())
+        .collect()
 }

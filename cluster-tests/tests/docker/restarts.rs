@@ -1,11 +1,6 @@
 //! Restarts of containers and hosts: containers run again, keep their addresses and are reachable immediately.
 
-use std::time::Duration;
-
-use cluster_tests::cluster::{
-    DEADLINE, EngineHost, Engines, IMAGE, Observation, until, until_within,
-};
-use tokio::time::Instant;
+use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use weft::api::http::types::EndpointState;
 
 use super::{WEFT, step, until_driver, until_joined};
@@ -17,8 +12,12 @@ const ADDRESS: &str = "10.0.0.50";
 const CLIENT: &str = "asks";
 /// A container that `docker stop` ends immediately.
 const SLEEPER: [&str; 5] = ["--stop-signal", "KILL", IMAGE, "sleep", "600"];
-/// How long a restarted container may stay unreachable. The target is 0.3 s on an idle machine; a stale neighbour entry lasts 30 s.
-const REACHED_WITHIN: Duration = Duration::from_secs(5);
+/// Sets the timers of a namespace so that its neighbour entries are not checked again for an hour.
+const KEEP_NEIGHBOURS: &str = "for interface in /proc/sys/net/ipv4/neigh/eth*; do
+    echo 3600000 >$interface/base_reachable_time_ms
+    echo 3600 >$interface/delay_first_probe_time
+    echo 3600 >$interface/gc_stale_time
+done";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
@@ -30,6 +29,7 @@ async fn containers_come_back_after_restarts_and_reboots() -> anyhow::Result<()>
     for host in engines.hosts() {
         until_driver(host, "app", "weft").await?;
         run(host, CLIENT, &[]).await?;
+        keep_neighbours(host).await?;
     }
 
     step(fixed_address_is_reachable_after_restart_and_move(&engines)).await?;
@@ -39,6 +39,7 @@ async fn containers_come_back_after_restarts_and_reboots() -> anyhow::Result<()>
     engines.end()
 }
 
+/// The neighbour entries of the clients do not expire, so an outdated one makes the address unreachable for good.
 async fn fixed_address_is_reachable_after_restart_and_move(
     engines: &Engines,
 ) -> anyhow::Result<()> {
@@ -46,10 +47,10 @@ async fn fixed_address_is_reachable_after_restart_and_move(
         anyhow::bail!("there are too few hosts")
     };
     run(first, FIXED, &["--ip", ADDRESS]).await?;
-    until_reached(engines, DEADLINE).await?;
+    until_reached(engines).await?;
 
     first.docker(&["restart", FIXED]).await?.done()?;
-    until_reached(engines, REACHED_WITHIN).await?;
+    until_reached(engines).await?;
 
     for (from, to) in [(first, second), (second, first)] {
         from.docker(&["rm", "--force", FIXED]).await?.done()?;
@@ -61,7 +62,7 @@ async fn fixed_address_is_reachable_after_restart_and_move(
             started.map(Observation::Satisfied)
         })
         .await?;
-        until_reached(engines, REACHED_WITHIN).await?;
+        until_reached(engines).await?;
     }
     Ok(())
 }
@@ -107,7 +108,7 @@ async fn fixed_address_is_free_after_lost_release(engines: &mut Engines) -> anyh
     for name in [CLIENT, "kept", "other"] {
         first.docker(&["start", name]).await?.done()?;
     }
-    until_reached(engines, REACHED_WITHIN).await
+    until_reached(engines).await
 }
 
 async fn first_host_that_boots_starts_its_containers(engines: &mut Engines) -> anyhow::Result<()> {
@@ -146,7 +147,7 @@ async fn first_host_that_boots_starts_its_containers(engines: &mut Engines) -> a
     for host in engines.hosts() {
         host.docker(&["start", CLIENT]).await?.done()?;
     }
-    until_reached(engines, DEADLINE).await
+    until_reached(engines).await
 }
 
 async fn run(host: &EngineHost, name: &str, more: &[&str]) -> anyhow::Result<()> {
@@ -156,6 +157,14 @@ async fn run(host: &EngineHost, name: &str, more: &[&str]) -> anyhow::Result<()>
     Ok(())
 }
 
+async fn keep_neighbours(host: &EngineHost) -> anyhow::Result<()> {
+    let inspect = ["inspect", "--format", "{{.State.Pid}}", CLIENT];
+    let pid = host.docker(&inspect).await?;
+    let namespace = format!("--net=/proc/{}/ns/net", pid.done()?.trim());
+    let enter = ["nsenter", &namespace, "sh", "-ec", KEEP_NEIGHBOURS];
+    host.command(&enter).await?.done().map(drop)
+}
+
 async fn address(host: &EngineHost, name: &str) -> anyhow::Result<String> {
     let address = "{{.NetworkSettings.Networks.app.IPAddress}}";
     let shown = host.docker(&["inspect", "--format", address, name]).await?;
@@ -163,11 +172,10 @@ async fn address(host: &EngineHost, name: &str) -> anyhow::Result<String> {
 }
 
 /// Waits until the container on every host has an answer from the fixed address.
-async fn until_reached(engines: &Engines, within: Duration) -> anyhow::Result<()> {
-    let begun = Instant::now();
+async fn until_reached(engines: &Engines) -> anyhow::Result<()> {
     for host in engines.hosts() {
         let what = format!("{} reaches {ADDRESS}", host.name());
-        until_within(within.saturating_sub(begun.elapsed()), &what, async || {
+        until(&what, async || {
             let ping = ["exec", CLIENT, "ping", "-c", "1", "-W", "1", ADDRESS];
             let answered = host.docker(&ping).await?;
             Ok(Observation::when(answered.done().is_ok(), || {

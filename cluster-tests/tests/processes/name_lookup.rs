@@ -36,5 +36,5 @@ fn program_imports_no_function_that_loads_nss_modules() {
     assert!(names.contains(&"getsockname"), "no imports were found");
     let is_nss = |name: &&str| NSS_FUNCTIONS.contains(&name.trim_end_matches("_r"));
     let imported: Vec<&str> = names.into_iter().filter(is_nss).collect();
-    assert_eq!(imported, [""; 0], "use `weft_resolver`");
+    assert_eq!(imported, [""; 0], "use `weft_lookup`");
 }

@@ -40,6 +40,7 @@ async fn watchdog_is_not_fed_while_the_event_loop_or_the_control_api_hangs() -> 
     let mut cluster = Cluster::empty(WEFT, Profile::Lan)?;
     let systemd = add_watched_node(&mut cluster)?;
     cluster.init_at(0).await?;
+    until_received(&systemd, "READY=1").await?;
     let parts: [fn(&str) -> bool; 2] = [
         |name| name == "weft-gossip",
         |name| name.starts_with("tokio"),

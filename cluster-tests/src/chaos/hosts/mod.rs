@@ -7,7 +7,7 @@
 //! in an encrypted network.
 //!
 //! These endpoints have open connections and send queries from before each operation until after its check. A lost packet or a wrong
-//! answer is a violation, unless the operation turns off, renumbers or removes one of the two hosts, or sets its clock.
+//! answer is a violation, unless the operation turns off, renumbers or removes one of the two hosts.
 //! In particular, none is lost while daemons are stopped, killed or frozen.
 //!
 //! The status must agree with real traffic: every node is healthy after the recovery, and while a link is cut, `status --check` fails
@@ -344,8 +344,6 @@ impl Hosts {
             HostOperation::Clock => {
                 let hours = self.draw_clock(at);
                 note(format!("n{n}: clock {hours:+} h"));
-                // The node may publish its entries again, and its names are missing meanwhile.
-                self.cancel_load(at);
                 if let Some(clock) = self.clocks.get(&at) {
                     clock.set(hours * 3_600)?;
                 }
