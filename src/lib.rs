@@ -64,8 +64,7 @@
 //! | [`core::ipam`], [`core::allocator`] | state replicated by Raft: networks, VNIs, pools, blocks, members |
 //! | [`core::prevote`] | leader election: when a voter becomes a candidate, and the pre-vote |
 //! | [`core::overlay`] | peer records → desired links, forwarding entries, neighbours |
-//! | `core::names` | index of endpoints by name, alias and address, with their readiness |
-//! | [`core::services`] | services, their backends and ports → desired balancing rules |
+//! | [`core::services`] | index of names, services, their backends and ports → desired balancing rules |
 //! | [`core::stale`] | entries that are kept for members that are away |
 //! | [`core::diagnosis`] | facts of hosts, tunnels and sandboxes → causes of faults |
 //! | [`core::node`] | connects the modules above |

@@ -19,7 +19,6 @@ const CORE_MODULES: [&str; 14] = [
     "prevote",
     "overlay",
     "tables",
-    "names",
     "services",
     "diagnosis",
     "allocator",

@@ -8,8 +8,6 @@ pub mod diagnosis;
 pub mod ipam;
 pub mod membership;
 pub mod model;
-#[doc(hidden)]
-pub mod names;
 pub mod netdb;
 pub mod node;
 pub mod overlay;

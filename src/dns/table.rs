@@ -12,8 +12,10 @@ use weft_core::{
         EndpointId, EndpointRecord, NetworkId, NetworkRecord, NodeId, ReadinessRecord,
         ServiceRecord,
     },
-    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
-    services::claims::ServiceClaim,
+    services::{
+        claims::ServiceClaim,
+        names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
+    },
 };
 
 use super::DnsClient;

@@ -6,8 +6,10 @@ use weft_core::{
         Directory, EndFacts, EndQuery, KnownContainer, SourceError, Trace, TracedPath,
     },
     model::{NodeId, Port},
-    names::{AliasKind, EndpointNameIndex},
-    services::claims::ServiceClaim,
+    services::{
+        claims::ServiceClaim,
+        names::{AliasKind, EndpointNameIndex},
+    },
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, SERVICES},
     watch::EntryScope,
 };

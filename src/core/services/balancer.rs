@@ -5,13 +5,18 @@ use std::{
     net::IpAddr,
 };
 
-use super::{SlotRange, claims::ServiceClaim, hosts::is_host, slots};
+use super::{
+    SlotRange,
+    claims::ServiceClaim,
+    hosts::is_host,
+    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint},
+    slots,
+};
 use crate::{
     model::{
         EndpointId, EndpointRecord, Family, Key, Mac, Name, NodeId, PortMapping, ReadinessRecord,
         ServiceRecord, TableName, Value,
     },
-    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint},
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, TableKey},
 };
 

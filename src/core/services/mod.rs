@@ -15,6 +15,8 @@ pub mod claims;
 pub mod discovery;
 pub mod hosts;
 pub mod labels;
+#[doc(hidden)]
+pub mod names;
 pub mod ports;
 mod slots;
 

@@ -13,8 +13,7 @@ use weft_core::{
         ContainerLabels, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
         NetworkRecord, NodeId, ReadinessRecord, ServiceRecord,
     },
-    names::AliasKind,
-    services::claims::ServiceClaim,
+    services::{claims::ServiceClaim, names::AliasKind},
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, READINESS, Row, SERVICES},
     watch::EntryScope,
 };

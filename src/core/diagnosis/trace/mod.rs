@@ -3,6 +3,8 @@
 //! [`plan`](Directory::plan) finds both ends in the network database. Their nodes then report [`EndFacts`], and
 //! [`steps`](TracedPath::steps) marks the first step that fails.
 
+#[cfg(test)]
+mod name_tests;
 mod path;
 mod plan;
 

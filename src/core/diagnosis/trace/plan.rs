@@ -9,8 +9,10 @@ use crate::{
         EndpointId, EndpointRecord, Family, Name, NetworkId, NetworkRecord, NodeId, Port,
         ReadinessRecord, ServiceRecord,
     },
-    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
-    services::hosts::is_host,
+    services::{
+        hosts::is_host,
+        names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
+    },
 };
 
 /// Maximum number of followed backends, or containers with one alias. Further ones are not checked.

@@ -7,7 +7,7 @@
 //! where no container and no service has that name: see [`remove_hidden_hosts`].
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

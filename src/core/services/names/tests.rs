@@ -1,17 +1,16 @@
-//! Tests of the index, and of its rule for hosts in services and traces.
+//! Tests of the index, and of its rule for hosts in services.
 
 use super::*;
 use crate::{
-    diagnosis::trace::{Directory, KnownContainer},
-    model::{Mac, Name, NetworkRecord, Prefix, ServiceSpec},
+    model::{Mac, Name, Prefix, ServiceSpec},
     services::{Balancer, hosts},
     tables::ENDPOINTS,
 };
 
-const APP: NetworkId = NetworkId(1);
-const NODE: NodeId = NodeId(1);
+pub(crate) const APP: NetworkId = NetworkId(1);
+pub(crate) const NODE: NodeId = NodeId(1);
 /// The node with the name `db`.
-const DB_NODE: NodeId = NodeId(2);
+pub(crate) const DB_NODE: NodeId = NodeId(2);
 
 #[test]
 fn alias_is_found_in_either_order_of_arrival_and_without_regard_to_case() {
@@ -88,20 +87,6 @@ fn host_is_no_backend_of_a_service_with_its_name() {
     assert_eq!(balancer.host(DB_NODE), Some(&host()));
 }
 
-#[test]
-fn trace_follows_the_container_and_not_the_host_with_its_name() {
-    let mut directory = directory();
-
-    for destination in ["db", "db.app", "10.0.0.1"] {
-        assert_eq!(targets(&directory, destination), [EndpointId(1)]);
-    }
-    for destination in ["db@db", "10.0.0.200"] {
-        assert_eq!(targets(&directory, destination), [host().id]);
-    }
-    directory.services.push(service());
-    assert_eq!(targets(&directory, "db"), [EndpointId(1)]);
-}
-
 /// Returns the endpoints to which a name leads in a cluster without services.
 fn found(index: &EndpointNameIndex, name: &str) -> Vec<EndpointId> {
     let mut named = index.with_name(name, ALL_NETWORKS, |_| true);
@@ -109,40 +94,7 @@ fn found(index: &EndpointNameIndex, name: &str) -> Vec<EndpointId> {
     named.iter().map(|endpoint| endpoint.record.id).collect()
 }
 
-fn targets(directory: &Directory, destination: &str) -> Vec<EndpointId> {
-    let plans = directory.plan("client", destination, None).unwrap();
-    let plans = plans.unwrap();
-    plans.iter().map(|plan| plan.target.record.id).collect()
-}
-
-fn directory() -> Directory {
-    let known = |record, node, node_name| KnownContainer {
-        record,
-        node,
-        node_name: name(node_name),
-        aliases: Vec::new(),
-        readiness: ReadinessRecord::default(),
-    };
-    Directory {
-        node: NODE,
-        networks: vec![NetworkRecord {
-            id: APP,
-            name: name("app"),
-            driver: name("overlay"),
-            options: BTreeMap::new(),
-            subnets: Vec::new(),
-        }],
-        containers: vec![
-            known(host(), DB_NODE, "db"),
-            known(container(1, "db"), NODE, "a"),
-            known(container(2, "client"), NODE, "a"),
-        ],
-        services: Vec::new(),
-        down: Vec::new(),
-    }
-}
-
-fn service() -> ServiceRecord {
+pub(crate) fn service() -> ServiceRecord {
     ServiceRecord {
         network: APP,
         name: name("db"),
@@ -151,11 +103,11 @@ fn service() -> ServiceRecord {
     }
 }
 
-fn host() -> EndpointRecord {
+pub(crate) fn host() -> EndpointRecord {
     endpoint(hosts::endpoint(DB_NODE, APP), "db", 200)
 }
 
-fn container(number: u8, own_name: &str) -> EndpointRecord {
+pub(crate) fn container(number: u8, own_name: &str) -> EndpointRecord {
     endpoint(EndpointId(number.into()), own_name, number)
 }
 
@@ -171,6 +123,6 @@ fn endpoint(id: EndpointId, own_name: &str, last_byte: u8) -> EndpointRecord {
     }
 }
 
-fn name(text: &str) -> Name {
+pub(crate) fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
