@@ -3,7 +3,7 @@
 //! Every text argument is escaped, so names and messages stay text.
 //!
 //! ```
-//! use weft::report::{Axis, Colour, Figure, Page};
+//! use weft_lab::report::{Axis, Colour, Figure, Page};
 //!
 //! let mut figure = Figure::timeline(Axis::linear("time (s)", 0.0, 60.0), ["n1", "n2"]);
 //! figure.span(1, 10.0, 25.0, Colour::RED, "n2 is killed");
