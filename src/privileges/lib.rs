@@ -12,7 +12,7 @@ use rustix::{
     },
 };
 
-/// The user and the group of such a process. Debian and systemd assign this number to no account. Programs that run as `nobody` could
+/// The user and the group of such a process. Debian and systemd assign this number to no account. Programs of the shared user 65534 could
 /// send signals to a process of that user.
 const UNPRIVILEGED: u32 = 65_529;
 

@@ -123,7 +123,7 @@ async fn swarm_is_reported_and_removed_nodes_leave_no_state() -> anyhow::Result<
     engines.end()
 }
 
-/// Starts three hosts whose engines have the network `app`, with the subnet 10.0.0.0/24.
+/// Starts three hosts, and waits until each engine has the network `app`, with the subnet 10.0.0.0/24.
 async fn start_with_network() -> anyhow::Result<Engines> {
     let mut engines = Engines::start(WEFT, 3).await?;
     engines.start_weft().await?;

@@ -73,7 +73,7 @@ pub(super) struct BalancerState {
     outdated: OutdatedFlows,
 }
 
-/// The addresses whose flows the kernel has yet to forget. They remain after a failed change. The subnets limit their number.
+/// The addresses with conntrack entries that must be deleted. They remain after a failed change. The subnets limit their number.
 #[derive(Default)]
 struct OutdatedFlows(BalancerChange);
 

@@ -1,4 +1,4 @@
-//! The table "Who may reach whom" in `docs/security.md`: each cell is tried with real packets.
+//! The table "Access matrix" in `docs/security.md`: each cell is tried with real packets.
 //!
 //! A new row needs a [`Target`], and a new socket of Weft needs a row.
 
@@ -16,7 +16,7 @@ use tokio::{sync::Mutex, task::unconstrained, time::sleep};
 use self::{lab::Lab, probes::Probe};
 
 const PAGE: &str = include_str!("../../../../docs/security.md");
-const HEADING: &str = "## Who may reach whom\n";
+const HEADING: &str = "## Access matrix\n";
 
 /// A column of the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -102,7 +102,7 @@ impl Planner<'_> {
             // On a member, that address leads to the server of the next row.
             Target::NamesInside if self.is_program() => self.names(&[]),
             Target::NamesInside => self.names(&[SocketAddr::from(([127, 0, 0, 11], DNS_PORT))]),
-            // Another machine has no own node, so it tries all.
+            // A machine that is no member has no node, so it queries each node.
             Target::NamesAtOwnNode => self.names(&self.servers(|at| at == own || own >= MEMBERS)),
             Target::NamesAtOtherNode => self.names(&self.servers(|at| at != own)),
             Target::NamesAtGateway => self.names_at_gateways(),
@@ -278,7 +278,7 @@ impl Planner<'_> {
         probe_variants.collect()
     }
 
-    /// Tries each listener of a row at all addresses of its host.
+    /// Returns the probes for each listener of a row, at all addresses of its host.
     fn listeners(&self, target: Target) -> Vec<(String, Variants)> {
         let probe_variants = self.sockets_of(target).map(|listener| {
             let addresses = self.addresses(|at| at == listener.host).into_iter();

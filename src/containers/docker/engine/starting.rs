@@ -1,7 +1,7 @@
 //! Finds the container that the engine is starting: a request for an address does not name it.
 //!
 //! The engine locks a container during its start. Until then, `GET /containers/NAME/json` does not return. So the
-//! container is the one whose request stays open while the engine answers several later requests of the same kind. Unlike a fixed
+//! container is the one with a request that stays open while the engine answers several later requests of the same kind. Unlike a fixed
 //! delay, this takes longer on a busy host.
 
 use std::time::Duration;

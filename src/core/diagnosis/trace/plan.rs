@@ -106,7 +106,7 @@ impl Directory {
         self.plan_with(&index, backends, source, destination, port)
     }
 
-    /// The same with an index of the containers, whose claims select the backends of a service from labels.
+    /// The same with an index of the containers. Their claims select the backends of a service from labels.
     #[doc(hidden)]
     pub fn plan_with_index(
         &self,

@@ -49,7 +49,7 @@ pub enum AliasKind {
     Long,
 }
 
-/// An endpoint whose record has arrived.
+/// An endpoint with a known record.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct IndexedEndpoint<'a> {
