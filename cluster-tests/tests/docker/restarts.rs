@@ -3,7 +3,7 @@
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 use weft::api::http::types::EndpointState;
 
-use super::{WEFT, step, until_driver, until_joined};
+use super::{start_with_network, step, until_joined};
 
 /// The container with a fixed address, and the address.
 const FIXED: &str = "fixed";
@@ -22,12 +22,8 @@ done";
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
 async fn containers_come_back_after_restarts_and_reboots() -> anyhow::Result<()> {
-    let mut engines = Engines::start(WEFT, 3).await?;
-    engines.start_weft().await?;
-    let first = &engines.hosts()[0];
-    first.weft(&["network", "create", "app"]).await?.done()?;
+    let mut engines = start_with_network().await?;
     for host in engines.hosts() {
-        until_driver(host, "app", "weft").await?;
         run(host, CLIENT, &[]).await?;
         keep_neighbours(host).await?;
     }
