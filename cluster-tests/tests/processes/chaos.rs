@@ -46,9 +46,7 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
 #[tokio::test]
 #[ignore = "needs user namespaces"]
 async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {
-    // The clients need some time to create the endpoints that the defect loses.
-    let scenario = "[[fault]]\ntype = 'loss'\nloss = '1%'\nfor = '8s'\n\
-                    [[fault]]\ntype = 'kill'\nnodes = 'all'\noverlap-after = '7s'\nfor = '0s'";
+    let scenario = "[[fault]]\ntype = 'kill'\nnodes = 'all'\nfor = '0s'";
     let place = with_scenario(scenario)?;
     let mut chaos = chaos(
         &place,

@@ -78,7 +78,7 @@ impl AllocationClients {
         let recorder = &self.shared.recorder;
         create_permanent(&self.slots, &self.shared).await;
         for slot in &self.slots {
-            clients::observe_once(slot, recorder).await?;
+            clients::observe_once(slot, recorder, Call::ListEndpointsFinal).await?;
         }
         let (called, networks) = until(limit, async || {
             let called = recorder.now();
@@ -125,7 +125,7 @@ pub(super) fn count(records: &[Record]) -> BTreeMap<&'static str, BTreeMap<Strin
             Call::CreateEndpoint { address: None, .. } => "create endpoint",
             Call::CreateEndpoint { .. } => "create endpoint with an address",
             Call::RemoveEndpoint { .. } => "remove endpoint",
-            Call::ListEndpoints => "list endpoints",
+            Call::ListEndpoints | Call::ListEndpointsFinal => "list endpoints",
             Call::ListNetworks | Call::ListNetworksAgreed | Call::LoseNode => continue,
         };
         let outcome = match &record.outcome {

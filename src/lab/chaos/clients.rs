@@ -419,14 +419,18 @@ impl Worker {
 pub(super) async fn observe(place: NodeSlot, shared: Arc<ClientState>) {
     while !shared.is_over() {
         let life = place.life.clone().read_owned().await;
-        let _ = observe_once(&place, &shared.recorder).await;
+        let _ = observe_once(&place, &shared.recorder, Call::ListEndpoints).await;
         drop(life);
         sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Records the endpoints that a node has on its disk.
-pub(super) async fn observe_once(place: &NodeSlot, recorder: &Recorder) -> Result<(), ClientError> {
+pub(super) async fn observe_once(
+    place: &NodeSlot,
+    recorder: &Recorder,
+    call: Call,
+) -> Result<(), ClientError> {
     let called = recorder.now();
     let node = place.client.status().await?.node;
     let mut endpoints = place.client.endpoints(None).await?;
@@ -440,7 +444,7 @@ pub(super) async fn observe_once(place: &NodeSlot, recorder: &Recorder) -> Resul
             .ok()?;
         Some((request, endpoint.network, endpoint.address?.0.addr()))
     });
-    let call = (Call::ListEndpoints, called);
+    let call = (call, called);
     recorder.keep(place.node, call, CallResult::Endpoints(own.collect()));
     Ok(())
 }

@@ -78,6 +78,8 @@ pub(super) enum Call {
     },
     /// List the endpoints on a node's disk.
     ListEndpoints,
+    /// The same at the end of the run, when the node has recovered and the clients have ended.
+    ListEndpointsFinal,
     /// List the networks that a node knows.
     ListNetworks,
     /// The same at the end of the run, when every node returns the same list.
@@ -229,6 +231,9 @@ impl Derivation {
         records.iter().for_each(|record| all.learn(record));
         records.iter().for_each(|record| all.lose(record, records));
         records.iter().for_each(|record| all.derive(record));
+        for record in records {
+            all.add_missing_endpoints(record, records);
+        }
         let removals = std::mem::take(&mut all.removals);
         for (request, (called, answered)) in removals {
             if let Some((_, lock)) = all.seen_endpoints.get(&request).cloned() {
@@ -337,13 +342,40 @@ impl Derivation {
                     );
                 }
             }
-            (Call::ListEndpoints, CallResult::Endpoints(listed)) => {
+            (Call::ListEndpoints | Call::ListEndpointsFinal, CallResult::Endpoints(listed)) => {
                 for (request, network, address) in listed {
                     let lock = Lock::Address(*network, *address);
                     self.add(lock, LockOperation::HeldBy(*request), span);
                 }
             }
             _ => {}
+        }
+    }
+
+    /// The final list of a node is exact. If it lacks an endpoint that no call has removed, the node regards its address as free.
+    fn add_missing_endpoints(&mut self, list: &Record, records: &[Record]) {
+        let (Call::ListEndpointsFinal, CallResult::Endpoints(listed)) = (&list.call, &list.outcome)
+        else {
+            return;
+        };
+        for record in records.iter().filter(|record| record.node == list.node) {
+            let Call::CreateEndpoint {
+                request, network, ..
+            } = record.call
+            else {
+                continue;
+            };
+            // The networks of clients are removed with their endpoints.
+            let mut removable = self.seen_networks.values();
+            let may_be_removed = self.removals.contains_key(&request)
+                || removable.any(|(_, created)| created.id == network);
+            if !may_be_removed
+                && listed.iter().all(|(other, ..)| *other != request)
+                && let Some((_, lock)) = self.seen_endpoints.get(&request).cloned()
+            {
+                let span = (list.called, Some(list.answered));
+                self.add(lock, LockOperation::IsFree, span);
+            }
         }
     }
 
@@ -477,6 +509,25 @@ mod tests {
 
         assert!(check_all(&[lost.clone(), other.clone()]).is_ok());
         assert_eq!(broken(&[lost, seen, other]), [address(1, "10.0.0.2")]);
+    }
+
+    #[test]
+    fn lost_endpoint_is_detected_without_a_second_use_of_its_address() {
+        let created = joined(1, 1, (0, 1), "10.0.0.2");
+        let empty = |call| record(call, (4, 5), CallResult::Endpoints(Vec::new()));
+        let last = empty(Call::ListEndpointsFinal);
+        let removal = Call::RemoveEndpoint { request: 1 };
+        let explanations = [
+            record(removal, (2, 3), CallResult::Unknown("killed".to_owned())),
+            record(Call::LoseNode, (2, 3), CallResult::Done),
+            made(1, "a", (0, 1), &[]),
+        ];
+
+        for explanation in explanations {
+            assert!(check_all(&[created.clone(), explanation, last.clone()]).is_ok());
+        }
+        assert!(check_all(&[created.clone(), empty(Call::ListEndpoints)]).is_ok());
+        assert_eq!(broken(&[created, last]), [address(1, "10.0.0.2")]);
     }
 
     #[test]
