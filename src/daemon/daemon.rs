@@ -231,7 +231,8 @@ impl Daemon {
         progress.begin("checking its certificate against the time of the other members");
         reject_expired_certificate(&tls, &controller, &raft).await?;
         progress.begin("restoring its endpoints");
-        let checked = controller.attachments.check_sandboxes().await;
+        let dataplane = overlay.shared_dataplane();
+        let checked = controller.attachments.check_sandboxes_in(&*dataplane).await;
         checked.map_err(anyhow::Error::from)?;
         let clients = dns::DnsClients::default();
         if overlay.carries() {
@@ -244,9 +245,7 @@ impl Daemon {
                 },
                 clients: clients.clone(),
             });
-            controller
-                .services
-                .configure(overlay.shared_dataplane(), dns_ttl(config));
+            controller.services.configure(dataplane, dns_ttl(config));
             let restored = controller.endpoints.restore_sandboxes().await;
             restored.map_err(anyhow::Error::from)?;
             stale::start(config, member.identity.node, &store, &handle, &overlay).await?;

@@ -101,7 +101,7 @@ async fn encrypted_network_is_updated_also_on_a_node_that_was_down() -> anyhow::
 #[ignore = "needs root and ip"]
 async fn interface_that_keeps_its_mtu_is_reported_until_it_is_gone() -> anyhow::Result<()> {
     let underlay = Underlay::create(2)?;
-    let cluster = Cluster::start_on(WEFT, underlay, 2).await?;
+    let mut cluster = Cluster::start_on(WEFT, underlay, 2).await?;
     cluster.create_network(0, "app").await?;
     // Only the socket keeps the namespace, so the daemon finds no path to it.
     let Member { ask: socket, .. } = join(&cluster, 1, "app", "hidden").await?;
@@ -109,6 +109,9 @@ async fn interface_that_keeps_its_mtu_is_reported_until_it_is_gone() -> anyhow::
     let updated = update(&cluster, "-o mtu=1400").await?;
 
     updated.refused(6, &[cluster[1].name(), "MTU of endpoint hidden"])?;
+    cluster[1].stop().await?;
+    cluster[1].start()?;
+    cluster[1].until_ready().await?;
     until("the status shows the endpoint", async || {
         let status = cluster[1].run(&["status", "--check"]).await?;
         let is_shown = status.code != Some(0) && status.stdout.contains("MTU of endpoint hidden");

@@ -84,7 +84,16 @@ impl NetworkAttachments {
     /// Marks the stored endpoints whose sandbox does not exist as not joined. It takes no locks, so it must end before the
     /// controller runs and receives requests.
     pub async fn check_sandboxes(&self) -> Result<(), ControllerError> {
-        sandboxes::check_sandboxes(&self.store).await
+        sandboxes::check_sandboxes(&self.store, None).await
+    }
+
+    /// Like [`Self::check_sandboxes`], but keeps an endpoint if its sandbox has lost only its path.
+    #[doc(hidden)]
+    pub async fn check_sandboxes_in(
+        &self,
+        dataplane: &dyn weft_dataplane::Dataplane,
+    ) -> Result<(), ControllerError> {
+        sandboxes::check_sandboxes(&self.store, Some(dataplane)).await
     }
 
     /// Sets up a network and keeps it until `removed`, then removes it. Both steps are retried until they succeed.

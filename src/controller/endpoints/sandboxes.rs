@@ -18,8 +18,9 @@ use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
     model::{EndpointId, EndpointRecord, NetworkId, NetworkRecord},
     netdb::SyncState,
+    overlay::LinkId,
 };
-use weft_dataplane::DnsServers;
+use weft_dataplane::{Dataplane, DnsServers};
 use weft_dns::SandboxedPlace;
 use weft_store::{StoredEndpoint, StoredSandbox};
 use weft_transport::{Backoff, RetryLog};
@@ -153,24 +154,61 @@ pub(super) async fn remember_sandbox(
         .await
 }
 
-/// Marks the stored endpoints whose sandbox does not exist as not joined.
-pub(crate) async fn check_sandboxes(store: &LocalStore) -> Result<(), ControllerError> {
-    store
+/// Marks the stored endpoints without a sandbox as not joined. A sandbox without a path still exists if `dataplane` has its link.
+pub(crate) async fn check_sandboxes(
+    store: &LocalStore,
+    dataplane: Option<&dyn Dataplane>,
+) -> Result<(), ControllerError> {
+    let mut gone = store
         .access(|store| {
-            let (sandboxes, host_boot) = (store.sandboxes()?, host_boot());
-            let endpoints = store.endpoints()?.into_iter();
-            for endpoint in endpoints.filter(|endpoint| endpoint.joined) {
+            let sandboxes = store.sandboxes()?;
+            let host_boot = host_boot();
+            let mut endpoints = store.endpoints()?;
+            endpoints.retain(|endpoint| {
                 let sandbox = sandboxes.get(&endpoint.record.id);
-                if sandbox.is_some_and(|sandbox| is_gone(sandbox, &host_boot)) {
-                    let endpoint = created(endpoint);
-                    store.put_endpoint(&endpoint)?;
-                    let name = &endpoint.record.name;
-                    tracing::info!(endpoint = %name, "sandbox is gone, endpoint not published");
-                }
+                endpoint.joined && sandbox.is_some_and(|sandbox| is_gone(sandbox, &host_boot))
+            });
+            Ok(endpoints)
+        })
+        .await?;
+    if let Some(dataplane) = dataplane {
+        let networks: BTreeSet<_> = gone
+            .iter()
+            .map(|endpoint| endpoint.record.network)
+            .collect();
+        for network in networks {
+            let placed = still_placed(dataplane, network).await;
+            gone.retain(|endpoint| !placed.contains(&endpoint.record.id));
+        }
+    }
+    store
+        .access(move |store| {
+            for endpoint in gone.into_iter().map(created) {
+                store.put_endpoint(&endpoint)?;
+                let name = &endpoint.record.name;
+                tracing::info!(endpoint = %name, "sandbox is gone, endpoint not published");
             }
             Ok(())
         })
         .await
+}
+
+/// Returns the endpoints that Weft has moved into a sandbox, and that still have their link. The kernel deletes it with the sandbox.
+/// An engine moves the link back to the host first, so its links prove no sandbox.
+async fn still_placed(dataplane: &dyn Dataplane, network: NetworkId) -> BTreeSet<EndpointId> {
+    let links = match dataplane.list(network).await {
+        Ok(actual) => actual.links,
+        Err(error) => {
+            tracing::warn!(%network, %error, "cannot list links, so sandboxes without a path count as gone");
+            return BTreeSet::new();
+        }
+    };
+    let placed = dataplane.remembered(network).into_iter();
+    let by_weft = placed.filter(|placed| placed.sandbox.is_some());
+    let endpoints = by_weft.map(|placed| placed.placement.endpoint);
+    endpoints
+        .filter(|endpoint| links.contains_key(&LinkId::Endpoint(*endpoint)))
+        .collect()
 }
 
 /// Returns whether the sandbox of an endpoint from an earlier run of this daemon does not exist.
