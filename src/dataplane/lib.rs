@@ -5,6 +5,7 @@
 
 use weft_core as core;
 
+mod features;
 mod linux;
 mod memory;
 mod steps;
@@ -18,6 +19,10 @@ use std::{
 use futures_util::future::{self, BoxFuture};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use features::{NamespaceFeature, NamespaceFeatures};
+#[doc(hidden)]
+pub use linux::ReplyRoutes;
 pub use linux::{
     BalancerLayout, DnsRedirect, DnsServers, EchoListener, HostLink, HostRoute, HostRules,
     Inspector, Kernel, KernelBalancer, LinkEffect, LinkFault, Missing, MountChanges, OpenSandbox,
@@ -169,6 +174,12 @@ pub trait Dataplane: Send + Sync {
 
     /// Returns the rules that let only the host itself send to a tunnel, if this data plane has any.
     fn tunnel_guard(&self) -> Option<&TunnelGuard> {
+        None
+    }
+
+    /// Returns the features in the namespaces of networks, if this data plane has namespaces.
+    #[doc(hidden)]
+    fn features(&self) -> Option<&NamespaceFeatures> {
         None
     }
 

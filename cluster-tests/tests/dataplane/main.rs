@@ -9,6 +9,7 @@ mod encryption;
 mod families;
 mod hosts;
 mod names;
+mod namespace;
 mod plugins;
 mod published;
 mod servers;

@@ -1,39 +1,34 @@
 //! Keeps the kernel's maps in step with the services and their backends. Only a network with a service has a task.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    net::IpAddr,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, future::OptionFuture};
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::{Mutex, Notify, watch},
     task::JoinSet,
-    time::{Instant, sleep_until, timeout},
+    time::{sleep, timeout},
 };
 use weft_core::{
-    model::{EndpointId, Name, NetworkId, NetworkRecord, NodeId, PortProtocol, ServiceRecord},
+    model::{Name, NetworkId, NetworkRecord, NodeId, ServiceRecord},
     overlay::{ComparedItem, StateItemKind},
-    services::{Balancer, BalancerChange, BalancerEntry, labels::SERVICE},
+    services::{Balancer, labels::SERVICE},
     tables::{NETWORKS, SERVICES},
     watch::WatchFilter,
 };
-use weft_dataplane::{BalancerLayout, KernelBalancer, OpenSandbox, route_replies};
+use weft_dataplane::{BalancerLayout, Dataplane, KernelBalancer, NamespaceFeature};
 use weft_transport::{RowEvent, Stopped, WatcherEvent};
 
-use super::{KernelAccess, until_synced};
+use super::{KernelAccess, reply_routes::RoutedSandboxes, until_synced};
 use crate::{ServiceError, context::local_store::LocalStore};
 
 /// How long a new backend waits for the route to it. Without one, the first connection would take a second.
 const ROUTE_WITHIN: Duration = Duration::from_millis(100);
 /// Interval of complete comparisons, and its increase for each service.
-const COMPARE_EVERY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_millis(100));
+const COMPARE_EVERY: Duration = Duration::from_secs(30);
+const COMPARE_LATER_PER_SERVICE: Duration = Duration::from_millis(100);
 /// First and maximum delay before a retry.
-const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(5));
+const RETRY_FIRST: Duration = Duration::from_millis(10);
+const RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// Records of services by network and name; `None` after a removal.
 type ServiceChanges = BTreeMap<NetworkId, BTreeMap<Name, Option<ServiceRecord>>>;
@@ -67,27 +62,54 @@ pub(super) struct BalancerState {
     pub(super) kernel: Option<(KernelBalancer, NetworkRecord)>,
     /// Whether the endpoints are known. Until then, the kernel keeps the entries of the previous run.
     has_endpoints: bool,
-    /// The local backends that have routes for replies, with their UDP ports.
-    routed: BTreeMap<(EndpointId, IpAddr), BTreeSet<u16>>,
-    are_routes_due: bool,
-    outdated: OutdatedFlows,
+    routed: RoutedSandboxes,
 }
 
-/// The addresses with conntrack entries that must be deleted. They remain after a failed change. The subnets limit their number.
-#[derive(Default)]
-struct OutdatedFlows(BalancerChange);
+/// The services of one network, as a feature of its namespace.
+struct ServicesFeature {
+    balancers: Balancers,
+    network: NetworkId,
+    shared: Arc<NetworkBalancer>,
+}
 
-impl OutdatedFlows {
-    fn add(&mut self, change: &BalancerChange) {
-        let backends = change.removed_backends().into_iter();
-        self.0.removed.extend(backends.map(BalancerEntry::Backend));
-        self.0.outdated.extend(&change.outdated);
+impl NamespaceFeature for ServicesFeature {
+    fn handle_bridge_change(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let mut state = self.shared.state.lock().await;
+            state.kernel = None;
+            self.apply(&mut state).await;
+        })
     }
 
-    async fn forget(&mut self, kernel: &mut KernelBalancer) -> io::Result<()> {
-        kernel.forget_connections(&self.0).await?;
-        *self = Self::default();
-        Ok(())
+    fn reconcile(&self) -> BoxFuture<'_, Duration> {
+        Box::pin(async {
+            let mut state = self.shared.state.lock().await;
+            state.routed.invalidate();
+            if let Some((kernel, _)) = &state.kernel
+                && !matches!(
+                    kernel.count_differences(&state.balancer.entries()).await,
+                    Ok(0)
+                )
+            {
+                state.kernel = None;
+            }
+            self.apply(&mut state).await;
+            COMPARE_EVERY + COMPARE_LATER_PER_SERVICE * state.balancer.services().len() as u32
+        })
+    }
+}
+
+impl ServicesFeature {
+    /// Leaves the retries to the task of the network.
+    async fn apply(&self, state: &mut BalancerState) {
+        if state.has_endpoints
+            && !self
+                .balancers
+                .try_apply(self.network, &self.shared, state)
+                .await
+        {
+            self.shared.changed.notify_one();
+        }
     }
 }
 
@@ -146,8 +168,12 @@ impl Balancers {
         let entries = state.balancer.entries();
         let count = state.balancer.services().len();
         let desired = format!("{count} services, {} entries", entries.len());
-        let (kernel, _) = state.kernel.as_ref()?;
-        let actual = match kernel.count_differences(&entries).await {
+        let (kernel, record) = state.kernel.as_ref()?;
+        let counted = async {
+            let in_sandboxes = state.routed.count_differences(record).await?;
+            io::Result::Ok(in_sandboxes + kernel.count_differences(&entries).await?)
+        };
+        let actual = match counted.await {
             Ok(0) => desired.clone(),
             Ok(count) => format!("{count} rules, entries or addresses differ"),
             Err(error) => error.to_string(),
@@ -170,17 +196,7 @@ impl Balancers {
         let mut tasks = BTreeMap::new();
         let mut is_first = true;
         loop {
-            let bridges = self.kernel.dataplane().map(|it| it.changed_bridge());
-            let event = tokio::select! {
-                event = services.next() => event?,
-                Some(network) = OptionFuture::from(bridges) => {
-                    if let Some(of_network) = self.get(network) {
-                        of_network.state.lock().await.kernel = None;
-                        of_network.changed.notify_one();
-                    }
-                    continue;
-                }
-            };
+            let event = services.next().await?;
             for (network, changes) in self.read_changes(event).await {
                 self.change_services(network, changes, &mut tasks).await;
             }
@@ -226,7 +242,7 @@ impl Balancers {
         }
         if state.balancer.services().is_empty() {
             tasks.remove(&network);
-            (state.kernel, state.has_endpoints) = (None, false);
+            *state = BalancerState::default();
             self.clear(network).await;
             self.networks.send_modify(|all| drop(all.remove(&network)));
             return;
@@ -251,15 +267,32 @@ impl Balancers {
         Ok(())
     }
 
+    /// Removes the state of services from the sandboxes and the namespace of a network. The rules of the namespace are removed last: they
+    /// show to a restarted daemon that work is left.
     async fn clear(&self, network: NetworkId) {
         let cleared = async {
-            match self.open(network).await? {
-                Some(mut kernel) => kernel.clear().await,
-                None => Ok(()),
+            let Some(mut kernel) = self.open(network).await? else {
+                return Ok(());
+            };
+            if kernel.has_services().await?
+                && let Ok(Some(record)) = self.kernel.handle.record(NETWORKS, network).await
+            {
+                let mut routed = RoutedSandboxes::default();
+                self.adopt_sandboxes(network, &mut routed);
+                routed
+                    .apply(&Balancer::default(), &record, self.node, &self.store)
+                    .await?;
             }
+            kernel.clear().await
         };
         if let Err(error) = cleared.await {
-            tracing::debug!(%network, %error, "cannot remove the rules of former services");
+            tracing::warn!(%network, %error, "cannot remove the rules of former services");
+        }
+    }
+
+    fn adopt_sandboxes(&self, network: NetworkId, routed: &mut RoutedSandboxes) {
+        if let Some(dataplane) = self.kernel.dataplane() {
+            routed.adopt(dataplane.remembered(network));
         }
     }
 
@@ -272,6 +305,14 @@ impl Balancers {
 
     /// Follows the entries of a network. One watch for all its tables keeps their order.
     async fn follow(self, network: NetworkId, shared: Arc<NetworkBalancer>) -> Result<(), Stopped> {
+        let feature = Arc::new(ServicesFeature {
+            balancers: self.clone(),
+            network,
+            shared: shared.clone(),
+        });
+        if let Some(features) = self.kernel.dataplane().and_then(Dataplane::features) {
+            features.register(network, &feature, COMPARE_EVERY);
+        }
         until_synced(&self.kernel.handle, network).await;
         let filter = WatchFilter {
             network: Some(network),
@@ -279,8 +320,8 @@ impl Balancers {
         };
         let mut entries = self.kernel.handle.watch(filter, None);
         let mut routes = self.kernel.routes.clone();
-        let (mut event, mut is_due) = (Some(entries.next().await?), false);
-        let (mut next, mut retry) = (Instant::now() + COMPARE_EVERY.0, RETRY.0);
+        let mut event = Some(entries.next().await?);
+        let mut retry = RETRY_FIRST;
         loop {
             let mut state = shared.state.lock().await;
             let mut revision = 0;
@@ -291,32 +332,37 @@ impl Balancers {
             if state.kernel.is_some() && !state.balancer.changed().is_empty() {
                 let routed =
                     routes.wait_for(|it| it.get(&network).is_none_or(|it| *it >= revision));
-                let _late = timeout(ROUTE_WITHIN, routed).await.is_err();
+                if timeout(ROUTE_WITHIN, routed).await.is_err() {
+                    tracing::debug!(%network, "routes are late, changing the backends without them");
+                }
             }
-            if is_due {
-                state.check().await;
-                let count = state.balancer.services().len() as u32;
-                next = Instant::now() + COMPARE_EVERY.0 + COMPARE_EVERY.1 * count;
-            }
-            let is_done =
-                self.apply(network, &shared, &mut state).await.is_ok() && !state.are_routes_due;
+            let is_done = self.try_apply(network, &shared, &mut state).await;
             drop(state);
             retry = if is_done {
-                RETRY.0
+                RETRY_FIRST
             } else {
-                RETRY.1.min(retry * 2)
+                RETRY_MAX.min(retry * 2)
             };
-            (event, is_due) = tokio::select! {
-                event = entries.next() => (Some(event?), false),
-                () = shared.changed.notified() => (None, false),
+            event = tokio::select! {
+                event = entries.next() => Some(event?),
+                () = shared.changed.notified() => None,
                 () = shared.tampered.notified() => {
                     shared.state.lock().await.kernel = None;
-                    (None, false)
+                    None
                 }
-                () = sleep_until(Instant::now() + retry), if !is_done => (None, false),
-                () = sleep_until(next) => (None, true),
+                () = sleep(retry), if !is_done => None,
             };
         }
+    }
+
+    /// Returns whether the kernel has the desired state. An error is reported in the status.
+    async fn try_apply(
+        &self,
+        network: NetworkId,
+        shared: &NetworkBalancer,
+        state: &mut BalancerState,
+    ) -> bool {
+        self.apply(network, shared, state).await.is_ok() && !state.routed.is_due()
     }
 
     async fn apply(
@@ -352,10 +398,11 @@ impl Balancers {
         {
             kernel.listen(&shared.tampered).await?;
             state.kernel = Some((kernel, record));
-            state.are_routes_due = true;
+            state.routed.invalidate();
+            self.adopt_sandboxes(network, &mut state.routed);
         }
         let (Some((kernel, record)), balancer) = (&mut state.kernel, &mut state.balancer) else {
-            state.are_routes_due = false;
+            state.routed = RoutedSandboxes::default();
             shared.hidden.send_modify(BTreeMap::clear);
             return Ok(());
         };
@@ -364,11 +411,7 @@ impl Balancers {
             has_published_ports: balancer.has_published_ports(),
             host: balancer.host(self.node).map(|host| host.mac),
         };
-        let mut changed = balancer
-            .changed()
-            .iter()
-            .filter_map(|it| balancer.services().get(it));
-        state.are_routes_due |= changed.any(|service| !service.spec.publish.is_empty());
+        state.routed.handle_change(balancer);
         shared.hidden.send_modify(|warnings| {
             for service in balancer.changed() {
                 match hidden_warning(balancer, service, &record.name, self.node) {
@@ -378,59 +421,19 @@ impl Balancers {
             }
         });
         let change = balancer.take_change();
-        state.outdated.add(&change);
-        if !kernel.has_layout(&layout) || kernel.change(&change).await.is_err() {
+        let is_changed = kernel.has_layout(&layout)
+            && kernel.change(&change).await.is_ok()
+            && kernel.forget_connections(&change).await.is_ok();
+        if !is_changed {
             kernel.install(&layout, &balancer.entries()).await?;
         }
-        state.outdated.forget(kernel).await?;
-        match state.are_routes_due {
-            true => self.route_replies(state).await,
-            false => Ok(()),
+        if state.routed.is_due() {
+            state
+                .routed
+                .apply(balancer, record, self.node, &self.store)
+                .await?;
         }
-    }
-
-    /// Adds the routes for replies to the local backends of published ports. They stay due while a sandbox lacks its interface.
-    async fn route_replies(&self, state: &mut BalancerState) -> io::Result<()> {
-        let mut wanted = BTreeMap::<_, BTreeSet<u16>>::new();
-        for service in state.balancer.published() {
-            let udp = service.spec.publish.iter();
-            let udp = udp.filter(|it| it.port.protocol == PortProtocol::Udp);
-            let backends = state.balancer.routed(&service.name);
-            for backend in backends.filter(|it| it.node == self.node) {
-                for address in backend.record.addresses() {
-                    let ports = wanted.entry((backend.record.id, address.0.addr()));
-                    ports.or_default().extend(udp.clone().map(|it| it.target));
-                }
-            }
-        }
-        state
-            .routed
-            .retain(|key, ports| wanted.get(key) == Some(ports));
-        wanted.retain(|key, _| !state.routed.contains_key(key));
-        let (mut is_pending, mut outcome) = (false, Ok(()));
-        for ((endpoint, address), ports) in wanted {
-            let mut subnets = state.kernel.iter().flat_map(|(_, it)| &it.subnets);
-            let subnet = subnets.find(|it| it.prefix.0.contains(&address));
-            let stored = self.store.access(move |store| store.sandbox(endpoint));
-            let path = stored.await.map_err(io::Error::other)?.map(|it| it.path);
-            // The sandbox of a virtual machine is not a path.
-            let path = path.as_ref().map(Path::new).filter(|it| it.is_absolute());
-            let routed = match (path.map(open_sandbox), subnet) {
-                (Some(Ok(sandbox)), Some(subnet)) if !sandbox.is_host() => {
-                    route_replies(sandbox, address, subnet, &ports).await
-                }
-                (Some(Err(error)), _) => Err(error),
-                _ => Ok(()),
-            };
-            match routed {
-                Ok(()) => drop(state.routed.insert((endpoint, address), ports)),
-                // The engine sets the interface up after it has added the address.
-                Err(error) if is_starting(&error) => is_pending = true,
-                Err(error) => outcome = Err(error),
-            }
-        }
-        state.are_routes_due = is_pending || outcome.is_err();
-        outcome
+        Ok(())
     }
 }
 
@@ -455,21 +458,6 @@ impl BalancerState {
             WatcherEvent::State { .. } | WatcherEvent::Lagged => 0,
         }
     }
-
-    /// Lets the next change repair what no notification has reported.
-    async fn check(&mut self) {
-        self.routed.clear();
-        self.are_routes_due = true;
-        if let Some((kernel, _)) = &self.kernel
-            && kernel
-                .count_differences(&self.balancer.entries())
-                .await
-                .ok()
-                != Some(0)
-        {
-            self.kernel = None;
-        }
-    }
 }
 
 /// Names one container of a node that has lost its name to a service.
@@ -486,52 +474,4 @@ fn hidden_warning(
         "container {} gets no connections to its name {service} in network {network}, because the labels of other containers define a service with that name: rename one of them, or give it the label {SERVICE}={service} to share the service",
         hidden.record.name
     ))
-}
-
-/// Opens the namespace of a backend. An engine may create it after the join.
-fn open_sandbox(path: &Path) -> io::Result<OpenSandbox> {
-    let opened = OpenSandbox::at(path).map_err(|error| {
-        let text = format!("cannot open the sandbox {}: {error}", path.display());
-        io::Error::new(error.kind(), text)
-    });
-    opened?.ok_or_else(|| io::ErrorKind::NotFound.into())
-}
-
-fn is_starting(error: &io::Error) -> bool {
-    use io::ErrorKind::{NetworkDown, NetworkUnreachable, NotFound};
-    matches!(error.kind(), NotFound | NetworkDown | NetworkUnreachable)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn outdated_flows_of_a_failed_change_remain_for_the_retry() {
-        let backend = IpAddr::from([10, 0, 0, 3]);
-        let failed = BalancerChange {
-            removed: [BalancerEntry::Backend(backend)].into(),
-            added: BTreeSet::new(),
-            outdated: [backend].into(),
-        };
-        let mut flows = OutdatedFlows::default();
-
-        flows.add(&failed);
-        flows.add(&BalancerChange::default());
-
-        assert_eq!(flows.0, failed);
-    }
-
-    #[test]
-    fn only_a_missing_sandbox_counts_as_starting() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("file");
-        std::fs::write(&file, "").unwrap();
-
-        let missing = open_sandbox(&directory.path().join("missing")).err();
-        let invalid = open_sandbox(&file.join("below")).err();
-
-        assert!(is_starting(&missing.unwrap()));
-        assert!(!is_starting(&invalid.unwrap()));
-    }
 }

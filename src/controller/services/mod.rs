@@ -9,6 +9,7 @@ mod labelled;
 mod port_guard;
 pub mod port_users;
 mod published;
+mod reply_routes;
 mod view;
 
 use std::{

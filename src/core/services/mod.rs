@@ -13,6 +13,8 @@
 mod balancer;
 pub mod claims;
 pub mod discovery;
+#[doc(hidden)]
+pub mod flows;
 pub mod hosts;
 pub mod labels;
 #[doc(hidden)]

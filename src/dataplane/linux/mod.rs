@@ -32,6 +32,7 @@ mod sandbox;
 mod sandbox_path;
 mod sandbox_records;
 mod services;
+mod sysctls;
 mod tap;
 mod tunnel_guard;
 mod tunnel_probes;
@@ -66,7 +67,7 @@ pub use namespace::inside as run_in_namespace;
 pub use ping::Pinger;
 pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
-pub use services::{BalancerLayout, KernelBalancer, route_replies};
+pub use services::{BalancerLayout, KernelBalancer, ReplyRoutes, route_replies};
 pub use tunnel_guard::TunnelGuard;
 pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
@@ -83,7 +84,10 @@ use self::{
     nft::vtep_allowlist::VtepAllowlists,
     sandbox_records::SandboxRecords,
 };
-use super::{Dataplane, DataplaneError, Placement, ProbePath, SandboxAttachment, SandboxId, Step};
+use super::{
+    Dataplane, DataplaneError, NamespaceFeature, NamespaceFeatures, Placement, ProbePath,
+    SandboxAttachment, SandboxId, Step,
+};
 use crate::core::{
     model::{EndpointId, NetworkId, Vtep},
     overlay::{DataplaneState, Link, LinkId, Underlay},
@@ -92,6 +96,11 @@ use crate::core::{
 /// Delay between a notification and the comparison, so that one comparison repairs several changes. Until then, later notifications
 /// can show that an own change caused it.
 const DEBOUNCE: Duration = Duration::from_millis(50);
+
+/// Interval at which the settings of a network's namespace are compared. The kernel does not notify their changes.
+const COMPARE_SETTINGS_EVERY: Duration = Duration::from_secs(300);
+/// Number of changes that are kept for [`Dataplane::changed_bridge`]. Further ones are dropped until a program reads them.
+const CHANGED_BRIDGES_MAX: usize = 1_024;
 
 /// The kernel's data plane.
 pub struct Kernel {
@@ -107,8 +116,10 @@ pub struct Kernel {
     names: LinkNames,
     spaces: Mutex<BTreeMap<NetworkId, Arc<NetworkNamespace>>>,
     changed_networks: Arc<ChangedNetworks>,
+    namespace_features: NamespaceFeatures,
     /// Networks with a bridge that was created or removed.
-    changed_bridges: ChangedNetworks,
+    changed_bridges: mpsc::Sender<NetworkId>,
+    received_bridges: AsyncMutex<mpsc::Receiver<NetworkId>>,
     /// Tunnel probes that the networks have received.
     probes: mpsc::Sender<tunnel_probes::Received>,
     received_probes: AsyncMutex<mpsc::Receiver<tunnel_probes::Received>>,
@@ -161,6 +172,7 @@ impl Kernel {
             ),
         }
         let (probes, received_probes) = mpsc::channel(tunnel_probes::RECEIVED_MAX);
+        let (changed_bridges, received_bridges) = mpsc::channel(CHANGED_BRIDGES_MAX);
         Ok(Self {
             probes,
             received_probes: AsyncMutex::new(received_probes),
@@ -175,7 +187,9 @@ impl Kernel {
             names: LinkNames::default(),
             spaces: Mutex::default(),
             changed_networks,
-            changed_bridges: ChangedNetworks::default(),
+            namespace_features: NamespaceFeatures::default(),
+            changed_bridges,
+            received_bridges: AsyncMutex::new(received_bridges),
         })
     }
 
@@ -241,14 +255,22 @@ impl Kernel {
                 ends.remove(id).await?;
             }
         }
-        self.remove(network)
+        self.remove(network).await
     }
 
-    fn remove(&self, network: NetworkId) -> Result<(), DataplaneError> {
+    async fn remove(&self, network: NetworkId) -> Result<(), DataplaneError> {
         self.namespaces().remove(&network);
-        self.changed_bridges.add(network, true);
-        let place = namespace::place(&self.directory, network);
-        namespace::remove(&place).map_err(refused("remove the namespace of a network"))
+        let removed = namespace::remove(&namespace::place(&self.directory, network));
+        self.handle_bridge_change(network).await;
+        removed.map_err(refused("remove the namespace of a network"))
+    }
+
+    async fn handle_bridge_change(&self, network: NetworkId) {
+        for feature in self.namespace_features.of(network) {
+            feature.handle_bridge_change().await;
+        }
+        // The daemon does not read this queue, so it may be full.
+        let _ = self.changed_bridges.try_send(network);
     }
 
     fn record_names(&self, network: NetworkId, found: &[link::KernelLink]) {
@@ -303,7 +325,10 @@ impl Kernel {
         let outcome = self.execute(network, space.as_deref(), &steps).await;
         let adds_bridge = |step: &Step| matches!(step, Step::AddLink(LinkId::Bridge(_), _));
         if steps.iter().any(adds_bridge) {
-            self.changed_bridges.add(network, true);
+            // The bridge has no carrier until its first port is up, and the kernel may have deleted entries meanwhile.
+            for feature in self.namespace_features.of(network) {
+                feature.reconcile().await;
+            }
         }
         if let Some(space) = &space
             && let Err(error) = announce_changes(space, &steps).await
@@ -315,7 +340,7 @@ impl Kernel {
             && !space.expected.has_links()
             && has_no_link(&space.netlink).await?
         {
-            self.remove(network)?;
+            self.remove(network).await?;
         }
         outcome
     }
@@ -404,7 +429,14 @@ impl Kernel {
                 self.guard.set_tunnel(network, *vni, None).await;
                 self.allowlists.set(network, *vni, None).await
             }
-            (Step::AddLink(id, link), Some(ends)) => ends.add(*id, link).await,
+            (Step::AddLink(id, link), Some(ends)) => {
+                let added = ends.add(*id, link).await;
+                // Also after an error: the bridge may exist, and a later step completes it.
+                if matches!(id, LinkId::Bridge(_)) {
+                    self.handle_bridge_change(network).await;
+                }
+                added
+            }
             (Step::UpdateLink(id, link), Some(ends)) => ends.finish(*id, link).await,
             (Step::RemoveLink(id), Some(ends)) => ends.remove(*id).await,
             (Step::RemoveLink(_), None) => Ok(()),
@@ -503,6 +535,8 @@ impl Kernel {
             unusual_macs: Mutex::default(),
             _listener: listener,
         });
+        self.namespace_features
+            .register(network, &space, COMPARE_SETTINGS_EVERY);
         self.namespaces().insert(network, space.clone());
         Ok(space)
     }
@@ -537,6 +571,22 @@ impl NetworkNamespace {
     }
 }
 
+/// The settings that every network needs.
+impl NamespaceFeature for NetworkNamespace {
+    fn handle_bridge_change(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn reconcile(&self) -> BoxFuture<'_, Duration> {
+        Box::pin(async {
+            if let Err(error) = namespace::restore_settings(&self.namespace).await {
+                tracing::warn!(%error, "cannot compare the settings of a network's namespace, retrying");
+            }
+            COMPARE_SETTINGS_EVERY
+        })
+    }
+}
+
 impl Dataplane for Kernel {
     fn list(&self, network: NetworkId) -> BoxFuture<'_, Result<DataplaneState, DataplaneError>> {
         Box::pin(self.list_now(network))
@@ -568,6 +618,10 @@ impl Dataplane for Kernel {
         Some(&self.guard)
     }
 
+    fn features(&self) -> Option<&NamespaceFeatures> {
+        Some(&self.namespace_features)
+    }
+
     fn has_links(&self) -> bool {
         true
     }
@@ -585,14 +639,7 @@ impl Dataplane for Kernel {
     }
 
     fn changed_bridge(&self) -> BoxFuture<'_, NetworkId> {
-        Box::pin(async {
-            loop {
-                self.changed_bridges.wait().await;
-                if let Some((network, _)) = self.changed_bridges.take() {
-                    return network;
-                }
-            }
-        })
+        Box::pin(receive(&self.received_bridges))
     }
 
     fn namespace(&self, network: NetworkId) -> std::io::Result<Option<OpenSandbox>> {
@@ -616,14 +663,7 @@ impl Dataplane for Kernel {
     }
 
     fn next_probe(&self) -> BoxFuture<'_, (NetworkId, Vec<u8>)> {
-        Box::pin(async {
-            let next = self.received_probes.lock().await.recv().await;
-            match next {
-                Some(received) => received,
-                // `self.probes` is a sender, so the channel never closes.
-                None => std::future::pending().await,
-            }
-        })
+        Box::pin(receive(&self.received_probes))
     }
 
     fn echo_listener(&self, network: NetworkId) -> BoxFuture<'_, std::io::Result<EchoListener>> {
@@ -671,6 +711,15 @@ impl Dataplane for Kernel {
         placed: &'a SandboxAttachment,
     ) -> BoxFuture<'a, Result<(), DataplaneError>> {
         Box::pin(sandbox::withdraw(placed))
+    }
+}
+
+/// Receives from a channel of the [`Kernel`]. It also has a sender, so the channel never closes.
+async fn receive<T>(receiver: &AsyncMutex<mpsc::Receiver<T>>) -> T {
+    let next = receiver.lock().await.recv().await;
+    match next {
+        Some(received) => received,
+        None => std::future::pending().await,
     }
 }
 

@@ -18,6 +18,7 @@ use nix::{
 };
 use tokio::{runtime::Handle, sync::oneshot};
 
+use super::sysctls;
 use crate::core::model::NetworkId;
 
 /// The namespace of the calling thread.
@@ -116,10 +117,19 @@ pub(super) async fn create(path: &Path) -> io::Result<File> {
     .await
 }
 
+/// Restores the settings that [`create`] has given a namespace.
+pub(super) async fn restore_settings(namespace: &File) -> io::Result<()> {
+    inside(namespace.try_clone()?, || {
+        configure();
+        Ok(())
+    })
+    .await
+}
+
 /// Configures the namespace of the calling thread. If `/proc/sys` is read-only, it keeps the settings of the host.
 fn configure() {
     for (name, value) in SYSCTLS {
-        if let Err(error) = fs::write(format!("/proc/sys/net/{name}"), value) {
+        if let Err(error) = sysctls::set(name, value) {
             tracing::debug!(name, %error, "cannot change a setting of a network namespace, ignored");
         }
     }

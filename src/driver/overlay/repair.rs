@@ -1,4 +1,5 @@
 //! Repairs the kernel state of overlay networks: periodically, and after changes by other programs or of the underlay.
+//! The same clock runs the comparisons of the features in their namespaces.
 
 use std::time::Duration;
 
@@ -35,13 +36,17 @@ impl Overlay {
                     self.follow_underlay().await;
                     self.repair_all(ReconcileCause::Underlay).await;
                 }
-                _ = clock.tick() => {
+                now = clock.tick() => {
                     self.follow_underlay().await;
                     if interval % INTERVALS_PER_ROUND == 0 {
                         self.dataplane.invalidate_cache().await;
                     }
                     for network in self.due(interval) {
                         self.repair_state(network, ReconcileCause::Clock).await;
+                    }
+                    if let Some(features) = self.dataplane.features() {
+                        // Each comparison runs at the tick that is nearest to its time.
+                        features.reconcile(now + RECONCILE_INTERVAL / 2).await;
                     }
                     interval += 1;
                 }

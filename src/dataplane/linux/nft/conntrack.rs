@@ -1,7 +1,6 @@
 //! Lists and deletes tracked connections. The constants have the names of `nfnetlink_conntrack.h`.
 
 use std::{
-    collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     ops::RangeInclusive,
@@ -12,6 +11,10 @@ use nix::libc;
 use super::{
     Protocol, Table, Value,
     netlink::{self, Attributes, attribute},
+};
+use crate::core::{
+    model::{Family, PortProtocol},
+    services::flows::Flow,
 };
 
 /// `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`, with their subsystem.
@@ -26,8 +29,11 @@ const CTA_FILTER_F_CTA_PROTO_NUM: u32 = 1 << 3;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
 const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 /// The TCP states from `SYN_SENT` to `CLOSE_WAIT`, in which one side can still send data.
@@ -37,93 +43,89 @@ const OPEN: RangeInclusive<u8> = 1..=5;
 const UNFINISHED: [u8; 5] = [1, 2, 4, 5, 6];
 
 /// A connection in the namespace of a table.
-struct TrackedConnection<'a> {
-    /// The address that answers, after the translation.
-    server: IpAddr,
-    protocol: Protocol,
+pub(in crate::linux) struct TrackedConnection {
+    pub(in crate::linux) flow: Flow,
     tcp_state: Option<u8>,
-    original: &'a [u8],
+    /// The tuple by which the kernel finds it.
+    original: Vec<u8>,
 }
 
-/// Returns the number of open TCP connections to these servers, in the namespace of a table.
-pub(in crate::linux) async fn count_open(
-    table: &Table,
-    servers: &BTreeSet<IpAddr>,
-) -> io::Result<usize> {
-    let listed = list(table, Protocol::TCP, servers).await?;
-    let all = listed.iter().filter_map(|bytes| read(bytes));
-    let open = all.filter(|it| it.tcp_state.is_some_and(|state| OPEN.contains(&state)));
-    Ok(open.filter(|it| servers.contains(&it.server)).count())
-}
+impl TrackedConnection {
+    /// Returns whether it is a TCP connection on which one side can still send data.
+    pub(in crate::linux) fn is_open(&self) -> bool {
+        self.tcp_state.is_some_and(|state| OPEN.contains(&state))
+    }
 
-/// Deletes the UDP flows to these servers, or the TCP connections that are being opened or closed. So the next packet from the same
-/// port of the client is translated again. Returns whether their families had any connection of this protocol.
-pub(in crate::linux) async fn delete(
-    table: &Table,
-    protocol: Protocol,
-    servers: &BTreeSet<IpAddr>,
-) -> io::Result<bool> {
-    let listed = list(table, protocol, servers).await?;
-    let all = listed.iter().filter_map(|bytes| read(bytes));
-    let all = all.filter(|it| it.tcp_state.is_none_or(|state| UNFINISHED.contains(&state)));
-    for flow in all.filter(|it| it.protocol == protocol && servers.contains(&it.server)) {
+    /// Returns whether it is a UDP flow, or a TCP connection that is being opened or closed.
+    pub(in crate::linux) fn can_move(&self) -> bool {
+        self.tcp_state
+            .is_none_or(|state| UNFINISHED.contains(&state))
+    }
+
+    /// Deletes it, so the next packet from the same port of the client is translated again.
+    pub(in crate::linux) async fn delete(&self, table: &Table) -> io::Result<()> {
         let nested = CTA_TUPLE_ORIG | libc::NLA_F_NESTED as u16;
-        let tuple = Attributes::default().bytes(nested, flow.original);
-        let request = netlink::encode(DELETE, libc::NLM_F_ACK, header(flow.server), &tuple);
+        let tuple = Attributes::default().bytes(nested, &self.original);
+        let header = header(Family::of(self.flow.server));
+        let request = netlink::encode(DELETE, libc::NLM_F_ACK, header, &tuple);
         match table.exchange(&request).await {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            Ok(_) | Err(_) => {}
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(_) | Err(_) => Ok(()),
         }
     }
-    Ok(!listed.is_empty())
+
+    /// Returns `None` for another protocol: Linux before 5.8 ignores the filter of a request.
+    fn read(bytes: &[u8], protocol: PortProtocol) -> Option<Self> {
+        let path = |kinds: &[u16]| {
+            let mut kinds = kinds.iter();
+            kinds.try_fold(bytes, |outer, kind| attribute(outer, *kind))
+        };
+        let address = |tuple, v4, v6| match path(&[tuple, CTA_TUPLE_IP, v4]) {
+            Some(address) => Ipv4Addr::decode(address).map(IpAddr::from),
+            None => Ipv6Addr::decode(path(&[tuple, CTA_TUPLE_IP, v6])?).map(IpAddr::from),
+        };
+        let of_transport = |kind| path(&[CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, kind]);
+        if Protocol::decode(of_transport(CTA_PROTO_NUM)?)? != Protocol::of(protocol) {
+            return None;
+        }
+        let state = path(&[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]);
+        Some(Self {
+            flow: Flow {
+                destination: address(CTA_TUPLE_ORIG, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+                protocol,
+                port: u16::decode(of_transport(CTA_PROTO_DST_PORT)?)?,
+                server: address(CTA_TUPLE_REPLY, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+            },
+            tcp_state: state.and_then(|state| state.first().copied()),
+            original: path(&[CTA_TUPLE_ORIG])?.to_vec(),
+        })
+    }
 }
 
-/// Lists the connections of a protocol, in the families of these servers. Linux before 5.8 also returns those of other protocols.
-async fn list(
+/// Lists the connections of a family and protocol, in the namespace of a table.
+pub(in crate::linux) async fn list(
     table: &Table,
-    protocol: Protocol,
-    servers: &BTreeSet<IpAddr>,
-) -> io::Result<Vec<Vec<u8>>> {
-    let number = Attributes::default().bytes(CTA_PROTO_NUM, &protocol.encode());
-    let tuple = Attributes::default().nested(CTA_TUPLE_PROTO, &number);
+    family: Family,
+    protocol: PortProtocol,
+) -> io::Result<Vec<TrackedConnection>> {
+    let selected = Attributes::default().bytes(CTA_PROTO_NUM, &Protocol::of(protocol).encode());
+    let tuple = Attributes::default().nested(CTA_TUPLE_PROTO, &selected);
     let flags = CTA_FILTER_F_CTA_PROTO_NUM.to_ne_bytes();
     let filter = Attributes::default().bytes(CTA_FILTER_ORIG_FLAGS, &flags);
     let query = Attributes::default()
         .nested(CTA_TUPLE_ORIG, &tuple)
         .nested(CTA_FILTER, &filter);
-    let mut listed = Vec::new();
-    for header in servers.iter().copied().map(header).collect::<BTreeSet<_>>() {
-        let request = netlink::encode(GET, libc::NLM_F_DUMP, header, &query);
-        listed.extend(table.exchange(&request).await?);
-    }
-    Ok(listed)
+    let request = netlink::encode(GET, libc::NLM_F_DUMP, header(family), &query);
+    let listed = table.exchange(&request).await?.into_iter();
+    let read = listed.filter_map(|bytes| TrackedConnection::read(&bytes, protocol));
+    Ok(read.collect())
 }
 
-/// Returns the `nfgenmsg` for the family of an address.
-fn header(address: IpAddr) -> [u8; 4] {
-    let family = match address {
-        IpAddr::V4(_) => libc::AF_INET,
-        IpAddr::V6(_) => libc::AF_INET6,
+/// Returns the `nfgenmsg` of a family.
+fn header(family: Family) -> [u8; 4] {
+    let family = match family {
+        Family::V4 => libc::AF_INET,
+        Family::V6 => libc::AF_INET6,
     };
     [family as u8, 0, 0, 0]
-}
-
-fn read(bytes: &[u8]) -> Option<TrackedConnection<'_>> {
-    let path = |kinds: &[u16]| {
-        kinds
-            .iter()
-            .try_fold(bytes, |it, kind| attribute(it, *kind))
-    };
-    let source = |kind| path(&[CTA_TUPLE_REPLY, CTA_TUPLE_IP, kind]);
-    let server = match source(CTA_IP_V4_SRC) {
-        Some(address) => Ipv4Addr::decode(address)?.into(),
-        None => Ipv6Addr::decode(source(CTA_IP_V6_SRC)?)?.into(),
-    };
-    let state = path(&[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]);
-    Some(TrackedConnection {
-        server,
-        protocol: Protocol::decode(path(&[CTA_TUPLE_REPLY, CTA_TUPLE_PROTO, CTA_PROTO_NUM])?)?,
-        tcp_state: state.and_then(|state| state.first().copied()),
-        original: path(&[CTA_TUPLE_ORIG])?,
-    })
 }

@@ -52,10 +52,7 @@ pub(in crate::linux) fn typed<A: Address>(address: IpAddr) -> Option<A> {
 
 /// Returns a port as the key `meta l4proto . th dport`.
 pub(in crate::linux) fn port_key(port: Port) -> (Protocol, u16) {
-    match port.protocol {
-        PortProtocol::Tcp => (Protocol::TCP, port.number),
-        PortProtocol::Udp => (Protocol::UDP, port.number),
-    }
+    (Protocol::of(port.protocol), port.number)
 }
 
 /// The number of a transport protocol.
@@ -67,6 +64,13 @@ impl Protocol {
     pub const TCP: Self = Self(libc::IPPROTO_TCP as u8);
     /// UDP.
     pub const UDP: Self = Self(libc::IPPROTO_UDP as u8);
+
+    pub(in crate::linux) fn of(protocol: PortProtocol) -> Self {
+        match protocol {
+            PortProtocol::Tcp => Self::TCP,
+            PortProtocol::Udp => Self::UDP,
+        }
+    }
 }
 
 /// The name of a network interface.

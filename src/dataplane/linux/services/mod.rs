@@ -1,7 +1,9 @@
 //! The services of one network in the kernel. All their state is in the network's namespace, and stays when the daemon ends.
 
+mod reply_routes;
 mod routes;
 mod rules;
+mod settings;
 
 use std::{
     collections::BTreeSet,
@@ -13,42 +15,29 @@ use std::{
 use rtnetlink::LinkUnspec;
 use tokio::{sync::Notify, task::JoinSet};
 
-use self::rules::{BridgeLink, Edit, FamilyMaps};
-pub use self::{routes::route_replies, rules::BalancerLayout};
+pub use self::{
+    reply_routes::{ReplyRoutes, route_replies},
+    rules::BalancerLayout,
+};
+use self::{
+    rules::{BridgeLink, Edit, FamilyMaps},
+    settings::BalancerSettings,
+};
 use super::{
     OpenSandbox, link, name, namespace,
     netlink::{Netlink, NetlinkChange},
-    nft::{Address, Protocol, Table, TableFamily, Transaction, conntrack},
+    nft::{
+        Address, Protocol, Table, TableFamily, Transaction,
+        conntrack::{self, TrackedConnection},
+    },
 };
 use crate::core::{
-    model::Family,
+    model::{Family, PortProtocol},
     overlay::LinkId,
-    services::{BalancerChange, BalancerEntry},
+    services::{BalancerChange, BalancerEntry, flows::FlowTargets},
 };
 
 const TABLE: &str = "weft-services";
-
-/// Settings under `/proc/sys/net`, for all interfaces and for the bridge. A new namespace inherits those of IPv4 from the host.
-const INTERFACE_SYSCTLS: [(&str, &str, &str); 3] = [
-    ("ipv4", "rp_filter", "0"),
-    ("ipv4", "arp_ignore", "0"),
-    ("ipv6", "proxy_ndp", "1"),
-];
-/// Settings for the neighbours of the bridge. A new backend gets connections before the engine has set its interface up, and by
-/// default the next request for its MAC address would follow after a second.
-const NEIGHBOUR_SYSCTLS: [(&str, &str); 3] = [
-    ("proxy_delay", "0"),
-    ("retrans_time_ms", "40"),
-    ("mcast_solicit", "75"),
-];
-/// The other settings. Refusals need the mark of their request. A segment outside of the tracked window must be translated, too.
-const SYSCTLS: [(&str, &str); 5] = [
-    ("ipv4/fwmark_reflect", "1"),
-    ("ipv6/fwmark_reflect", "1"),
-    ("bridge/bridge-nf-call-iptables", "0"),
-    ("bridge/bridge-nf-call-ip6tables", "0"),
-    ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
-];
 
 /// The connection to the namespace of a network, which it keeps alive.
 pub struct KernelBalancer {
@@ -61,7 +50,7 @@ pub struct KernelBalancer {
     /// The layout and the number of rules after the last complete installation.
     installed: Option<(BalancerLayout, usize)>,
     /// The kinds of connections that a search since then has found none of.
-    absent: Vec<(Family, Protocol)>,
+    absent: Vec<(Family, PortProtocol)>,
     listeners: Vec<JoinSet<()>>,
 }
 
@@ -108,7 +97,7 @@ impl KernelBalancer {
         self.installed.as_ref().is_some_and(|(it, _)| it == layout)
     }
 
-    /// Replaces all rules and entries. Open connections continue.
+    /// Replaces all rules, entries and settings. Open connections continue, and outdated ones select a backend again.
     pub async fn install(
         &mut self,
         layout: &BalancerLayout,
@@ -138,7 +127,8 @@ impl KernelBalancer {
             let gateways = layout.gateways.iter();
             routes.extend(gateways.flat_map(|it| routes::reply_route(*it, self.bridge.0)));
         }
-        self.configure(layout).await?;
+        let settings = BalancerSettings::new(layout, &self.bridge_name);
+        settings.apply(&self.namespace).await?;
         of_bridge.commit().await?;
         rules += of_bridge.rule_count();
         let (desired, actual) = (
@@ -153,6 +143,13 @@ impl KernelBalancer {
                 .flat_map(|it| routes::add_service(it, self.bridge.0)),
         );
         self.execute(routes).await?;
+        let targets = FlowTargets::new(entries);
+        for family in families_of(&layout.gateways) {
+            for protocol in [PortProtocol::Udp, PortProtocol::Tcp] {
+                let is_outdated = |found: &TrackedConnection| targets.is_outdated(&found.flow);
+                self.forget(family, protocol, is_outdated).await?;
+            }
+        }
         self.installed = Some((layout.clone(), rules));
         Ok(())
     }
@@ -185,7 +182,7 @@ impl KernelBalancer {
         Ok(())
     }
 
-    /// Returns the number of rules, entries and addresses that differ from these.
+    /// Returns the number of rules, entries, addresses, settings and UDP flows that differ from these entries.
     pub async fn count_differences(&self, entries: &BTreeSet<BalancerEntry>) -> io::Result<usize> {
         let [v4, v6, bridge] = self.tables();
         let mut rules = 0;
@@ -201,8 +198,29 @@ impl KernelBalancer {
             .await?;
         six.edit_bridge(Edit::Compare(bridge, &mut count), entries)
             .await?;
+        if let Some((layout, _)) = &self.installed {
+            let settings = BalancerSettings::new(layout, &self.bridge_name);
+            count += settings.count_differences(&self.namespace).await?;
+            let targets = FlowTargets::new(entries);
+            for family in families_of(&layout.gateways) {
+                let flows = self.connections(family, PortProtocol::Udp).await?;
+                let flows = flows.iter().map(|found| &found.flow);
+                count += flows.filter(|flow| targets.is_outdated(flow)).count();
+            }
+        }
         let actual = routes::list_services(&self.netlink).await?;
-        Ok(count + actual.symmetric_difference(&services(entries)).count())
+        let mut desired = services(entries);
+        count += actual.symmetric_difference(&desired).count();
+        desired.retain(IpAddr::is_ipv6);
+        let actual = routes::list_proxies(&self.netlink).await?;
+        Ok(count + desired.difference(&actual).count())
+    }
+
+    /// Returns whether the namespace has rules of services, also of an earlier run.
+    #[doc(hidden)]
+    pub async fn has_services(&self) -> io::Result<bool> {
+        let [.., bridge] = self.tables();
+        Ok(bridge.rule_count().await? > 0)
     }
 
     /// Removes all services.
@@ -222,40 +240,73 @@ impl KernelBalancer {
 
     /// Lets outdated UDP flows, and the unanswered TCP connections to removed backends, select a backend again.
     pub async fn forget_connections(&mut self, change: &BalancerChange) -> io::Result<()> {
-        for family in [Family::V4, Family::V6] {
-            (self.forget(family, Protocol::UDP, change.outdated.clone())).await?;
-            (self.forget(family, Protocol::TCP, change.removed_backends())).await?;
+        let removed = change.removed_backends();
+        for (protocol, servers) in [
+            (PortProtocol::Udp, &change.outdated),
+            (PortProtocol::Tcp, &removed),
+        ] {
+            for family in families_of(servers) {
+                let is_outdated = |found: &TrackedConnection| servers.contains(&found.flow.server);
+                self.forget(family, protocol, is_outdated).await?;
+            }
         }
         Ok(())
     }
 
     /// Returns the number of open TCP connections to these backends of this host.
     pub async fn open_connections(&self, backends: &BTreeSet<IpAddr>) -> io::Result<usize> {
-        let [table, ..] = self.tables();
-        conntrack::count_open(table, backends).await
+        let mut count = 0;
+        for family in families_of(backends) {
+            let listed = conntrack::list(self.table(family), family, PortProtocol::Tcp).await?;
+            let open = listed.iter().filter(|found| found.is_open());
+            count += open
+                .filter(|found| backends.contains(&found.flow.server))
+                .count();
+        }
+        Ok(count)
     }
 
-    /// Leaves out a search that cannot find a connection, because for each the kernel reads the table of the whole host.
+    /// Deletes the outdated connections of a kind, except those that are established or have ended.
     async fn forget(
         &mut self,
         family: Family,
-        protocol: Protocol,
-        mut servers: BTreeSet<IpAddr>,
+        protocol: PortProtocol,
+        is_outdated: impl Fn(&TrackedConnection) -> bool,
     ) -> io::Result<()> {
-        servers.retain(|it| Family::of(*it) == family);
-        let ([v4, v6, _], kind) = (self.tables(), (family, protocol));
-        let table = if family == Family::V4 { v4 } else { v6 };
-        let is_absent = self.absent.contains(&kind);
-        if servers.is_empty()
-            || (is_absent
-                && !(table.entries(&rules::used_protocols()).await?).contains(&(protocol, ())))
-        {
-            return Ok(());
+        let listed = self.connections(family, protocol).await?;
+        if listed.is_empty() && !self.absent.contains(&(family, protocol)) {
+            self.absent.push((family, protocol));
         }
-        if !conntrack::delete(table, protocol, &servers).await? && !is_absent {
-            self.absent.push(kind);
+        for found in &listed {
+            if found.can_move() && is_outdated(found) {
+                found.delete(self.table(family)).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Leaves out a search that cannot find a connection, because for each the kernel reads the table of the whole host.
+    async fn connections(
+        &self,
+        family: Family,
+        protocol: PortProtocol,
+    ) -> io::Result<Vec<TrackedConnection>> {
+        let table = self.table(family);
+        if self.absent.contains(&(family, protocol)) {
+            let used = table.entries(&rules::used_protocols()).await?;
+            if !used.contains(&(Protocol::of(protocol), ())) {
+                return Ok(Vec::new());
+            }
+        }
+        conntrack::list(table, family, protocol).await
+    }
+
+    fn table(&self, family: Family) -> &Table {
+        let [v4, v6, _] = self.tables();
+        match family {
+            Family::V4 => v4,
+            Family::V6 => v6,
+        }
     }
 
     fn tables(&self) -> &[Table; 3] {
@@ -290,33 +341,6 @@ impl KernelBalancer {
         let executed = self.netlink.execute_all(changes).await;
         executed.map_err(|(_number, error)| error)
     }
-
-    /// Writes only settings that differ, because `/proc/sys` may be read-only. Those of missing modules do not matter.
-    async fn configure(&self, layout: &BalancerLayout) -> io::Result<()> {
-        let bridge = &self.bridge_name;
-        let mut settings = Vec::from(SYSCTLS.map(|(path, value)| (path.to_owned(), value)));
-        for (name, value) in NEIGHBOUR_SYSCTLS {
-            let paths = ["ipv4", "ipv6"].map(|family| format!("{family}/neigh/{bridge}/{name}"));
-            settings.extend(paths.map(|path| (path, value)));
-        }
-        for (family, name, value) in INTERFACE_SYSCTLS {
-            let paths = ["all", bridge].map(|link| format!("{family}/conf/{link}/{name}"));
-            settings.extend(paths.map(|path| (path, value)));
-        }
-        let has_ipv6 = layout.gateways.iter().any(IpAddr::is_ipv6);
-        settings.retain(|(path, _)| has_ipv6 || !path.starts_with("ipv6"));
-        namespace::inside(self.namespace.try_clone()?, move || {
-            for (path, value) in settings {
-                let path = format!("/proc/sys/net/{path}");
-                if fs::read_to_string(&path).is_ok_and(|actual| actual.trim() != value) {
-                    let named = |error: io::Error| io::Error::other(format!("{path}: {error}"));
-                    fs::write(&path, value).map_err(named)?;
-                }
-            }
-            Ok(())
-        })
-        .await
-    }
 }
 
 async fn change_family<A: Address + Copy>(
@@ -330,6 +354,10 @@ async fn change_family<A: Address + Copy>(
     maps.edit(Edit::Add(&mut transaction), &change.added)
         .await?;
     transaction.commit().await
+}
+
+fn families_of<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> BTreeSet<Family> {
+    addresses.into_iter().copied().map(Family::of).collect()
 }
 
 fn services(entries: &BTreeSet<BalancerEntry>) -> BTreeSet<IpAddr> {

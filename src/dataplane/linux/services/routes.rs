@@ -1,4 +1,4 @@
-//! Routes and routing rules of services: in the network's namespace, and in the sandboxes of backends.
+//! Routes and routing rules of services in the network's namespace.
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
@@ -6,19 +6,18 @@ use ipnet::IpNet;
 use rtnetlink::{
     RouteMessageBuilder,
     packet_route::{
-        AddressFamily, IpProtocol, RouteNetlinkMessage,
-        neighbour::{NeighbourFlags, NeighbourMessage},
-        route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType},
-        rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange},
+        AddressFamily, RouteNetlinkMessage,
+        neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage},
+        route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType},
+        rule::{RuleAction, RuleAttribute, RuleMessage},
     },
 };
 
 use super::rules::PUBLISHED_MARK;
 use crate::{
-    OpenSandbox,
-    core::model::{Prefix, Subnet},
+    core::model::Prefix,
     linux::{
-        address, host_routes, namespace, neighbour,
+        host_routes, neighbour,
         netlink::{
             Netlink, NetlinkChange,
             libc_errno::{EEXIST, ENOENT, ESRCH},
@@ -29,9 +28,8 @@ use crate::{
 pub(super) const LOOPBACK_INDEX: u32 = 1;
 const LOCAL_TABLE: u32 = 255;
 /// The routing table for replies of published ports. In a sandbox, the index of the interface is added.
-const REPLY_TABLE: u32 = u32::from_be_bytes(*b"w\0\0\0");
-/// Priorities of rules: before the table `main`, and after it.
-const BEFORE_MAIN: u32 = 32_700;
+pub(super) const REPLY_TABLE: u32 = u32::from_be_bytes(*b"w\0\0\0");
+/// The priority of a rule after that of the table `main`.
 const AFTER_MAIN: u32 = 40_000;
 
 /// Makes the address of a service local, so that the namespace answers ARP requests and neighbour solicitations for it.
@@ -69,56 +67,33 @@ pub(super) async fn list_services(netlink: &Netlink) -> io::Result<BTreeSet<IpAd
     Ok(found)
 }
 
+/// Returns the IPv6 addresses with a proxy entry. The kernel deletes these when the bridge loses its carrier.
+pub(super) async fn list_proxies(netlink: &Netlink) -> io::Result<BTreeSet<IpAddr>> {
+    let mut found = BTreeSet::new();
+    let mut asked = NeighbourMessage::default();
+    asked.header.family = AddressFamily::Inet6;
+    asked.header.flags = NeighbourFlags::Proxy;
+    let asked = RouteNetlinkMessage::GetNeighbour(asked);
+    let listed = netlink.list("list proxy entries", asked, |part| {
+        if let RouteNetlinkMessage::NewNeighbour(entry) = part {
+            for attribute in entry.attributes {
+                if let NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) = attribute
+                {
+                    found.insert(address.into());
+                }
+            }
+        }
+    });
+    listed.await.map_err(io::Error::other)?;
+    Ok(found)
+}
+
 /// Gives the replies of published ports a route. A rule of nftables then chooses their next hop.
 pub(super) fn reply_route(gateway: IpAddr, bridge: u32) -> impl Iterator<Item = NetlinkChange> {
     let route = route(default_of(gateway), bridge, REPLY_TABLE).map(RouteMessageBuilder::build);
     let marked = [RuleAttribute::FwMark(PUBLISHED_MARK)];
     let rule = add_rule(rule(gateway, AFTER_MAIN, REPLY_TABLE, &marked));
     route.map(replace).into_iter().chain([rule])
-}
-
-/// Lets a backend answer clients outside of the network through its gateway, although its default route leads elsewhere.
-///
-/// The source address selects that route. A UDP server without a bound address has none yet, so `udp_ports` select it, too. Fails with
-/// `NotFound` until the sandbox has the address. The rules stay for as long as the sandbox exists.
-pub async fn route_replies(
-    sandbox: OpenSandbox,
-    address: IpAddr,
-    subnet: &Subnet,
-    udp_ports: &BTreeSet<u16>,
-) -> io::Result<()> {
-    let inside = namespace::inside(sandbox.file, Netlink::open).await?;
-    let listed = address::list(&inside).await.map_err(io::Error::other)?;
-    let found = listed.iter().find(|(_, it)| it.0.addr() == address);
-    let (link, _) = *found.ok_or(io::ErrorKind::NotFound)?;
-    let table = REPLY_TABLE.wrapping_add(link);
-    let default = route(default_of(address), link, table);
-    let default = default.and_then(|route| route.gateway(subnet.gateway).ok());
-    let routes = [route(subnet.prefix, link, table), default].into_iter();
-    let routes = routes.flatten().map(|route| replace(route.build()));
-    let mut changes: Vec<_> = routes.collect();
-    let mut from_address = rule(
-        address,
-        BEFORE_MAIN,
-        table,
-        &[RuleAttribute::Source(address)],
-    );
-    from_address.header.src_len = IpNet::from(address).prefix_len();
-    changes.push(add_rule(from_address));
-    for port in udp_ports {
-        let (start, end) = (*port, *port);
-        let from_port = [
-            RuleAttribute::IpProtocol(IpProtocol::Udp),
-            RuleAttribute::SourcePortRange(RulePortRange { start, end }),
-        ];
-        let main = RouteHeader::RT_TABLE_MAIN.into();
-        let mut except_default = rule(address, BEFORE_MAIN + 1, main, &from_port);
-        (except_default.attributes).push(RuleAttribute::SuppressPrefixLen(0));
-        changes.push(add_rule(except_default));
-        changes.push(add_rule(rule(address, BEFORE_MAIN + 2, table, &from_port)));
-    }
-    let executed = inside.execute_all(changes).await;
-    executed.map_err(|(_number, error)| error)
 }
 
 fn local_route(address: IpAddr) -> Option<RouteMessage> {
@@ -134,7 +109,11 @@ fn proxy_entry(address: IpAddr, bridge: u32) -> Option<NeighbourMessage> {
     address.is_ipv6().then_some(message)
 }
 
-fn route(destination: Prefix, link: u32, table: u32) -> Option<RouteMessageBuilder<IpAddr>> {
+pub(super) fn route(
+    destination: Prefix,
+    link: u32,
+    table: u32,
+) -> Option<RouteMessageBuilder<IpAddr>> {
     let route = RouteMessageBuilder::<IpAddr>::new().output_interface(link);
     let (address, length) = (destination.0.network(), destination.0.prefix_len());
     route
@@ -143,18 +122,23 @@ fn route(destination: Prefix, link: u32, table: u32) -> Option<RouteMessageBuild
         .ok()
 }
 
-fn replace(route: RouteMessage) -> NetlinkChange {
+pub(super) fn replace(route: RouteMessage) -> NetlinkChange {
     NetlinkChange::replace(RouteNetlinkMessage::NewRoute(route))
 }
 
-fn default_of(family: IpAddr) -> Prefix {
+pub(super) fn default_of(family: IpAddr) -> Prefix {
     Prefix(match family {
         IpAddr::V4(_) => IpNet::V4(Default::default()),
         IpAddr::V6(_) => IpNet::V6(Default::default()),
     })
 }
 
-fn rule(family: IpAddr, priority: u32, table: u32, conditions: &[RuleAttribute]) -> RuleMessage {
+pub(super) fn rule(
+    family: IpAddr,
+    priority: u32,
+    table: u32,
+    conditions: &[RuleAttribute],
+) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = match family {
         IpAddr::V4(_) => AddressFamily::Inet,
@@ -169,6 +153,6 @@ fn rule(family: IpAddr, priority: u32, table: u32, conditions: &[RuleAttribute])
     rule
 }
 
-fn add_rule(rule: RuleMessage) -> NetlinkChange {
+pub(super) fn add_rule(rule: RuleMessage) -> NetlinkChange {
     NetlinkChange::create(RouteNetlinkMessage::NewRule(rule)).accept(EEXIST)
 }

@@ -66,6 +66,77 @@ fn kernel_state_can_be_changed_to_any_other_and_is_read_after_a_restart() {
 
 #[test]
 #[ignore = "needs root"]
+fn feature_is_called_before_the_first_port_and_after_the_removal() {
+    /// Records the links of the namespace at each call; `None` without a namespace.
+    struct ListingFeature(PathBuf, std::sync::mpsc::Sender<Option<Vec<LinkId>>>);
+
+    impl NamespaceFeature for ListingFeature {
+        fn handle_bridge_change(&self) -> BoxFuture<'_, ()> {
+            Box::pin(async {
+                let mut ids = None;
+                if let Some(space) = namespace::open(&self.0).unwrap() {
+                    let netlink = namespace::inside(space, Netlink::open).await.unwrap();
+                    let links = link::list(&netlink).await.unwrap();
+                    ids = Some(
+                        links
+                            .iter()
+                            .filter_map(|link| name::id_of(&link.name))
+                            .collect(),
+                    );
+                }
+                self.1.send(ids).unwrap();
+            })
+        }
+
+        fn reconcile(&self) -> BoxFuture<'_, Duration> {
+            Box::pin(async { SOON })
+        }
+    }
+
+    in_a_namespace(async |place| {
+        let kernel = open(&place).await;
+        let (sender, calls) = std::sync::mpsc::channel();
+        let feature = Arc::new(ListingFeature(
+            namespace::place(place.path(), NETWORK),
+            sender,
+        ));
+        kernel.features().unwrap().register(NETWORK, &feature, SOON);
+
+        for desired in [plane(1, 1450), DataplaneState::default()] {
+            reconcile(&kernel, NETWORK, &desired).await.unwrap();
+        }
+
+        let calls: Vec<_> = calls.try_iter().collect();
+        assert_eq!(calls, [Some(vec![LinkId::Bridge(vni(4096))]), None]);
+        assert_eq!(kernel.changed_bridge().await, NETWORK);
+    });
+}
+
+#[test]
+#[ignore = "needs root and nsenter"]
+fn changed_setting_of_a_namespace_is_restored() {
+    in_a_namespace(async |place| {
+        let kernel = open(&place).await;
+        reconcile(&kernel, NETWORK, &plane(1, 1450)).await.unwrap();
+        let inside = format!(
+            "--net={}",
+            namespace::place(place.path(), NETWORK).display()
+        );
+        let setting = "/proc/sys/net/ipv4/ip_forward";
+        run(
+            "nsenter",
+            &[&inside, "sh", "-c", &format!("echo 0 >{setting}")],
+        );
+
+        let due = tokio::time::Instant::now() + COMPARE_SETTINGS_EVERY;
+        kernel.features().unwrap().reconcile(due).await;
+
+        assert_eq!(run("nsenter", &[&inside, "cat", setting]).trim(), "1");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn underlay_address_of_a_point_to_point_link_is_found() {
     in_a_namespace(async |place| {
         let kernel = open(&place).await;

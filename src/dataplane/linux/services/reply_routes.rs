@@ -1,0 +1,275 @@
+//! Routes and routing rules in the sandbox of a backend. With them it answers the clients of published ports through the gateway of
+//! the network, although its default route leads elsewhere.
+//!
+//! Each interface has a routing table of its own, which the source address selects. A UDP server without a bound address has none yet,
+//! so its port selects the table, too.
+
+use std::{collections::BTreeSet, io, net::IpAddr};
+
+use ipnet::IpNet;
+use rtnetlink::packet_route::{
+    AddressFamily, IpProtocol, RouteNetlinkMessage,
+    route::{RouteAttribute, RouteHeader, RouteMessage},
+    rule::{RuleAttribute, RuleMessage, RulePortRange},
+};
+
+use super::routes::{REPLY_TABLE, add_rule, default_of, replace, route, rule};
+use crate::{
+    OpenSandbox,
+    core::model::Subnet,
+    linux::{
+        address, namespace,
+        netlink::{
+            Netlink, NetlinkChange,
+            libc_errno::{ENOENT, ESRCH},
+        },
+    },
+};
+
+/// The priorities of the rules, before that of the table `main`.
+const FROM_ADDRESS: u32 = 32_700;
+const EXCEPT_DEFAULT: u32 = 32_701;
+const FROM_PORT: u32 = 32_702;
+/// Tables up to this far from [`REPLY_TABLE`] belong to an interface.
+const LINKS_MAX: u32 = 1 << 24;
+
+/// The desired routes for one address of a sandbox.
+#[derive(Clone, Copy)]
+pub struct ReplyRoutes<'a> {
+    /// The address.
+    pub address: IpAddr,
+    /// Its subnet.
+    pub subnet: &'a Subnet,
+    /// The UDP ports of its published services. `None` if it is no backend of any.
+    pub udp_ports: Option<&'a BTreeSet<u16>>,
+}
+
+/// A rule of Weft in a sandbox, for one address family.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ReplyRule {
+    FromAddress {
+        address: IpAddr,
+        link: u32,
+    },
+    /// Keeps the other routes of the table `main` for a port. The interfaces of all networks share it.
+    ExceptDefault {
+        port: u16,
+    },
+    FromPort {
+        port: u16,
+        link: u32,
+    },
+}
+
+/// Lets a backend answer clients outside of the network through its gateway, although its default route leads elsewhere.
+///
+/// The source address selects that route. A UDP server without a bound address has none yet, so `udp_ports` select it, too. Fails with
+/// `NotFound` until the sandbox has the address.
+pub async fn route_replies(
+    sandbox: OpenSandbox,
+    address: IpAddr,
+    subnet: &Subnet,
+    udp_ports: &BTreeSet<u16>,
+) -> io::Result<()> {
+    let routes = ReplyRoutes {
+        address,
+        subnet,
+        udp_ports: Some(udp_ports),
+    };
+    routes.reconcile(sandbox).await
+}
+
+impl ReplyRoutes<'_> {
+    /// Adds what the sandbox lacks, and removes what it should not have. For a backend, fails with `NotFound` until it has the address.
+    pub async fn reconcile(self, sandbox: OpenSandbox) -> io::Result<()> {
+        let inside = namespace::inside(sandbox.file, Netlink::open).await?;
+        let executed = inside.execute_all(self.changes(&inside).await?).await;
+        executed.map_err(|(_number, error)| error)
+    }
+
+    /// Returns the number of routes and rules that differ.
+    pub async fn count_differences(self, sandbox: OpenSandbox) -> io::Result<usize> {
+        let inside = namespace::inside(sandbox.file, Netlink::open).await?;
+        Ok(self.changes(&inside).await?.len())
+    }
+
+    async fn changes(self, inside: &Netlink) -> io::Result<Vec<NetlinkChange>> {
+        let listed = address::list(inside).await.map_err(io::Error::other)?;
+        let mut other_links = BTreeSet::new();
+        let mut link = None;
+        for (index, prefix) in listed {
+            other_links.insert(index);
+            if prefix.0.addr() == self.address {
+                link = Some(index);
+            }
+        }
+        let mut changes = match link {
+            Some(link) => {
+                other_links.remove(&link);
+                self.route_changes(inside, link).await?
+            }
+            None if self.udp_ports.is_some() => return Err(io::ErrorKind::NotFound.into()),
+            // The kernel has removed the routes with the interface.
+            None => Vec::new(),
+        };
+        let actual = self.list_rules(inside).await?;
+        let desired = self.desired_rules(link, &actual, &other_links);
+        for missing in desired.difference(&actual) {
+            changes.push(add_rule(missing.message(self.address)));
+        }
+        for stale in actual.difference(&desired) {
+            let removal = RouteNetlinkMessage::DelRule(stale.message(self.address));
+            changes.push(NetlinkChange::existing(removal).accept(ENOENT));
+        }
+        Ok(changes)
+    }
+
+    /// The rules of other interfaces stay as they are, while these exist.
+    fn desired_rules(
+        self,
+        link: Option<u32>,
+        actual: &BTreeSet<ReplyRule>,
+        other_links: &BTreeSet<u32>,
+    ) -> BTreeSet<ReplyRule> {
+        let mut desired = actual.clone();
+        desired.retain(|rule| match rule {
+            ReplyRule::FromAddress { link, .. } | ReplyRule::FromPort { link, .. } => {
+                other_links.contains(link)
+            }
+            ReplyRule::ExceptDefault { .. } => false,
+        });
+        if let Some((link, ports)) = link.zip(self.udp_ports) {
+            let address = self.address;
+            desired.insert(ReplyRule::FromAddress { address, link });
+            desired.extend(ports.iter().map(|&port| ReplyRule::FromPort { port, link }));
+        }
+        for rule in desired.clone() {
+            if let ReplyRule::FromPort { port, .. } = rule {
+                desired.insert(ReplyRule::ExceptDefault { port });
+            }
+        }
+        desired
+    }
+
+    async fn route_changes(self, inside: &Netlink, link: u32) -> io::Result<Vec<NetlinkChange>> {
+        let table = REPLY_TABLE.wrapping_add(link);
+        let mut asked = RouteMessage::default();
+        asked.header.address_family = self.family();
+        let mut actual = 0;
+        let listed = inside.list(
+            "list routes",
+            RouteNetlinkMessage::GetRoute(asked),
+            |part| {
+                if let RouteNetlinkMessage::NewRoute(route) = part
+                    && route.attributes.contains(&RouteAttribute::Table(table))
+                {
+                    actual += 1;
+                }
+            },
+        );
+        listed.await.map_err(io::Error::other)?;
+        let default = route(default_of(self.address), link, table);
+        let default = default.and_then(|route| route.gateway(self.subnet.gateway).ok());
+        let routes = [route(self.subnet.prefix, link, table), default].into_iter();
+        let routes: Vec<_> = routes.flatten().map(|route| route.build()).collect();
+        let remove = |route| NetlinkChange::existing(RouteNetlinkMessage::DelRoute(route));
+        Ok(match self.udp_ports {
+            Some(_) if actual < routes.len() => routes.into_iter().map(replace).collect(),
+            None if actual > 0 => routes
+                .into_iter()
+                .map(|route| remove(route).accept(ESRCH))
+                .collect(),
+            Some(_) | None => Vec::new(),
+        })
+    }
+
+    async fn list_rules(self, inside: &Netlink) -> io::Result<BTreeSet<ReplyRule>> {
+        let mut asked = RuleMessage::default();
+        asked.header.family = self.family();
+        let mut rules = BTreeSet::new();
+        let listed = inside.list("list rules", RouteNetlinkMessage::GetRule(asked), |part| {
+            if let RouteNetlinkMessage::NewRule(rule) = part {
+                rules.extend(ReplyRule::read(&rule));
+            }
+        });
+        listed.await.map_err(io::Error::other)?;
+        Ok(rules)
+    }
+
+    fn family(self) -> AddressFamily {
+        match self.address {
+            IpAddr::V4(_) => AddressFamily::Inet,
+            IpAddr::V6(_) => AddressFamily::Inet6,
+        }
+    }
+}
+
+impl ReplyRule {
+    /// Returns `None` for the rule of another program.
+    fn read(message: &RuleMessage) -> Option<Self> {
+        let [mut priority, mut link] = [None; 2];
+        let mut address = None;
+        let mut port = None;
+        for attribute in &message.attributes {
+            if let RuleAttribute::Priority(found) = attribute {
+                priority = Some(*found);
+            } else if let RuleAttribute::Table(table) = attribute {
+                link = table
+                    .checked_sub(REPLY_TABLE)
+                    .filter(|link| *link < LINKS_MAX);
+            } else if let RuleAttribute::Source(found) = attribute {
+                address = Some(*found);
+            } else if let RuleAttribute::SourcePortRange(range) = attribute {
+                port = Some(range.start);
+            }
+        }
+        let skips_default = message
+            .attributes
+            .contains(&RuleAttribute::SuppressPrefixLen(0));
+        match priority? {
+            FROM_ADDRESS => Some(Self::FromAddress {
+                address: address?,
+                link: link?,
+            }),
+            EXCEPT_DEFAULT if skips_default => Some(Self::ExceptDefault { port: port? }),
+            FROM_PORT => Some(Self::FromPort {
+                port: port?,
+                link: link?,
+            }),
+            _ => None,
+        }
+    }
+
+    /// `family` is any address of the rule's family.
+    fn message(self, family: IpAddr) -> RuleMessage {
+        let from_port = |port| {
+            let range = RulePortRange {
+                start: port,
+                end: port,
+            };
+            [
+                RuleAttribute::IpProtocol(IpProtocol::Udp),
+                RuleAttribute::SourcePortRange(range),
+            ]
+        };
+        match self {
+            Self::FromAddress { address, link } => {
+                let table = REPLY_TABLE.wrapping_add(link);
+                let source = [RuleAttribute::Source(address)];
+                let mut message = rule(family, FROM_ADDRESS, table, &source);
+                message.header.src_len = IpNet::from(address).prefix_len();
+                message
+            }
+            Self::ExceptDefault { port } => {
+                let main = RouteHeader::RT_TABLE_MAIN.into();
+                let mut message = rule(family, EXCEPT_DEFAULT, main, &from_port(port));
+                message.attributes.push(RuleAttribute::SuppressPrefixLen(0));
+                message
+            }
+            Self::FromPort { port, link } => {
+                let table = REPLY_TABLE.wrapping_add(link);
+                rule(family, FROM_PORT, table, &from_port(port))
+            }
+        }
+    }
+}

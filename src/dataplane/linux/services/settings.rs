@@ -1,0 +1,67 @@
+//! The settings that services need in the namespace of a network.
+
+use std::{fs::File, io, net::IpAddr};
+
+use super::BalancerLayout;
+use crate::linux::{namespace, sysctls};
+
+/// Settings under `/proc/sys/net`, for all interfaces and for the bridge. A new namespace inherits those of IPv4 from the host.
+const INTERFACE_SYSCTLS: [(&str, &str, &str); 3] = [
+    ("ipv4", "rp_filter", "0"),
+    ("ipv4", "arp_ignore", "0"),
+    ("ipv6", "proxy_ndp", "1"),
+];
+/// Settings for the neighbours of the bridge. A new backend gets connections before the engine has set its interface up, and by
+/// default the next request for its MAC address would follow after a second.
+const NEIGHBOUR_SYSCTLS: [(&str, &str); 3] = [
+    ("proxy_delay", "0"),
+    ("retrans_time_ms", "40"),
+    ("mcast_solicit", "75"),
+];
+/// The other settings. Those of `bridge` appear, turned on, when the module `br_netfilter` is loaded.
+/// Refusals need the mark of their request. A segment outside of the tracked window must be translated, too.
+const SYSCTLS: [(&str, &str); 5] = [
+    ("ipv4/fwmark_reflect", "1"),
+    ("ipv6/fwmark_reflect", "1"),
+    ("bridge/bridge-nf-call-iptables", "0"),
+    ("bridge/bridge-nf-call-ip6tables", "0"),
+    ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
+];
+
+/// Names under `/proc/sys/net`, with their desired values.
+pub(super) struct BalancerSettings(Vec<(String, &'static str)>);
+
+impl BalancerSettings {
+    pub(super) fn new(layout: &BalancerLayout, bridge: &str) -> Self {
+        let mut settings = Vec::from(SYSCTLS.map(|(path, value)| (path.to_owned(), value)));
+        for (name, value) in NEIGHBOUR_SYSCTLS {
+            let paths = ["ipv4", "ipv6"].map(|family| format!("{family}/neigh/{bridge}/{name}"));
+            settings.extend(paths.map(|path| (path, value)));
+        }
+        for (family, name, value) in INTERFACE_SYSCTLS {
+            let paths = ["all", bridge].map(|link| format!("{family}/conf/{link}/{name}"));
+            settings.extend(paths.map(|path| (path, value)));
+        }
+        let has_ipv6 = layout.gateways.iter().any(IpAddr::is_ipv6);
+        settings.retain(|(path, _)| has_ipv6 || !path.starts_with("ipv6"));
+        Self(settings)
+    }
+
+    pub(super) async fn apply(self, namespace: &File) -> io::Result<()> {
+        namespace::inside(namespace.try_clone()?, move || {
+            let mut settings = self.0.iter();
+            settings.try_for_each(|(name, value)| sysctls::set(name, value))
+        })
+        .await
+    }
+
+    pub(super) async fn count_differences(self, namespace: &File) -> io::Result<usize> {
+        namespace::inside(namespace.try_clone()?, move || {
+            let settings = self.0.iter();
+            settings
+                .map(|(name, value)| sysctls::differs(name, value).map(usize::from))
+                .sum()
+        })
+        .await
+    }
+}
