@@ -64,6 +64,7 @@ pub use bench::{
     Benchmarks, SkippedNode,
 };
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
+pub use context::faults::Faults;
 pub use decode::{MessageDirection, decode_any};
 pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges};
 #[doc(hidden)]
@@ -75,9 +76,6 @@ pub use endpoints::ignored::IgnoredInput;
 pub use endpoints::names::EndpointNames;
 pub use endpoints::properties::UpdateEndpoint;
 pub use error::{ControllerError, OwnerNode, ServiceError};
-pub use members::faults::Faults;
-#[doc(hidden)]
-pub use members::reachability::OWN_ADDRESS;
 pub use members::reachability::Reachability;
 pub use members::versions::reads_actions;
 pub use members::voters::{
@@ -264,8 +262,9 @@ impl Controller {
             &addresses,
             &endpoints,
             &attachments,
-            &reachability,
         );
+        let diagnosis = diagnosis::DiagnosisState::new(&parts, &sandbox_dns);
+        let diagnosis = context.faults().register(diagnosis);
         Self {
             bench,
             trust,
@@ -287,7 +286,7 @@ impl Controller {
             tables,
             sandbox_dns,
             cluster,
-            diagnosis: Arc::default(),
+            diagnosis,
             left: CancellationToken::new(),
         }
     }

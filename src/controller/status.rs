@@ -9,14 +9,18 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
+    diagnosis::{
+        Severity,
+        fault::{FaultCode, FaultSubject, NodeFault},
+    },
     model::{Name, NetworkId, NodeId},
     overlay::ProbeDepth,
 };
 use weft_driver::{DataplaneHealth, EncryptionView};
 
 use super::{
-    Controller, ControllerError, EngineView, Faults, StatusView,
-    networks::{encryption, mtu},
+    Controller, ControllerError, EngineView, Faults, NamedMember, StatusView,
+    context::faults::FaultInputs, networks::encryption,
 };
 
 /// How long a node keeps running after its leave message, so that all members receive it.
@@ -77,14 +81,41 @@ pub enum DataplaneReadiness {
     Disabled,
 }
 
+/// The status of this node, and the data from which it was derived.
+pub(crate) struct NodeInspection {
+    pub(crate) view: StatusView,
+    pub(crate) members: Vec<NamedMember>,
+    /// The faults of the registry.
+    pub(crate) faults: Vec<NodeFault>,
+}
+
 impl Controller {
     /// Returns a summary of the node's state.
     pub async fn status(&self) -> Result<StatusView, ControllerError> {
+        Ok(self.inspect().await?.view)
+    }
+
+    /// As [`Self::status`], with the members that it has read.
+    #[doc(hidden)]
+    pub async fn status_with_members(
+        &self,
+    ) -> Result<(StatusView, Vec<NamedMember>), ControllerError> {
+        let inspection = self.inspect().await?;
+        Ok((inspection.view, inspection.members))
+    }
+
+    pub(crate) async fn inspect(&self) -> Result<NodeInspection, ControllerError> {
         let endpoints = self.store.access(|store| store.endpoints()).await?.len();
         let problems = self.networks.engine_problems();
         let networks = self.context.network_list().await?;
-        let mut faults = Faults::default();
-        faults.add(self.reported_faults(&networks).await?);
+        let runtime = self.parts.handle.status().await?;
+        let members = self.members.list().await?;
+        let inputs = FaultInputs {
+            networks: &networks,
+            members: &members,
+            stats: &runtime.stats,
+        };
+        let faults = self.context.faults().collect(inputs).await?;
         let names: BTreeMap<NetworkId, Name> = networks
             .into_iter()
             .map(|network| (network.id, network.name))
@@ -95,21 +126,25 @@ impl Controller {
         let engine_problems = engine_problems.collect();
         let overlay = Name::new(OVERLAY).expect("letters are a name");
         let encryption = encryption::view(&self.parts.registry, &overlay).await;
-        faults
-            .problems
-            .extend(encryption.as_ref().and_then(wireguard_problem));
+        // Not in the registry, because `weft doctor` has a finding with the reason instead.
+        let wireguard = encryption.as_ref().and_then(wireguard_problem);
+        let (warnings, mut of_node): (Vec<_>, Vec<_>) = faults
+            .iter()
+            .chain(&wireguard)
+            .partition(|fault| fault.code.is_of_dataplane());
+        of_node.sort_by_key(|fault| fault.code);
+        let warnings = warnings.into_iter().map(NodeFault::text).collect();
         let overlay = self.parts.registry.driver(&overlay);
-        let warnings = self.drivers.dataplane_warnings().await?;
         let health = overlay.and_then(|driver| driver.dataplane_health());
         let engine = self.engine.state();
-        Ok(StatusView {
+        let view = StatusView {
             node: self.context.node(),
             name: self.context.own_name().clone(),
             cluster: self.context.cluster(),
             version: VERSION,
             leader: self.parts.raft.leader(),
             raft: self.parts.raft.status(),
-            runtime: self.parts.handle.status().await?,
+            runtime,
             networks: self.context.setups().borrow().clone(),
             endpoints,
             disk: Disk {
@@ -119,8 +154,13 @@ impl Controller {
             certificate: self.trust.certificates.current(),
             docker: engine.map(|engine| docker_status(engine, engine_problems)),
             dataplane: health.map(|health| dataplane_status(health, &names, warnings)),
-            faults,
+            faults: Faults::of(of_node),
             encryption,
+        };
+        Ok(NodeInspection {
+            view,
+            members,
+            faults,
         })
     }
 
@@ -130,13 +170,17 @@ impl Controller {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
         let encryption = encryption::view(&self.parts.registry, &overlay).await;
         let networks = self.context.network_list().await?;
-        let mut mtus = mtu::faults(&self.context, &self.parts.handle, &networks).await?;
-        let wireguard = encryption.as_ref().and_then(wireguard_problem);
+        let mtus = self.networks.mtu_faults.find(&networks).await?;
+        let mtu = mtus
+            .into_iter()
+            .rfind(|fault| fault.severity == Severity::Problem);
+        let fault = encryption.as_ref().and_then(wireguard_problem).or(mtu);
         Ok(self
             .restores
             .problem()
-            .or(wireguard)
-            .or(mtus.problems.pop()))
+            .or(fault)
+            .as_ref()
+            .map(NodeFault::text))
     }
 
     /// Asks the leader whether it has a majority. Returns the problem if this node knows a leader and gets no such answer.
@@ -235,9 +279,10 @@ impl Controller {
     }
 }
 
-fn wireguard_problem(view: &EncryptionView) -> Option<String> {
+fn wireguard_problem(view: &EncryptionView) -> Option<NodeFault> {
     let fails = view.is_needed && view.implementation.is_err();
-    fails.then(|| "WireGuard fails: encrypted networks have no connectivity".to_owned())
+    let message = "WireGuard fails: encrypted networks have no connectivity";
+    fails.then(|| FaultCode::Wireguard.problem(FaultSubject::ThisNode, message))
 }
 
 fn dataplane_status(

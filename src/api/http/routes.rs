@@ -167,10 +167,7 @@ impl Api {
     }
 
     pub(super) async fn show_status(&self) -> Result<Status, Failure> {
-        let mut view = self.controller.status().await?;
-        let members = self.controller.members.list().await?;
-        let more = self.controller.member_faults(&view, &members);
-        view.faults.add(more);
+        let (view, members) = self.controller.status_with_members().await?;
         let mut status = views::status(view, &members, &self.tls.stats())?;
         status.dns = self.dns;
         status.names = self.controller.sandbox_dns.status(self.dns);

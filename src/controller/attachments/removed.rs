@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointId, NetworkId, NetworkRecord},
     services::hosts,
 };
@@ -128,9 +129,13 @@ impl NetworkAttachments {
                 .access(move |store| store.bound_network(network))
                 .await?;
             let name = bound.map_or_else(|| network.to_string(), |it| it.name.to_string());
-            self.context.report_disconnected(format!(
-                "network {name} was removed, or was created after the backup from which the cluster was restored; disconnected endpoints of this node: {count}; create it again, and restart its containers"
-            ));
+            let message = format!(
+                "network {name} was removed, or was created after the backup from which the cluster was restored; disconnected endpoints of this node: {count}"
+            );
+            let remedy = "create it again, and restart its containers";
+            let fault = FaultCode::Disconnected.warning(FaultSubject::Network(network), message);
+            self.context
+                .report_disconnected(fault.with_remedy("; ", remedy));
         }
         Ok(())
     }

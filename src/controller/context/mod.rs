@@ -1,18 +1,15 @@
-//! What all services share: the identity of this node, lookups, the setup state of networks, and the execution of operations.
+//! What all services share: the identity of this node, lookups, the setup state of networks, faults, and the execution of operations.
 
 pub(super) mod barrier;
+mod disconnected;
 mod error_names;
+pub(super) mod faults;
 pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
 pub(super) mod pending_removals;
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    future::Future,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use rand::{SeedableRng, rngs::StdRng};
@@ -23,6 +20,7 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 use weft_core::{
     allocator::{Action, ActionResult, AllocatorError},
+    diagnosis::fault::NodeFault,
     model::{ClusterId, Instant, Name, NetworkId, NetworkRecord, NodeId, Now},
 };
 use weft_raft::{ProposeError, Raft};
@@ -31,14 +29,11 @@ use weft_transport::{
     clock::{self, Clock},
 };
 
-use self::local_store::LocalStore;
+use self::{disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore};
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
 
 /// How long other operations wait for the setup of a network.
 const SETUP_DEADLINE: Duration = Duration::from_secs(5);
-
-/// For how long the status shows that endpoints were disconnected, and the number of such messages. Older ones are dropped.
-const DISCONNECTED_SHOWN: (Duration, usize) = (Duration::from_hours(24), 10);
 
 /// What the services share. It can be restored from the disk and the database.
 #[derive(Clone)]
@@ -54,14 +49,15 @@ pub struct Context {
     setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
     /// A cache of the ids of networks by name. An entry may be stale.
     network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
-    /// Endpoints that this node has disconnected without a request: when, and why.
-    disconnected: watch::Sender<VecDeque<(Instant, String)>>,
+    faults: FaultRegistry,
+    disconnected: Arc<Disconnections>,
     /// The running operations.
     tasks: TaskTracker,
 }
 
 impl Context {
     pub(super) fn new(parts: &Dependencies, removals: Arc<PendingRemovals>) -> Self {
+        let faults = FaultRegistry::default();
         Self {
             node: parts.node,
             name: parts.name.clone(),
@@ -73,7 +69,8 @@ impl Context {
             removals,
             setups: watch::Sender::default(),
             network_ids: watch::Sender::default(),
-            disconnected: watch::Sender::default(),
+            disconnected: faults.register(Disconnections::new(parts.clock)),
+            faults,
             tasks: TaskTracker::new(),
         }
     }
@@ -106,20 +103,13 @@ impl Context {
     }
 
     /// Logs that endpoints were disconnected without a request, and shows it in the status.
-    pub(super) fn report_disconnected(&self, text: String) {
-        tracing::warn!("{text}");
-        self.disconnected.send_modify(|all| {
-            all.truncate(DISCONNECTED_SHOWN.1 - 1);
-            all.push_front((self.now(), text));
-        });
+    pub(super) fn report_disconnected(&self, fault: NodeFault) {
+        self.disconnected.report(fault);
     }
 
-    pub(super) fn disconnected(&self) -> Vec<String> {
-        let (all, now) = (self.disconnected.borrow(), self.now());
-        let recent = all
-            .iter()
-            .filter(|(at, _)| now < *at + DISCONNECTED_SHOWN.0);
-        recent.map(|(_, text)| text.clone()).collect()
+    /// Returns the registry with which features register their faults.
+    pub(super) fn faults(&self) -> &FaultRegistry {
+        &self.faults
     }
 
     /// Follows the setup state of each network on this node.

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use weft_core::{
-    diagnosis::{Check, Finding, host::UNREACHABLE, list},
+    diagnosis::{
+        fault::{FaultCode, FaultSubject, NodeFault},
+        list,
+    },
     membership::MemberStatus,
     model::{Name, NodeId},
     node::{ClockComparison, NodeStats},
@@ -22,37 +25,42 @@ pub(super) fn of(
     streams: &StreamStats,
     address: SocketAddr,
     members: &[NamedMember],
-) -> Vec<Finding> {
+) -> Vec<NodeFault> {
     let names = BorrowedNodeNames::of(members);
     let port = address.port();
     let mut problems = Vec::new();
     let blocked = &stats.blocked_udp;
-    if !blocked.to.is_empty() {
-        problems.push(format!(
-            "UDP datagrams to {} do not arrive: open the UDP port there and on the way to it; until then, TCP is used",
-            names.list(&blocked.to)
-        ));
+    for (nodes, direction, place) in [
+        (&blocked.to, "to", "the UDP port there".to_owned()),
+        (
+            &blocked.from,
+            "from",
+            format!("UDP port {port} on this host"),
+        ),
+    ] {
+        if !nodes.is_empty() {
+            let message = format!(
+                "UDP datagrams {direction} {} do not arrive",
+                names.list(nodes)
+            );
+            let remedy = format!("open {place} and on the way to it; until then, TCP is used");
+            let fault = FaultCode::UdpBlocked.problem(FaultSubject::Nodes(nodes.clone()), message);
+            problems.push(fault.with_remedy(": ", remedy));
+        }
     }
-    if !blocked.from.is_empty() {
-        problems.push(format!(
-            "UDP datagrams from {} do not arrive: open UDP port {port} on this host and on the way to it; until then, TCP is used",
-            names.list(&blocked.from)
-        ));
-    }
-    let mut problems: Vec<_> = problems
-        .into_iter()
-        .map(|it| Check::Gossip.problem(it))
-        .collect();
     problems.extend(clocks(&stats.clocks, &names));
     if streams.is_time_disputed {
-        problems.push(Check::Clock.problem("this node and another one reject each other's connections, because a certificate has expired for one of them: compare the clocks of the hosts, and correct the wrong one").explaining(&UNREACHABLE));
+        let message = "this node and another one reject each other's connections, because a certificate has expired for one of them";
+        let remedy = "compare the clocks of the hosts, and correct the wrong one";
+        let fault = FaultCode::TimeDisputed.problem(FaultSubject::ThisNode, message);
+        problems.push(fault.with_remedy(": ", remedy));
     }
     problems
 }
 
 /// Returns the problem if members have addresses of the other family: no tunnel leads to them. A member that is down counts only on
 /// a node that is alone, because it may be down for this reason.
-pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<Finding> {
+pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<NodeFault> {
     let others = || {
         members
             .iter()
@@ -66,14 +74,20 @@ pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<F
         others().filter(|member| member.addr.is_ipv4() != own.is_ipv4() && counts(member.state));
     let nodes: Vec<NodeId> = foreign.map(|member| member.node).collect();
     let (ours, theirs) = if own.is_ipv4() { (4, 6) } else { (6, 4) };
-    (!nodes.is_empty()).then(|| Check::Address.problem(format!(
-        "this node uses IPv{ours}, and {} IPv{theirs}, so their containers cannot reach each other: give all hosts an address of one family, and select it with --advertise",
+    if nodes.is_empty() {
+        return None;
+    }
+    let message = format!(
+        "this node uses IPv{ours}, and {} IPv{theirs}, so their containers cannot reach each other",
         BorrowedNodeNames::of(members).list(&nodes)
-    )))
+    );
+    let remedy = "give all hosts an address of one family, and select it with --advertise";
+    let fault = FaultCode::AddressFamily.problem(FaultSubject::Nodes(nodes), message);
+    Some(fault.with_remedy(": ", remedy))
 }
 
 /// Returns the warning for the members with stale entries, if there are any.
-pub(super) fn away(members: &[NamedMember]) -> Option<Finding> {
+pub(super) fn away(members: &[NamedMember]) -> Option<NodeFault> {
     let away: Vec<_> = members.iter().filter_map(|view| view.away).collect();
     let minutes = away
         .iter()
@@ -82,19 +96,24 @@ pub(super) fn away(members: &[NamedMember]) -> Option<Finding> {
         .as_secs()
         .div_ceil(60);
     let nodes: Vec<NodeId> = away.iter().map(|it| it.node).collect();
-    Some(Check::Members.warning(format!(
-        "the daemon of {} is away: its containers keep their routes and names for {minutes} min, and cannot reach new ones; start it, or run `weft node rm`",
+    let message = format!(
+        "the daemon of {} is away: its containers keep their routes and names for {minutes} min, and cannot reach new ones",
         BorrowedNodeNames::of(members).list(&nodes)
-    )))
+    );
+    let fault = FaultCode::DaemonAway.warning(FaultSubject::Nodes(nodes), message);
+    Some(fault.with_remedy("; ", "start it, or run `weft node rm`"))
 }
 
-fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<Finding> {
+fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<NodeFault> {
     let mut problems = Vec::new();
     if let Some(error) = clocks.own_error() {
-        problems.push(Check::Clock.problem(format!(
-            "the clock of this host is {} the other members: correct it, for example with NTP",
+        let message = format!(
+            "the clock of this host is {} the other members",
             difference(error)
-        )).fixed_by(SET_CLOCK));
+        );
+        let fault = FaultCode::Clock.problem(FaultSubject::ThisNode, message);
+        let fault = fault.with_remedy(": ", "correct it, for example with NTP");
+        problems.push(fault.fixed_by(SET_CLOCK));
     }
     let known = if clocks.offset.is_some() {
         "the clocks of most members"
@@ -102,11 +121,13 @@ fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<Findin
         "the clock of this host"
     };
     for (node, error) in clocks.wrong.iter().take(NAMED_MAX) {
-        problems.push(Check::Clock.problem(format!(
-            "the clock of {} is {} {known}: correct the wrong one, for example with NTP",
+        let message = format!(
+            "the clock of {} is {} {known}",
             names.name_of(*node),
             difference(*error)
-        )));
+        );
+        let fault = FaultCode::Clock.problem(FaultSubject::Nodes(vec![*node]), message);
+        problems.push(fault.with_remedy(": ", "correct the wrong one, for example with NTP"));
     }
     problems
 }
@@ -186,17 +207,17 @@ mod tests {
 
         assert!(
             problems[0]
-                .text
+                .text()
                 .contains("and 2 more do not arrive: open UDP port 9338 on this")
         );
         assert!(
             problems[1]
-                .text
+                .text()
                 .contains("this host is 2 h ahead of the other members")
         );
         assert!(
             problems[2]
-                .text
+                .text()
                 .contains("is 40 s behind the clocks of most members")
         );
     }

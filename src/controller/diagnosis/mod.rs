@@ -11,7 +11,18 @@ mod path_end;
 mod trace;
 mod verify;
 
-use std::{net::SocketAddr, sync::OnceLock};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
+
+use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
+    model::Name,
+};
+use weft_dns::SandboxDns;
+use weft_driver::{DataplaneHealth, Registry};
+use weft_transport::streams::Tls;
 
 use self::arrivals::ArrivalRecorder;
 pub use self::{
@@ -23,12 +34,60 @@ pub use self::{
     host::{HostSetup, check_host},
     node::{engine_findings, kernel_finding},
 };
+use crate::{
+    Dependencies,
+    context::faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
+    status::OVERLAY,
+};
 
 /// The state of a node's diagnosis.
-#[derive(Default)]
 pub(super) struct DiagnosisState {
+    tls: Tls,
+    registry: Arc<Registry>,
+    sandbox_dns: SandboxDns,
     listeners: OnceLock<DaemonListeners>,
     arrivals: ArrivalRecorder,
+}
+
+impl DiagnosisState {
+    pub(super) fn new(parts: &Dependencies, sandbox_dns: &SandboxDns) -> Self {
+        Self {
+            tls: parts.tls.clone(),
+            registry: parts.registry.clone(),
+            sandbox_dns: sandbox_dns.clone(),
+            listeners: OnceLock::new(),
+            arrivals: ArrivalRecorder::default(),
+        }
+    }
+
+    fn is_dataplane_enabled(&self) -> bool {
+        let overlay = Name::new(OVERLAY).expect("letters are a name");
+        let overlay = self.registry.driver(&overlay);
+        let health = overlay.and_then(|driver| driver.dataplane_health());
+        health.is_some_and(|health| health != DataplaneHealth::Disabled)
+    }
+}
+
+/// The faults of gossip and DNS. Their packages do not know the registry.
+impl FaultSource for DiagnosisState {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
+        let FaultInputs { members, stats, .. } = inputs;
+        let Some(own) = members.iter().find(|named| named.member.ours) else {
+            return known_faults(Vec::new());
+        };
+        let address = own.member.addr;
+        let mut faults = membership::of(stats, &self.tls.stats(), address, members);
+        let server = self.listeners.get().and_then(|listeners| listeners.dns);
+        let names = self.sandbox_dns.status(server);
+        if let Some(problem) = names.and_then(|names| names.problem()) {
+            faults.push(FaultCode::Names.problem(FaultSubject::ThisNode, problem));
+        }
+        if self.is_dataplane_enabled() {
+            faults.extend(membership::other_family(address, members));
+        }
+        faults.extend(membership::away(members));
+        known_faults(faults)
+    }
 }
 
 /// The sockets of the daemon.

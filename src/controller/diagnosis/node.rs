@@ -10,7 +10,7 @@ use weft_core::{
         cluster::{ClusterStatus, NodeReport, tunnel_findings},
         list,
     },
-    model::{Name, NetworkRecord, NodeId},
+    model::{Name, NodeId},
     overlay::{ProbeDepth, TunnelResult, TunnelSettings, is_encrypted},
     tables::WIREGUARD,
 };
@@ -21,11 +21,10 @@ use super::{
     DaemonListeners, HostSetup,
     calls::{AskedMembers, DiagnosisQuery},
     host::{HostCheckPurpose, check_host_for},
-    membership,
 };
 use crate::{
     Controller, ControllerError, DataplaneReadiness, EngineView, NamedMember, StatusView,
-    networks::mtu, status::OVERLAY,
+    status::{NodeInspection, OVERLAY},
 };
 
 /// Time limit for the answer of the leader.
@@ -148,45 +147,6 @@ impl Controller {
         Ok(setup)
     }
 
-    /// Returns the faults that the parts of this node report, and that have no field of their own in the status.
-    pub(crate) async fn reported_faults(
-        &self,
-        networks: &[NetworkRecord],
-    ) -> Result<Vec<Finding>, ControllerError> {
-        let mtus = mtu::faults(&self.context, &self.parts.handle, networks).await?;
-        let disconnected = self.context.disconnected().into_iter();
-        let mut findings = self.reachability.findings();
-        findings.extend(mtus.into_findings(Check::Mtu));
-        findings.extend(self.drivers.faults().into_findings(Check::Drivers));
-        findings.extend(self.services.faults().into_findings(Check::Services));
-        let ignored = self.endpoints.ignored_warnings(networks).await?;
-        findings.extend(ignored.into_iter().map(|text| Check::Drivers.warning(text)));
-        findings.extend(disconnected.map(|it| Check::State.warning(it)));
-        Ok(findings)
-    }
-
-    /// Returns the other faults in the problems and warnings of the status.
-    #[doc(hidden)]
-    pub fn member_faults(&self, view: &StatusView, members: &[NamedMember]) -> Vec<Finding> {
-        let Some(own) = members
-            .iter()
-            .find(|it| it.member.ours)
-            .map(|it| it.member.addr)
-        else {
-            return Vec::new();
-        };
-        let streams = self.parts.tls.stats();
-        let mut findings = membership::of(&view.runtime.stats, &streams, own, members);
-        let dns = self.diagnosis.listeners.get().and_then(|it| it.dns);
-        let names = self.sandbox_dns.status(dns).and_then(|it| it.problem());
-        findings.extend(names.map(|it| Check::Names.problem(it)));
-        if (view.dataplane.as_ref()).is_some_and(|it| it.state != DataplaneReadiness::Disabled) {
-            findings.extend(membership::other_family(own, members));
-        }
-        findings.extend(membership::away(members));
-        findings
-    }
-
     /// Measures the tunnels of the overlay driver.
     pub(crate) async fn measure_tunnels(
         &self,
@@ -225,15 +185,15 @@ impl Controller {
         let tunnels = self.measure_tunnels(None, tunnels, depth).await?;
         let mut diagnosis = check_host_for(purpose, &self.host_setup().await?).await;
         self.networks.find_route_overlaps().await;
-        let (view, members) = (self.status().await?, self.members.list().await?);
+        let NodeInspection {
+            view,
+            members,
+            faults,
+        } = self.inspect().await?;
         let findings = &mut diagnosis.findings;
-        findings.extend(
-            self.reported_faults(&self.context.network_list().await?)
-                .await?,
-        );
-        findings.extend(self.member_faults(&view, &members));
-        let dataplane = self.drivers.dataplane_findings().await?.into_iter();
-        findings.extend(dataplane.filter(|it| it.check != Check::Tunnels));
+        let reported = faults.into_iter().map(Finding::from);
+        // The measurement above is newer.
+        findings.extend(reported.filter(|finding| finding.check != Check::Tunnels));
         findings.extend(self.engine.state().iter().flat_map(engine_findings));
         findings.extend(self.certificate_finding(&view));
         add_states(&view, &members, &mut diagnosis);

@@ -4,15 +4,17 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use futures_util::future::join_all;
 use weft_core::{
+    diagnosis::{
+        Severity,
+        fault::{FaultCode, FaultSubject, NodeFault},
+    },
     model::{Name, NetworkRecord, driver_name},
     tables::{ENDPOINTS, NETWORKS},
 };
 use weft_driver::{RegistryError, Scope};
 use weft_transport::Stopped;
 
-use crate::{
-    ControllerError, DriverReports, Faults, Setup, ipam::NetworkIpam, networks::allocation,
-};
+use crate::{ControllerError, DriverReports, Setup, ipam::NetworkIpam, networks::allocation};
 
 /// Pause between two checks.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
@@ -49,11 +51,6 @@ impl DriverReports {
         self.plugin_faults.borrow().clone()
     }
 
-    /// Returns the problems and warnings of the last check.
-    pub(crate) fn faults(&self) -> Faults {
-        self.faults.all()
-    }
-
     fn plugins_of(&self, network: &NetworkRecord) -> impl Iterator<Item = Name> + use<> {
         let driver = self.registry.driver(&network.driver);
         let is_plugin = driver.is_none_or(|driver| driver.address().is_some());
@@ -66,7 +63,7 @@ impl DriverReports {
 
     async fn check_once(&self, networks: Vec<&NetworkRecord>) -> Result<(), ControllerError> {
         let mut users = BTreeMap::<Name, Vec<&NetworkRecord>>::new();
-        let mut found = Faults::default();
+        let mut found = Vec::new();
         for network in networks {
             for plugin in self.plugins_of(network) {
                 users.entry(plugin).or_default().push(network);
@@ -82,16 +79,22 @@ impl DriverReports {
         for ((plugin, networks), fault) in users.iter().zip(&faults) {
             let Some(fault) = fault else { continue };
             let (name, network) = (driver_name::text(plugin), &networks[0].name);
+            let subject = FaultSubject::Plugin(plugin.clone());
             // A cluster may use a plugin on some hosts only.
             if *fault == RegistryError::NotFound(plugin.clone()).to_string() {
-                found.warnings.push(format!("plugin {name} is not installed, so network {network} cannot be used on this host"));
+                let message = format!(
+                    "plugin {name} is not installed, so network {network} cannot be used on this host"
+                );
+                found.push(FaultCode::PluginMissing.warning(subject, message));
             } else {
-                found.problems.push(format!("plugin {name} of network {network} does not work: {fault}; see its log, and restart it"));
+                let message = format!("plugin {name} of network {network} does not work: {fault}");
+                let problem = FaultCode::PluginFailed.problem(subject, message);
+                found.push(problem.with_remedy("; ", "see its log, and restart it"));
             }
         }
         self.plugin_faults
             .send_replace(users.into_keys().zip(faults).collect());
-        self.faults.report("plugins", found);
+        self.plugin_reporter.report(found);
         Ok(())
     }
 
@@ -122,7 +125,7 @@ impl DriverReports {
     async fn find_duplicates(
         &self,
         network: &NetworkRecord,
-        found: &mut Faults,
+        found: &mut Vec<NodeFault>,
     ) -> Result<(), ControllerError> {
         let driver = self.registry.driver(&network.driver);
         let is_shared =
@@ -146,14 +149,19 @@ impl DriverReports {
                     .map_or_else(|| row.owner.to_string(), Name::to_string);
                 format!("{}@{node}", row.record.name)
             });
-            let text = format!(
-                "{one} and {other} both have the address {address} in network {}: remove one of them, and let the plugins of the hosts share their state",
+            let message = format!(
+                "{one} and {other} both have the address {address} in network {}",
                 network.name
             );
-            match rows.iter().any(|row| row.owner == self.context.node()) {
-                true => found.problems.push(text),
-                false => found.warnings.push(text),
-            }
+            let remedy = "remove one of them, and let the plugins of the hosts share their state";
+            let severity = if rows.iter().any(|row| row.owner == self.context.node()) {
+                Severity::Problem
+            } else {
+                Severity::Warning
+            };
+            let subject = FaultSubject::Network(network.id);
+            let fault = FaultCode::DuplicateAddress.fault(severity, subject, message);
+            found.push(fault.with_remedy(": ", remedy));
         }
         Ok(())
     }

@@ -16,8 +16,8 @@ use weft_driver::{
 use weft_transport::Handle;
 
 use super::{
-    Context, ControllerError, Dependencies, DriverInfo, DriverKind, Networks, ipam::NetworkIpam,
-    members::faults::FaultTable,
+    Context, ControllerError, Dependencies, DriverInfo, DriverKind, Networks,
+    context::faults::FaultReporter, ipam::NetworkIpam,
 };
 
 /// Reports the state of drivers and plugins.
@@ -26,21 +26,24 @@ pub struct DriverReports {
     context: Context,
     handle: Handle,
     registry: Arc<Registry>,
-    networks: Arc<Networks>,
     /// The plugins in use, each with the reason if it does not work.
     plugin_faults: watch::Sender<BTreeMap<Name, Option<String>>>,
-    faults: Arc<FaultTable>,
+    plugin_reporter: Arc<FaultReporter>,
+    guard_reporter: Arc<FaultReporter>,
+    dataplane_faults: Arc<warnings::DataplaneFaults>,
 }
 
 impl DriverReports {
     pub(super) fn new(parts: &Dependencies, context: &Context, networks: &Networks) -> Self {
+        let dataplane_faults = warnings::DataplaneFaults::new(context, &parts.registry, networks);
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
             registry: parts.registry.clone(),
-            networks: Arc::new(networks.clone()),
             plugin_faults: watch::Sender::default(),
-            faults: Arc::default(),
+            plugin_reporter: context.faults().reporter(),
+            guard_reporter: context.faults().reporter(),
+            dataplane_faults: context.faults().register(dataplane_faults),
         }
     }
 

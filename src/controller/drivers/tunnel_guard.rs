@@ -3,12 +3,17 @@
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
-use weft_core::{model::NetworkRecord, overlay::TunnelSettings, tables::NETWORKS};
+use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
+    model::NetworkRecord,
+    overlay::TunnelSettings,
+    tables::NETWORKS,
+};
 use weft_dataplane::{Dataplane, TunnelGuard};
 use weft_transport::{RowEvent, Stopped};
 
 use super::DriverReports;
-use crate::{Faults, status::OVERLAY};
+use crate::status::OVERLAY;
 
 /// Interval of comparisons, because notifications of the kernel can be lost.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
@@ -66,13 +71,10 @@ impl DriverReports {
     async fn reconcile_guard(&self, guard: &TunnelGuard) -> bool {
         let failure = guard.reconcile().await.err();
         let warnings = failure.iter().map(|error| {
-            format!("containers and users of this host may be able to send packets into any network: {error}")
+            let message = format!("containers and users of this host may be able to send packets into any network: {error}");
+            FaultCode::TunnelGuard.warning(FaultSubject::ThisNode, message)
         });
-        let faults = Faults {
-            problems: Vec::new(),
-            warnings: warnings.collect(),
-        };
-        self.faults.report("tunnel guard", faults);
+        self.guard_reporter.report(warnings);
         failure.is_none()
     }
 }

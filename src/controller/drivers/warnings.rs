@@ -1,19 +1,24 @@
 //! Warnings about the data plane of this node, for the status and the log: faults that affect some containers, although the node
 //! carries packets.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use tokio::time::MissedTickBehavior;
 use weft_core::{
-    diagnosis::{Check, Finding},
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkId, NodeId},
     overlay::{Tunnel, TunnelFault},
 };
 use weft_dataplane::WIREGUARD_INTERFACE;
-use weft_driver::{DataplaneHealth, DataplaneWarning};
+use weft_driver::{DataplaneHealth, DataplaneWarning, Registry};
 use weft_transport::Stopped;
 
-use crate::{ControllerError, DriverReports, status::OVERLAY};
+use crate::{
+    Context, ControllerError, DriverReports, Networks,
+    context::faults::{FaultInputs, FaultSource, FoundFaults, log_fault},
+    status::OVERLAY,
+};
 
 /// Interval at which new warnings are logged.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,38 +31,49 @@ impl DriverReports {
         let mut logged = Vec::new();
         loop {
             ticks.tick().await;
-            let current = match self.dataplane_warnings().await {
+            let current = match self.dataplane_faults.find().await {
                 Ok(current) => current,
                 Err(ControllerError::Stopped) => return Err(Stopped),
                 Err(_later) => continue,
             };
             for warning in current.iter().filter(|one| !logged.contains(*one)) {
-                tracing::warn!("{warning}");
+                log_fault(warning);
             }
             for ended in logged.iter().filter(|one| !current.contains(one)) {
-                tracing::info!("no longer: {ended}");
+                tracing::info!("no longer: {}", ended.text());
             }
             logged = current;
         }
     }
+}
 
-    /// Returns the current warnings. Without a data plane there are none.
-    pub(crate) async fn dataplane_warnings(&self) -> Result<Vec<String>, ControllerError> {
-        let findings = self.dataplane_findings().await?;
-        Ok(findings.into_iter().map(|it| it.text).collect())
+/// Finds the warnings of the overlay driver, and the routes that overlap its networks.
+pub(super) struct DataplaneFaults {
+    context: Context,
+    registry: Arc<Registry>,
+    networks: Networks,
+}
+
+impl DataplaneFaults {
+    pub(super) fn new(context: &Context, registry: &Arc<Registry>, networks: &Networks) -> Self {
+        Self {
+            context: context.clone(),
+            registry: registry.clone(),
+            networks: networks.clone(),
+        }
     }
 
-    pub(crate) async fn dataplane_findings(&self) -> Result<Vec<Finding>, ControllerError> {
+    /// Returns the current warnings. Without a data plane there are none.
+    async fn find(&self) -> Result<Vec<NodeFault>, ControllerError> {
         let overlay = Name::new(OVERLAY).expect("letters are a name");
         let overlay = self.registry.driver(&overlay);
         let health = overlay.and_then(|driver| driver.dataplane_health());
         let Some(DataplaneHealth::Active { warnings, .. }) = health else {
             return Ok(Vec::new());
         };
-        let overlaps = self.networks.route_overlaps().into_iter();
-        let mut findings: Vec<_> = overlaps.map(|it| Check::Routes.warning(it)).collect();
+        let mut faults = self.networks.route_overlaps();
         if warnings.is_empty() {
-            return Ok(findings);
+            return Ok(faults);
         }
         let networks = self.context.network_list().await?.into_iter();
         let names = WarningNames {
@@ -65,11 +81,14 @@ impl DriverReports {
             nodes: self.context.admitted_names().await?,
             networks: networks.map(|network| (network.id, network.name)).collect(),
         };
-        findings.extend(warnings.iter().map(|warning| match warning {
-            DataplaneWarning::NotRouted(_) => Check::Kernel.warning(names.describe(warning)),
-            DataplaneWarning::Tunnel(..) => Check::Tunnels.warning(names.describe(warning)),
-        }));
-        Ok(findings)
+        faults.extend(warnings.iter().map(|warning| names.describe(warning)));
+        Ok(faults)
+    }
+}
+
+impl FaultSource for DataplaneFaults {
+    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+        self.find().boxed()
     }
 }
 
@@ -80,48 +99,57 @@ struct WarningNames {
 }
 
 impl WarningNames {
-    fn describe(&self, warning: &DataplaneWarning) -> String {
-        let (
-            Tunnel {
-                node,
-                port,
-                wireguard_port,
-            },
-            fault,
-        ) = match warning {
-            DataplaneWarning::NotRouted(id) => {
-                let network = self.networks.get(id);
-                let network = network.map_or_else(|| id.to_string(), Name::to_string);
-                return format!(
-                    "containers in different subnets of network {network} cannot reach each other through this host, because /proc/sys \
-                     is read-only: run the daemon with a writable /proc/sys (in a container: --privileged)"
-                );
-            }
-            DataplaneWarning::Tunnel(tunnel, fault) => (tunnel, fault),
-        };
+    fn describe(&self, warning: &DataplaneWarning) -> NodeFault {
+        match warning {
+            DataplaneWarning::NotRouted(network) => self.not_routed(*network),
+            DataplaneWarning::Tunnel(tunnel, fault) => self.faulty_tunnel(tunnel, fault),
+        }
+    }
+
+    fn not_routed(&self, id: NetworkId) -> NodeFault {
+        let network = self.networks.get(&id);
+        let network = network.map_or_else(|| id.to_string(), Name::to_string);
+        let message = format!(
+            "containers in different subnets of network {network} cannot reach each other through this host, because /proc/sys is \
+             read-only"
+        );
+        let remedy = "run the daemon with a writable /proc/sys (in a container: --privileged)";
+        let fault = FaultCode::NotRouted.warning(FaultSubject::Network(id), message);
+        fault.with_remedy(": ", remedy)
+    }
+
+    fn faulty_tunnel(&self, tunnel: &Tunnel, fault: &TunnelFault) -> NodeFault {
         let own = &self.own;
-        let peer = self.nodes.get(node);
-        let peer = peer.map_or_else(|| node.to_string(), Name::to_string);
-        let port = match wireguard_port {
+        let peer = self.nodes.get(&tunnel.node);
+        let peer = peer.map_or_else(|| tunnel.node.to_string(), Name::to_string);
+        let port = tunnel.port;
+        let port = match tunnel.wireguard_port {
             Some(outer) => {
                 format!("{outer} (and {port} for IPv6 on the interface {WIREGUARD_INTERFACE})")
             }
             None => port.to_string(),
         };
-        match fault {
-            TunnelFault::NotDelivered => format!(
-                "{own} → {peer}: tunnel packets do not arrive, open UDP port {port} on {peer}"
+        let (message, remedy) = match fault {
+            TunnelFault::NotDelivered => (
+                format!("{own} → {peer}: tunnel packets do not arrive"),
+                format!("open UDP port {port} on {peer}"),
             ),
-            TunnelFault::NoResponse => format!(
-                "{own} ↔ {peer}: tunnel packets do not arrive, open UDP port {port} on both nodes"
+            TunnelFault::NoResponse => (
+                format!("{own} ↔ {peer}: tunnel packets do not arrive"),
+                format!("open UDP port {port} on both nodes"),
             ),
-            TunnelFault::Loss { percent } => format!(
-                "{own} ↔ {peer}: {percent} % of the tunnel packets are lost, check the network between the nodes"
+            TunnelFault::Loss { percent } => (
+                format!("{own} ↔ {peer}: {percent} % of the tunnel packets are lost"),
+                "check the network between the nodes".to_owned(),
             ),
-            TunnelFault::PathMtu { path, network } => format!(
-                "{own} → {peer}: tunnel packets of more than {path} bytes do not arrive, raise the MTU of the path or update the networks \
-                 with --option mtu={network}"
+            TunnelFault::PathMtu { path, network } => (
+                format!("{own} → {peer}: tunnel packets of more than {path} bytes do not arrive"),
+                format!(
+                    "raise the MTU of the path or update the networks with --option mtu={network}"
+                ),
             ),
-        }
+        };
+        let fault = FaultCode::Tunnel.warning(FaultSubject::Nodes(vec![tunnel.node]), message);
+        fault.with_remedy(", ", remedy)
     }
 }

@@ -2,20 +2,34 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, PoisonError},
+    sync::PoisonError,
 };
 
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 use weft_core::{
-    diagnosis::quote,
-    model::{ContainerLabels, EndpointId, Name, NetworkId, NetworkRecord, is_internal, printable},
+    diagnosis::{
+        fault::{FaultCode, FaultSubject, NodeFault},
+        quote,
+    },
+    model::{
+        ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, is_internal,
+        printable,
+    },
     services::labels::{self, NETWORK, PORTS, PUBLISH, SERVICE, STICKY},
 };
 use weft_driver::bridge_options;
 
-use super::{Endpoints, properties::UpdateEndpoint};
-use crate::{ControllerError, status::OVERLAY};
+use super::properties::UpdateEndpoint;
+use crate::{
+    ControllerError,
+    context::{
+        faults::{FaultInputs, FaultSource, FoundFaults},
+        local_store::LocalStore,
+    },
+    status::OVERLAY,
+};
 
 /// The label that transports an [`IgnoredInput`] as JSON. Daemons of earlier releases would reject another field in the request.
 const IGNORED_LABEL: &str = "weft.ignored";
@@ -62,48 +76,58 @@ impl IgnoredInput {
         self.is_oversized || lists.iter().any(|list| !list.is_empty())
     }
 
-    fn warnings(&self, network: &NetworkRecord, container: &Name) -> Vec<String> {
+    fn warnings(&self, network: &NetworkRecord, endpoint: &EndpointRecord) -> Vec<NodeFault> {
+        let container = &endpoint.name;
+        let image = printable(&self.image);
+        let warning =
+            |message| FaultCode::IgnoredInput.warning(FaultSubject::Endpoint(endpoint.id), message);
         let mut warnings = Vec::new();
         for (keys, effect) in [
             (&self.inherited, "are ignored"),
             (&self.restricting, "apply only as restrictions"),
         ] {
             if !keys.is_empty() {
-                warnings.push(format!(
-                    "labels of container {container} {effect}, because its image {} has them: {}; use an image without them, or set them for the container in another letter case, such as Weft.Service",
-                    printable(&self.image),
+                let message = format!(
+                    "labels of container {container} {effect}, because its image {image} has them: {}",
                     keys.join(", ")
-                ));
+                );
+                let remedy = "use an image without them, or set them for the container in another letter case, such as Weft.Service";
+                warnings.push(warning(message).with_remedy("; ", remedy));
             }
         }
         if !self.unverified.is_empty() {
-            warnings.push(format!(
-                "labels of container {container} have no effect: they may come from its image {}, which was removed or cannot be read; create the container again",
-                printable(&self.image)
-            ));
+            let message = format!(
+                "labels of container {container} have no effect: they may come from its image {image}, which was removed or cannot be read"
+            );
+            warnings.push(warning(message).with_remedy("; ", "create the container again"));
         }
         if self.is_oversized {
-            warnings.push(format!(
-                "labels of container {container} are too large, so at most those of Weft have an effect: remove some"
-            ));
+            let message = format!(
+                "labels of container {container} are too large, so at most those of Weft have an effect"
+            );
+            warnings.push(warning(message).with_remedy(": ", "remove some"));
         }
         // The others have a warning for the whole cluster.
         let options = self.options.iter();
         let options = options.filter(|option| !network.options.contains_key(*option));
         warnings.extend(options.map(|option| {
-            format!(
-                "a network of Docker or Podman for network {} has the option {}, which Weft does not apply: create it again on this host without the option",
+            let message = format!(
+                "a network of Docker or Podman for network {} has the option {}, which Weft does not apply",
                 network.name,
                 printable(option)
-            )
+            );
+            let fault = FaultCode::IgnoredInput.warning(FaultSubject::Network(network.id), message);
+            fault.with_remedy(": ", "create it again on this host without the option")
         }));
         warnings
     }
 }
 
 /// The reports of the runtimes since the start of this daemon.
-#[derive(Clone, Default)]
-pub(super) struct IgnoredInputs(Arc<Mutex<IgnoredReports>>);
+pub(super) struct IgnoredInputs {
+    store: LocalStore,
+    reports: Mutex<IgnoredReports>,
+}
 
 #[derive(Default)]
 struct IgnoredReports {
@@ -113,6 +137,13 @@ struct IgnoredReports {
 }
 
 impl IgnoredInputs {
+    pub(super) fn new(store: LocalStore) -> Self {
+        Self {
+            store,
+            reports: Mutex::default(),
+        }
+    }
+
     /// Records the report in an update, and returns the update without it.
     pub(super) fn record(
         &self,
@@ -148,8 +179,29 @@ impl IgnoredInputs {
         update
     }
 
+    /// Returns the warnings about the options of these networks, and about the containers of this node. Each text occurs once.
+    async fn warnings(
+        &self,
+        networks: &[NetworkRecord],
+    ) -> Result<Vec<NodeFault>, ControllerError> {
+        let mut warnings: Vec<NodeFault> = networks.iter().flat_map(option_warnings).collect();
+        let reported = self.lock().by_endpoint.clone();
+        for ((network, id), ignored) in reported {
+            let record = networks.iter().find(|record| record.id == network);
+            match record.zip(self.store.own_endpoint_by_id(network, id).await?) {
+                Some((record, stored)) => warnings.extend(ignored.warnings(record, &stored.record)),
+                None => {
+                    self.lock().by_endpoint.remove(&(network, id));
+                }
+            }
+        }
+        warnings.sort_by_cached_key(NodeFault::text);
+        warnings.dedup_by_key(|warning| warning.text());
+        Ok(warnings)
+    }
+
     fn lock(&self) -> MutexGuard<'_, IgnoredReports> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -168,37 +220,25 @@ impl IgnoredReports {
     }
 }
 
-impl Endpoints {
-    /// Returns the warnings about the options of these networks, and about the containers of this node.
-    pub(crate) async fn ignored_warnings(
-        &self,
-        networks: &[NetworkRecord],
-    ) -> Result<BTreeSet<String>, ControllerError> {
-        let mut warnings: BTreeSet<String> = networks.iter().flat_map(option_warnings).collect();
-        let reported = self.ignored.lock().by_endpoint.clone();
-        for ((network, id), ignored) in reported {
-            let record = networks.iter().find(|record| record.id == network);
-            match record.zip(self.store.own_endpoint_by_id(network, id).await?) {
-                Some((record, stored)) => {
-                    warnings.extend(ignored.warnings(record, &stored.record.name));
-                }
-                None => drop(self.ignored.lock().by_endpoint.remove(&(network, id))),
-            }
-        }
-        Ok(warnings)
+impl FaultSource for IgnoredInputs {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
+        self.warnings(inputs.networks).boxed()
     }
 }
 
 /// Returns the warnings about a network that a release before 0.4.0 has created.
-fn option_warnings(network: &NetworkRecord) -> impl Iterator<Item = String> {
+fn option_warnings(network: &NetworkRecord) -> impl Iterator<Item = NodeFault> {
     let unapplied = bridge_options::unapplied(&network.options, is_internal(&network.options));
     let unapplied = unapplied.filter(|_| network.driver.as_str() == OVERLAY);
     unapplied.map(|option| {
         let name = &network.name;
         let option = quote(&printable(option));
-        format!(
-            "network {name} has the option {option}, which Weft does not apply: restrict its containers in another way, then run `weft network update {name} --remove-option {option}`"
-        )
+        let message = format!("network {name} has the option {option}, which Weft does not apply");
+        let remedy = format!(
+            "restrict its containers in another way, then run `weft network update {name} --remove-option {option}`"
+        );
+        let fault = FaultCode::IgnoredInput.warning(FaultSubject::Network(network.id), message);
+        fault.with_remedy(": ", remedy)
     })
 }
 

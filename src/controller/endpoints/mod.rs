@@ -49,7 +49,7 @@ pub struct Endpoints {
     sandbox_dns: SandboxDns,
     host_guard: HostGuard,
     lost: sandboxes::LostSandboxes,
-    ignored: ignored::IgnoredInputs,
+    ignored: Arc<ignored::IgnoredInputs>,
 }
 
 impl Endpoints {
@@ -75,7 +75,9 @@ impl Endpoints {
             sandbox_dns: sandbox_dns.clone(),
             host_guard: host_guard.clone(),
             lost: sandboxes::LostSandboxes::default(),
-            ignored: ignored::IgnoredInputs::default(),
+            ignored: context
+                .faults()
+                .register(ignored::IgnoredInputs::new(LocalStore::new(&parts.store))),
         }
     }
 

@@ -1,6 +1,5 @@
 //! Cluster members: list, history with reasons, and a stream of changes.
 
-pub(super) mod faults;
 mod labels;
 mod leader;
 pub(super) mod reachability;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tracing_mutex::stdsync::Mutex;
 use weft_core::{
-    diagnosis::{Check, Finding, host::UNREACHABLE},
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberUpdate,
     model::NodeId,
     wire::codec,
@@ -28,7 +28,7 @@ use weft_transport::{
     streams::{CallRejection, Caller, Dialer, Service, StreamError, Tls},
 };
 
-use crate::{Context, Dependencies, Faults, members::faults::FaultTable};
+use crate::{Context, Dependencies, Faults, context::faults::FaultReporter};
 
 /// Time limit of the connection that checks the address of a node. Overload extends it.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(1_500);
@@ -42,9 +42,6 @@ const RECENT: Duration = Duration::from_secs(15);
 const CHECKS_MAX: usize = 8;
 /// Maximum number of callers that are remembered. Further ones are not checked.
 const CALLERS_MAX: usize = 1_024;
-/// The sources of faults that concern addresses.
-pub const OWN_ADDRESS: &str = "own address";
-const OTHER_ADDRESSES: &str = "addresses of members";
 
 /// Asks a member whether it reaches the calling node.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
@@ -119,7 +116,10 @@ pub struct PeerReachability {
     handle: Handle,
     tls: Tls,
     dialer: Dialer,
-    faults: Arc<FaultTable>,
+    own_address: Arc<FaultReporter>,
+    member_addresses: Arc<FaultReporter>,
+    /// The faults of [`Self::report_faults`], by the name of the task.
+    external: Arc<Mutex<BTreeMap<&'static str, Arc<FaultReporter>>>>,
     callers: Arc<Callers>,
 }
 
@@ -130,32 +130,30 @@ impl PeerReachability {
             handle: parts.handle.clone(),
             tls: parts.tls.clone(),
             dialer: parts.dialer.clone(),
-            faults: Arc::default(),
+            own_address: context.faults().reporter(),
+            member_addresses: context.faults().reporter(),
+            external: Arc::default(),
             callers: Arc::default(),
         }
     }
 
     /// Replaces the faults that the task `source` reported before.
     pub fn report_faults(&self, source: &'static str, found: Faults) {
-        self.faults.report(source, found);
+        let reporter = {
+            let mut external = self.external.lock().unwrap_or_else(PoisonError::into_inner);
+            let register = || self.context.faults().reporter();
+            external.entry(source).or_insert_with(register).clone()
+        };
+        let problem = |text| FaultCode::External.problem(FaultSubject::ThisNode, text);
+        let warning = |text| FaultCode::External.warning(FaultSubject::ThisNode, text);
+        let problems = found.problems.into_iter().map(problem);
+        reporter.report(problems.chain(found.warnings.into_iter().map(warning)));
     }
 
-    /// Returns the faults of all tasks.
-    pub(crate) fn findings(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
-        for (source, faults) in self.faults.by_source() {
-            let (check, explains) = match source {
-                OWN_ADDRESS => (Check::Address, &UNREACHABLE[..]),
-                OTHER_ADDRESSES => (Check::Address, &[][..]),
-                _ => (Check::State, &[][..]),
-            };
-            findings.extend(
-                faults
-                    .into_findings(check)
-                    .map(|it| it.explaining(explains)),
-            );
-        }
-        findings
+    /// Replaces the fault of this node's advertised address.
+    #[doc(hidden)]
+    pub fn report_own_address(&self, fault: Option<NodeFault>) {
+        self.own_address.report(fault);
     }
 
     pub(crate) fn record_caller(&self, caller: Caller) {
@@ -279,21 +277,21 @@ impl PeerReachability {
                     warnings.push(self.describe(node, address, source).await);
                 }
             }
-            let problems = Vec::new();
-            self.report_faults(OTHER_ADDRESSES, Faults { problems, warnings });
+            self.member_addresses.report(warnings);
         }
     }
 
-    async fn describe(&self, node: NodeId, address: SocketAddr, source: IpAddr) -> String {
+    async fn describe(&self, node: NodeId, address: SocketAddr, source: IpAddr) -> NodeFault {
         let names = self.context.admitted_names().await.unwrap_or_default();
         let name = names.get(&node);
         let name = name.map_or_else(|| node.to_string(), ToString::to_string);
-        let help = match source == address.ip() {
-            true => format!("open UDP and TCP port {} on {name}", address.port()),
-            false => format!(
-                "its connections come from {source}: start {name} with --advertise {source}"
-            ),
+        let remedy = if source == address.ip() {
+            format!("open UDP and TCP port {} on {name}", address.port())
+        } else {
+            format!("its connections come from {source}: start {name} with --advertise {source}")
         };
-        format!("{name} is running, but does not respond at its address {address}; {help}")
+        let message = format!("{name} is running, but does not respond at its address {address}");
+        let fault = FaultCode::MemberAddress.warning(FaultSubject::Nodes(vec![node]), message);
+        fault.with_remedy("; ", remedy)
     }
 }

@@ -14,6 +14,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{Notify, watch};
 use weft_core::{
     allocator::{self, Action, ActionResult, NetworkSpec, SubnetSpec},
+    diagnosis::fault::NodeFault,
     ipam::check_range,
     model::{Labels, Name, NetworkId, NetworkRecord, Port, PortProtocol, Prefix, is_internal},
     netdb::SyncState,
@@ -62,7 +63,8 @@ pub struct Networks {
     allocators: Arc<NetworkAllocators>,
     host_guard: HostGuard,
     /// Subnets of networks that overlap a route of this host.
-    route_overlaps: watch::Sender<Vec<String>>,
+    route_overlaps: watch::Sender<Vec<NodeFault>>,
+    pub(super) mtu_faults: Arc<mtu::MtuFaults>,
     /// Notified when the routes of this host may have changed.
     routes_changed: Arc<Notify>,
     /// Why networks are missing in this host's container engine.
@@ -92,6 +94,9 @@ impl Networks {
             allocators: Arc::new(allocators.clone()),
             host_guard: host_guard.clone(),
             route_overlaps: watch::Sender::default(),
+            mtu_faults: context
+                .faults()
+                .register(mtu::MtuFaults::new(context, &parts.handle)),
             routes_changed: Arc::default(),
             engine_problems: watch::Sender::default(),
             applied_options: watch::Sender::default(),
@@ -401,7 +406,7 @@ impl Networks {
     }
 
     /// Describes the subnets that overlap a route of this host.
-    pub(super) fn route_overlaps(&self) -> Vec<String> {
+    pub(super) fn route_overlaps(&self) -> Vec<NodeFault> {
         self.route_overlaps.borrow().clone()
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::FutureExt;
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkRecord, NodeId},
     overlay::{MtuFit, Underlay, UnderlayRecord, is_encrypted, mtu_option},
     tables::UNDERLAYS,
@@ -10,10 +12,16 @@ use weft_core::{
 use weft_driver::DriverError;
 use weft_transport::Handle;
 
-use crate::{Context, ControllerError, Faults, status::OVERLAY};
+use crate::{
+    Context, ControllerError,
+    context::faults::{FaultInputs, FaultSource, FoundFaults},
+    status::OVERLAY,
+};
 
 /// Maximum number of texts about other nodes in the status.
 const WARNINGS_MAX: usize = 5;
+/// What to do about an underlay that is too small.
+const REMEDY: &str = "raise the MTU of that interface";
 
 /// What determines the MTU of a network.
 pub(crate) struct MtuDemand<'a> {
@@ -44,7 +52,7 @@ impl<'a> MtuDemand<'a> {
 
     fn describe(&self, fit: MtuFit, node: &Name, record: &UnderlayRecord) -> Option<String> {
         Some(format!(
-            "{}: the interface of node {node} has MTU {}, which leaves {} for network {}; raise the MTU of that interface",
+            "{}: the interface of node {node} has MTU {}, which leaves {} for network {}",
             fit.problem()?,
             record.mtu,
             fit.limit,
@@ -89,34 +97,58 @@ pub(crate) async fn check_join(
     )
 }
 
-/// Describes the nodes that networks do not fit. It is a problem if this node cannot have IPv6.
-pub(crate) async fn faults(
-    context: &Context,
-    handle: &Handle,
-    networks: &[NetworkRecord],
-) -> Result<Faults, ControllerError> {
-    let mut faults = Faults::default();
-    let demands: Vec<_> = networks.iter().filter_map(MtuDemand::of).collect();
-    if demands.is_empty() {
-        return Ok(faults);
-    }
-    for (node, name, record) in named_underlays(context, handle).await? {
-        for demand in &demands {
-            let mut fit = demand.fit(&record);
-            // The encryption lowers the MTU of the option.
-            fit.too_large.take_if(|_| is_encrypted(demand.options));
-            match demand.describe(fit, &name, &record) {
-                Some(text) if fit.lacks_ipv6 && node == context.node() => {
-                    faults.problems.push(format!(
-                        "{text}, and then restart its containers on this host"
-                    ));
-                }
-                text => faults.warnings.extend(text),
-            }
+/// Finds the nodes that networks do not fit.
+pub(crate) struct MtuFaults {
+    context: Context,
+    handle: Handle,
+}
+
+impl MtuFaults {
+    pub(super) fn new(context: &Context, handle: &Handle) -> Self {
+        Self {
+            context: context.clone(),
+            handle: handle.clone(),
         }
     }
-    faults.warnings.truncate(WARNINGS_MAX);
-    Ok(faults)
+
+    /// Returns the faults of these networks. It is a problem if this node cannot have IPv6.
+    pub(crate) async fn find(
+        &self,
+        networks: &[NetworkRecord],
+    ) -> Result<Vec<NodeFault>, ControllerError> {
+        let demands: Vec<_> = networks.iter().filter_map(MtuDemand::of).collect();
+        if demands.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut problems = Vec::new();
+        let mut warnings = Vec::new();
+        for (node, name, record) in named_underlays(&self.context, &self.handle).await? {
+            for demand in &demands {
+                let mut fit = demand.fit(&record);
+                // The encryption lowers the MTU of the option.
+                fit.too_large.take_if(|_| is_encrypted(demand.options));
+                let Some(message) = demand.describe(fit, &name, &record) else {
+                    continue;
+                };
+                if fit.lacks_ipv6 && node == self.context.node() {
+                    let remedy = format!("{REMEDY}, and then restart its containers on this host");
+                    let fault = FaultCode::Mtu.problem(FaultSubject::ThisNode, message);
+                    problems.push(fault.with_remedy("; ", remedy));
+                } else if warnings.len() < WARNINGS_MAX {
+                    let fault = FaultCode::Mtu.warning(FaultSubject::Nodes(vec![node]), message);
+                    warnings.push(fault.with_remedy("; ", REMEDY));
+                }
+            }
+        }
+        problems.append(&mut warnings);
+        Ok(problems)
+    }
+}
+
+impl FaultSource for MtuFaults {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
+        self.find(inputs.networks).boxed()
+    }
 }
 
 async fn named_underlays(
@@ -130,9 +162,10 @@ async fn named_underlays(
         .collect())
 }
 
-fn refuse(reason: Option<String>) -> Result<(), ControllerError> {
+fn refuse(misfit: Option<String>) -> Result<(), ControllerError> {
     let driver = OVERLAY.to_owned();
-    reason.map_or(Ok(()), |reason| {
+    misfit.map_or(Ok(()), |misfit| {
+        let reason = format!("{misfit}; {REMEDY}");
         Err(DriverError::Refused { driver, reason }.into())
     })
 }

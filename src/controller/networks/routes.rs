@@ -18,8 +18,9 @@ use tokio::{
 };
 use weft_core::{
     allocator::AVOIDED_PREFIXES_MAX,
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     ipam::AddressSpace,
-    model::{Name, NetworkId, NetworkRecord, NodeId, Prefix},
+    model::{NetworkId, NetworkRecord, NodeId, Prefix},
     tables::{HOST_ADDRESSES, ROUTES, Table, TableRecord},
 };
 use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
@@ -244,13 +245,13 @@ fn is_private(prefix: Prefix) -> bool {
 
 /// Describes the subnets of overlay networks that overlap a route, each with one of the routes. Other drivers may create such routes
 /// themselves.
-fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<String> {
+fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<NodeFault> {
     let mut space = AddressSpace::default();
-    let mut owners: BTreeMap<Prefix, &Name> = BTreeMap::new();
+    let mut owners: BTreeMap<Prefix, &NetworkRecord> = BTreeMap::new();
     for network in networks {
         for subnet in network.subnets.iter().filter(|subnet| subnet.vni.is_some()) {
             space.cover(subnet.prefix);
-            owners.insert(subnet.prefix, &network.name);
+            owners.insert(subnet.prefix, network);
         }
     }
     let mut found = BTreeMap::new();
@@ -262,20 +263,23 @@ fn overlaps(routes: &[HostRoute], networks: &[NetworkRecord]) -> Vec<String> {
     let described = found.into_iter().filter_map(|(subnet, route)| {
         let interface = route.interface.as_ref();
         let interface = interface.map(|name| format!(" over {name}"));
-        Some(format!(
+        let network = owners.get(&subnet)?;
+        let message = format!(
             "subnet {subnet} of network {} overlaps the route of this host to {}{}: containers in the network cannot reach that \
-             destination; remove the route, or use a network with another subnet",
-            owners.get(&subnet)?,
+             destination",
+            network.name,
             route.destination,
             interface.unwrap_or_default(),
-        ))
+        );
+        let fault = FaultCode::RouteOverlap.warning(FaultSubject::Network(network.id), message);
+        Some(fault.with_remedy("; ", "remove the route, or use a network with another subnet"))
     });
     described.take(OVERLAPS_MAX).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_core::model::{Subnet, Vni};
+    use weft_core::model::{Name, Subnet, Vni};
 
     use super::*;
 
@@ -345,7 +349,7 @@ mod tests {
 
         assert_eq!(found.len(), 1);
         for part in ["10.0.5.0/24", "network app", "10.0.5.128/25 over tun0"] {
-            assert!(found[0].contains(part), "{found:?}");
+            assert!(found[0].message.contains(part), "{found:?}");
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::{
 };
 use weft_core::{
     allocator::{ReceivedLog, StateComparison},
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     membership::MemberStatus,
     model::{Hlc, LeaderRecord, NodeId},
     tables::{CAPABILITIES, CLAIMS, LEADER},
@@ -25,9 +26,11 @@ use weft_raft::Raft;
 use weft_transport::{Backoff, Handle, RowEvent, Stopped, clock, streams::Tls};
 
 use super::{
-    AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher, Faults,
-    NetworkAttachments, PeerReachability, TrustServices, cluster::requests::MemberRequest,
-    context::local_store::LocalStore, members::versions::actions_version,
+    AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher,
+    NetworkAttachments, TrustServices,
+    cluster::requests::MemberRequest,
+    context::{faults::FaultReporter, local_store::LocalStore},
+    members::versions::actions_version,
 };
 
 /// First and maximum pause before a comparison is repeated.
@@ -42,10 +45,6 @@ const ASK_EVERY: Duration = Duration::from_millis(150);
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// The version of actions of the first release that answers a comparison.
 const COMPARES_SINCE: u8 = 7;
-/// The problem while the voters are not recovered.
-const ROLLED_BACK: &str = "the voters lack decisions that a member has received, because their data was restored or rolled back: stop one voter, and run `weft cluster recover --keep OTHER_VOTER … --yes` there";
-/// The source of this module's faults.
-const FAULTS: &str = "restore";
 
 /// Compares the leader's state with what this node knows, and repairs differences.
 #[derive(Clone)]
@@ -60,10 +59,9 @@ pub struct Restores {
     addresses: Arc<AddressLeases>,
     endpoints: Arc<Endpoints>,
     attachments: Arc<NetworkAttachments>,
-    reachability: Arc<PeerReachability>,
     progress: watch::Sender<ComparisonProgress>,
     /// Why this node gets no addresses.
-    problem: watch::Sender<Option<String>>,
+    faults: Arc<FaultReporter>,
     /// The time up to which a member has received decisions that this leader lacks.
     lacks_until: watch::Sender<Option<Hlc>>,
 }
@@ -88,7 +86,6 @@ impl Restores {
         addresses: &AddressLeases,
         endpoints: &Endpoints,
         attachments: &NetworkAttachments,
-        reachability: &PeerReachability,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -101,16 +98,15 @@ impl Restores {
             addresses: Arc::new(addresses.clone()),
             endpoints: Arc::new(endpoints.clone()),
             attachments: Arc::new(attachments.clone()),
-            reachability: Arc::new(reachability.clone()),
             progress: watch::Sender::default(),
-            problem: watch::Sender::default(),
+            faults: context.faults().reporter(),
             lacks_until: watch::Sender::default(),
         }
     }
 
     /// Returns why this node gets no addresses after a restore.
-    pub(super) fn problem(&self) -> Option<String> {
-        self.problem.borrow().clone()
+    pub(super) fn problem(&self) -> Option<NodeFault> {
+        self.faults.problem()
     }
 
     /// Waits until this node is the only voter, and lacks decisions. Returns the time up to which a member has received them.
@@ -163,7 +159,7 @@ impl Restores {
                 node,
                 "the state of this leader lacks decisions that a member has received: it was restored or rolled back"
             );
-            self.set_problem(Some(ROLLED_BACK.to_owned()));
+            self.faults.report([rolled_back()]);
             self.lacks_until.send_replace(Some(received.until));
         }
         let is_rolled_back = self.lacks_until.borrow().is_some();
@@ -192,7 +188,11 @@ impl Restores {
                 }
                 Err(error) => {
                     let error = self.context.with_names(error).await;
-                    self.set_problem(Some(format!("the cluster was recovered, and this node cannot report its state yet: {error}")));
+                    let message = format!(
+                        "the cluster was recovered, and this node cannot report its state yet: {error}"
+                    );
+                    self.faults
+                        .report([FaultCode::Restore.problem(FaultSubject::ThisNode, message)]);
                     false
                 }
             };
@@ -217,7 +217,7 @@ impl Restores {
         if result == Some(StateComparison::RolledBack) {
             self.progress.send_replace(ComparisonProgress::Reporting);
             self.addresses.distrust_leases().await;
-            self.set_problem(Some(ROLLED_BACK.to_owned()));
+            self.faults.report([rolled_back()]);
             return Ok(false);
         }
         // A leader before release 0.3.0 only requests the report in the cluster log.
@@ -231,26 +231,32 @@ impl Restores {
             self.progress.send_replace(ComparisonProgress::Reporting);
             self.report().await?;
             *is_report_due = false;
-            self.set_problem(None);
+            self.faults.report([]);
             return Ok(false);
         }
         let problem = match result {
             Some(StateComparison::WaitsFor(node)) if self.trust.removal.is_removed(node) => {
-                Some(format!(
+                let message = format!(
                     "the cluster was recovered, and leases no addresses for five minutes after the removal of node {node}, which may still use its own"
-                ))
+                );
+                Some(FaultCode::Restore.problem(FaultSubject::Nodes(vec![node]), message))
             }
-            Some(StateComparison::WaitsFor(node)) => Some(format!(
-                "the cluster was recovered, and leases no addresses until {} has reported its own: start it, or remove it with `weft node rm` and wait five minutes",
-                self.name_of(node).await
-            )),
+            Some(StateComparison::WaitsFor(node)) => {
+                let message = format!(
+                    "the cluster was recovered, and leases no addresses until {} has reported its own",
+                    self.name_of(node).await
+                );
+                let remedy = "start it, or remove it with `weft node rm` and wait five minutes";
+                let fault = FaultCode::Restore.problem(FaultSubject::Nodes(vec![node]), message);
+                Some(fault.with_remedy(": ", remedy))
+            }
             // The leader may be restarting for its recovery.
             None if *self.progress.borrow() == ComparisonProgress::Reporting => return Ok(false),
             Some(_) | None => None,
         };
         self.progress.send_replace(ComparisonProgress::Done);
         let is_settled = problem.is_none() && (result.is_some() || self.is_leader_older().await?);
-        self.set_problem(problem);
+        self.faults.report(problem);
         Ok(is_settled)
     }
 
@@ -317,14 +323,14 @@ impl Restores {
             .remove(&node);
         name.map_or_else(|| node.to_string(), |name| name.to_string())
     }
+}
 
-    fn set_problem(&self, problem: Option<String>) {
-        let problems = problem.iter().cloned().collect();
-        let warnings = Vec::new();
-        self.reachability
-            .report_faults(FAULTS, Faults { problems, warnings });
-        self.problem.send_replace(problem);
-    }
+/// Returns the problem while the voters are not recovered.
+fn rolled_back() -> NodeFault {
+    let message = "the voters lack decisions that a member has received, because their data was restored or rolled back";
+    let remedy = "stop one voter, and run `weft cluster recover --keep OTHER_VOTER … --yes` there";
+    let fault = FaultCode::Restore.problem(FaultSubject::ThisNode, message);
+    fault.with_remedy(": ", remedy)
 }
 
 /// Returns whether an event shows a term that was not compared. The first known term is that of a comparison that has succeeded.

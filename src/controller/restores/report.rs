@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use weft_core::{
     allocator::{Action, AllocatorError},
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, NetworkRecord},
     overlay::{is_encrypted, set_encrypted},
     tables::{CLAIMS, MEMBERS},
@@ -125,10 +126,13 @@ impl Restores {
             return Ok(None);
         };
         let record = self.publisher.unpublish(endpoint).await?.record;
-        self.context.report_disconnected(format!(
-            "endpoint {} of network {} was removed: after a restore from a backup, its address {address} was assigned on another node; restart its container",
+        let message = format!(
+            "endpoint {} of network {} was removed: after a restore from a backup, its address {address} was assigned on another node",
             record.name, network.name
-        ));
+        );
+        let fault = FaultCode::Disconnected.warning(FaultSubject::Endpoint(record.id), message);
+        self.context
+            .report_disconnected(fault.with_remedy("; ", "restart its container"));
         Ok(Some(record))
     }
 }

@@ -9,6 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{Name, NetworkId, NetworkRecord, NodeId, ServiceRecord},
     overlay::{ComparedItem, StateItemKind},
     services::{Balancer, labels::SERVICE},
@@ -19,7 +20,13 @@ use weft_dataplane::{BalancerLayout, Dataplane, KernelBalancer, NamespaceFeature
 use weft_transport::{RowEvent, Stopped, WatcherEvent};
 
 use super::{KernelAccess, reply_routes::RoutedSandboxes, until_synced};
-use crate::{ServiceError, context::local_store::LocalStore};
+use crate::{
+    ServiceError,
+    context::{
+        faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
+        local_store::LocalStore,
+    },
+};
 
 /// How long a new backend waits for the route to it. Without one, the first connection would take a second.
 const ROUTE_WITHIN: Duration = Duration::from_millis(100);
@@ -113,6 +120,22 @@ impl ServicesFeature {
     }
 }
 
+impl FaultSource for Balancers {
+    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+        let mut faults = Vec::new();
+        for (network, balancer) in self.networks.borrow().iter() {
+            if let Some(text) = &*balancer.problem.borrow() {
+                faults.push(FaultCode::Balancer.problem(FaultSubject::Network(*network), text));
+            }
+            for (service, text) in balancer.hidden.borrow().iter() {
+                let subject = FaultSubject::Service(*network, service.clone());
+                faults.push(FaultCode::NameHidden.warning(subject, text));
+            }
+        }
+        known_faults(faults)
+    }
+}
+
 impl Balancers {
     pub(super) fn new(node: NodeId, store: &LocalStore, kernel: &KernelAccess) -> Self {
         Self {
@@ -126,22 +149,6 @@ impl Balancers {
     /// Returns the balancer of a network with services.
     pub(super) fn get(&self, network: NetworkId) -> Option<Arc<NetworkBalancer>> {
         self.networks.borrow().get(&network).cloned()
-    }
-
-    /// Returns the faults for the status.
-    pub(super) fn problems(&self) -> Vec<String> {
-        let networks = self.networks.borrow();
-        let problems = networks.values().map(|it| it.problem.borrow().clone());
-        problems.flatten().collect()
-    }
-
-    /// Returns the warnings for the status.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        for of_network in self.networks.borrow().values() {
-            warnings.extend(of_network.hidden.borrow().values().cloned());
-        }
-        warnings
     }
 
     /// Returns whether the kernel has this state of a service, or why it cannot have it.

@@ -16,7 +16,10 @@ use tokio::{
     time::sleep,
 };
 use weft_core::{
-    diagnosis::list,
+    diagnosis::{
+        fault::{FaultCode, FaultSubject, NodeFault},
+        list,
+    },
     model::{EndpointId, HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
     overlay::{ComparedItem, StateItemKind},
     services::{
@@ -39,21 +42,18 @@ use super::{
     until_synced,
 };
 use crate::{
-    Context, ControllerError, EndpointRequest, Endpoints, Faults, MemberDirectory, SandboxRequest,
+    Context, ControllerError, EndpointRequest, Endpoints, MemberDirectory, SandboxRequest,
     ServiceError,
-    context::local_store::LocalStore,
+    context::{faults::FaultReporter, local_store::LocalStore},
     endpoints::{
         host_guard::{HostGuard, kernel_error},
         properties::{record, set_record},
     },
-    members::faults::FaultTable,
     networks::routes::overlapping_route,
 };
 
 /// The namespace of the daemon.
 const HOST_NAMESPACE: &str = "/proc/self/ns/net";
-/// The source of the fault of a comparison that did not complete.
-const COMPARISON: &str = "host comparison";
 /// Interval of comparisons, because other programs delete routes and the settings of the resolver; and the same after a failure.
 const COMPARE_EVERY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(2));
 
@@ -69,7 +69,10 @@ pub(crate) struct Hosts {
     state: Mutex<HostState>,
     /// Notified after each comparison, which may have started the use.
     compared: Notify,
-    pub(super) faults: FaultTable,
+    /// The faults that the last complete comparison has found.
+    faults: Arc<FaultReporter>,
+    /// The fault of a comparison that did not complete.
+    incomplete: Arc<FaultReporter>,
 }
 
 struct HostState {
@@ -125,7 +128,8 @@ impl Hosts {
                 dns: None,
             }),
             compared: Notify::new(),
-            faults: FaultTable::default(),
+            faults: context.faults().reporter(),
+            incomplete: context.faults().reporter(),
         }
     }
 
@@ -175,7 +179,7 @@ impl Hosts {
     }
 
     fn has_problems(&self) -> bool {
-        !self.faults.all().problems.is_empty()
+        self.faults.problem().is_some() || self.incomplete.problem().is_some()
     }
 
     /// Follows the reasons for a membership until the node stops.
@@ -192,7 +196,7 @@ impl Hosts {
         loop {
             if is_due && let Err(error) = self.reconcile().await {
                 // As a problem, it also starts the retries on a host that is in no network yet.
-                self.faults.report(COMPARISON, comparison_faults(&error));
+                self.incomplete.report([comparison_fault(&error)]);
             }
             let interval = if self.has_problems() {
                 COMPARE_EVERY.1
@@ -365,26 +369,28 @@ impl Hosts {
 
         let of_networks = networks.iter().filter_map(|network| {
             let error = report.networks.get(&network.id)?;
-            Some(format!(
+            let text = format!(
                 "this host is not a working member of network {}: {error}",
                 network.name
-            ))
+            );
+            Some(FaultCode::HostMembership.problem(FaultSubject::Network(network.id), text))
         });
         let of_ports = report.ports.iter().map(|((id, name), refusal)| {
             let text = format!("service {name} is not published on this node: {refusal}");
+            let subject = FaultSubject::Service(*id, name.clone());
+            let fault = FaultCode::PortNotPublished.problem(subject, text);
             match networks.iter().find(|network| network.id == *id) {
                 Some(network) if refusal.needs_command() => {
-                    format!("{text}; {}", retry_hint(&network.name, name))
+                    fault.with_remedy("; ", retry_hint(&network.name, name))
                 }
-                Some(_) | None => text,
+                Some(_) | None => fault,
             }
         });
-        let faults = Faults {
-            problems: of_networks.chain(of_ports).collect(),
-            warnings: report.warnings.clone(),
-        };
-        self.faults.report("hosts", faults);
-        self.faults.report(COMPARISON, Faults::default());
+        let warning = |text| FaultCode::HostMembership.warning(FaultSubject::ThisNode, text);
+        let warnings = report.warnings.iter().map(warning);
+        self.faults
+            .report(of_networks.chain(of_ports).chain(warnings));
+        self.incomplete.report([]);
         self.compared.notify_one();
         Ok(report)
     }
@@ -682,11 +688,8 @@ fn gateways(network: &NetworkRecord, endpoint: &StoredEndpoint) -> impl Iterator
     })
 }
 
-fn comparison_faults(error: &ControllerError) -> Faults {
-    Faults {
-        problems: vec![format!(
-            "cannot update the networks and published ports of this host, retrying: {error}"
-        )],
-        warnings: Vec::new(),
-    }
+fn comparison_fault(error: &ControllerError) -> NodeFault {
+    let text =
+        format!("cannot update the networks and published ports of this host, retrying: {error}");
+    FaultCode::HostComparison.problem(FaultSubject::ThisNode, text)
 }

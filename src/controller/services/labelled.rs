@@ -7,6 +7,7 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{ContainerLabels, EndpointId, Name, NetworkId, ServiceRecord, ServiceSpec},
     netdb::SyncState,
     services::{
@@ -23,7 +24,7 @@ use super::{
     define::{DefineError, change_of, retry_hint},
     until_synced,
 };
-use crate::{ControllerError, Faults, ServiceError, endpoints::properties};
+use crate::{ControllerError, ServiceError, endpoints::properties};
 
 /// Delay before a failed step is repeated.
 const RETRY: Duration = Duration::from_secs(2);
@@ -90,12 +91,14 @@ impl Services {
                     state.waiting.insert(key);
                 }
             }
-            let warnings = state.invalid.values().chain(state.failed.values());
-            let faults = Faults {
-                problems: Vec::new(),
-                warnings: warnings.cloned().collect(),
-            };
-            self.faults.report("labels", faults);
+            let invalid = state.invalid.iter().map(|(endpoint, text)| {
+                FaultCode::InvalidLabels.warning(FaultSubject::Endpoint(*endpoint), text)
+            });
+            let failed = state.failed.iter().map(|((network, name), text)| {
+                let subject = FaultSubject::Service(*network, name.clone());
+                FaultCode::LabelsNotApplied.warning(subject, text)
+            });
+            self.faults.report(invalid.chain(failed));
         }
     }
 

@@ -48,13 +48,12 @@ use weft_raft::Raft;
 use weft_transport::Handle;
 
 use super::{
-    AddressLeases, Context, ControllerError, Dependencies, Endpoints, Faults, MemberDirectory,
+    AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
     ServiceError, UpdateEndpoint, addresses,
     cluster::ClusterClient,
-    context::{local_store::LocalStore, propose},
+    context::{faults::FaultReporter, local_store::LocalStore, propose},
     endpoints::host_guard::HostGuard,
     ipam::NetworkIpam,
-    members::faults::FaultTable,
     status::OVERLAY,
 };
 
@@ -87,7 +86,7 @@ pub struct Services {
     pub(super) balancers: Arc<Balancers>,
     pub(super) hosts: Arc<Hosts>,
     /// The faults of labels.
-    faults: Arc<FaultTable>,
+    faults: Arc<FaultReporter>,
 }
 
 /// What the tasks that program the kernel read.
@@ -136,9 +135,11 @@ impl Services {
             members: Arc::new(members.clone()),
             addresses: Arc::new(addresses.clone()),
             endpoints: Arc::new(endpoints.clone()),
-            balancers: Arc::new(Balancers::new(parts.node, &store, &kernel)),
+            balancers: context
+                .faults()
+                .register(Balancers::new(parts.node, &store, &kernel)),
             hosts: Arc::new(hosts),
-            faults: Arc::default(),
+            faults: context.faults().reporter(),
             store,
             kernel,
         }
@@ -284,15 +285,6 @@ impl Services {
         let of_services = self.balancers.compare(network).await;
         let of_host = self.hosts.compare(network).await;
         of_services.into_iter().chain(of_host).collect()
-    }
-
-    /// Returns the faults for the status.
-    pub(crate) fn faults(&self) -> Faults {
-        let mut faults = self.hosts.faults.all();
-        faults.problems.extend(self.balancers.problems());
-        faults.warnings.extend(self.balancers.warnings());
-        faults.warnings.extend(self.faults.all().warnings);
-        faults
     }
 
     async fn create_now(

@@ -4,6 +4,8 @@
 //! `weft doctor` and the web page share.
 
 pub mod cluster;
+#[doc(hidden)]
+pub mod fault;
 pub mod firewall;
 pub mod host;
 pub mod replicas;

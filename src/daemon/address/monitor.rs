@@ -10,8 +10,12 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_controller::{Controller, Faults, OWN_ADDRESS};
-use weft_core::{membership::MemberStatus, model::NodeId};
+use weft_controller::Controller;
+use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
+    membership::MemberStatus,
+    model::NodeId,
+};
 use weft_transport::{
     Handle, RetryLog, Stopped,
     clock::next_tick,
@@ -67,7 +71,7 @@ enum AddressFinding {
     Good,
     /// The node must advertise this address.
     Move(IpAddr),
-    Faulty(Faults),
+    Faulty(NodeFault),
 }
 
 impl AddressMonitor {
@@ -92,15 +96,13 @@ impl AddressMonitor {
                     return Ok(ip);
                 }
             }
-            let faults = match self.check(&mut evidence).await? {
+            let fault = match self.check(&mut evidence).await? {
                 AddressFinding::Unknown => continue,
-                AddressFinding::Good => Faults::default(),
-                AddressFinding::Faulty(faults) => faults,
+                AddressFinding::Good => None,
+                AddressFinding::Faulty(fault) => Some(fault),
                 AddressFinding::Move(ip) => return Ok(ip),
             };
-            self.controller
-                .reachability
-                .report_faults(OWN_ADDRESS, faults);
+            self.controller.reachability.report_own_address(fault);
         }
     }
 
@@ -239,11 +241,10 @@ impl AddressMonitor {
         if !is_lost || evidence.last_datagram.elapsed() < ISOLATED_WARNING_AFTER {
             return Ok(AddressFinding::Good);
         }
-        let warning = "no other member responds at its last known address; if the addresses have changed, restart this node with --join ADDRESS, the current address of another member";
-        Ok(AddressFinding::Faulty(Faults {
-            problems: Vec::new(),
-            warnings: vec![warning.to_owned()],
-        }))
+        let message = "no other member responds at its last known address";
+        let remedy = "if the addresses have changed, restart this node with --join ADDRESS, the current address of another member";
+        let fault = FaultCode::OwnAddress.warning(FaultSubject::ThisNode, message);
+        Ok(AddressFinding::Faulty(fault.with_remedy("; ", remedy)))
     }
 
     fn is_automatic(&self) -> bool {
@@ -256,32 +257,30 @@ impl AddressMonitor {
             Some(option) => format!(" (set by {option})"),
             None => String::new(),
         };
-        let help = match source == address.ip() {
-            true => format!("open UDP and TCP port {} on this host", address.port()),
-            false => format!(
+        let remedy = if source == address.ip() {
+            format!("open UDP and TCP port {} on this host", address.port())
+        } else {
+            format!(
                 "its connections come from {source}; restart it with --advertise {source}, or with another address that they reach"
-            ),
+            )
         };
-        problem(format!(
-            "other members do not reach this node at its address {address}{cause}: {help}"
-        ))
+        let message =
+            format!("other members do not reach this node at its address {address}{cause}");
+        problem(message, remedy)
     }
 
     fn missing(&self) -> AddressFinding {
         let address = self.advertised.address.ip();
-        let help = match self.advertised.fixed_by {
+        let remedy = match self.advertised.fixed_by {
             Some(option) => format!("add it, or change {option}"),
             None => "waiting for it, or for an address from which a member is reached; if all addresses have changed, restart this node with --join ADDRESS".to_owned(),
         };
-        problem(format!(
-            "no interface of this host has the address {address} of this node: {help}"
-        ))
+        let message = format!("no interface of this host has the address {address} of this node");
+        problem(message, remedy)
     }
 }
 
-fn problem(text: String) -> AddressFinding {
-    AddressFinding::Faulty(Faults {
-        problems: vec![text],
-        warnings: Vec::new(),
-    })
+fn problem(message: String, remedy: String) -> AddressFinding {
+    let fault = FaultCode::OwnAddress.problem(FaultSubject::ThisNode, message);
+    AddressFinding::Faulty(fault.with_remedy(": ", remedy))
 }

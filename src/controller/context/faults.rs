@@ -1,0 +1,217 @@
+//! The registry of this node's faults. The status, `weft doctor`, bundles and metrics all read it.
+//!
+//! A feature registers once, when it is created. A background task reports its faults to a [`FaultReporter`]. A feature that derives
+//! them from current state implements [`FaultSource`].
+
+use std::sync::{Arc, PoisonError, Weak};
+
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, ready},
+};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
+use weft_core::{
+    diagnosis::{Severity, fault::NodeFault, label},
+    model::NetworkRecord,
+    node::NodeStats,
+};
+
+use crate::{ControllerError, NamedMember};
+
+/// The current faults that one task has found. Each text states what failed and the command or setting that helps.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Faults {
+    /// Faults that an operator must fix for this node to work. `weft status --check` fails.
+    pub problems: Vec<String>,
+    /// Faults of other nodes, and those that this node tolerates.
+    pub warnings: Vec<String>,
+}
+
+impl Faults {
+    /// Returns the texts of faults.
+    pub(crate) fn of<'a>(faults: impl IntoIterator<Item = &'a NodeFault>) -> Self {
+        let mut texts = Self::default();
+        for fault in faults {
+            match fault.severity {
+                Severity::Problem => texts.problems.push(fault.text()),
+                Severity::Warning => texts.warnings.push(fault.text()),
+            }
+        }
+        texts
+    }
+}
+
+/// The state of the cluster, read once for all sources.
+#[derive(Clone, Copy)]
+pub(crate) struct FaultInputs<'a> {
+    pub(crate) networks: &'a [NetworkRecord],
+    pub(crate) members: &'a [NamedMember],
+    pub(crate) stats: &'a NodeStats,
+}
+
+/// The answer of a [`FaultSource`].
+pub(crate) type FoundFaults<'a> = BoxFuture<'a, Result<Vec<NodeFault>, ControllerError>>;
+
+/// A feature that can have faults.
+pub(crate) trait FaultSource: Send + Sync {
+    /// Returns the current faults. Each request for the status calls it, so it must not wait for other nodes or programs.
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a>;
+}
+
+/// The sources of faults. All clones share them.
+///
+/// The features own their sources. Many sources have the context, so a strong reference would be a cycle that keeps the data file open.
+#[derive(Clone, Default)]
+pub(crate) struct FaultRegistry(Arc<Mutex<Vec<Weak<dyn FaultSource>>>>);
+
+impl FaultRegistry {
+    /// Adds a source until the returned reference and its clones are dropped.
+    #[must_use]
+    pub(crate) fn register<S: FaultSource + 'static>(&self, source: S) -> Arc<S> {
+        let source = Arc::new(source);
+        lock(&self.0).push(Arc::<S>::downgrade(&source));
+        source
+    }
+
+    /// Adds a source for one background task.
+    #[must_use]
+    pub(crate) fn reporter(&self) -> Arc<FaultReporter> {
+        self.register(FaultReporter::default())
+    }
+
+    /// Returns the faults of all sources, in the order of their codes. Fails if a source fails.
+    pub(crate) async fn collect(
+        &self,
+        inputs: FaultInputs<'_>,
+    ) -> Result<Vec<NodeFault>, ControllerError> {
+        let sources: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+        let mut faults = Vec::new();
+        for source in sources {
+            faults.extend(source.faults(inputs).await?);
+        }
+        faults.sort_by_key(|fault| fault.code);
+        Ok(faults)
+    }
+}
+
+/// The faults that a background task has reported last.
+#[derive(Default)]
+pub(crate) struct FaultReporter(Mutex<Vec<NodeFault>>);
+
+impl FaultReporter {
+    /// Replaces the faults, and logs those that begin or end.
+    pub(crate) fn report(&self, found: impl IntoIterator<Item = NodeFault>) {
+        let found: Vec<NodeFault> = found.into_iter().collect();
+        let before = std::mem::replace(&mut *lock(&self.0), found.clone());
+        for fault in found.iter().filter(|fault| !before.contains(fault)) {
+            log_fault(fault);
+        }
+        for fault in before.iter().filter(|fault| !found.contains(fault)) {
+            tracing::info!("no longer the case: {}", fault.text());
+        }
+    }
+
+    /// Returns the first fault that is a problem.
+    pub(crate) fn problem(&self) -> Option<NodeFault> {
+        let faults = lock(&self.0);
+        let is_problem = |fault: &&NodeFault| fault.severity == Severity::Problem;
+        faults.iter().find(is_problem).cloned()
+    }
+}
+
+impl FaultSource for FaultReporter {
+    fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+        known_faults(lock(&self.0).clone())
+    }
+}
+
+/// Returns the answer of a source that does not wait.
+pub(crate) fn known_faults(faults: Vec<NodeFault>) -> FoundFaults<'static> {
+    ready(Ok(faults)).boxed()
+}
+
+/// Logs a fault that has begun.
+pub(crate) fn log_fault(fault: &NodeFault) {
+    tracing::warn!(code = %label(fault.code), subject = %fault.subject, "{}", fault.text());
+}
+
+/// Each change is a single push or replacement, so the value of a poisoned lock is valid.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_core::diagnosis::fault::{FaultCode, FaultSubject};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_task_replaces_only_its_own_faults() {
+        let registry = FaultRegistry::default();
+        let address = registry.reporter();
+        let clock = registry.reporter();
+
+        address.report([problem(FaultCode::OwnAddress)]);
+        clock.report([problem(FaultCode::Clock)]);
+        address.report([]);
+
+        assert_eq!(codes(&registry).await.unwrap(), [FaultCode::Clock]);
+    }
+
+    #[tokio::test]
+    async fn order_of_faults_does_not_depend_on_the_order_of_registration() {
+        let registry = FaultRegistry::default();
+        let clock = registry.reporter();
+        let address = registry.reporter();
+
+        clock.report([problem(FaultCode::Clock)]);
+        address.report([problem(FaultCode::OwnAddress)]);
+
+        let expected = [FaultCode::OwnAddress, FaultCode::Clock];
+        assert_eq!(codes(&registry).await.unwrap(), expected);
+    }
+
+    #[tokio::test]
+    async fn error_of_a_source_is_not_taken_for_health() {
+        let registry = FaultRegistry::default();
+
+        let _source = registry.register(StoppedSource);
+
+        assert!(matches!(
+            codes(&registry).await,
+            Err(ControllerError::Stopped)
+        ));
+    }
+
+    #[tokio::test]
+    async fn registry_does_not_keep_a_source_alive() {
+        let registry = FaultRegistry::default();
+
+        drop(registry.register(StoppedSource));
+
+        assert_eq!(codes(&registry).await.unwrap(), []);
+    }
+
+    struct StoppedSource;
+
+    impl FaultSource for StoppedSource {
+        fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
+            ready(Err(ControllerError::Stopped)).boxed()
+        }
+    }
+
+    fn problem(code: FaultCode) -> NodeFault {
+        code.problem(FaultSubject::ThisNode, "it fails")
+    }
+
+    async fn codes(registry: &FaultRegistry) -> Result<Vec<FaultCode>, ControllerError> {
+        let inputs = FaultInputs {
+            networks: &[],
+            members: &[],
+            stats: &NodeStats::default(),
+        };
+        let faults = registry.collect(inputs).await?;
+        Ok(faults.iter().map(|fault| fault.code).collect())
+    }
+}

@@ -1,0 +1,265 @@
+//! The faults that a running node reports about itself.
+//!
+//! Code decides by the fields of a [`NodeFault`], never by its text. The API and other nodes receive it as a [`Finding`], or as one text.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use super::{Check, Finding, Severity, host::UNREACHABLE};
+use crate::model::{EndpointId, Name, NetworkId, NodeId, driver_name};
+
+/// The kind of a fault. The status lists faults in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum FaultCode {
+    /// A member runs, but does not respond at its advertised address.
+    MemberAddress,
+    /// This node lacks its advertised address, or is not reached there.
+    OwnAddress,
+    /// The cluster leases no addresses after a restore.
+    Restore,
+    /// A program that embeds the controller has reported it.
+    External,
+    /// A network does not fit the underlay of a node.
+    Mtu,
+    /// Plugins have given one address to several endpoints.
+    DuplicateAddress,
+    /// A network needs a plugin that this host lacks.
+    PluginMissing,
+    /// A plugin does not work.
+    PluginFailed,
+    /// The rules that guard the tunnels cannot be installed.
+    TunnelGuard,
+    /// The comparison of the host's networks and ports did not complete.
+    HostComparison,
+    /// The host is not a working member of a network, or lacks a function there.
+    HostMembership,
+    /// A published port is not open.
+    PortNotPublished,
+    /// The kernel does not have the current services of a network.
+    Balancer,
+    /// A service has taken a name from containers.
+    NameHidden,
+    /// The labels of a container do not define a service.
+    InvalidLabels,
+    /// A service from labels is not in effect.
+    LabelsNotApplied,
+    /// Labels or options of a container runtime have no effect.
+    IgnoredInput,
+    /// Endpoints were disconnected without a request.
+    Disconnected,
+    /// Encrypted networks need WireGuard, and it fails.
+    Wireguard,
+    /// Datagrams of gossip do not arrive.
+    UdpBlocked,
+    /// A wall clock differs from those of the other members.
+    Clock,
+    /// Two nodes disagree on whether a certificate has expired.
+    TimeDisputed,
+    /// Containers do not resolve names.
+    Names,
+    /// Members have addresses of the other family.
+    AddressFamily,
+    /// The daemons of members are away.
+    DaemonAway,
+    /// A subnet overlaps a route of the host.
+    RouteOverlap,
+    /// The kernel does not route between the subnets of a network.
+    NotRouted,
+    /// The tunnels to a node lose packets.
+    Tunnel,
+}
+
+/// The object that has a fault.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum FaultSubject {
+    /// This node or its host.
+    ThisNode,
+    /// Members of the cluster.
+    Nodes(Vec<NodeId>),
+    /// A network.
+    Network(NetworkId),
+    /// An endpoint.
+    Endpoint(EndpointId),
+    /// A service of a network.
+    Service(NetworkId, Name),
+    /// A plugin.
+    Plugin(Name),
+}
+
+/// A current fault of a node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct NodeFault {
+    /// Its kind.
+    pub code: FaultCode,
+    /// Its effect.
+    pub severity: Severity,
+    /// The object that has it.
+    pub subject: FaultSubject,
+    /// What is wrong.
+    pub message: String,
+    /// What to do. `None` if the node retries, or if the message quotes an error with its own advice.
+    pub remedy: Option<String>,
+    /// The shell command that corrects it.
+    pub command: Option<String>,
+    /// The punctuation between message and remedy.
+    separator: &'static str,
+}
+
+impl FaultCode {
+    /// Returns a fault that an operator must fix for this node to work.
+    pub fn problem(self, subject: FaultSubject, message: impl Into<String>) -> NodeFault {
+        self.fault(Severity::Problem, subject, message)
+    }
+
+    /// Returns a fault that this node tolerates, or that another node has.
+    pub fn warning(self, subject: FaultSubject, message: impl Into<String>) -> NodeFault {
+        self.fault(Severity::Warning, subject, message)
+    }
+
+    /// Returns a fault with this severity.
+    pub fn fault(
+        self,
+        severity: Severity,
+        subject: FaultSubject,
+        message: impl Into<String>,
+    ) -> NodeFault {
+        NodeFault {
+            code: self,
+            severity,
+            subject,
+            message: message.into(),
+            remedy: None,
+            command: None,
+            separator: "",
+        }
+    }
+
+    /// Returns the check of `weft doctor` that fails.
+    pub fn check(self) -> Check {
+        match self {
+            Self::MemberAddress | Self::OwnAddress | Self::AddressFamily => Check::Address,
+            Self::Restore | Self::External | Self::Disconnected => Check::State,
+            Self::Mtu => Check::Mtu,
+            Self::DuplicateAddress
+            | Self::PluginMissing
+            | Self::PluginFailed
+            | Self::TunnelGuard
+            | Self::IgnoredInput => Check::Drivers,
+            Self::HostComparison
+            | Self::HostMembership
+            | Self::PortNotPublished
+            | Self::Balancer
+            | Self::NameHidden
+            | Self::InvalidLabels
+            | Self::LabelsNotApplied => Check::Services,
+            Self::Wireguard | Self::NotRouted => Check::Kernel,
+            Self::UdpBlocked => Check::Gossip,
+            Self::Clock | Self::TimeDisputed => Check::Clock,
+            Self::Names => Check::Names,
+            Self::DaemonAway => Check::Members,
+            Self::RouteOverlap => Check::Routes,
+            Self::Tunnel => Check::Tunnels,
+        }
+    }
+
+    /// Returns whether the status lists the fault among the warnings of the data plane, instead of those of the node.
+    pub fn is_of_dataplane(self) -> bool {
+        matches!(self, Self::RouteOverlap | Self::NotRouted | Self::Tunnel)
+    }
+
+    /// Returns the checks that fail as a consequence.
+    fn explains(self) -> &'static [Check] {
+        if matches!(self, Self::OwnAddress | Self::TimeDisputed) {
+            &UNREACHABLE
+        } else {
+            &[]
+        }
+    }
+}
+
+impl NodeFault {
+    /// Adds what to do. In the text it follows the message and `separator`, such as `": "`.
+    #[must_use]
+    pub fn with_remedy(mut self, separator: &'static str, remedy: impl Into<String>) -> Self {
+        self.separator = separator;
+        self.remedy = Some(remedy.into());
+        self
+    }
+
+    /// Adds the command that corrects it. Only a [`Finding`] shows it.
+    #[must_use]
+    pub fn fixed_by(mut self, command: impl Into<String>) -> Self {
+        self.command = Some(command.into());
+        self
+    }
+
+    /// Returns the message and the remedy as one sentence.
+    pub fn text(&self) -> String {
+        let remedy = self.remedy.as_deref().unwrap_or_default();
+        format!("{}{}{remedy}", self.message, self.separator)
+    }
+}
+
+impl From<NodeFault> for Finding {
+    fn from(fault: NodeFault) -> Self {
+        Self {
+            severity: fault.severity,
+            check: fault.code.check(),
+            text: fault.text(),
+            command: fault.command,
+            explains: fault.code.explains().to_vec(),
+        }
+    }
+}
+
+impl fmt::Display for FaultSubject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ThisNode => f.write_str("node"),
+            Self::Nodes(nodes) => write!(f, "node/{}", super::list(nodes)),
+            Self::Network(network) => write!(f, "network/{network}"),
+            Self::Endpoint(endpoint) => write!(f, "endpoint/{endpoint}"),
+            Self::Service(network, name) => write!(f, "network/{network}/service/{name}"),
+            Self::Plugin(plugin) => write!(f, "plugin/{}", driver_name::text(plugin)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn fault_is_sent_as_a_finding_of_release_0_3_0() {
+        let fault = FaultCode::OwnAddress
+            .problem(FaultSubject::ThisNode, "the address is missing")
+            .with_remedy(": ", "add it")
+            .fixed_by("ip address add");
+
+        let sent = json!(Finding::from(fault));
+
+        let expected = json!({
+            "severity": "problem",
+            "check": "address",
+            "text": "the address is missing: add it",
+            "command": "ip address add",
+            "explains": ["gossip", "members", "leader", "tunnels"],
+        });
+        assert_eq!(sent, expected);
+    }
+
+    #[test]
+    fn fault_without_a_remedy_is_sent_as_its_message() {
+        let fault =
+            FaultCode::MemberAddress.warning(FaultSubject::Nodes(vec![NodeId(2)]), "silent");
+
+        assert_eq!(Finding::from(fault), Check::Address.warning("silent"));
+    }
+}
