@@ -7,6 +7,7 @@
 mod barrier;
 mod cluster;
 mod engine;
+mod faults;
 mod intents;
 mod keys;
 mod labels;
