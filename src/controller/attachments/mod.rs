@@ -20,9 +20,9 @@ use weft_transport::{Backoff, Handle, PutError, RetryLog, Stopped};
 
 use super::{
     Context, ControllerError, Dependencies, Endpoints, EntryPublisher, IpamDrivers,
-    NetworkAllocators, NetworkTables, Networks, Setup,
+    NetworkAllocators, NetworkTables, Networks,
     attachments::feed::{Feed, FeedPositions},
-    context::{local_store::LocalStore, network_locks::NetworkLocks},
+    context::{local_store::LocalStore, network_locks::NetworkLocks, setup_state::SetupState},
     endpoints::sandboxes,
     error::ignore_refusal,
     ipam::{AddressOwner, NetworkIpam, for_driver, journal::ReleaseScope},
@@ -128,7 +128,7 @@ impl NetworkAttachments {
             true = replaced => {}
             () = self.serve(record, &mut used) => {}
         }
-        self.context.set_setup(id, Setup::Removing);
+        self.context.set_setup(id, SetupState::Removing);
         // Steps that end are boxed: otherwise the task of each network keeps their memory.
         Box::pin(self.tear_down_with_retries(&network)).await;
         used.release(&self.registry);
@@ -201,9 +201,9 @@ impl NetworkAttachments {
                 outdated = Some(ready.driver.session());
                 continue;
             }
-            let reason = Some("its driver was restarted or has stopped".to_owned());
+            let reason = "its driver was restarted or has stopped".to_owned();
             self.context
-                .set_setup(network.id, Setup::Pending { reason });
+                .set_setup(network.id, SetupState::Failed(reason));
             tracing::info!(network = %network.name, "setting up network again: its driver has lost its state");
         }
     }
@@ -228,9 +228,8 @@ impl NetworkAttachments {
                     if log.is_new(&error) {
                         tracing::warn!(network = %network.name, %error, "network setup failed, retrying");
                     }
-                    let reason = Some(error.to_string());
-                    self.context
-                        .set_setup(network.id, Setup::Pending { reason });
+                    let state = SetupState::after_error(&network.driver, &error);
+                    self.context.set_setup(network.id, state);
                 }
             }
             backoff.wait().await;
@@ -299,7 +298,7 @@ impl NetworkAttachments {
         let log = RetryLog::default();
         let mut all = self.restore_endpoints(&*ready.driver, network, &log).await;
         if !ready.session.is_cancelled() {
-            self.context.set_setup(network.id, Setup::Ready);
+            self.context.set_setup(network.id, SetupState::Ready);
             tracing::info!(network = %network.name, "network ready");
         }
         while !all {

@@ -8,6 +8,7 @@ pub(super) mod local_store;
 pub(super) mod lookups;
 pub(super) mod network_locks;
 pub(super) mod pending_removals;
+pub(super) mod setup_state;
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
@@ -29,7 +30,10 @@ use weft_transport::{
     clock::{self, Clock},
 };
 
-use self::{disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore};
+use self::{
+    disconnected::Disconnections, faults::FaultRegistry, local_store::LocalStore,
+    setup_state::SetupState,
+};
 use super::{ControllerError, Dependencies, Setup, context::pending_removals::PendingRemovals};
 
 /// How long other operations wait for the setup of a network.
@@ -46,6 +50,8 @@ pub struct Context {
     raft: Raft,
     store: LocalStore,
     removals: Arc<PendingRemovals>,
+    setup_states: watch::Sender<BTreeMap<NetworkId, SetupState>>,
+    /// The same for the API. It changes under the lock of `setup_states`.
     setups: watch::Sender<BTreeMap<NetworkId, Setup>>,
     /// A cache of the ids of networks by name. An entry may be stale.
     network_ids: watch::Sender<BTreeMap<String, NetworkId>>,
@@ -67,6 +73,7 @@ impl Context {
             raft: parts.raft.clone(),
             store: LocalStore::new(&parts.store),
             removals,
+            setup_states: watch::Sender::default(),
             setups: watch::Sender::default(),
             network_ids: watch::Sender::default(),
             disconnected: faults.register(Disconnections::new(parts.clock)),
@@ -91,15 +98,26 @@ impl Context {
 
     /// Called when a network no longer exists on this node.
     pub(super) fn remove_setup(&self, network: NetworkId) {
-        self.setups.send_modify(|setups| {
-            setups.remove(&network);
+        self.setup_states.send_modify(|states| {
+            states.remove(&network);
+            self.setups.send_modify(|setups| {
+                setups.remove(&network);
+            });
         });
     }
 
-    pub(super) fn set_setup(&self, network: NetworkId, setup: Setup) {
-        self.setups.send_modify(|setups| {
-            setups.insert(network, setup);
+    pub(super) fn set_setup(&self, network: NetworkId, state: SetupState) {
+        self.setup_states.send_modify(|states| {
+            states.insert(network, state.clone());
+            self.setups.send_modify(|setups| {
+                setups.insert(network, state.into());
+            });
         });
+    }
+
+    /// As [`Self::setups`], with the causes of delays.
+    pub(super) fn setup_states(&self) -> watch::Receiver<BTreeMap<NetworkId, SetupState>> {
+        self.setup_states.subscribe()
     }
 
     /// Logs that endpoints were disconnected without a request, and shows it in the status.

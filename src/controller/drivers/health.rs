@@ -14,7 +14,7 @@ use weft_core::{
 use weft_driver::{RegistryError, Scope};
 use weft_transport::Stopped;
 
-use crate::{ControllerError, DriverReports, Setup, ipam::NetworkIpam, networks::allocation};
+use crate::{ControllerError, DriverReports, context::setup_state::SetupState, ipam::NetworkIpam};
 
 /// Pause between two checks.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
@@ -22,6 +22,48 @@ const CHECK_EVERY: Duration = Duration::from_secs(3);
 const ACTIVATED_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum number of reported duplicate addresses of a network.
 const DUPLICATES_MAX: usize = 4;
+
+/// Why a plugin cannot be used. The texts are reasons for users.
+enum PluginFault {
+    NotInstalled(String),
+    Failed(String),
+}
+
+impl PluginFault {
+    fn of_setup(state: &SetupState) -> Option<Self> {
+        match state {
+            SetupState::DriverMissing(reason) => Some(Self::NotInstalled(reason.clone())),
+            SetupState::DriverRestarted(reason) | SetupState::Failed(reason) => {
+                Some(Self::Failed(reason.clone()))
+            }
+            SetupState::AwaitingAllocator | SetupState::Ready | SetupState::Removing => None,
+        }
+    }
+
+    fn describe(&self, plugin: &Name, network: &Name) -> NodeFault {
+        let name = driver_name::text(plugin);
+        let subject = FaultSubject::Plugin(plugin.clone());
+        match self {
+            // A cluster may use a plugin on some hosts only.
+            Self::NotInstalled(_) => {
+                let message = format!(
+                    "plugin {name} is not installed, so network {network} cannot be used on this host"
+                );
+                FaultCode::PluginMissing.warning(subject, message)
+            }
+            Self::Failed(reason) => {
+                let message = format!("plugin {name} of network {network} does not work: {reason}");
+                let fault = FaultCode::PluginFailed.problem(subject, message);
+                fault.with_remedy("; ", "see its log, and restart it")
+            }
+        }
+    }
+
+    fn into_reason(self) -> String {
+        let (Self::NotInstalled(reason) | Self::Failed(reason)) = self;
+        reason
+    }
+}
 
 impl DriverReports {
     /// Checks the plugins while networks use any.
@@ -77,48 +119,42 @@ impl DriverReports {
         )
         .await;
         for ((plugin, networks), fault) in users.iter().zip(&faults) {
-            let Some(fault) = fault else { continue };
-            let (name, network) = (driver_name::text(plugin), &networks[0].name);
-            let subject = FaultSubject::Plugin(plugin.clone());
-            // A cluster may use a plugin on some hosts only.
-            if *fault == RegistryError::NotFound(plugin.clone()).to_string() {
-                let message = format!(
-                    "plugin {name} is not installed, so network {network} cannot be used on this host"
-                );
-                found.push(FaultCode::PluginMissing.warning(subject, message));
-            } else {
-                let message = format!("plugin {name} of network {network} does not work: {fault}");
-                let problem = FaultCode::PluginFailed.problem(subject, message);
-                found.push(problem.with_remedy("; ", "see its log, and restart it"));
+            if let Some(fault) = fault {
+                found.push(fault.describe(plugin, &networks[0].name));
             }
         }
+        let reasons = faults
+            .into_iter()
+            .map(|fault| fault.map(PluginFault::into_reason));
         self.plugin_faults
-            .send_replace(users.into_keys().zip(faults).collect());
+            .send_replace(users.into_keys().zip(reasons).collect());
         self.plugin_reporter.report(found);
         Ok(())
     }
 
-    async fn fault(&self, plugin: &Name, networks: &[&NetworkRecord]) -> Option<String> {
-        let (registry, now) = (&self.registry, self.context.now());
+    async fn fault(&self, plugin: &Name, networks: &[&NetworkRecord]) -> Option<PluginFault> {
+        let now = self.context.now();
         let connected: Vec<_> = networks
             .iter()
             .filter(|network| network.driver == *plugin)
             .collect();
-        let fault = match connected.is_empty() {
-            true => match activated(registry.ipam(plugin, now)).await {
-                Ok(ipam) => ipam.check_health().await,
+        let fault = if connected.is_empty() {
+            match activated(self.registry.ipam(plugin, now)).await {
+                Ok(ipam) => ipam.check_health().await.map(PluginFault::Failed),
                 Err(fault) => Some(fault),
-            },
-            false => match activated(registry.get(plugin, now)).await {
-                Ok(driver) => driver.check_health().await,
+            }
+        } else {
+            match activated(self.registry.get(plugin, now)).await {
+                Ok(driver) => driver.check_health().await.map(PluginFault::Failed),
                 Err(fault) => Some(fault),
-            },
+            }
         };
-        let failed_setup = |network: &&&NetworkRecord| match self.context.setup(network.id) {
-            Setup::Pending { reason } => reason.filter(|reason| reason != allocation::WAITING),
-            Setup::Ready | Setup::Removing => None,
-        };
-        fault.or_else(|| connected.iter().find_map(failed_setup))
+        let states = self.context.setup_states();
+        let states = states.borrow();
+        let mut setups = connected
+            .iter()
+            .filter_map(|network| states.get(&network.id));
+        fault.or_else(|| setups.find_map(PluginFault::of_setup))
     }
 
     /// Reports addresses that several endpoints have. The plugins of different hosts may not coordinate.
@@ -168,12 +204,46 @@ impl DriverReports {
 }
 
 /// Waits for the lookup of a plugin, which itself retries for much longer.
-async fn activated<T>(lookup: impl Future<Output = Result<T, RegistryError>>) -> Result<T, String> {
+async fn activated<T>(
+    lookup: impl Future<Output = Result<T, RegistryError>>,
+) -> Result<T, PluginFault> {
     match tokio::time::timeout(ACTIVATED_WITHIN, lookup).await {
-        Ok(Err(RegistryError::Plugin { reason, .. })) => Err(reason),
-        Ok(found) => found.map_err(|error| error.to_string()),
-        Err(_elapsed) => Err(format!(
+        Ok(Ok(plugin)) => Ok(plugin),
+        Ok(Err(RegistryError::Plugin { reason, .. })) => Err(PluginFault::Failed(reason)),
+        Ok(Err(error @ RegistryError::NotFound(_))) => {
+            Err(PluginFault::NotInstalled(error.to_string()))
+        }
+        Ok(Err(error)) => Err(PluginFault::Failed(error.to_string())),
+        Err(_elapsed) => Err(PluginFault::Failed(format!(
             "it cannot be activated within {ACTIVATED_WITHIN:?}"
-        )),
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_plugin_is_a_warning_and_a_failing_one_a_problem() {
+        let name = Name::new("wire").unwrap();
+        let reason = RegistryError::NotFound(name.clone()).to_string();
+        let severity = |state| {
+            Some(
+                PluginFault::of_setup(&state)?
+                    .describe(&name, &name)
+                    .severity,
+            )
+        };
+
+        assert_eq!(
+            severity(SetupState::DriverMissing(reason.clone())),
+            Some(Severity::Warning)
+        );
+        assert_eq!(
+            severity(SetupState::Failed(reason)),
+            Some(Severity::Problem)
+        );
+        assert_eq!(severity(SetupState::AwaitingAllocator), None);
     }
 }

@@ -20,8 +20,10 @@ use weft_store::NetworkIntent;
 use weft_transport::{Backoff, Handle, RetryLog};
 
 use crate::{
-    Context, ControllerError, Dependencies, Setup,
-    context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
+    Context, ControllerError, Dependencies,
+    context::{
+        local_store::LocalStore, network_locks::NetworkLocks, propose, setup_state::SetupState,
+    },
     error::ignore_refusal,
     ipam::for_driver,
 };
@@ -30,8 +32,6 @@ const STAGE: &str = "weft.allocation";
 const STAGE_PENDING: &str = "wanted";
 const STAGE_ALLOCATED: &str = "made";
 const REASON: &str = "weft.allocation.reason";
-/// Why a network is pending until its allocator has answered.
-pub(crate) const WAITING: &str = "waiting for the allocator of its driver";
 
 /// Time limit for an allocation before the creation of the network fails. Longer than the limit of an allocator call.
 const ALLOCATED_WITHIN: Duration = Duration::from_secs(20);
@@ -135,9 +135,8 @@ impl NetworkAllocators {
         changed: CancellationToken,
     ) {
         let reason = reason(&network).cloned();
-        let reason = reason.or_else(|| Some(WAITING.to_owned()));
-        self.context
-            .set_setup(network.id, Setup::Pending { reason });
+        let state = reason.map_or(SetupState::AwaitingAllocator, SetupState::Failed);
+        self.context.set_setup(network.id, state);
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
         loop {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use weft_core::model::{Name, NetworkRecord, driver_name};
-use weft_driver::{DriverError, PluginOrigin};
+use weft_driver::PluginOrigin;
 
-use super::{Networks, allocation};
-use crate::{ControllerError, CreateNetwork, Setup};
+use super::Networks;
+use crate::{ControllerError, CreateNetwork, context::setup_state::SetupState};
 
 /// Time limit for the first setup: longer than a call and its reversal.
 const SETUP_WITHIN: Duration = Duration::from_secs(40);
@@ -40,20 +40,15 @@ impl Networks {
         network: &NetworkRecord,
     ) -> Result<(), ControllerError> {
         let driver = driver_name::text(&network.driver).into_owned();
-        let restarted = DriverError::Restarted {
-            driver: driver.clone(),
-        }
-        .to_string();
-        let outcome = |setup: Option<&Setup>| match setup? {
-            Setup::Ready => Some(Ok(())),
-            Setup::Removing => Some(Err("another request has removed it".to_owned())),
-            Setup::Pending { reason } => {
-                let is_final =
-                    |reason: &&String| **reason != restarted && *reason != allocation::WAITING;
-                reason.as_ref().filter(is_final).cloned().map(Err)
+        let outcome = |state: Option<&SetupState>| match state? {
+            SetupState::Ready => Some(Ok(())),
+            SetupState::Removing => Some(Err("another request has removed it".to_owned())),
+            SetupState::DriverMissing(reason) | SetupState::Failed(reason) => {
+                Some(Err(reason.clone()))
             }
+            SetupState::AwaitingAllocator | SetupState::DriverRestarted(_) => None,
         };
-        let mut setups = self.context.setups();
+        let mut setups = self.context.setup_states();
         let decided = setups.wait_for(|setups| outcome(setups.get(&network.id)).is_some());
         let decided = match tokio::time::timeout(SETUP_WITHIN, decided).await {
             Ok(Ok(setups)) => outcome(setups.get(&network.id)),
