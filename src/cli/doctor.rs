@@ -28,21 +28,6 @@ use super::{
 
 /// Time limit for the answers of the Docker engine.
 const ENGINE_WITHIN: Duration = Duration::from_secs(2);
-/// The checks that need a daemon.
-const OF_DAEMON: [Check; 12] = [
-    Check::Routes,
-    Check::Certificate,
-    Check::Address,
-    Check::Gossip,
-    Check::Members,
-    Check::Leader,
-    Check::State,
-    Check::Drivers,
-    Check::Dataplane,
-    Check::Tunnels,
-    Check::Names,
-    Check::Services,
-];
 
 pub(super) async fn run(
     client: &Client,
@@ -137,7 +122,7 @@ async fn check_without_daemon(config: &Config, host: &HostDefaults, has_daemon: 
         (false, false) => diagnosis.skip(Check::Ports, "needs root"),
         (false, true) => diagnosis.findings.extend(used_ports(setup.port)),
     }
-    for check in OF_DAEMON {
+    for check in Check::ALL.into_iter().filter(|check| check.needs_daemon()) {
         diagnosis.skip(check, "needs a running daemon");
     }
     diagnosis

@@ -148,6 +148,36 @@ impl Check {
         Self::Services,
     ];
 
+    /// Returns whether only a running daemon can run the check.
+    #[doc(hidden)]
+    pub fn needs_daemon(self) -> bool {
+        match self {
+            Self::Kernel
+            | Self::Ports
+            | Self::Firewall
+            | Self::RpFilter
+            | Self::Limits
+            | Self::Mtu
+            | Self::Clock
+            | Self::Engine
+            | Self::Swarm
+            | Self::Disk => false,
+            Self::Routes
+            | Self::Certificate
+            | Self::Address
+            | Self::Gossip
+            | Self::Members
+            | Self::Leader
+            | Self::State
+            | Self::Drivers
+            | Self::Dataplane
+            | Self::Tunnels
+            | Self::Names
+            | Self::Services
+            | Self::Other => true,
+        }
+    }
+
     /// Returns a problem that this check has found.
     pub fn problem(self, text: impl Into<String>) -> Finding {
         Finding {
@@ -235,4 +265,21 @@ pub fn quote(word: &str) -> String {
 pub fn label(variant: impl Serialize) -> String {
     let value = serde_json::to_value(variant).unwrap_or_default();
     value.as_str().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_checks_of_the_host_run_without_a_daemon() {
+        let checks = Check::ALL.into_iter().filter(|check| !check.needs_daemon());
+
+        let labels: Vec<String> = checks.map(label).collect();
+
+        assert_eq!(
+            labels.join(" "),
+            "kernel ports firewall rp_filter limits mtu clock engine swarm disk"
+        );
+    }
 }
