@@ -107,7 +107,10 @@ async fn check_without_daemon(config: &Config, host: &HostDefaults, has_daemon: 
     );
     match missing {
         Some(missing) => {
-            (diagnosis.findings).extend(missing.iter().map(|it| kernel_finding(&it.to_string())));
+            for requirement in missing {
+                let finding = kernel_finding(&requirement.to_string(), requirement.needs_root());
+                diagnosis.findings.push(finding);
+            }
         }
         None => diagnosis.skip(Check::Kernel, "needs root"),
     }

@@ -14,6 +14,7 @@ use weft_core::{
     overlay::{ProbeDepth, TunnelResult, TunnelSettings, is_encrypted},
     tables::WIREGUARD,
 };
+use weft_dataplane::Missing;
 use weft_driver::TunnelRequest;
 use weft_transport::clock;
 
@@ -245,7 +246,9 @@ fn add_states(view: &StatusView, members: &[NamedMember], diagnosis: &mut Diagno
         .flat_map(|it| it.problems.iter().map(move |text| (it.state, text)))
     {
         findings.push(match state {
-            DataplaneReadiness::Unavailable => kernel_finding(reason),
+            DataplaneReadiness::Unavailable => {
+                kernel_finding(reason, Missing::text_needs_root(reason))
+            }
             DataplaneReadiness::Ready
             | DataplaneReadiness::Degraded
             | DataplaneReadiness::Disabled => Check::Dataplane.problem(reason),
@@ -269,13 +272,13 @@ fn add_states(view: &StatusView, members: &[NamedMember], diagnosis: &mut Diagno
 }
 
 /// Returns the finding for a missing requirement of the data plane.
-pub fn kernel_finding(missing: &str) -> Finding {
+pub fn kernel_finding(missing: &str, needs_root: bool) -> Finding {
     let text = format!("containers have no connectivity, because this host lacks {missing}");
-    match missing.contains("permission") || missing.contains("directory") {
-        true => Check::Kernel.problem(format!("{text}: run the daemon as root")),
-        false => {
-            (Check::Kernel.problem(text)).fixed_by("modprobe --all bridge veth vxlan nf_tables")
-        }
+    if needs_root {
+        Check::Kernel.problem(format!("{text}: run the daemon as root"))
+    } else {
+        let finding = Check::Kernel.problem(text);
+        finding.fixed_by("modprobe --all bridge veth vxlan nf_tables")
     }
 }
 

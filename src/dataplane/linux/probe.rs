@@ -9,6 +9,9 @@ use super::{link, namespace, netlink::Netlink};
 /// Links in the temporary namespace.
 const BRIDGE: &str = "probe-br";
 const PORT: &str = "probe-a";
+/// The requirements that a process of root meets.
+const DIRECTORY: &str = "a directory for network namespaces";
+const PERMISSION: &str = "the permission to create network namespaces (CAP_SYS_ADMIN)";
 
 /// A requirement of the data plane that this host does not meet.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -17,6 +20,21 @@ pub struct Missing {
     pub what: &'static str,
     /// The error.
     pub reason: String,
+}
+
+impl Missing {
+    /// Returns whether the process lacks a privilege. Otherwise the kernel lacks a feature.
+    #[doc(hidden)]
+    pub fn needs_root(&self) -> bool {
+        [DIRECTORY, PERMISSION].contains(&self.what)
+    }
+
+    /// As [`Self::needs_root`], for the text of a requirement. The released API of drivers has only texts, which may also come from a
+    /// program that uses the library.
+    #[doc(hidden)]
+    pub fn text_needs_root(text: &str) -> bool {
+        text.contains("permission") || text.contains("directory")
+    }
 }
 
 impl fmt::Display for Missing {
@@ -37,7 +55,7 @@ pub(super) struct Features {
 /// Returns the optional features, or the missing requirements.
 pub(super) async fn detect(directory: &Path) -> Result<Features, Vec<Missing>> {
     let created = fs::create_dir_all(directory).map_err(|error| Missing {
-        what: "a directory for network namespaces",
+        what: DIRECTORY,
         reason: format!("{}: {error}", directory.display()),
     });
     match (created, detect_features().await) {
@@ -61,7 +79,7 @@ pub(super) async fn detect_features() -> Result<Features, Vec<Missing>> {
             }
         }
         Err(error) => missing.push(Missing {
-            what: "the permission to create network namespaces (CAP_SYS_ADMIN)",
+            what: PERMISSION,
             reason: error.to_string(),
         }),
     }
@@ -99,4 +117,38 @@ async fn try_links(netlink: &Netlink) -> Vec<Missing> {
         }
     }
     missing
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requirement_and_its_text_agree_on_the_need_for_root() {
+        for (what, needs_root) in [
+            (DIRECTORY, true),
+            (PERMISSION, true),
+            ("VXLAN links", false),
+        ] {
+            let reason = "Operation not permitted".to_owned();
+            let missing = Missing { what, reason };
+
+            assert_eq!(missing.needs_root(), needs_root, "{missing}");
+            assert_eq!(
+                Missing::text_needs_root(&missing.to_string()),
+                needs_root,
+                "{missing}"
+            );
+        }
+    }
+
+    #[test]
+    fn error_text_does_not_decide_the_need_for_root() {
+        let missing = Missing {
+            what: "bridges",
+            reason: "No such file or directory".to_owned(),
+        };
+
+        assert!(!missing.needs_root());
+    }
 }
