@@ -10,6 +10,7 @@ use weft_api::{
         UpdatedNetwork,
     },
 };
+use weft_controller::is_warning_of_network;
 use weft_core::{
     model::{INTERNAL_OPTION, Prefix, Subnet, Vni, driver_name, printable},
     overlay::set_encrypted,
@@ -155,8 +156,7 @@ async fn print_warnings(client: &Client, created: &CreateNetwork) {
         let warnings = dataplane
             .into_iter()
             .flat_map(|dataplane| dataplane.warnings);
-        for warning in warnings.filter(|warning| warning.contains(&format!(" of network {name} ")))
-        {
+        for warning in warnings.filter(|warning| is_warning_of_network(warning, name)) {
             print_notice(&format!("warning: {warning}"));
         }
     }

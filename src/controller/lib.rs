@@ -72,6 +72,8 @@ pub use diagnosis::{
     DaemonListeners, HostSetup, check_host, engine_findings, kernel_finding, run_program,
 };
 #[doc(hidden)]
+pub use drivers::warnings::is_warning_of_network;
+#[doc(hidden)]
 pub use endpoints::ignored::IgnoredInput;
 pub use endpoints::names::EndpointNames;
 pub use endpoints::properties::UpdateEndpoint;

@@ -3,9 +3,6 @@
 use weft_core::wire::codec::CodecError;
 use weft_transport::streams::{CallRejection, StreamError};
 
-/// How the rejection of a request that a node cannot decode begins, in every release. A rejection has no code on the wire.
-const UNKNOWN_REQUEST: &str = "malformed: ";
-
 /// Why a node has not given the expected answer. The text continues a sentence about the node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskError {
@@ -34,8 +31,7 @@ impl From<StreamError> for AskError {
         use StreamError::{Late, NotSent, Overdue, Refused};
         if matches!(error, NotSent { .. } | Late { .. } | Overdue { .. }) {
             Self::TimedOut(error.to_string())
-        } else if matches!(&error, Refused(CallRejection(why)) if why.starts_with(UNKNOWN_REQUEST))
-        {
+        } else if matches!(&error, Refused(CallRejection(why)) if CodecError::matches_text(why)) {
             Self::TooOld(error.to_string())
         } else {
             Self::Call(error)

@@ -3,7 +3,7 @@
 mod health;
 mod tunnel_guard;
 mod underlays;
-mod warnings;
+pub(super) mod warnings;
 
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, vec};
 

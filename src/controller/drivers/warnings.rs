@@ -92,6 +92,11 @@ impl FaultSource for DataplaneFaults {
     }
 }
 
+/// Returns whether a warning of the data plane concerns the subnets of this network. The status in the API has only the texts.
+pub fn is_warning_of_network(warning: &str, network: &str) -> bool {
+    warning.contains(&format!(" of network {network} "))
+}
+
 struct WarningNames {
     own: Name,
     nodes: BTreeMap<NodeId, Name>,
@@ -151,5 +156,24 @@ impl WarningNames {
         };
         let fault = FaultCode::Tunnel.warning(FaultSubject::Nodes(vec![tunnel.node]), message);
         fault.with_remedy(", ", remedy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_of_a_warning_identifies_its_network() {
+        let names = WarningNames {
+            own: Name::new("n1").unwrap(),
+            nodes: BTreeMap::new(),
+            networks: [(NetworkId(1), Name::new("app").unwrap())].into(),
+        };
+
+        let text = names.not_routed(NetworkId(1)).text();
+
+        assert!(is_warning_of_network(&text, "app"), "{text}");
+        assert!(!is_warning_of_network(&text, "ap"), "{text}");
     }
 }

@@ -282,6 +282,7 @@ mod tests {
     use weft_core::model::{Name, Subnet, Vni};
 
     use super::*;
+    use crate::is_warning_of_network;
 
     #[test]
     fn general_routes_do_not_block_automatic_subnets() {
@@ -348,6 +349,8 @@ mod tests {
         let found = overlaps(&routes, &networks);
 
         assert_eq!(found.len(), 1);
+        assert!(is_warning_of_network(&found[0].text(), "app"));
+        assert!(!is_warning_of_network(&found[0].text(), "db"));
         for part in ["10.0.5.0/24", "network app", "10.0.5.128/25 over tun0"] {
             assert!(found[0].message.contains(part), "{found:?}");
         }

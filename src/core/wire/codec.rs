@@ -20,6 +20,12 @@ pub enum CodecError {
 }
 
 impl CodecError {
+    /// Returns whether a text is that of this error, in any release. The rejection of a request has no code on the wire.
+    #[doc(hidden)]
+    pub fn matches_text(text: &str) -> bool {
+        text.starts_with("malformed: ")
+    }
+
     /// Returns whether a newer version may have written the value: it has an unknown enum variant. New versions only
     /// add variants.
     pub fn is_newer(&self) -> bool {
@@ -66,4 +72,19 @@ pub fn decode_borrowed<'a, T: BorrowDecode<'a, ()>>(
         bytes,
         config::standard().with_limit::<DECODE_MAX>(),
     )?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_error_is_recognised_by_its_text() {
+        let truncated = decode::<u8>(&[]).unwrap_err();
+        let trailing = decode::<u8>(&[1, 2]).unwrap_err();
+
+        assert!(CodecError::matches_text(&truncated.to_string()));
+        assert!(CodecError::matches_text(&trailing.to_string()));
+        assert!(!CodecError::matches_text("the node has stopped"));
+    }
 }
