@@ -90,6 +90,8 @@ pub use networks::usage::{BlockUsage, SubnetUsage};
 #[doc(hidden)]
 pub use restores::backup::Backup;
 #[doc(hidden)]
+pub use services::BEFORE_LABEL_ERROR;
+#[doc(hidden)]
 pub use services::port_users;
 pub use services::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend, Services,

@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use serde_json::Value;
+use weft_controller::BEFORE_LABEL_ERROR;
 use weft_core::{model::printable, overlay::ENCRYPTED_OPTION};
 
 const REMOVED: &str = "removed";
@@ -15,9 +16,6 @@ const BEFORE_VALUES: [&str; 2] = [
     "labels of this node changed",
     "an allocator returned other options than the network has",
 ];
-
-/// The text after the name of a container with an invalid label. The reason that follows may quote the value.
-const BEFORE_LABEL_ERROR: &str = " have no effect: ";
 
 /// The values that were found in documents.
 #[derive(Default)]

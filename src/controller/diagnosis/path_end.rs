@@ -177,7 +177,8 @@ impl Controller {
             .find(|it| it.prefix.0.contains(&query.own_address));
         let dns = gateway.and_then(|it| self.sandbox_dns.server(id, it.gateway));
         let facts = inspect(path, query, dns).await;
-        let facts = facts.inspect_err(|error| tracing::debug!(%error, "cannot inspect a sandbox"));
+        let facts = facts
+            .inspect_err(|error| tracing::warn!(%error, "cannot inspect a sandbox for a trace"));
         Ok(facts.ok())
     }
 }

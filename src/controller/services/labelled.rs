@@ -22,6 +22,7 @@ use weft_transport::{RowEvent, Stopped};
 use super::{
     ServiceKey, Services,
     define::{DefineError, change_of, retry_hint},
+    port_guard::PortRefusal,
     until_synced,
 };
 use crate::{ControllerError, ServiceError, endpoints::properties};
@@ -30,8 +31,8 @@ use crate::{ControllerError, ServiceError, endpoints::properties};
 const RETRY: Duration = Duration::from_secs(2);
 /// Maximum delay before the nodes are asked again for labels that were refused. It doubles from [`RETRY`].
 const REFUSED_RETRY_MAX: Duration = Duration::from_secs(60);
-/// Part of the answer of a node, also of release 0.3.0, on which another program has a port.
-const IN_USE: &str = " in use by ";
+/// The text between the name of a container and the error of its labels. Bundles search for it, because the error may quote a value.
+pub const BEFORE_LABEL_ERROR: &str = " have no effect: ";
 
 /// The labelled containers of the cluster.
 #[derive(Default)]
@@ -135,7 +136,7 @@ impl Services {
                     self.store.own_endpoint_by_id(row.network, row.key).await
             {
                 let text = format!(
-                    "labels of container {} have no effect: {reason}",
+                    "labels of container {}{BEFORE_LABEL_ERROR}{reason}",
                     endpoint.record.name
                 );
                 state.invalid.insert(row.key, text);
@@ -294,7 +295,7 @@ impl RefusedLabels {
         };
         let error = error.to_string();
         // A node of release 0.3.0 would take the port at an attempt while its program restarts.
-        let needs_command = is_reverted && error.contains(IN_USE);
+        let needs_command = is_reverted && PortRefusal::says_in_use(&error);
         let hint = retry_hint(network, service);
         Self {
             spec: spec.clone(),

@@ -25,6 +25,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+pub use self::labelled::BEFORE_LABEL_ERROR;
 pub use self::view::{
     CreateService, DrainedEndpoint, JoinHost, JoinedHost, Service, ServiceBackend,
 };

@@ -64,6 +64,11 @@ impl PortQuery {
 }
 
 impl PortRefusal {
+    /// Returns whether a text quotes a refusal because of a port in use. Nodes send only the text, also those of release 0.3.0.
+    pub(super) fn says_in_use(text: &str) -> bool {
+        text.contains(" in use by ")
+    }
+
     /// Returns whether the node waits for a command.
     pub(super) fn needs_command(&self) -> bool {
         matches!(self, Self::InUse(..) | Self::WasInUse(..))
@@ -131,5 +136,25 @@ impl PortGuard {
         let user = user.unwrap_or_else(|| "an unknown program".to_owned());
         self.used.insert(port, user.clone());
         PortRefusal::InUse(port, user)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_in_use_is_recognised_in_the_text_of_a_refusal() {
+        let port: Port = "80".parse().unwrap();
+        let refusals = [
+            PortRefusal::Own(port, "listen"),
+            PortRefusal::InUse(port, "nginx".to_owned()),
+            PortRefusal::WasInUse(port, "nginx".to_owned()),
+            PortRefusal::Socket(port, io::ErrorKind::PermissionDenied.into()),
+        ];
+
+        let found = refusals.map(|refusal| PortRefusal::says_in_use(&refusal.to_string()));
+
+        assert_eq!(found, [true, true, true, false]);
     }
 }
