@@ -28,6 +28,7 @@ async fn udp_flows_leave_a_backend_that_was_drained_while_the_daemon_was_away() 
     until_answered_by(&flows, "old").await?;
 
     cluster[1].stop().await?;
+    cluster.until_members(1).await?;
     let _new = Backend::start(&cluster[0], "new").await?;
     weft(&cluster[0], "endpoint drain old").await?;
     cluster[1].start()?;
@@ -102,6 +103,7 @@ async fn rules_in_a_sandbox_end_with_their_service() -> anyhow::Result<()> {
         until_rules(&backend.sandbox, 1 + 6).await?;
         if is_away {
             cluster[1].stop().await?;
+            cluster.until_members(1).await?;
         }
         weft(&cluster[0], "service rm app web").await?;
         if is_away {
