@@ -167,16 +167,19 @@ pub(super) async fn deleted_interface_is_recreated(engines: &Engines) -> anyhow:
     let pid = ["inspect", "--format", "{{.State.Pid}}", "careless"];
     let pid = first.docker(&pid).await?.done()?.trim().to_owned();
     let namespace = format!("--net=/proc/{pid}/ns/net");
-    let delete = "ip link delete $(ip -o address show to 10.0.0.0/24 | cut -d ' ' -f 2) && ip link";
+    let inside = async |script: &str| {
+        let enter = ["nsenter", &namespace, "sh", "-c", script];
+        anyhow::Ok(first.command(&enter).await?.done()?.to_owned())
+    };
+    // The line begins with the index of the interface. The daemon may create the new one before the next command runs.
+    let show = "ip -o address show to 10.0.0.0/24";
+    let before = inside(show).await?;
 
-    let enter = ["nsenter", &namespace, "sh", "-c", delete];
-    let links = first.command(&enter).await?.done()?.to_owned();
+    inside(&format!("ip link delete $({show} | cut -d ' ' -f 2)")).await?;
 
-    anyhow::ensure!(
-        !links.contains("eth0"),
-        "the interface was not deleted: {links}"
-    );
     until_reached(second, "careless").await?;
+    let after = inside(show).await?;
+    anyhow::ensure!(after != before, "the interface was not replaced: {after}");
     for (host, name) in [(first, "careless"), (second, CLIENT)] {
         host.docker(&["rm", "--force", name]).await?.done()?;
     }
