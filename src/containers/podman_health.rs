@@ -27,7 +27,7 @@ use weft_transport::clock::wall;
 
 use super::own_labels::OwnLabels;
 
-/// The only argument of the process. Its input is a [`FollowedContainer`].
+/// The only argument of the process. Its input is a `FollowedContainer`.
 pub const ARGUMENT: &str = "--internal-podman-health";
 /// Number of attempts to report a state while the daemon is away, and their interval. Then the next result of the check is awaited.
 const RETRY: (usize, Duration) = (30, Duration::from_secs(1));

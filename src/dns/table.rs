@@ -1,4 +1,4 @@
-//! The names that a client may resolve: those of the networks, the services and the [endpoints](weft_core::names).
+//! The names that a client may resolve: those of the networks, the services and the [endpoints](weft_core::services::names).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,6 @@
 //! The DNS process: the servers in the sandboxes of one node. It outlives the daemon, and then answers from its last names.
 //!
-//! Each daemon starts its own process, and sends it [requests](protocol) on its standard input. That process [takes over](handover) the
+//! Each daemon starts its own process, and sends it requests (`protocol`) on its standard input. That process takes over (`handover`) the
 //! sockets of the previous one. Without a daemon, it ends
 //!
 //! - after the time for which stale names are kept,

@@ -67,7 +67,7 @@ struct SandboxedEndpoint {
 }
 
 impl SandboxDns {
-    /// Lets endpoints that join from now on have a server. [`Self::supervise`] must run.
+    /// Lets endpoints that join from now on have a server. `supervise` must run.
     pub fn configure(&self, settings: SandboxSettings) {
         self.0.settings.get_or_init(|| settings);
     }

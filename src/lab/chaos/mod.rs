@@ -1,7 +1,7 @@
 //! `weft chaos`: injects faults into real daemons from outside, and checks what their clients observe.
 //!
-//! A seed ([`fault`]) or a file ([`scenario`]) gives rounds of faults. [`nemesis`] applies each round to the [`cluster`], while
-//! [`entries`], [`allocations`] and [`traffic`] use it. After each round, [`run`](mod@run) waits for the [`recovery`] and checks.
+//! A seed (`fault`) or a file (`scenario`) gives rounds of faults. `nemesis` applies each round to the `cluster`, while
+//! `entries`, `allocations` and `traffic` use it. After each round, `run` waits for the `recovery` and checks.
 //!
 //! **Invariant:** every fault is undone, and the networks and local nodes are removed, also after an error or a signal. Once a
 //! round has begun, the report is written in these cases too.
