@@ -55,22 +55,27 @@ async fn settings_and_rules_in_sandboxes_are_restored_without_a_notification() -
         "ip -6 neighbour del proxy {v6} dev $(ip -brief link show type bridge | cut -d ' ' -f 1)"
     );
     let sandbox = backend.sandbox.path();
+    let replace_gateway =
+        r"ip route replace default dev eth0 table $(ip rule | sed -n 's/^32700.* lookup //p')";
     let changes = [
         (&place, &*reset),
+        (&place, "echo 0 >/proc/sys/net/ipv4/ip_forward"),
         (&place, &*remove_proxy),
+        (&place, "ip -6 rule del priority 40000"),
+        (&place, "ip route flush table 1996488704"),
         (&sandbox, "ip -6 rule del priority 32702"),
+        (&sandbox, replace_gateway),
     ];
+    let show = format!(
+        "cat {setting} /proc/sys/net/ipv4/ip_forward; ip -6 neighbour show proxy; ip -6 rule; ip route show table all | grep 'table 1996'"
+    );
+    until_as_desired(&cluster).await?;
 
     for (namespace, change) in changes {
-        until_as_desired(&cluster).await?;
+        let before = inside(namespace, &["sh", "-c", &show])?;
         inside(namespace, &["sh", "-c", change])?;
-        // The periodic comparison may repair it before the command runs.
         until_as_desired(&cluster).await?;
-        until_rules(&backend.sandbox, 6).await?;
-        ensure!(inside(&place, &["cat", setting])?.trim() == "1");
-        ensure!(
-            inside(&place, &["ip", "-6", "neighbour", "show", "proxy"])?.contains(&v6.to_string())
-        );
+        assert_eq!(inside(namespace, &["sh", "-c", &show])?, before, "{change}");
     }
     inside(&place, &["sh", "-c", &reset])?;
 

@@ -201,6 +201,14 @@ impl KernelBalancer {
         if let Some((layout, _)) = &self.installed {
             let settings = BalancerSettings::new(layout, &self.bridge_name);
             count += settings.count_differences(&self.namespace).await?;
+            for gateway in layout
+                .gateways
+                .iter()
+                .filter(|_| layout.has_published_ports)
+            {
+                count += routes::count_missing_reply_route(&self.netlink, *gateway, self.bridge.0)
+                    .await?;
+            }
             let targets = FlowTargets::new(entries);
             for family in families_of(&layout.gateways) {
                 let flows = self.connections(family, PortProtocol::Udp).await?;

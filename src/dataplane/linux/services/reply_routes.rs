@@ -8,12 +8,14 @@ use std::{collections::BTreeSet, io, net::IpAddr};
 
 use ipnet::IpNet;
 use rtnetlink::packet_route::{
-    AddressFamily, IpProtocol, RouteNetlinkMessage,
-    route::{RouteAttribute, RouteHeader, RouteMessage},
+    IpProtocol, RouteNetlinkMessage,
+    route::RouteHeader,
     rule::{RuleAttribute, RuleMessage, RulePortRange},
 };
 
-use super::routes::{REPLY_TABLE, add_rule, default_of, replace, route, rule};
+use super::routes::{
+    REPLY_TABLE, add_rule, contains_route, default_of, list_rules, list_table, replace, route, rule,
+};
 use crate::{
     OpenSandbox,
     core::model::Subnet,
@@ -112,7 +114,8 @@ impl ReplyRoutes<'_> {
             // The kernel has removed the routes with the interface.
             None => Vec::new(),
         };
-        let actual = self.list_rules(inside).await?;
+        let listed = list_rules(inside, self.address).await?;
+        let actual = listed.iter().filter_map(ReplyRule::read).collect();
         let desired = self.desired_rules(link, &actual, &other_links);
         for missing in desired.difference(&actual) {
             changes.push(add_rule(missing.message(self.address)));
@@ -153,54 +156,20 @@ impl ReplyRoutes<'_> {
 
     async fn route_changes(self, inside: &Netlink, link: u32) -> io::Result<Vec<NetlinkChange>> {
         let table = REPLY_TABLE.wrapping_add(link);
-        let mut asked = RouteMessage::default();
-        asked.header.address_family = self.family();
-        let mut actual = 0;
-        let listed = inside.list(
-            "list routes",
-            RouteNetlinkMessage::GetRoute(asked),
-            |part| {
-                if let RouteNetlinkMessage::NewRoute(route) = part
-                    && route.attributes.contains(&RouteAttribute::Table(table))
-                {
-                    actual += 1;
-                }
-            },
-        );
-        listed.await.map_err(io::Error::other)?;
+        let actual = list_table(inside, self.address, table).await?;
         let default = route(default_of(self.address), link, table);
         let default = default.and_then(|route| route.gateway(self.subnet.gateway).ok());
         let routes = [route(self.subnet.prefix, link, table), default].into_iter();
-        let routes: Vec<_> = routes.flatten().map(|route| route.build()).collect();
-        let remove = |route| NetlinkChange::existing(RouteNetlinkMessage::DelRoute(route));
-        Ok(match self.udp_ports {
-            Some(_) if actual < routes.len() => routes.into_iter().map(replace).collect(),
-            None if actual > 0 => routes
-                .into_iter()
-                .map(|route| remove(route).accept(ESRCH))
-                .collect(),
-            Some(_) | None => Vec::new(),
-        })
-    }
-
-    async fn list_rules(self, inside: &Netlink) -> io::Result<BTreeSet<ReplyRule>> {
-        let mut asked = RuleMessage::default();
-        asked.header.family = self.family();
-        let mut rules = BTreeSet::new();
-        let listed = inside.list("list rules", RouteNetlinkMessage::GetRule(asked), |part| {
-            if let RouteNetlinkMessage::NewRule(rule) = part {
-                rules.extend(ReplyRule::read(&rule));
-            }
-        });
-        listed.await.map_err(io::Error::other)?;
-        Ok(rules)
-    }
-
-    fn family(self) -> AddressFamily {
-        match self.address {
-            IpAddr::V4(_) => AddressFamily::Inet,
-            IpAddr::V6(_) => AddressFamily::Inet6,
+        let routes = routes.flatten().map(|route| route.build());
+        if self.udp_ports.is_some() {
+            let missing = routes.filter(|route| !contains_route(&actual, route));
+            return Ok(missing.map(replace).collect());
         }
+        let stale = routes.filter(|route| contains_route(&actual, route));
+        let removals = stale.map(RouteNetlinkMessage::DelRoute);
+        Ok(removals
+            .map(|removal| NetlinkChange::existing(removal).accept(ESRCH))
+            .collect())
     }
 }
 

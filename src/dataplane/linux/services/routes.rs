@@ -88,6 +88,79 @@ pub(super) async fn list_proxies(netlink: &Netlink) -> io::Result<BTreeSet<IpAdd
     Ok(found)
 }
 
+/// Returns the number of objects of [`reply_route`] that the namespace lacks.
+pub(super) async fn count_missing_reply_route(
+    netlink: &Netlink,
+    gateway: IpAddr,
+    bridge: u32,
+) -> io::Result<usize> {
+    let desired = route(default_of(gateway), bridge, REPLY_TABLE).map(RouteMessageBuilder::build);
+    let actual = list_table(netlink, gateway, REPLY_TABLE).await?;
+    let has_route = desired.is_none_or(|desired| contains_route(&actual, &desired));
+    let conditions = [
+        RuleAttribute::FwMark(PUBLISHED_MARK),
+        RuleAttribute::Table(REPLY_TABLE),
+    ];
+    let has_rule = list_rules(netlink, gateway).await?.iter().any(|rule| {
+        conditions
+            .iter()
+            .all(|condition| rule.attributes.contains(condition))
+    });
+    Ok(usize::from(!has_route) + usize::from(!has_rule))
+}
+
+/// Returns the routes of a table, in the family of an address.
+pub(super) async fn list_table(
+    netlink: &Netlink,
+    family: IpAddr,
+    table: u32,
+) -> io::Result<Vec<RouteMessage>> {
+    let mut asked = RouteMessage::default();
+    asked.header.address_family = family_of(family);
+    let mut routes = Vec::new();
+    let listed = netlink.list(
+        "list routes",
+        RouteNetlinkMessage::GetRoute(asked),
+        |part| {
+            if let RouteNetlinkMessage::NewRoute(route) = part
+                && route.attributes.contains(&RouteAttribute::Table(table))
+            {
+                routes.push(route);
+            }
+        },
+    );
+    listed.await.map_err(io::Error::other)?;
+    Ok(routes)
+}
+
+/// Returns the routing rules of the family of an address.
+pub(super) async fn list_rules(netlink: &Netlink, family: IpAddr) -> io::Result<Vec<RuleMessage>> {
+    let mut asked = RuleMessage::default();
+    asked.header.family = family_of(family);
+    let mut rules = Vec::new();
+    let listed = netlink.list("list rules", RouteNetlinkMessage::GetRule(asked), |part| {
+        if let RouteNetlinkMessage::NewRule(rule) = part {
+            rules.push(rule);
+        }
+    });
+    listed.await.map_err(io::Error::other)?;
+    Ok(rules)
+}
+
+/// Returns whether a listed route has the destination and the next hop of this one.
+pub(super) fn contains_route(listed: &[RouteMessage], desired: &RouteMessage) -> bool {
+    let length = desired.header.destination_prefix_length;
+    // The kernel lists a default route without a destination.
+    let is_listed = |attribute: &&RouteAttribute| {
+        length > 0 || !matches!(attribute, RouteAttribute::Destination(_))
+    };
+    listed.iter().any(|actual| {
+        let mut attributes = desired.attributes.iter().filter(is_listed);
+        actual.header.destination_prefix_length == length
+            && attributes.all(|attribute| actual.attributes.contains(attribute))
+    })
+}
+
 /// Gives the replies of published ports a route. A rule of nftables then chooses their next hop.
 pub(super) fn reply_route(gateway: IpAddr, bridge: u32) -> impl Iterator<Item = NetlinkChange> {
     let route = route(default_of(gateway), bridge, REPLY_TABLE).map(RouteMessageBuilder::build);
@@ -140,10 +213,7 @@ pub(super) fn rule(
     conditions: &[RuleAttribute],
 ) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    rule.header.family = match family {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    };
+    rule.header.family = family_of(family);
     rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
         RuleAttribute::Priority(priority),
@@ -155,4 +225,11 @@ pub(super) fn rule(
 
 pub(super) fn add_rule(rule: RuleMessage) -> NetlinkChange {
     NetlinkChange::create(RouteNetlinkMessage::NewRule(rule)).accept(EEXIST)
+}
+
+fn family_of(address: IpAddr) -> AddressFamily {
+    match address {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    }
 }

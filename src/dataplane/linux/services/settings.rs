@@ -20,7 +20,9 @@ const NEIGHBOUR_SYSCTLS: [(&str, &str); 3] = [
 ];
 /// The other settings. Those of `bridge` appear, turned on, when the module `br_netfilter` is loaded.
 /// Refusals need the mark of their request. A segment outside of the tracked window must be translated, too.
-const SYSCTLS: [(&str, &str); 5] = [
+const SYSCTLS: [(&str, &str); 7] = [
+    ("ipv4/ip_forward", "1"),
+    ("ipv6/conf/all/forwarding", "1"),
     ("ipv4/fwmark_reflect", "1"),
     ("ipv6/fwmark_reflect", "1"),
     ("bridge/bridge-nf-call-iptables", "0"),
