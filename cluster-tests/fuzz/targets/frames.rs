@@ -71,13 +71,13 @@ fn keeps(service: Service, direction: MessageDirection, bytes: &[u8]) {
     }
 }
 
-/// A join request has the supported version or is rejected. Its address depends only on the connection and the listen
+/// A join request has a supported version or is rejected. Its address depends only on the connection and the listen
 /// address.
 fn newcomer(bytes: &[u8]) {
     let from = ([192, 0, 2, 1], 1).into();
     match JoinRequest::decode(bytes) {
         Ok(request) => {
-            assert_eq!(request.version, VERSION);
+            assert!(request.version == VERSION || request.replaces());
             assert!(!request.address(from).ip().is_unspecified());
             assert_eq!(request.address(from).port(), request.listen.port());
         }
