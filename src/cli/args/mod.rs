@@ -186,11 +186,9 @@ Examples:
 Examples:
   weft status
   weft status --all
-  weft status --check     for health checks: exits 6 unless the node is ready, knows a leader, has free disk space and a
-                          working data plane (or was started with --dataplane none), 5 if the host's Docker engine has a
-                          conflicting configuration")]
+  weft status --check     for health checks")]
     Status {
-        /// Exit 6 unless the node is ready, knows a leader, has free disk space and a working data plane, 5 on a conflict with the Docker engine
+        /// Exit 6 unless the node is ready, knows a leader, has free disk space and a working or disabled data plane, 5 on a conflict with the Docker engine
         #[arg(long)]
         check: bool,
         /// Ask all members, and list the problems of the cluster by cause; with --check, exit 6 if there is one
