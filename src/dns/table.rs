@@ -14,14 +14,14 @@ use weft_core::{
     },
     services::{
         claims::ServiceClaim,
-        names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
+        names::{
+            ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, readings,
+            remove_hidden_hosts,
+        },
     },
 };
 
 use super::DnsClient;
-
-/// The domain of all networks. Hosts need it, because the name of a network may be a public top-level domain.
-pub(super) const DOMAIN: &str = ".weft.internal";
 
 /// A name in lower case and its network.
 type NameKey = (String, NetworkId);
@@ -183,11 +183,8 @@ impl NameTable {
     /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots, and `.weft.internal` may follow.
     /// `tasks.<name>` has all backends of a service, or all endpoints with the name, ready or not, as in Docker Swarm.
     pub fn resolve(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
-        let resolve = |name: &str| {
-            self.resolve_exactly(name, client, false)
-                .or_else(|| self.resolve_exactly(name.strip_prefix("tasks.")?, client, true))
-        };
-        resolve(name).or_else(|| resolve(name.strip_suffix(DOMAIN)?))
+        readings(name)
+            .find_map(|reading| self.resolve_exactly(reading.name, client, reading.wants_all))
     }
 
     fn resolve_exactly(

@@ -13,7 +13,7 @@ use weft::api::http::services::UpdateEndpoint;
 
 use super::{
     WEFT, join,
-    servers::{Backend, create_network, weft},
+    servers::{Backend, addresses, create_network, until_served_by, weft},
 };
 
 /// The connection of most tests, from the first node to the second.
@@ -28,12 +28,14 @@ async fn trace_names_faults_of_containers_and_services() -> anyhow::Result<()> {
     let client = join(&cluster, 0, "app", "client").await?;
     let server = Backend::start(&cluster[1], "server").await?;
     let _stranger = join(&cluster, 0, "other", "stranger").await?;
-    weft(&cluster[0], "service create app web --port 81:80").await?;
+    let service = weft(&cluster[0], "service create app web --port 81:80").await?;
     let (asked, six) = (&cluster[2], server.addresses[1]);
     for line in [
         TO_SERVER,
         "server client",
         "client web --port 81",
+        "client web.app.weft.internal --port 81",
+        "client tasks.web --port 80",
         "client server --port 80/udp",
     ] {
         until_passed(asked, line).await?;
@@ -75,6 +77,12 @@ async fn trace_names_faults_of_containers_and_services() -> anyhow::Result<()> {
         .endpoint_update("app", "server", &unhealthy))
     .await?;
     until_failed(asked, "client web", "service", "is unhealthy").await?;
+    let healthy = UpdateEndpoint {
+        healthy: Some(true),
+        ..UpdateEndpoint::default()
+    };
+    let api = cluster[1].client();
+    api.endpoint_update("app", "server", &healthy).await?;
 
     // The printed command corrects each of these.
     let (to, from) = (server.addresses[0], client.address);
@@ -110,6 +118,11 @@ async fn trace_names_faults_of_containers_and_services() -> anyhow::Result<()> {
         shell(&sandbox.path(), &fix)?;
         until_passed(asked, TO_SERVER).await?;
     }
+
+    shell(&client.sandbox.path(), "ip -4 route flush dev eth0")?;
+    let fix = until_failed(asked, "client web --port 81", "route", "no route").await?;
+    shell(&client.sandbox.path(), &fix)?;
+    until_served_by(&client.sandbox, (addresses(&service)?[0], 81), &["server"]).await?;
 
     // The daemon would repair an entry that is deleted only once.
     let network = format!("--net={}", cluster[0].namespaces().join("1").display());

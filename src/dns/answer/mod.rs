@@ -10,8 +10,9 @@ use hickory_proto::{
     },
     serialize::binary::{BinDecodable, BinDecoder},
 };
+use weft_core::services::names::DOMAIN;
 
-use super::{DnsClient, NameTable, Resolvers, Rotation, limits::QUERY_MAX, table::DOMAIN};
+use super::{DnsClient, NameTable, Resolvers, Rotation, limits::QUERY_MAX};
 
 /// Default time for which a resolver may cache an answer. It is short because an address is reused after its endpoint is removed.
 pub const TTL: Duration = Duration::from_secs(5);

@@ -9,10 +9,8 @@ use std::{
 };
 
 use tokio::{net::UnixStream, process::Command, time::timeout};
-use weft_core::model::Name;
+use weft_core::{model::Name, services::names::DOMAIN};
 use weft_dataplane::OpenSandbox;
-
-use crate::table::DOMAIN;
 
 const SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
 /// Time limit of each command.

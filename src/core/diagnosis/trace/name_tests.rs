@@ -22,6 +22,29 @@ fn trace_follows_the_container_and_not_the_host_with_its_name() {
     assert_eq!(targets(&directory, "db"), [EndpointId(1)]);
 }
 
+#[test]
+fn trace_accepts_each_form_of_a_name_that_dns_answers() {
+    let mut directory = directory();
+    directory.services.push(service());
+
+    for (destination, is_service) in [
+        ("db.app.weft.internal", true),
+        ("DB.Weft.Internal", true),
+        ("tasks.db", false),
+        ("Tasks.db.app.weft.internal", false),
+    ] {
+        let plans = directory.plan("client", destination, None).unwrap();
+
+        let [plan] = &plans.unwrap()[..] else {
+            panic!("{destination} has several targets");
+        };
+        let probe = plan.outgoing.probe.as_ref().unwrap();
+        assert_eq!(plan.target.record.id, EndpointId(1));
+        assert_eq!(probe.name.as_deref(), Some(destination));
+        assert_eq!(probe.service.is_some(), is_service);
+    }
+}
+
 fn targets(directory: &Directory, destination: &str) -> Vec<EndpointId> {
     let plans = directory.plan("client", destination, None).unwrap();
     let plans = plans.unwrap();

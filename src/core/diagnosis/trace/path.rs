@@ -405,8 +405,18 @@ fn route(
         Some(used) => format!("{container} routes {to} through {used} instead of {own}"),
         None => format!("{container} has no route to {to}"),
     };
-    let command = sandbox.enter(&format!("ip route replace {to} dev {}", quote(own)));
-    stage.failed(text).fixed_by(command)
+    // Services and the gateway need the route of the subnet. That of the peer wins over a narrower route of another interface.
+    let subnets = query.own.addresses().map(|prefix| prefix.0.trunc());
+    let subnets = subnets.filter(|subnet| subnet.contains(&to));
+    let destinations = subnets.map(|subnet| subnet.to_string());
+    let commands = destinations.chain([to.to_string()]).map(|destination| {
+        sandbox.enter(&format!(
+            "ip route replace {destination} dev {}",
+            quote(own)
+        ))
+    });
+    let commands: Vec<String> = commands.collect();
+    stage.failed(text).fixed_by(commands.join(" && "))
 }
 
 impl SandboxFacts {

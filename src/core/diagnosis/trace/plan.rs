@@ -11,7 +11,10 @@ use crate::{
     },
     services::{
         hosts::is_host,
-        names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, remove_hidden_hosts},
+        names::{
+            ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint, readings,
+            remove_hidden_hosts,
+        },
     },
 };
 
@@ -80,8 +83,13 @@ pub struct TracePlan<'a> {
 }
 
 /// `NAME[.NETWORK][@NODE]`, the id of an endpoint, or an address.
+#[derive(Clone, Copy)]
 struct ContainerName<'a> {
+    /// The name as a container asks DNS for it.
+    query: &'a str,
+    /// One of its [`readings`].
     name: &'a str,
+    wants_all: bool,
     node: Option<&'a str>,
     address: Option<IpAddr>,
 }
@@ -134,19 +142,23 @@ impl Directory {
                 .iter()
                 .any(|source| source.record.network == network)
         };
-        let named = self.matching(index, &wanted, is_visible);
-        for source in sources.iter().copied() {
-            let network = source.record.network;
-            let service = self
-                .services(&wanted)
-                .find(|service| service.network == network);
-            let mut targets = match service {
-                Some(service) => self.known(&backends(service)),
-                None => named.clone(),
-            };
-            targets.retain(|target| target.record.network == network);
-            if let Some(plans) = self.plan_from(source, &wanted, service, targets, port) {
-                return Ok(plans);
+        for wanted in wanted.readings() {
+            let named = self.matching(index, &wanted, is_visible);
+            for source in sources.iter().copied() {
+                let network = source.record.network;
+                let service = self
+                    .services(&wanted)
+                    .find(|service| service.network == network);
+                let mut targets = match service {
+                    Some(service) => self.known(&backends(service)),
+                    None => named.clone(),
+                };
+                targets.retain(|target| target.record.network == network);
+                // Without backends, the step of the service explains the failure.
+                let service = service.filter(|_| !wanted.wants_all || targets.is_empty());
+                if let Some(plans) = self.plan_from(source, &wanted, service, targets, port) {
+                    return Ok(plans);
+                }
             }
         }
         Ok(Err(self.not_found(index, &sources, &wanted)))
@@ -224,7 +236,7 @@ impl Directory {
         };
         let probe = ProbeQuery {
             name: (wanted.address.is_none() && wanted.node.is_none())
-                .then(|| wanted.name.to_owned())
+                .then(|| wanted.query.to_owned())
                 .filter(|name| all.iter().all(|it| it.record.id.to_string() != *name)),
             service: service
                 .and_then(|it| Some((of_family(&mut it.addresses.iter().copied())?, port))),
@@ -271,13 +283,16 @@ impl Directory {
         sources: &[&KnownContainer],
         wanted: &ContainerName<'_>,
     ) -> Trace {
-        let containers = self.matching(index, wanted, |_| true).into_iter();
-        let containers = containers.map(|container| container.record.network);
-        let elsewhere = containers.chain(self.services(wanted).map(|it| it.network));
+        let mut elsewhere = Vec::new();
+        for wanted in wanted.readings() {
+            let containers = self.matching(index, &wanted, |_| true).into_iter();
+            elsewhere.extend(containers.map(|container| container.record.network));
+            elsewhere.extend(self.services(&wanted).map(|service| service.network));
+        }
         let names = |ids: &mut dyn Iterator<Item = NetworkId>| -> BTreeSet<&Name> {
             ids.filter_map(|id| Some(&self.network(id)?.name)).collect()
         };
-        let theirs = names(&mut { elsewhere });
+        let theirs = names(&mut elsewhere.into_iter());
         let own = list(names(&mut sources.iter().map(|it| it.record.network)));
         let (name, source) = (wanted.name, sources.first());
         let failure = match theirs.first().zip(source) {
@@ -458,9 +473,19 @@ impl<'a> ContainerName<'a> {
             None => (text, None),
         };
         Self {
+            query: name,
             name,
+            wants_all: false,
             node,
             address: name.parse().ok(),
         }
+    }
+
+    fn readings(self) -> impl Iterator<Item = Self> {
+        readings(self.query).map(move |reading| Self {
+            name: reading.name,
+            wants_all: reading.wants_all,
+            ..self
+        })
     }
 }

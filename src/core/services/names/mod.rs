@@ -28,6 +28,21 @@ use crate::{
 /// The ids of all networks.
 pub const ALL_NETWORKS: RangeInclusive<NetworkId> = NetworkId(0)..=NetworkId(u32::MAX);
 
+/// The domain of all networks. Hosts need it, because the name of a network may be a public top-level domain.
+pub const DOMAIN: &str = ".weft.internal";
+/// The prefix that selects all endpoints with a name, as in Docker Swarm.
+const ALL_PREFIX: &str = "tasks.";
+
+/// One meaning of a requested name.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct NameReading<'a> {
+    /// `NAME` or `NAME.NETWORK`.
+    pub name: &'a str,
+    /// Whether it means all endpoints with that name, or all backends of that service, ready or not.
+    pub wants_all: bool,
+}
+
 /// A name in lower case and its network.
 type NameKey = (String, NetworkId);
 
@@ -247,6 +262,26 @@ impl EndpointEntries {
         let prefixes = self.record.iter().flat_map(EndpointRecord::addresses);
         prefixes.map(|prefix| prefix.0.addr())
     }
+}
+
+/// Returns the meanings of a name, in the order of their precedence. An alias may itself have the prefix `tasks.` or the [`DOMAIN`].
+pub fn readings(name: &str) -> impl Iterator<Item = NameReading<'_>> {
+    let split = name.split_at_checked(name.len().saturating_sub(DOMAIN.len()));
+    let split = split.filter(|(_, suffix)| suffix.eq_ignore_ascii_case(DOMAIN));
+    let names = [name].into_iter().chain(split.map(|(short, _)| short));
+    names.flat_map(|name| {
+        let split = name.split_at_checked(ALL_PREFIX.len());
+        let split = split.filter(|(prefix, _)| prefix.eq_ignore_ascii_case(ALL_PREFIX));
+        let all = split.map(|(_, name)| NameReading {
+            name,
+            wants_all: true,
+        });
+        let exact = NameReading {
+            name,
+            wants_all: false,
+        };
+        [exact].into_iter().chain(all)
+    })
 }
 
 /// Removes the hosts from the endpoints that a client finds under one name, if a container or a service has that name too. A host
