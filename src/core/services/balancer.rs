@@ -53,7 +53,7 @@ pub struct BalancerChange {
     pub removed: BTreeSet<BalancerEntry>,
     /// The entries to add.
     pub added: BTreeSet<BalancerEntry>,
-    /// UDP flows to these addresses must be balanced again: former backends, and services that had none.
+    /// UDP flows to these addresses must be balanced again: former backends, services that had none, and both after a change of ports.
     pub outdated: BTreeSet<IpAddr>,
 }
 
@@ -402,7 +402,14 @@ impl BalancerChange {
 
     fn add_outdated(&mut self, before: Option<&AppliedService>, after: Option<&AppliedService>) {
         let none = BTreeSet::new();
+        let has_other_ports = before.zip(after).is_some_and(|(before, after)| {
+            let [old, new] = [&before.record.spec, &after.record.spec];
+            old.ports != new.ports || old.publish != new.publish
+        });
         for old in before.iter().flat_map(|it| &it.slots) {
+            if has_other_ports {
+                self.outdated.extend(old.ready.iter().chain([&old.service]));
+            }
             let new = after.and_then(|after| after.slots_of(old.service));
             let ready = new.map_or(&none, |new| &new.ready);
             self.outdated.extend(old.ready.difference(ready));

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::BalancerEntry;
-use crate::model::{Family, PortProtocol};
+use crate::model::{Family, Port, PortProtocol};
 
 /// A connection that the kernel tracks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,6 +19,8 @@ pub struct Flow {
     pub port: u16,
     /// The address that answers, after the translation.
     pub server: IpAddr,
+    /// The port that answers.
+    pub server_port: u16,
 }
 
 /// The servers that the connections to each service may have.
@@ -29,8 +31,10 @@ pub struct FlowTargets {
     /// All backends, ready or not.
     backends: BTreeSet<IpAddr>,
     all_ports: BTreeSet<IpAddr>,
-    ports: BTreeSet<(IpAddr, PortProtocol, u16)>,
-    published: BTreeMap<(Family, PortProtocol, u16), IpAddr>,
+    /// The target of each port of a service.
+    ports: BTreeMap<(IpAddr, Port), u16>,
+    /// The service and the target of each published port.
+    published: BTreeMap<(Family, Port), (IpAddr, u16)>,
 }
 
 impl FlowTargets {
@@ -46,16 +50,13 @@ impl FlowTargets {
                     targets.all_ports.insert(service);
                 }
                 BalancerEntry::Port(service, mapping) => {
-                    let port = mapping.port;
-                    targets.ports.insert((service, port.protocol, port.number));
+                    targets
+                        .ports
+                        .insert((service, mapping.port), mapping.target);
                 }
                 BalancerEntry::Published(service, mapping) => {
-                    let key = (
-                        Family::of(service),
-                        mapping.port.protocol,
-                        mapping.port.number,
-                    );
-                    targets.published.insert(key, service);
+                    let key = (Family::of(service), mapping.port);
+                    targets.published.insert(key, (service, mapping.target));
                 }
                 BalancerEntry::Slot {
                     service, backend, ..
@@ -71,33 +72,46 @@ impl FlowTargets {
         targets
     }
 
-    /// Returns whether a connection should select a backend again. UDP flows leave a backend that is not ready, TCP connections only
-    /// a removed one.
+    /// Returns whether a connection should select a backend again. UDP flows leave a backend that is not ready, and a former target
+    /// port. TCP connections leave only a removed backend.
     pub fn is_outdated(&self, flow: &Flow) -> bool {
-        let Some((service, ready)) = self.service_of(flow) else {
-            return false;
+        let Some((service, target)) = self.target_of(flow) else {
+            // Only services translate destinations, so its service or its port was removed.
+            return flow.is_translated();
         };
+        let none = BTreeSet::new();
+        let ready = self.ready.get(&service).unwrap_or(&none);
         // Without a backend, the service's own address refuses the connection.
-        let is_refused = flow.server == *service;
+        let is_refused = flow.server == service;
         match flow.protocol {
             PortProtocol::Udp if is_refused => !ready.is_empty(),
-            PortProtocol::Udp => !ready.contains(&flow.server),
+            PortProtocol::Udp => !ready.contains(&flow.server) || flow.server_port != target,
             PortProtocol::Tcp => !is_refused && !self.backends.contains(&flow.server),
         }
     }
 
-    /// Returns the address and the ready backends of the service that accepts a connection.
-    fn service_of(&self, flow: &Flow) -> Option<(&IpAddr, &BTreeSet<IpAddr>)> {
-        let is_translated = flow.server != flow.destination;
-        if let Some(found) = self.ready.get_key_value(&flow.destination) {
-            let port = (flow.destination, flow.protocol, flow.port);
-            let is_open = self.all_ports.contains(&flow.destination) || self.ports.contains(&port);
-            return (is_open || is_translated).then_some(found);
+    /// Returns the address of the service that accepts a connection, and the port of its backends.
+    fn target_of(&self, flow: &Flow) -> Option<(IpAddr, u16)> {
+        let address = flow.destination;
+        let port = Port {
+            protocol: flow.protocol,
+            number: flow.port,
+        };
+        if self.all_ports.contains(&address) {
+            return Some((address, port.number));
+        }
+        if self.ready.contains_key(&address) {
+            return Some((address, *self.ports.get(&(address, port))?));
         }
         // The node of the backend also tracks the connection of a published port, but does not translate it.
-        let port = (Family::of(flow.destination), flow.protocol, flow.port);
-        let service = self.published.get(&port).filter(|_| is_translated)?;
-        self.ready.get_key_value(service)
+        let published = self.published.get(&(Family::of(address), port));
+        published.copied().filter(|_| flow.is_translated())
+    }
+}
+
+impl Flow {
+    fn is_translated(&self) -> bool {
+        self.server != self.destination
     }
 }
 
@@ -107,13 +121,15 @@ mod tests {
 
     #[test]
     fn only_flows_that_the_entries_would_send_elsewhere_are_outdated() {
-        let [web, empty, ready, drained, removed, host] =
-            [1, 2, 3, 4, 5, 6].map(|last| IpAddr::from([10, 0, 0, last]));
+        let [web, empty, ready, drained, removed, host, former] =
+            [1, 2, 3, 4, 5, 6, 7].map(|last| IpAddr::from([10, 0, 0, last]));
         let targets = FlowTargets::new(&BTreeSet::from([
             BalancerEntry::Service(web),
             BalancerEntry::Port(web, "53/udp".parse().unwrap()),
             BalancerEntry::Port(web, "53".parse().unwrap()),
+            BalancerEntry::Port(web, "55/udp".parse().unwrap()),
             BalancerEntry::Published(web, "5353:53/udp".parse().unwrap()),
+            BalancerEntry::Published(web, "5355:55/udp".parse().unwrap()),
             BalancerEntry::Slot {
                 service: web,
                 number: 0,
@@ -138,12 +154,18 @@ mod tests {
             (host, udp, 5353, ready, false),
             (host, udp, 5353, drained, true),
             (drained, udp, 5353, drained, false),
+            (former, udp, 53, ready, true),
+            (web, udp, 54, ready, true),
+            (web, udp, 55, ready, true),
+            (host, udp, 5355, ready, true),
+            (host, udp, 5354, ready, true),
         ] {
             let flow = Flow {
                 destination,
                 protocol,
                 port,
                 server,
+                server_port: 53,
             };
             assert_eq!(targets.is_outdated(&flow), is_outdated, "{flow:?}");
         }

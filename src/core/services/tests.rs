@@ -56,6 +56,19 @@ fn drained_backend_loses_its_slots_and_flows_but_keeps_its_connections() {
 }
 
 #[test]
+fn change_of_ports_moves_all_flows_of_the_service() {
+    let mut balancer = balancer(0..2);
+    balancer.take_change();
+    let mut record = balancer.services()[&name("web")].clone();
+    record.spec.ports.insert("53:5353/udp".parse().unwrap());
+
+    balancer.handle_service(name("web"), Some(record));
+    let change = balancer.take_change();
+
+    assert_eq!(change.outdated, [address(0), address(1), SERVICE].into());
+}
+
+#[test]
 fn ports_are_parsed_in_the_usual_forms_and_checked() {
     let mapping = |text: &str| text.parse::<PortMapping>().map(|it| it.to_string()).ok();
 

@@ -33,6 +33,7 @@ const CTA_IP_V4_DST: u16 = 2;
 const CTA_IP_V6_SRC: u16 = 3;
 const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
@@ -88,6 +89,7 @@ impl TrackedConnection {
         if Protocol::decode(of_transport(CTA_PROTO_NUM)?)? != Protocol::of(protocol) {
             return None;
         }
+        let server_port = path(&[CTA_TUPLE_REPLY, CTA_TUPLE_PROTO, CTA_PROTO_SRC_PORT])?;
         let state = path(&[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]);
         Some(Self {
             flow: Flow {
@@ -95,6 +97,7 @@ impl TrackedConnection {
                 protocol,
                 port: u16::decode(of_transport(CTA_PROTO_DST_PORT)?)?,
                 server: address(CTA_TUPLE_REPLY, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+                server_port: u16::decode(server_port)?,
             },
             tcp_state: state.and_then(|state| state.first().copied()),
             original: path(&[CTA_TUPLE_ORIG])?.to_vec(),
