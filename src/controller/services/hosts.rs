@@ -298,14 +298,20 @@ impl Hosts {
         }
     }
 
-    /// Compares the number of the host's rules with the kernel, if it has an interface in this network.
+    /// Compares the host's routes and the number of its rules with the kernel, if it is a member of this network.
     pub(super) async fn compare(&self, network: NetworkId) -> Option<ComparedItem> {
-        self.stored(network).await.ok()??;
+        let stored = self.stored(network).await.ok()??;
+        let network = self.context.network_by_id(network).await.ok()?;
         let counted = self.guard.rules.lock().await.count().await;
-        let (desired, actual) = match counted {
+        let (desired, mut actual) = match counted {
             Ok((desired, actual)) => (format!("{desired} rules"), format!("{actual} rules")),
             Err(error) => ("all rules".to_owned(), error.to_string()),
         };
+        match host_routes().await {
+            Ok(routes) if is_connected(&network, &stored, &routes) => {}
+            Ok(_) => actual = format!("no route through {}", hosts::interface(&network)),
+            Err(error) => actual = error.to_string(),
+        }
         if desired != actual {
             self.guard.outdated.notify_one();
         }
@@ -488,12 +494,6 @@ impl Hosts {
         routes: &[HostRoute],
     ) -> Result<StoredEndpoint, ControllerError> {
         let (name, interface) = (network.name.as_str(), hosts::interface(network));
-        let is_routed = |address: IpAddr| {
-            let mut own = routes
-                .iter()
-                .filter(|it| it.interface.as_ref() == Some(&interface));
-            own.any(|it| it.destination.0.contains(&address))
-        };
         let stored = self.stored(network.id).await?;
         if let Some(stored) = &stored {
             let has = |wanted: &IpAddr| stored.record.addresses().any(|it| it.0.addr() == *wanted);
@@ -503,7 +503,7 @@ impl Hosts {
                 );
                 return Err(ServiceError::Membership(text).into());
             }
-            if stored.joined && gateways(network, stored).all(is_routed) {
+            if is_connected(network, stored, routes) {
                 return Ok(stored.clone());
             }
         }
@@ -674,6 +674,16 @@ fn selects_hosts(event: RowEvent<NetworkId, NetworkRecord>) -> bool {
 fn is_about<V>(node: NodeId, event: RowEvent<NodeId, V>) -> bool {
     matches!(event, RowEvent::Removed { key, .. } if key == node)
         || event.into_rows().iter().any(|it| it.key == node)
+}
+
+/// Returns whether the host has its interface in a network, with the routes of its subnets.
+fn is_connected(network: &NetworkRecord, endpoint: &StoredEndpoint, routes: &[HostRoute]) -> bool {
+    let interface = Some(hosts::interface(network));
+    let is_routed = |gateway: IpAddr| {
+        let mut own = routes.iter().filter(|route| route.interface == interface);
+        own.any(|route| route.destination.0.contains(&gateway))
+    };
+    endpoint.joined && gateways(network, endpoint).all(is_routed)
 }
 
 /// Returns the gateways of the subnets in which an endpoint has its addresses.

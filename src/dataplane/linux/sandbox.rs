@@ -12,7 +12,7 @@ use rtnetlink::{
     LinkUnspec, RouteMessageBuilder,
     packet_route::{
         RouteNetlinkMessage,
-        route::{RouteMessage, RouteScope},
+        route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope},
     },
 };
 
@@ -27,6 +27,9 @@ use crate::{
 
 /// Maximum number of interfaces with the same name prefix in a sandbox.
 const INTERFACES_MAX: u32 = 4096;
+
+/// The metric that the kernel gives to the route of an IPv6 address.
+const IPV6_SUBNET_METRIC: u32 = 256;
 
 /// The host's namespace, in which the daemon runs.
 const HOST: &str = "/proc/self/ns/net";
@@ -166,6 +169,10 @@ async fn set_up(inside: &Netlink, name: &str, placement: &Placement) -> Result<(
     for prefix in &placement.addresses {
         let given = address::add(inside, found.index, *prefix).await;
         given.map_err(refused(format!("add address {prefix} to link {name}")))?;
+        if found.is_up {
+            let restored = restore_subnet_route(inside, found.index, *prefix).await;
+            restored.map_err(refused(format!("add the route of {prefix} to link {name}")))?;
+        }
     }
     for (destination, via) in &placement.routes {
         let added = add_route(inside, found.index, *destination, *via).await;
@@ -174,6 +181,21 @@ async fn set_up(inside: &Netlink, name: &str, placement: &Placement) -> Result<(
         )))?;
     }
     Ok(())
+}
+
+/// Adds the route that the kernel creates only with an address, in case another program has deleted it.
+async fn restore_subnet_route(inside: &Netlink, link: u32, address: Prefix) -> io::Result<()> {
+    let is_subnet = address.0.prefix_len() < address.0.max_prefix_len();
+    let Some(mut message) = route(link, address, None).filter(|_| is_subnet) else {
+        return Ok(());
+    };
+    message.header.protocol = RouteProtocol::Kernel;
+    message.attributes.push(match address.0.addr() {
+        IpAddr::V4(own) => RouteAttribute::PrefSource(RouteAddress::Inet(own)),
+        IpAddr::V6(_) => RouteAttribute::Priority(IPV6_SUBNET_METRIC),
+    });
+    let added = NetlinkChange::create(RouteNetlinkMessage::NewRoute(message));
+    inside.execute(added.accept(EEXIST)).await
 }
 
 /// Adds a route. An existing route of the sandbox is kept.
