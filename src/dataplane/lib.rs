@@ -21,8 +21,6 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use features::{NamespaceFeature, NamespaceFeatures};
-#[doc(hidden)]
-pub use linux::ReplyRoutes;
 pub use linux::{
     BalancerLayout, DnsRedirect, DnsServers, EchoListener, HostLink, HostRoute, HostRules,
     Inspector, Kernel, KernelBalancer, LinkEffect, LinkFault, Missing, MountChanges, OpenSandbox,
@@ -30,6 +28,8 @@ pub use linux::{
     WireguardKind, connect_tcp, connect_udp, echo_packet, host_routes, isolate_if_bridged,
     listen_for_addresses, nft, route_replies, run_in_namespace, sandboxes_with_processes,
 };
+#[doc(hidden)]
+pub use linux::{DivertedReplies, ReplyRoutes};
 pub use memory::Memory;
 pub use steps::{Step, steps};
 

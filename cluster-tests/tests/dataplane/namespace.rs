@@ -1,13 +1,15 @@
 //! The complete comparison of a network's namespace: it repairs what no event has reported.
 
-use std::net::UdpSocket;
+use std::{fs, net::UdpSocket, os::unix::fs::symlink, path::Path};
 
-use anyhow::ensure;
-use cluster_tests::cluster::{Cluster, Namespace, Observation, Underlay, inside, until};
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Cluster, Namespace, Node, Observation, Underlay, inside, until};
 
 use super::{
     WEFT, join,
-    servers::{Backend, addresses, ask, create_network, flow, until_served_by, weft},
+    servers::{
+        Backend, addresses, ask, create_network, flow, serve, until_reported, until_served_by, weft,
+    },
     services::until_as_desired,
 };
 
@@ -34,6 +36,131 @@ async fn udp_flows_leave_a_backend_that_was_drained_while_the_daemon_was_away() 
     cluster[1].start()?;
 
     until_answered_by(&flows, "new").await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn udp_flows_follow_the_target_port_of_a_replaced_service() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
+    create_network(&cluster, "--subnet 10.7.0.0/24").await?;
+    let create = |target| {
+        let ports = format!("--port 53:{target}/udp --publish 8080:{target}/udp");
+        format!("service create app web --address 10.7.0.200 {ports}")
+    };
+    weft(&cluster[0], &create(80)).await?;
+    weft(&cluster[0], "service create app other").await?;
+    let client = join(&cluster, 1, "app", "client").await?;
+    let backend = Backend::start(&cluster[0], "80").await?;
+    let _second = serve(&backend.sandbox, "81", 81)?;
+    let underlay = cluster.underlay()?;
+    let flows = [
+        flow(underlay.host(2), (underlay.address(1), 8080))?,
+        flow(&client.sandbox, ([10, 7, 0, 200].into(), 53))?,
+    ];
+    until_answered_by(&flows, "80").await?;
+
+    for (target, is_away) in [(81, false), (80, true)] {
+        if is_away {
+            cluster[1].stop().await?;
+            cluster.until_members(1).await?;
+        }
+        weft(&cluster[0], "service rm app web").await?;
+        weft(&cluster[0], &create(target)).await?;
+        if is_away {
+            cluster[1].start()?;
+        }
+
+        until_answered_by(&flows, &target.to_string()).await?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn interface_of_the_host_is_compared_and_restored() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 1).await?;
+    create_network(&cluster, "--ipv6").await?;
+    weft(&cluster[0], "service create app web --publish 8080:80").await?;
+    let backend = Backend::start(&cluster[0], "backend").await?;
+    let underlay = cluster.underlay()?;
+    let host = underlay.host(0);
+
+    for change in [
+        "ip -4 route flush dev weft-app",
+        "ip -6 route flush dev weft-app",
+        "ip link set weft-app down",
+        "ip link del weft-app",
+    ] {
+        until_as_desired(&cluster).await?;
+        inside(&host.path(), &["sh", "-c", change])?;
+        until_as_desired(&cluster).await?;
+
+        for address in &backend.addresses {
+            let route = host.ip(&["route", "get", &address.to_string()]);
+            ensure!(route.context(change)?.contains("weft-app"), "{change}");
+        }
+        until_served_by(underlay.host(1), (underlay.address(0), 8080), &["backend"]).await?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn rules_that_divert_the_replies_of_a_backend_are_reported() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "--ipv6").await?;
+    let node = &cluster[0];
+    weft(node, "service create app web --publish 8080:80/udp").await?;
+    let backend = Backend::start(node, "backend").await?;
+    let sandbox = backend.sandbox.path();
+    let run = |line: &str| inside(&sandbox, &["sh", "-ec", line]);
+    run("ip rule add priority 32701 ipproto tcp sport 443 table main suppress_prefixlength 0")?;
+    until_rules(&backend.sandbox, 1 + 6).await?;
+    until_as_desired(&cluster).await?;
+
+    for (family, address) in ["-4", "-6"].into_iter().zip(&backend.addresses) {
+        run(&format!("ip {family} route add default dev out table 52"))?;
+        run(&format!("ip {family} rule add priority 5270 table 52"))?;
+        let compared = node.run_line("debug dataplane").await?;
+        ensure!(compared.done().is_err(), "{compared:?}");
+        let warning =
+            format!("backend cannot answer the clients of published ports from {address}");
+        until_reported(node, &warning).await?;
+
+        run(&format!("ip {family} rule del priority 5270"))?;
+        run(&format!("ip {family} rule add priority 32703 table 52"))?;
+        until_as_desired(&cluster).await?;
+    }
+    cluster.create_network(0, "second").await?;
+    let netns = sandbox.display();
+    weft(
+        node,
+        &format!("endpoint create second web --join --netns {netns}"),
+    )
+    .await?;
+    weft(node, "service create second web --publish 8081:80/udp").await?;
+    until_reported(node, "and UDP port 80, because another routing rule").await?;
+
+    weft(node, "service rm app web").await?;
+    until_as_desired(&cluster).await?;
+    until_not_reported(node, "answer the clients").await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn rules_of_an_address_end_when_the_backend_loses_it() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "--ipv6").await?;
+    weft(&cluster[0], "service create app web --publish 8080:80/udp").await?;
+    let backend = Backend::start(&cluster[0], "backend").await?;
+    until_rules(&backend.sandbox, 6).await?;
+
+    let disable = "echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6";
+    inside(&backend.sandbox.path(), &["sh", "-c", disable])?;
+
+    until_rules(&backend.sandbox, 3).await?;
     cluster.end().await
 }
 
@@ -123,6 +250,43 @@ async fn rules_in_a_sandbox_end_with_their_service() -> anyhow::Result<()> {
     cluster.end().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn failed_removal_of_rules_is_reported_and_retried() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "--ipv6").await?;
+    let node = &cluster[0];
+    let sandbox = Namespace::create()?;
+    let directory = tempfile::tempdir()?;
+    let link = directory.path().join("sandbox");
+    let point_link_to = |target: &Path| {
+        let new = directory.path().join("new");
+        symlink(target, &new).and_then(|()| fs::rename(&new, &link))
+    };
+    point_link_to(&sandbox.path())?;
+    weft(node, "endpoint create app web").await?;
+    let join = format!("endpoint join app web --netns {}", link.display());
+    weft(node, &join).await?;
+
+    for has_other_service in [false, true] {
+        if has_other_service {
+            weft(node, "service create app other").await?;
+        }
+        weft(node, "service create app web --publish 8080:80/udp").await?;
+        until_rules(&sandbox, 6).await?;
+
+        point_link_to(&link)?;
+        let removal = node.run_line("service rm app web").await?;
+
+        ensure!(removal.stderr.contains("not from all nodes"), "{removal:?}");
+        until_reported(node, "cannot open the sandbox").await?;
+        point_link_to(&sandbox.path())?;
+        until_rules(&sandbox, 0).await?;
+        until_not_reported(node, "cannot open the sandbox").await?;
+    }
+    cluster.end().await
+}
+
 async fn until_answered_by(flows: &[UdpSocket], server: &str) -> anyhow::Result<()> {
     for flow in flows {
         until(&format!("{server} answers {flow:?}"), async || {
@@ -132,6 +296,14 @@ async fn until_answered_by(flows: &[UdpSocket], server: &str) -> anyhow::Result<
         .await?;
     }
     Ok(())
+}
+
+async fn until_not_reported(node: &Node, text: &str) -> anyhow::Result<()> {
+    until(&format!("the status lacks {text:?}"), async || {
+        let status = weft(node, "status").await?.to_string();
+        Ok(Observation::when(!status.contains(text), || status))
+    })
+    .await
 }
 
 /// Waits until a sandbox has this number of rules with Weft's priorities, in both families together.

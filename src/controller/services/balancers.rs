@@ -9,7 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use weft_core::{
-    diagnosis::fault::{FaultCode, FaultSubject},
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkId, NetworkRecord, NodeId, ServiceRecord},
     overlay::{ComparedItem, StateItemKind},
     services::{Balancer, labels::SERVICE},
@@ -23,7 +23,7 @@ use super::{KernelAccess, reply_routes::RoutedSandboxes, until_synced};
 use crate::{
     ServiceError,
     context::{
-        faults::{FaultInputs, FaultSource, FoundFaults, known_faults},
+        faults::{FaultInputs, FaultSource, FoundFaults, known_faults, log_fault},
         local_store::LocalStore,
     },
 };
@@ -47,6 +47,8 @@ pub(crate) struct Balancers {
     store: LocalStore,
     kernel: KernelAccess,
     networks: watch::Sender<BTreeMap<NetworkId, Arc<NetworkBalancer>>>,
+    /// The networks without services that still have rules of them, and why these could not be removed.
+    leftovers: watch::Sender<BTreeMap<NetworkId, NodeFault>>,
 }
 
 /// The balancer of one network.
@@ -57,6 +59,8 @@ pub(super) struct NetworkBalancer {
     problem: watch::Sender<Option<String>>,
     /// For each service that has taken a name from containers of this node, the warning.
     hidden: watch::Sender<BTreeMap<Name, String>>,
+    /// The backends of this node that cannot answer the clients of published ports.
+    diverted: watch::Sender<Vec<NodeFault>>,
     changed: Notify,
     /// Notified when the kernel may differ.
     tampered: Arc<Notify>,
@@ -122,11 +126,12 @@ impl ServicesFeature {
 
 impl FaultSource for Balancers {
     fn faults<'a>(&'a self, _: FaultInputs<'a>) -> FoundFaults<'a> {
-        let mut faults = Vec::new();
+        let mut faults: Vec<_> = self.leftovers.borrow().values().cloned().collect();
         for (network, balancer) in self.networks.borrow().iter() {
             if let Some(text) = &*balancer.problem.borrow() {
                 faults.push(FaultCode::Balancer.problem(FaultSubject::Network(*network), text));
             }
+            faults.extend_from_slice(&balancer.diverted.borrow());
             for (service, text) in balancer.hidden.borrow().iter() {
                 let subject = FaultSubject::Service(*network, service.clone());
                 faults.push(FaultCode::NameHidden.warning(subject, text));
@@ -143,6 +148,7 @@ impl Balancers {
             store: store.clone(),
             kernel: kernel.clone(),
             networks: watch::Sender::default(),
+            leftovers: watch::Sender::default(),
         }
     }
 
@@ -158,7 +164,10 @@ impl Balancers {
         record: Option<&ServiceRecord>,
     ) -> Result<bool, String> {
         let Some(of_network) = self.get(*network) else {
-            return Ok(record.is_none());
+            return match self.leftovers.borrow().get(network) {
+                Some(fault) if record.is_none() => Err(fault.text()),
+                Some(_) | None => Ok(record.is_none()),
+            };
         };
         let mut state = of_network.state.lock().await;
         if !state.has_endpoints || state.balancer.services().get(name) != record {
@@ -185,7 +194,8 @@ impl Balancers {
             Ok(count) => format!("{count} rules, entries or addresses differ"),
             Err(error) => error.to_string(),
         };
-        if actual != desired {
+        // The repair also ends a warning that no longer holds.
+        if actual != desired || !of_network.diverted.borrow().is_empty() {
             of_network.tampered.notify_one();
         }
         Some(ComparedItem {
@@ -203,7 +213,16 @@ impl Balancers {
         let mut tasks = BTreeMap::new();
         let mut is_first = true;
         loop {
-            let event = services.next().await?;
+            let leftovers: Vec<_> = self.leftovers.borrow().keys().copied().collect();
+            let event = tokio::select! {
+                event = services.next() => event?,
+                () = sleep(RETRY_MAX), if !leftovers.is_empty() => {
+                    for network in leftovers {
+                        self.clear(network).await;
+                    }
+                    continue;
+                }
+            };
             for (network, changes) in self.read_changes(event).await {
                 self.change_services(network, changes, &mut tasks).await;
             }
@@ -256,6 +275,7 @@ impl Balancers {
         }
         of_network.changed.notify_one();
         tasks.entry(network).or_insert_with(|| {
+            self.leftovers.send_modify(|all| drop(all.remove(&network)));
             let added = [(network, of_network.clone())];
             self.networks.send_modify(|all| all.extend(added));
             let mut task = JoinSet::new();
@@ -275,26 +295,41 @@ impl Balancers {
     }
 
     /// Removes the state of services from the sandboxes and the namespace of a network. The rules of the namespace are removed last: they
-    /// show to a restarted daemon that work is left.
+    /// show to a restarted daemon that work is left. A failure is reported in the status, and retried.
     async fn clear(&self, network: NetworkId) {
+        let Ok(record) = self.kernel.handle.record(NETWORKS, network).await else {
+            // The node stops.
+            return;
+        };
         let cleared = async {
             let Some(mut kernel) = self.open(network).await? else {
                 return Ok(());
             };
             if kernel.has_services().await?
-                && let Ok(Some(record)) = self.kernel.handle.record(NETWORKS, network).await
+                && let Some(record) = &record
             {
                 let mut routed = RoutedSandboxes::default();
                 self.adopt_sandboxes(network, &mut routed);
                 routed
-                    .apply(&Balancer::default(), &record, self.node, &self.store)
+                    .apply(&Balancer::default(), record, self.node, &self.store)
                     .await?;
             }
             kernel.clear().await
         };
-        if let Err(error) = cleared.await {
-            tracing::warn!(%network, %error, "cannot remove the rules of former services");
-        }
+        let Err(error) = cleared.await else {
+            self.leftovers.send_modify(|all| drop(all.remove(&network)));
+            return;
+        };
+        let name = record.map_or(network.to_string(), |record| record.name.to_string());
+        let text = format!(
+            "cannot remove the rules of former services of network {name}, retrying: {error}"
+        );
+        let fault = FaultCode::Balancer.problem(FaultSubject::Network(network), text);
+        self.leftovers.send_modify(|all| {
+            if all.insert(network, fault.clone()).as_ref() != Some(&fault) {
+                log_fault(&fault);
+            }
+        });
     }
 
     fn adopt_sandboxes(&self, network: NetworkId, routed: &mut RoutedSandboxes) {
@@ -411,6 +446,7 @@ impl Balancers {
         let (Some((kernel, record)), balancer) = (&mut state.kernel, &mut state.balancer) else {
             state.routed = RoutedSandboxes::default();
             shared.hidden.send_modify(BTreeMap::clear);
+            shared.diverted.send_modify(Vec::clear);
             return Ok(());
         };
         let layout = BalancerLayout {
@@ -435,10 +471,10 @@ impl Balancers {
             kernel.install(&layout, &balancer.entries()).await?;
         }
         if state.routed.is_due() {
-            state
-                .routed
-                .apply(balancer, record, self.node, &self.store)
-                .await?;
+            let routed = state.routed.apply(balancer, record, self.node, &self.store);
+            let outcome = routed.await;
+            shared.diverted.send_replace(state.routed.warnings());
+            outcome?;
         }
         Ok(())
     }

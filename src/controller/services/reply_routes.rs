@@ -8,10 +8,11 @@ use std::{
 };
 
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{EndpointId, Name, NetworkRecord, NodeId, PortProtocol, Subnet},
     services::Balancer,
 };
-use weft_dataplane::{OpenSandbox, ReplyRoutes, SandboxAttachment};
+use weft_dataplane::{DivertedReplies, OpenSandbox, ReplyRoutes, SandboxAttachment};
 
 use crate::context::local_store::LocalStore;
 
@@ -33,6 +34,14 @@ struct RoutedSandbox {
     path: Option<PathBuf>,
     /// The UDP ports for which it has routes. `None` if that is unknown.
     applied: Option<BTreeSet<u16>>,
+    /// Why these routes have no effect.
+    warning: Option<NodeFault>,
+}
+
+/// A backend of published ports.
+struct PublishedBackend<'a> {
+    name: &'a Name,
+    udp_ports: BTreeSet<u16>,
 }
 
 impl RoutedSandboxes {
@@ -72,6 +81,14 @@ impl RoutedSandboxes {
         self.is_due
     }
 
+    /// Returns the backends that could not answer clients at the last [`Self::apply`].
+    pub(super) fn warnings(&self) -> Vec<NodeFault> {
+        let sandboxes = self.sandboxes.values();
+        sandboxes
+            .filter_map(|sandbox| sandbox.warning.clone())
+            .collect()
+    }
+
     /// Gives the local backends of published ports their routes, and removes those of other sandboxes. Continues after an error.
     pub(super) async fn apply(
         &mut self,
@@ -84,16 +101,16 @@ impl RoutedSandboxes {
             .published()
             .map(|service| service.name.clone())
             .collect();
-        let desired = udp_ports(balancer, node);
+        let desired = published_backends(balancer, node);
         let keys = self.sandboxes.keys().chain(desired.keys());
         let mut is_pending = false;
         let mut outcome = Ok(());
         for key in keys.copied().collect::<BTreeSet<_>>() {
-            let Some(ports) = desired.get(&key) else {
-                self.remove_routes(key, network).await;
-                continue;
+            let changed = match desired.get(&key) {
+                Some(backend) => self.add_routes(key, backend, network, store).await,
+                None => self.remove_routes(key, network).await,
             };
-            match self.add_routes(key, ports, network, store).await {
+            match changed {
                 Ok(()) => {}
                 // The engine sets the interface up after it has added the address.
                 Err(error) if is_starting(&error) => is_pending = true,
@@ -129,10 +146,11 @@ impl RoutedSandboxes {
     async fn add_routes(
         &mut self,
         key: BackendAddress,
-        ports: &BTreeSet<u16>,
+        backend: &PublishedBackend<'_>,
         network: &NetworkRecord,
         store: &LocalStore,
     ) -> io::Result<()> {
+        let ports = &backend.udp_ports;
         let known = self.sandboxes.get(&key);
         if known.is_some_and(|known| known.applied.as_ref() == Some(ports)) {
             return Ok(());
@@ -144,19 +162,32 @@ impl RoutedSandboxes {
             .map(|stored| stored.path.into());
         let mut routed = RoutedSandbox::unknown(path);
         let outcome = routed.reconcile(address, Some(ports), network).await;
-        routed.applied = outcome.is_ok().then(|| ports.clone());
+        if let Ok(diverted) = outcome {
+            routed.applied = Some(ports.clone());
+            routed.warning = diverted.map(|diverted| warning(key, backend.name, diverted));
+        }
         self.sandboxes.insert(key, routed);
-        outcome
+        outcome.map(drop)
     }
 
-    /// A failure does not stop the services of the network, so it is only logged.
-    async fn remove_routes(&mut self, key: BackendAddress, network: &NetworkRecord) {
-        let (endpoint, address) = key;
-        if let Some(routed) = self.sandboxes.remove(&key)
-            && let Err(error) = routed.reconcile(address, None, network).await
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(network = %network.name, %endpoint, %error, "cannot remove the routing rules of a former backend: they stay until it stops");
+    /// After an error, the sandbox is kept for the next attempt.
+    async fn remove_routes(
+        &mut self,
+        key: BackendAddress,
+        network: &NetworkRecord,
+    ) -> io::Result<()> {
+        let Some(routed) = self.sandboxes.remove(&key) else {
+            return Ok(());
+        };
+        let (_, address) = key;
+        match routed.reconcile(address, None, network).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                self.sandboxes
+                    .insert(key, RoutedSandbox::unknown(routed.path));
+                Err(error)
+            }
+            // A sandbox that has ended has no rules.
+            Ok(_) | Err(_) => Ok(()),
         }
     }
 }
@@ -166,6 +197,7 @@ impl RoutedSandbox {
         Self {
             path: path.filter(|path| path.is_absolute()),
             applied: None,
+            warning: None,
         }
     }
 
@@ -174,10 +206,10 @@ impl RoutedSandbox {
         address: IpAddr,
         udp_ports: Option<&BTreeSet<u16>>,
         network: &NetworkRecord,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<DivertedReplies>> {
         match self.open(address, udp_ports, network)? {
             Some((sandbox, routes)) => routes.reconcile(sandbox).await,
-            None => Ok(()),
+            None => Ok(None),
         }
     }
 
@@ -206,23 +238,47 @@ impl RoutedSandbox {
     }
 }
 
-/// Returns the backends of published ports on a node, with their UDP ports.
-fn udp_ports(balancer: &Balancer, node: NodeId) -> BTreeMap<BackendAddress, BTreeSet<u16>> {
-    let mut backends = BTreeMap::<_, BTreeSet<u16>>::new();
+/// Returns the backends of published ports on a node.
+fn published_backends(
+    balancer: &Balancer,
+    node: NodeId,
+) -> BTreeMap<BackendAddress, PublishedBackend<'_>> {
+    let mut backends = BTreeMap::new();
     for service in balancer.published() {
         let mappings = service.spec.publish.iter();
         let udp = mappings.filter(|mapping| mapping.port.protocol == PortProtocol::Udp);
         let routed = balancer.routed(&service.name);
         for backend in routed.filter(|backend| backend.node == node) {
             for address in backend.record.addresses() {
-                let ports = backends.entry((backend.record.id, address.0.addr()));
-                ports
-                    .or_default()
-                    .extend(udp.clone().map(|mapping| mapping.target));
+                let entry = backends.entry((backend.record.id, address.0.addr()));
+                let published = entry.or_insert_with(|| PublishedBackend {
+                    name: &backend.record.name,
+                    udp_ports: BTreeSet::new(),
+                });
+                let targets = udp.clone().map(|mapping| mapping.target);
+                published.udp_ports.extend(targets);
             }
         }
     }
     backends
+}
+
+fn warning(
+    (endpoint, address): BackendAddress,
+    name: &Name,
+    diverted: DivertedReplies,
+) -> NodeFault {
+    let fault = |text| FaultCode::RepliesDiverted.warning(FaultSubject::Endpoint(endpoint), text);
+    match diverted.udp_port {
+        None => fault(format!(
+            "container {name} cannot answer the clients of published ports from {address}, because its own routing rules come first, as those of a VPN do"
+        ))
+        .with_remedy(": ", "exclude that source address from them, or give them a priority above 32702"),
+        Some(port) => fault(format!(
+            "container {name} may not answer the clients of published ports from {address} and UDP port {port}, because another routing rule or route comes first"
+        ))
+        .with_remedy(": ", "bind the server to that address, or use that target port in only one of its networks"),
+    }
 }
 
 /// Opens the namespace of a backend. An engine may create it after the join.

@@ -40,6 +40,8 @@ pub enum FaultCode {
     PortNotPublished,
     /// The kernel does not have the current services of a network.
     Balancer,
+    /// The routing rules of a backend keep its replies from the clients of published ports.
+    RepliesDiverted,
     /// A service has taken a name from containers.
     NameHidden,
     /// The labels of a container do not define a service.
@@ -154,6 +156,7 @@ impl FaultCode {
             | Self::HostMembership
             | Self::PortNotPublished
             | Self::Balancer
+            | Self::RepliesDiverted
             | Self::NameHidden
             | Self::InvalidLabels
             | Self::LabelsNotApplied => Check::Services,

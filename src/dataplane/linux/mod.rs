@@ -67,7 +67,7 @@ pub use namespace::inside as run_in_namespace;
 pub use ping::Pinger;
 pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
-pub use services::{BalancerLayout, KernelBalancer, ReplyRoutes, route_replies};
+pub use services::{BalancerLayout, DivertedReplies, KernelBalancer, ReplyRoutes, route_replies};
 pub use tunnel_guard::TunnelGuard;
 pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};

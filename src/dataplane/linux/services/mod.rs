@@ -16,7 +16,7 @@ use rtnetlink::LinkUnspec;
 use tokio::{sync::Notify, task::JoinSet};
 
 pub use self::{
-    reply_routes::{ReplyRoutes, route_replies},
+    reply_routes::{DivertedReplies, ReplyRoutes, route_replies},
     rules::BalancerLayout,
 };
 use self::{

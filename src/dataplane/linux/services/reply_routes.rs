@@ -4,12 +4,16 @@
 //! Each interface has a routing table of its own, which the source address selects. A UDP server without a bound address has none yet,
 //! so its port selects the table, too.
 
-use std::{collections::BTreeSet, io, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
 use ipnet::IpNet;
 use rtnetlink::packet_route::{
     IpProtocol, RouteNetlinkMessage,
-    route::RouteHeader,
+    route::{RouteAttribute, RouteHeader},
     rule::{RuleAttribute, RuleMessage, RulePortRange},
 };
 
@@ -18,9 +22,11 @@ use super::routes::{
 };
 use crate::{
     OpenSandbox,
-    core::model::Subnet,
+    core::model::{Prefix, Subnet},
     linux::{
-        address, namespace,
+        address,
+        inspect::route_index,
+        namespace,
         netlink::{
             Netlink, NetlinkChange,
             libc_errno::{ENOENT, ESRCH},
@@ -34,6 +40,12 @@ const EXCEPT_DEFAULT: u32 = 32_701;
 const FROM_PORT: u32 = 32_702;
 /// Tables up to this far from [`REPLY_TABLE`] belong to an interface.
 const LINKS_MAX: u32 = 1 << 24;
+/// Addresses for documentation (RFC 5737, RFC 3849), which stand for a client in route lookups. No packet is sent to them.
+const CLIENT_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+const CLIENT_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1);
+
+/// The addresses of a sandbox, each with the index of its interface.
+type LinkAddresses = BTreeSet<(u32, Prefix)>;
 
 /// The desired routes for one address of a sandbox.
 #[derive(Clone, Copy)]
@@ -44,6 +56,14 @@ pub struct ReplyRoutes<'a> {
     pub subnet: &'a Subnet,
     /// The UDP ports of its published services. `None` if it is no backend of any.
     pub udp_ports: Option<&'a BTreeSet<u16>>,
+}
+
+/// Replies that do not reach the gateway although a sandbox has its routes, because another rule comes first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct DivertedReplies {
+    /// Only those of a UDP server without a bound address, from this port. `None`: all.
+    pub udp_port: Option<u16>,
 }
 
 /// A rule of Weft in a sandbox, for one address family.
@@ -78,45 +98,71 @@ pub async fn route_replies(
         subnet,
         udp_ports: Some(udp_ports),
     };
-    routes.reconcile(sandbox).await
+    routes.reconcile(sandbox).await.map(drop)
 }
 
 impl ReplyRoutes<'_> {
-    /// Adds what the sandbox lacks, and removes what it should not have. For a backend, fails with `NotFound` until it has the address.
-    pub async fn reconcile(self, sandbox: OpenSandbox) -> io::Result<()> {
+    /// Adds what the sandbox lacks, removes what it should not have, and checks the effect. For a backend, fails with `NotFound` until it
+    /// has the address.
+    pub async fn reconcile(self, sandbox: OpenSandbox) -> io::Result<Option<DivertedReplies>> {
         let inside = namespace::inside(sandbox.file, Netlink::open).await?;
-        let executed = inside.execute_all(self.changes(&inside).await?).await;
-        executed.map_err(|(_number, error)| error)
+        let addresses = address::list(&inside).await.map_err(io::Error::other)?;
+        let changes = self.changes(&inside, &addresses).await?;
+        let executed = inside.execute_all(changes).await;
+        executed.map_err(|(_number, error)| error)?;
+        Ok(self.find_diverted(&inside, &addresses).await)
     }
 
-    /// Returns the number of routes and rules that differ.
+    /// Returns the number of routes and rules that differ, or 1 if they have no effect.
     pub async fn count_differences(self, sandbox: OpenSandbox) -> io::Result<usize> {
         let inside = namespace::inside(sandbox.file, Netlink::open).await?;
-        Ok(self.changes(&inside).await?.len())
+        let addresses = address::list(&inside).await.map_err(io::Error::other)?;
+        let count = self.changes(&inside, &addresses).await?.len();
+        let diverted = self.find_diverted(&inside, &addresses).await;
+        Ok(count.max(diverted.is_some().into()))
     }
 
-    async fn changes(self, inside: &Netlink) -> io::Result<Vec<NetlinkChange>> {
-        let listed = address::list(inside).await.map_err(io::Error::other)?;
-        let mut other_links = BTreeSet::new();
-        let mut link = None;
-        for (index, prefix) in listed {
-            other_links.insert(index);
-            if prefix.0.addr() == self.address {
-                link = Some(index);
+    async fn find_diverted(
+        self,
+        inside: &Netlink,
+        addresses: &LinkAddresses,
+    ) -> Option<DivertedReplies> {
+        let ports = self.udp_ports?;
+        let link = link_with(self.address, addresses)?;
+        let client = match self.address {
+            IpAddr::V4(_) => CLIENT_V4.into(),
+            IpAddr::V6(_) => CLIENT_V6.into(),
+        };
+        if route_index(inside, client, Some(self.address), &[]).await != Some(link) {
+            return Some(DivertedReplies { udp_port: None });
+        }
+        for &port in ports {
+            let udp = RouteAttribute::IpProto(IpProtocol::Udp.into());
+            let conditions = [udp, RouteAttribute::Sport(port)];
+            if route_index(inside, client, None, &conditions).await != Some(link) {
+                let udp_port = Some(port);
+                return Some(DivertedReplies { udp_port });
             }
         }
+        None
+    }
+
+    async fn changes(
+        self,
+        inside: &Netlink,
+        addresses: &LinkAddresses,
+    ) -> io::Result<Vec<NetlinkChange>> {
+        let link = link_with(self.address, addresses);
         let mut changes = match link {
-            Some(link) => {
-                other_links.remove(&link);
-                self.route_changes(inside, link).await?
-            }
+            Some(link) => self.route_changes(inside, link).await?,
             None if self.udp_ports.is_some() => return Err(io::ErrorKind::NotFound.into()),
             // The kernel has removed the routes with the interface.
             None => Vec::new(),
         };
         let listed = list_rules(inside, self.address).await?;
-        let actual = listed.iter().filter_map(ReplyRule::read).collect();
-        let desired = self.desired_rules(link, &actual, &other_links);
+        let read = |message| ReplyRule::read(message, self.address);
+        let actual = listed.iter().filter_map(read).collect();
+        let desired = self.desired_rules(link, &actual, addresses);
         for missing in desired.difference(&actual) {
             changes.push(add_rule(missing.message(self.address)));
         }
@@ -127,13 +173,21 @@ impl ReplyRoutes<'_> {
         Ok(changes)
     }
 
-    /// The rules of other interfaces stay as they are, while these exist.
+    /// The rules of other interfaces stay as they are, while these have the address of their rule.
     fn desired_rules(
         self,
         link: Option<u32>,
         actual: &BTreeSet<ReplyRule>,
-        other_links: &BTreeSet<u32>,
+        addresses: &LinkAddresses,
     ) -> BTreeSet<ReplyRule> {
+        let mut other_links = BTreeSet::new();
+        for &(link, prefix) in addresses {
+            let address = prefix.0.addr();
+            if address != self.address && actual.contains(&ReplyRule::FromAddress { address, link })
+            {
+                other_links.insert(link);
+            }
+        }
         let mut desired = actual.clone();
         desired.retain(|rule| match rule {
             ReplyRule::FromAddress { link, .. } | ReplyRule::FromPort { link, .. } => {
@@ -175,7 +229,7 @@ impl ReplyRoutes<'_> {
 
 impl ReplyRule {
     /// Returns `None` for the rule of another program.
-    fn read(message: &RuleMessage) -> Option<Self> {
+    fn read(message: &RuleMessage, family: IpAddr) -> Option<Self> {
         let [mut priority, mut link] = [None; 2];
         let mut address = None;
         let mut port = None;
@@ -192,21 +246,21 @@ impl ReplyRule {
                 port = Some(range.start);
             }
         }
-        let skips_default = message
-            .attributes
-            .contains(&RuleAttribute::SuppressPrefixLen(0));
-        match priority? {
-            FROM_ADDRESS => Some(Self::FromAddress {
+        let rule = match priority? {
+            FROM_ADDRESS => Self::FromAddress {
                 address: address?,
                 link: link?,
-            }),
-            EXCEPT_DEFAULT if skips_default => Some(Self::ExceptDefault { port: port? }),
-            FROM_PORT => Some(Self::FromPort {
+            },
+            EXCEPT_DEFAULT => Self::ExceptDefault { port: port? },
+            FROM_PORT => Self::FromPort {
                 port: port?,
                 link: link?,
-            }),
-            _ => None,
-        }
+            },
+            _ => return None,
+        };
+        let expected = rule.message(family).attributes;
+        let is_listed = |attribute| message.attributes.contains(attribute);
+        expected.iter().all(is_listed).then_some(rule)
     }
 
     /// `family` is any address of the rule's family.
@@ -241,4 +295,10 @@ impl ReplyRule {
             }
         }
     }
+}
+
+fn link_with(address: IpAddr, addresses: &LinkAddresses) -> Option<u32> {
+    let mut listed = addresses.iter();
+    let found = listed.find(|(_, prefix)| prefix.0.addr() == address);
+    found.map(|(link, _)| *link)
 }
