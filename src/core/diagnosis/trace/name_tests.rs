@@ -30,17 +30,23 @@ fn trace_accepts_each_form_of_a_name_that_dns_answers() {
     for (destination, is_service) in [
         ("db.app.weft.internal", true),
         ("DB.Weft.Internal", true),
+        ("db.", true),
         ("tasks.db", false),
         ("Tasks.db.app.weft.internal", false),
     ] {
-        let plans = directory.plan("client", destination, None).unwrap();
+        let plans = directory
+            .plan("client.app.weft.internal.", destination, None)
+            .unwrap();
 
         let [plan] = &plans.unwrap()[..] else {
             panic!("{destination} has several targets");
         };
         let probe = plan.outgoing.probe.as_ref().unwrap();
         assert_eq!(plan.target.record.id, EndpointId(1));
-        assert_eq!(probe.name.as_deref(), Some(destination));
+        assert_eq!(
+            probe.name.as_deref(),
+            Some(destination.trim_end_matches('.'))
+        );
         assert_eq!(probe.service.is_some(), is_service);
     }
 }

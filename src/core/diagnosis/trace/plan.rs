@@ -171,6 +171,9 @@ impl Directory {
         text: &str,
     ) -> Result<Vec<&KnownContainer>, SourceError> {
         let wanted = ContainerName::read(text);
+        let exists =
+            |wanted: &ContainerName<'_>| !self.matching(index, wanted, |_| true).is_empty();
+        let wanted = wanted.readings().find(exists).unwrap_or(wanted);
         let mut found = self.matching(index, &wanted, |_| true);
         if found.iter().any(|it| it.node == self.node) {
             found.retain(|it| it.node == self.node);
@@ -482,10 +485,15 @@ impl<'a> ContainerName<'a> {
     }
 
     fn readings(self) -> impl Iterator<Item = Self> {
-        readings(self.query).map(move |reading| Self {
+        let query = self.query.strip_suffix('.').unwrap_or(self.query);
+        let of_dns = readings(query).map(move |reading| Self {
+            query,
             name: reading.name,
             wants_all: reading.wants_all,
             ..self
-        })
+        });
+        // The name of a container may end with a dot.
+        let with_dot = (query != self.query).then_some(self);
+        with_dot.into_iter().chain(of_dns)
     }
 }
