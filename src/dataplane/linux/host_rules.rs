@@ -92,8 +92,7 @@ impl HostRules {
         links: BTreeMap<String, HostLink>,
         changed: &Arc<Notify>,
     ) -> io::Result<()> {
-        let indexes = links.keys().map(|name| if_nametoindex(name.as_str()).ok());
-        let indexes: Vec<Option<u32>> = indexes.collect();
+        let indexes = indexes_of(&links);
         let before = self.installed.take();
         if links == self.links && before.as_ref().is_some_and(|it| it.indexes == indexes) {
             self.installed = before;
@@ -131,6 +130,9 @@ impl HostRules {
     pub async fn count(&self) -> io::Result<(usize, usize)> {
         let installed = self.installed.as_ref();
         let installed = installed.ok_or_else(|| io::Error::other("they are not installed"))?;
+        if installed.indexes != indexes_of(&self.links) {
+            return Err(io::Error::other("they are those of a former interface"));
+        }
         let mut actual = 0;
         for table in installed.tables.iter() {
             actual += table.rule_count().await?;
@@ -213,6 +215,13 @@ pub(super) async fn clear() -> io::Result<()> {
     let deleted = delete(&tables).await;
     namespace::close_in_background(tables);
     deleted
+}
+
+fn indexes_of(links: &BTreeMap<String, HostLink>) -> Vec<Option<u32>> {
+    let names = links.keys();
+    names
+        .map(|name| if_nametoindex(name.as_str()).ok())
+        .collect()
 }
 
 fn tables() -> [Table; 3] {
