@@ -8,7 +8,8 @@ use cluster_tests::cluster::{Cluster, Namespace, Node, Observation, Underlay, in
 use super::{
     WEFT, join,
     servers::{
-        Backend, addresses, ask, create_network, flow, serve, until_reported, until_served_by, weft,
+        Backend, addresses, ask, connect, create_network, flow, serve, until_reported,
+        until_served_by, weft,
     },
     services::until_as_desired,
 };
@@ -94,13 +95,19 @@ async fn interface_of_the_host_is_compared_and_restored() -> anyhow::Result<()> 
     ] {
         until_as_desired(&cluster).await?;
         inside(&host.path(), &["sh", "-c", change])?;
+        until("the host has its interface", async || {
+            Ok(Observation::Satisfied(
+                host.ip(&["link", "show", "weft-app"])?,
+            ))
+        })
+        .await?;
         until_as_desired(&cluster).await?;
 
         for address in &backend.addresses {
             let route = host.ip(&["route", "get", &address.to_string()]);
             ensure!(route.context(change)?.contains("weft-app"), "{change}");
         }
-        until_served_by(underlay.host(1), (underlay.address(0), 8080), &["backend"]).await?;
+        connect(underlay.host(1), (underlay.address(0), 8080)).context(change)?;
     }
     cluster.end().await
 }
@@ -111,12 +118,14 @@ async fn rules_that_divert_the_replies_of_a_backend_are_reported() -> anyhow::Re
     let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
     create_network(&cluster, "--ipv6").await?;
     let node = &cluster[0];
-    weft(node, "service create app web --publish 8080:80/udp").await?;
+    // No server has port 70, so its replies cannot be diverted.
+    weft(node, "service create app web -p 8070:70/udp -p 8080:80/udp").await?;
     let backend = Backend::start(node, "backend").await?;
     let sandbox = backend.sandbox.path();
     let run = |line: &str| inside(&sandbox, &["sh", "-ec", line]);
     run("ip rule add priority 32701 ipproto tcp sport 443 table main suppress_prefixlength 0")?;
-    until_rules(&backend.sandbox, 1 + 6).await?;
+    run("ip route add blackhole 203.0.113.0/24")?;
+    until_rules(&backend.sandbox, 1 + 10).await?;
     until_as_desired(&cluster).await?;
 
     for (family, address) in ["-4", "-6"].into_iter().zip(&backend.addresses) {
@@ -139,7 +148,11 @@ async fn rules_that_divert_the_replies_of_a_backend_are_reported() -> anyhow::Re
         &format!("endpoint create second web --join --netns {netns}"),
     )
     .await?;
-    weft(node, "service create second web --publish 8081:80/udp").await?;
+    weft(
+        node,
+        "service create second web -p 8071:70/udp -p 8081:80/udp",
+    )
+    .await?;
     until_reported(node, "and UDP port 80, because another routing rule").await?;
 
     weft(node, "service rm app web").await?;

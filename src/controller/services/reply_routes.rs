@@ -275,7 +275,7 @@ fn warning(
         ))
         .with_remedy(": ", "exclude that source address from them, or give them a priority above 32702"),
         Some(port) => fault(format!(
-            "container {name} may not answer the clients of published ports from {address} and UDP port {port}, because another routing rule or route comes first"
+            "container {name} cannot answer the clients of published ports from {address} and UDP port {port}, because another routing rule or route comes first"
         ))
         .with_remedy(": ", "bind the server to that address, or use that target port in only one of its networks"),
     }

@@ -42,7 +42,7 @@ const NET: &str = "/proc/thread-self/net";
 /// A connection to one network namespace.
 pub struct Inspector {
     namespace: File,
-    netlink: Netlink,
+    pub(super) netlink: Netlink,
 }
 
 impl Inspector {
@@ -89,7 +89,7 @@ impl Inspector {
 
     /// Returns the interface of the route to an address.
     pub async fn route(&self, to: IpAddr, from: Option<IpAddr>) -> Option<String> {
-        let index = route_index(&self.netlink, to, from, &[]).await?;
+        let index = self.route_index(to, from, &[]).await?;
         Some(self.link(index).await?.name)
     }
 
@@ -198,34 +198,34 @@ impl Inspector {
     async fn link(&self, index: u32) -> Option<KernelLink> {
         link::find_index(&self.netlink, index).await.ok()?
     }
-}
 
-/// Asks the kernel for the interface through which a packet would leave. Returns `None` if it has no route.
-pub(super) async fn route_index(
-    netlink: &Netlink,
-    to: IpAddr,
-    from: Option<IpAddr>,
-    conditions: &[RouteAttribute],
-) -> Option<u32> {
-    let length = IpNet::from(to).prefix_len();
-    let mut asked = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(to, length)
-        .ok()?;
-    if let Some(from) = from {
-        asked = asked.source_prefix(from, length).ok()?;
-    }
-    let mut asked = asked.build();
-    asked.attributes.extend_from_slice(conditions);
-    let found = netlink.get(RouteNetlinkMessage::GetRoute(asked)).await;
-    let Ok(RouteNetlinkMessage::NewRoute(route)) = found else {
-        return None;
-    };
-    route.attributes.iter().find_map(|attribute| {
-        if let RouteAttribute::Oif(index) = attribute {
-            return Some(*index);
+    /// Asks the kernel for the interface through which a packet would leave. Returns `None` if it has no route.
+    pub(super) async fn route_index(
+        &self,
+        to: IpAddr,
+        from: Option<IpAddr>,
+        conditions: &[RouteAttribute],
+    ) -> Option<u32> {
+        let length = IpNet::from(to).prefix_len();
+        let mut asked = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(to, length)
+            .ok()?;
+        if let Some(from) = from {
+            asked = asked.source_prefix(from, length).ok()?;
         }
-        None
-    })
+        let mut asked = asked.build();
+        asked.attributes.extend_from_slice(conditions);
+        let found = self.netlink.get(RouteNetlinkMessage::GetRoute(asked)).await;
+        let Ok(RouteNetlinkMessage::NewRoute(route)) = found else {
+            return None;
+        };
+        route.attributes.iter().find_map(|attribute| {
+            if let RouteAttribute::Oif(index) = attribute {
+                return Some(*index);
+            }
+            None
+        })
+    }
 }
 
 /// Returns `None` unless the kernel has refused an entry: permanent entries are counted, but not limited.

@@ -22,11 +22,10 @@ use super::routes::{
 };
 use crate::{
     OpenSandbox,
-    core::model::{Prefix, Subnet},
+    core::model::{PortProtocol, Prefix, Subnet},
     linux::{
         address,
-        inspect::route_index,
-        namespace,
+        inspect::Inspector,
         netlink::{
             Netlink, NetlinkChange,
             libc_errno::{ENOENT, ESRCH},
@@ -40,9 +39,9 @@ const EXCEPT_DEFAULT: u32 = 32_701;
 const FROM_PORT: u32 = 32_702;
 /// Tables up to this far from [`REPLY_TABLE`] belong to an interface.
 const LINKS_MAX: u32 = 1 << 24;
-/// Addresses for documentation (RFC 5737, RFC 3849), which stand for a client in route lookups. No packet is sent to them.
-const CLIENT_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
-const CLIENT_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1);
+/// Stand for a client in route lookups, which send no packet. They are public, because some hosts block the reserved ranges.
+const CLIENT_V4: Ipv4Addr = Ipv4Addr::new(11, 0, 0, 1);
+const CLIENT_V6: Ipv6Addr = Ipv6Addr::new(0x2600, 0, 0, 0, 0, 0, 0, 1);
 
 /// The addresses of a sandbox, each with the index of its interface.
 type LinkAddresses = BTreeSet<(u32, Prefix)>;
@@ -105,46 +104,59 @@ impl ReplyRoutes<'_> {
     /// Adds what the sandbox lacks, removes what it should not have, and checks the effect. For a backend, fails with `NotFound` until it
     /// has the address.
     pub async fn reconcile(self, sandbox: OpenSandbox) -> io::Result<Option<DivertedReplies>> {
-        let inside = namespace::inside(sandbox.file, Netlink::open).await?;
-        let addresses = address::list(&inside).await.map_err(io::Error::other)?;
-        let changes = self.changes(&inside, &addresses).await?;
+        let inspector = Inspector::open(Some(sandbox)).await?;
+        let inside = &inspector.netlink;
+        let addresses = address::list(inside).await.map_err(io::Error::other)?;
+        let changes = self.changes(inside, &addresses).await?;
         let executed = inside.execute_all(changes).await;
         executed.map_err(|(_number, error)| error)?;
-        Ok(self.find_diverted(&inside, &addresses).await)
+        self.find_diverted(&inspector, &addresses).await
     }
 
     /// Returns the number of routes and rules that differ, or 1 if they have no effect.
     pub async fn count_differences(self, sandbox: OpenSandbox) -> io::Result<usize> {
-        let inside = namespace::inside(sandbox.file, Netlink::open).await?;
-        let addresses = address::list(&inside).await.map_err(io::Error::other)?;
-        let count = self.changes(&inside, &addresses).await?.len();
-        let diverted = self.find_diverted(&inside, &addresses).await;
+        let inspector = Inspector::open(Some(sandbox)).await?;
+        let inside = &inspector.netlink;
+        let addresses = address::list(inside).await.map_err(io::Error::other)?;
+        let count = self.changes(inside, &addresses).await?.len();
+        let diverted = self.find_diverted(&inspector, &addresses).await?;
         Ok(count.max(diverted.is_some().into()))
     }
 
     async fn find_diverted(
         self,
-        inside: &Netlink,
+        inside: &Inspector,
         addresses: &LinkAddresses,
-    ) -> Option<DivertedReplies> {
-        let ports = self.udp_ports?;
-        let link = link_with(self.address, addresses)?;
+    ) -> io::Result<Option<DivertedReplies>> {
+        let Some((ports, link)) = self.udp_ports.zip(link_with(self.address, addresses)) else {
+            return Ok(None);
+        };
         let client = match self.address {
             IpAddr::V4(_) => CLIENT_V4.into(),
             IpAddr::V6(_) => CLIENT_V6.into(),
         };
-        if route_index(inside, client, Some(self.address), &[]).await != Some(link) {
-            return Some(DivertedReplies { udp_port: None });
+        if inside.route_index(client, Some(self.address), &[]).await != Some(link) {
+            return Ok(Some(DivertedReplies { udp_port: None }));
         }
         for &port in ports {
             let udp = RouteAttribute::IpProto(IpProtocol::Udp.into());
             let conditions = [udp, RouteAttribute::Sport(port)];
-            if route_index(inside, client, None, &conditions).await != Some(link) {
+            if inside.route_index(client, None, &conditions).await != Some(link)
+                && self.has_unbound_server(inside, port).await?
+            {
                 let udp_port = Some(port);
-                return Some(DivertedReplies { udp_port });
+                return Ok(Some(DivertedReplies { udp_port }));
             }
         }
-        None
+        Ok(None)
+    }
+
+    async fn has_unbound_server(self, inside: &Inspector, port: u16) -> io::Result<bool> {
+        let mut servers = inside.listening(PortProtocol::Udp).await?.into_iter();
+        Ok(servers.any(|server| {
+            let has_family = server.is_ipv6() || self.address.is_ipv4();
+            server.port() == port && server.ip().is_unspecified() && has_family
+        }))
     }
 
     async fn changes(
