@@ -4,6 +4,7 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -275,6 +276,8 @@ async fn roll_back(
     nodes: &[usize],
     copies: &[PathBuf],
 ) -> anyhow::Result<()> {
+    // After a rollback, only the clock in seconds gives a start a new number. That of the last start may be one second ahead.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     for at in nodes {
         cluster[*at].kill().await?;
     }
