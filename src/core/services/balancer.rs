@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     model::{
-        EndpointId, EndpointRecord, Family, Key, Mac, Name, NodeId, PortMapping, ReadinessRecord,
-        ServiceRecord, TableName, Value,
+        EndpointId, EndpointRecord, Family, Key, Mac, Name, NodeId, PortMapping, PortProtocol,
+        ReadinessRecord, ServiceRecord, ServiceSpec, TableName, Value,
     },
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, TableKey},
 };
@@ -53,7 +53,7 @@ pub struct BalancerChange {
     pub removed: BTreeSet<BalancerEntry>,
     /// The entries to add.
     pub added: BTreeSet<BalancerEntry>,
-    /// UDP flows to these addresses must be balanced again: former backends, services that had none, and both after a change of ports.
+    /// UDP flows to these addresses must be balanced again: former backends, services that had none, and both after a change of UDP ports.
     pub outdated: BTreeSet<IpAddr>,
 }
 
@@ -403,8 +403,7 @@ impl BalancerChange {
     fn add_outdated(&mut self, before: Option<&AppliedService>, after: Option<&AppliedService>) {
         let none = BTreeSet::new();
         let has_other_ports = before.zip(after).is_some_and(|(before, after)| {
-            let [old, new] = [&before.record.spec, &after.record.spec];
-            old.ports != new.ports || old.publish != new.publish
+            differ_in_udp_ports(&before.record.spec, &after.record.spec)
         });
         for old in before.iter().flat_map(|it| &it.slots) {
             if has_other_ports {
@@ -418,6 +417,14 @@ impl BalancerChange {
             }
         }
     }
+}
+
+fn differ_in_udp_ports(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let ports = old.ports.symmetric_difference(&new.ports);
+    let mut changed = ports.chain(old.publish.symmetric_difference(&new.publish));
+    // Without a list, a service has all ports.
+    old.ports.is_empty() != new.ports.is_empty()
+        || changed.any(|mapping| mapping.port.protocol == PortProtocol::Udp)
 }
 
 /// Returns a name as services have it; `None` if no service can have it.

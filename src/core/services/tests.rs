@@ -56,16 +56,20 @@ fn drained_backend_loses_its_slots_and_flows_but_keeps_its_connections() {
 }
 
 #[test]
-fn change_of_ports_moves_all_flows_of_the_service() {
+fn only_a_change_of_udp_ports_moves_the_flows_of_a_service() {
     let mut balancer = balancer(0..2);
     balancer.take_change();
     let mut record = balancer.services()[&name("web")].clone();
-    record.spec.ports.insert("53:5353/udp".parse().unwrap());
+    let all = BTreeSet::from([address(0), address(1), SERVICE]);
+    let none = BTreeSet::new();
 
-    balancer.handle_service(name("web"), Some(record));
-    let change = balancer.take_change();
+    // The first port closes all others.
+    for (added, outdated) in [("80", &all), ("443", &none), ("53:5353/udp", &all)] {
+        record.spec.ports.insert(added.parse().unwrap());
+        balancer.handle_service(name("web"), Some(record.clone()));
 
-    assert_eq!(change.outdated, [address(0), address(1), SERVICE].into());
+        assert_eq!(balancer.take_change().outdated, *outdated, "{added}");
+    }
 }
 
 #[test]
