@@ -6,7 +6,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::{Mutex, Notify, watch},
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{MissedTickBehavior, interval, sleep, timeout},
 };
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
@@ -212,11 +212,13 @@ impl Balancers {
         let mut services = self.kernel.handle.watch_table(SERVICES);
         let mut tasks = BTreeMap::new();
         let mut is_first = true;
+        let mut retries = interval(RETRY_MAX);
+        retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let leftovers: Vec<_> = self.leftovers.borrow().keys().copied().collect();
             let event = tokio::select! {
                 event = services.next() => event?,
-                () = sleep(RETRY_MAX), if !leftovers.is_empty() => {
+                _ = retries.tick(), if !leftovers.is_empty() => {
                     for network in leftovers {
                         self.clear(network).await;
                     }
