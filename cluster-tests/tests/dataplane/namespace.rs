@@ -44,10 +44,10 @@ async fn udp_flows_leave_a_backend_that_was_drained_while_the_daemon_was_away() 
 #[ignore = "needs root and ip"]
 async fn udp_flows_follow_the_target_port_of_a_replaced_service() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
-    create_network(&cluster, "--subnet 10.7.0.0/24").await?;
+    create_network(&cluster, "--subnet 10.7.0.0/24 --subnet fd00:7::/64").await?;
     let create = |target| {
         let ports = format!("--port 53:{target}/udp --publish 8080:{target}/udp");
-        format!("service create app web --address 10.7.0.200 {ports}")
+        format!("service create app web --address 10.7.0.200 --address fd00:7::200 {ports}")
     };
     weft(&cluster[0], &create(80)).await?;
     weft(&cluster[0], "service create app other").await?;
@@ -57,7 +57,8 @@ async fn udp_flows_follow_the_target_port_of_a_replaced_service() -> anyhow::Res
     let underlay = cluster.underlay()?;
     let flows = [
         flow(underlay.host(2), (underlay.address(1), 8080))?,
-        flow(&client.sandbox, ([10, 7, 0, 200].into(), 53))?,
+        flow(&client.sandbox, ("10.7.0.200".parse()?, 53))?,
+        flow(&client.sandbox, ("fd00:7::200".parse()?, 53))?,
     ];
     until_answered_by(&flows, "80").await?;
 
