@@ -94,6 +94,7 @@ async fn lookup_name(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 async fn getent(name: &str, port: u16) -> Option<Vec<SocketAddr>> {
     let mut command = Command::new("getent");
     command.args(["ahosts", name]).stdin(Stdio::null());
+    command.env_remove("NOTIFY_SOCKET");
     let output = command.kill_on_drop(true).output().await.ok()?;
     let has_answered = matches!(output.status.code(), Some(0 | GETENT_NOT_FOUND));
     has_answered.then(|| {

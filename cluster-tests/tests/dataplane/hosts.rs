@@ -23,7 +23,7 @@ use super::{
     },
 };
 
-/// Starts D-Bus and systemd-resolved with their own `/run`, then runs its arguments.
+/// Starts D-Bus and systemd-resolved with their own `/run` and with DNS over TLS, then runs its arguments.
 const WITH_RESOLVED: &str = r#"
 mkdir -p /run/dbus /run/systemd; mount -t tmpfs tmpfs /run/dbus; mount -t tmpfs tmpfs /run/systemd
 for file in passwd:990:990::/:/bin/false group:990:; do
@@ -32,9 +32,12 @@ for file in passwd:990:990::/:/bin/false group:990:; do
 done
 echo '<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen><policy context="default">
     <allow user="*"/><allow own="*"/><allow send_destination="*"/><allow receive_sender="*"/></policy></busconfig>' >/run/dbus/conf
+mkdir /run/systemd/resolved.conf.d; printf '[Resolve]\nDNSOverTLS=yes\n' >/run/systemd/resolved.conf.d/tls.conf
 dbus-daemon --config-file /run/dbus/conf --fork --nopidfile
 systemd-resolved >/run/dbus/log 2>&1 &
-for _ in $(seq 200); do resolvectl dns >/dev/null 2>&1 && exec "$@"; sleep .1; done
+# With that variable, resolvectl would report its status as that of the daemon.
+printf '#!/bin/sh\n[ -z "$NOTIFY_SOCKET" ] && exec %s "$@"' "$(command -v resolvectl)" >/run/dbus/resolvectl; chmod +x /run/dbus/resolvectl
+for _ in $(seq 200); do resolvectl dns >/dev/null 2>&1 && NOTIFY_SOCKET=/run/dbus/notify PATH=/run/dbus:$PATH exec "$@"; sleep .1; done
 cat /run/dbus/log; exit 1"#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -121,6 +121,7 @@ async fn output_of(inside: Option<&Inspector>, line: &str) -> io::Result<String>
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".to_owned());
     command
         .args(words)
+        .env_remove("NOTIFY_SOCKET")
         .env("PATH", format!("{path}:/usr/sbin:/sbin"));
     command
         .stdin(Stdio::null())

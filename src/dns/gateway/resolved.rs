@@ -26,9 +26,12 @@ pub async fn configure(interface: &str, network: &Name, server: IpAddr) -> io::R
     if !is_running().await {
         return Ok(false);
     }
-    // With a routing domain, the interface gets no other queries. So it comes first.
+    // With a routing domain, the interface gets no other queries. So it comes first. The interface would inherit TLS and DNSSEC from the
+    // host's settings, and the server has neither.
     let settings = [
         ("domain", format!("~{}", domain(network))),
+        ("dnsovertls", "no".to_owned()),
+        ("dnssec", "no".to_owned()),
         ("dns", server.to_string()),
     ];
     for (setting, value) in settings {
@@ -54,6 +57,7 @@ async fn resolvectl(arguments: &[&str]) -> io::Result<String> {
     let mut command = Command::new("resolvectl");
     command
         .args(arguments)
+        .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .kill_on_drop(true);
     let Output {
