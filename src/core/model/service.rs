@@ -102,7 +102,7 @@ pub enum PortError {
     Port(String),
     /// The same for a mapping.
     #[error(
-        "{0:?} is not a port mapping: use numbers from 1 to 65535, as in 80, 8080:80 or 53:5353/udp"
+        "{0:?} is not a port mapping: use numbers from 1 to 65535, as in 80, 8080:80, 53:5353/udp or 7000-7009:8000-8009"
     )]
     Mapping(String),
     /// A port has two targets.

@@ -7,8 +7,9 @@ use std::{
 
 use super::{
     SlotRange,
+    choice::{BackendChoice, BackendDistance, NodeLocality},
     claims::ServiceClaim,
-    hosts::is_host,
+    hosts::{is_host, ports_name},
     names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint},
     slots,
 };
@@ -23,7 +24,7 @@ use crate::{
 /// An entry of a set or map in the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum BalancerEntry {
-    /// The address of a service. A connection that no other entry translates is refused.
+    /// The address of a service, or of this host while it only publishes ports. A connection that no other entry translates is refused.
     Service(IpAddr),
     /// This service accepts all ports.
     AllPorts(IpAddr),
@@ -76,6 +77,7 @@ pub struct Balancer {
     published: BTreeSet<Name>,
     endpoints: EndpointNameIndex,
     hosts: BTreeMap<NodeId, EndpointRecord>,
+    locality: NodeLocality,
     /// The services that may differ from `applied`.
     changed: BTreeSet<Name>,
     have_hosts_changed: bool,
@@ -158,6 +160,16 @@ impl Balancer {
         }
     }
 
+    /// Sets the place of the node whose entries are computed.
+    #[doc(hidden)]
+    pub fn set_locality(&mut self, locality: &NodeLocality) {
+        if self.locality != *locality {
+            self.locality = locality.clone();
+            self.have_hosts_changed = true;
+            self.changed.extend(self.services.keys().cloned());
+        }
+    }
+
     /// Removes all endpoints, before their entries are listed again.
     pub fn clear_endpoints(&mut self) {
         self.endpoints = EndpointNameIndex::default();
@@ -195,6 +207,38 @@ impl Balancer {
         chosen.into_iter().filter_map(Backend::of)
     }
 
+    /// Returns the ready backends of a service in the order in which this node uses them.
+    #[doc(hidden)]
+    pub fn choice(&self, record: &ServiceRecord) -> BackendChoice {
+        let backends = self.endpoints.backends(record);
+        let claims = backends.iter().filter_map(|backend| backend.claim);
+        let claims = claims.filter(|claim| *claim.service() == record.name);
+        let preference = claims.map(ServiceClaim::preference).min();
+        let mut groups: BTreeMap<BackendDistance, Vec<Vec<IpAddr>>> = BTreeMap::new();
+        let mut own_targets = Vec::new();
+        for backend in backends.iter().filter(|backend| backend.is_ready()) {
+            // During an update that changes a target, the service has the former one until its last container has ended.
+            let claim = backend
+                .claim
+                .filter(|claim| record.spec.from_labels && *claim.service() == record.name);
+            let own = claim
+                .into_iter()
+                .flat_map(|claim| claim.spec().publish.difference(&record.spec.publish));
+            let own = own.filter(|mapping| mapping.port.protocol == PortProtocol::Tcp);
+            own_targets
+                .extend(own.filter_map(|mapping| Some((backend.addresses().next()?, *mapping))));
+            let distance = backend.node.map(|node| self.locality.distance(node));
+            let distance = distance.unwrap_or_default();
+            let group = groups.entry(distance.max(preference.unwrap_or_default()));
+            group.or_default().push(backend.addresses().collect());
+        }
+        BackendChoice {
+            groups: groups.into_values().collect(),
+            is_sticky: record.spec.sticky,
+            own_targets,
+        }
+    }
+
     /// Returns all endpoints with the name of a service. Their replies are routed, because a node of release 0.3.0 selects any of them.
     pub fn routed(&self, service: &Name) -> impl Iterator<Item = Backend<'_>> {
         self.named(service).into_iter().filter_map(Backend::of)
@@ -230,12 +274,7 @@ impl Balancer {
             self.applied.extend(after.map(|after| (name, after)));
         }
         if std::mem::take(&mut self.have_hosts_changed) {
-            let hosts = self.hosts.values().filter(|_| self.has_published_ports());
-            let hosts = hosts.flat_map(|host| {
-                let addresses = host.addresses();
-                addresses.map(|it| BalancerEntry::Host(it.0.addr(), host.mac))
-            });
-            let hosts = hosts.collect();
+            let hosts = self.host_entries();
             change.add_difference(&self.applied_hosts, &hosts);
             self.applied_hosts = hosts;
         }
@@ -250,6 +289,19 @@ impl Balancer {
             .chain(backends.map(BalancerEntry::Backend))
             .chain(self.applied_hosts.iter().copied())
             .collect()
+    }
+
+    fn host_entries(&self) -> BTreeSet<BalancerEntry> {
+        let mut entries = BTreeSet::new();
+        for (node, host) in self.hosts.iter().filter(|_| self.has_published_ports()) {
+            let lacks_interface =
+                self.locality.node == Some(*node) && host.name == ports_name(*node);
+            for address in host.addresses().map(|prefix| prefix.0.addr()) {
+                entries.insert(BalancerEntry::Host(address, host.mac));
+                entries.extend(lacks_interface.then_some(BalancerEntry::Service(address)));
+            }
+        }
+        entries
     }
 
     fn named(&self, name: &Name) -> Vec<IndexedEndpoint<'_>> {
@@ -282,22 +334,30 @@ impl Balancer {
     }
 
     fn compute(&self, record: &ServiceRecord, before: Option<&AppliedService>) -> AppliedService {
-        let backends: Vec<Backend<'_>> = self.backends(&record.name).collect();
         let routed: Vec<Backend<'_>> = self.routed(&record.name).collect();
-        let range = SlotRange::of(backends.len(), record.spec.sticky);
+        let range = SlotRange::of(self.backends(&record.name).count(), record.spec.sticky);
         let addresses = |backend: &Backend<'_>| backend.record.addresses().map(|it| it.0.addr());
+        let choice = self.choice(record);
         let slots = record.addresses.iter().map(|service| {
-            let ready = backends.iter();
-            let ready = ready.filter(|it| it.readiness == ReadinessRecord::default());
-            let ready = ready.flat_map(addresses);
-            let ready = ready.filter(|it| Family::of(*it) == Family::of(*service));
-            let ready: BTreeSet<IpAddr> = ready.collect();
+            let has_family = |address: &IpAddr| Family::of(*address) == Family::of(*service);
+            let mut groups = choice.groups.iter().map(|group| {
+                let addresses = group.iter().flatten().copied();
+                addresses.filter(has_family).collect::<BTreeSet<IpAddr>>()
+            });
+            let ready = groups.find(|group| !group.is_empty()).unwrap_or_default();
             let former = before.and_then(|before| before.slots_of(*service));
-            let former = former.map_or((&[][..], &ready), |it| (&it.backends[..], &it.ready));
+            let former = former.filter(|former| former.first == range.first);
+            let former_backends = former.map_or(&[][..], |former| &former.backends);
+            let backends = if range.is_sticky {
+                let former_ready = former.map_or(&ready, |former| &former.ready);
+                slots::assign(range.count, &ready, (former_backends, former_ready))
+            } else {
+                slots::divide(range.count, &ready, former_backends)
+            };
             AppliedSlots {
                 service: *service,
                 first: range.first,
-                backends: slots::assign(range.count, &ready, former),
+                backends,
                 ready,
             }
         });

@@ -12,10 +12,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::labels::{self, DEFAULT_NAME, OWNER, PROJECT, SINCE, agrees, is_plain};
+use super::{
+    choice::BackendDistance,
+    labels::{self, DEFAULT_NAME, OWNER, PROJECT, SINCE, agrees, is_plain},
+    reservations::is_reservation,
+};
 use crate::model::{ContainerLabels, Name, ServiceSpec};
 
-/// How long a service outlives the last container of its project, so that it keeps its address and its owner while that is replaced.
+/// How long a service outlives the last container of its project, so that it keeps its ports and its owner while that is replaced.
 pub const KEPT_FOR: Duration = Duration::from_secs(30);
 
 /// The request of a container's labels to be a backend of a service.
@@ -23,6 +27,7 @@ pub const KEPT_FOR: Duration = Duration::from_secs(30);
 pub struct ServiceClaim {
     service: Name,
     spec: ServiceSpec,
+    preference: BackendDistance,
     /// Its Compose project. Nodes of release 0.3.0 replicate none.
     project: Option<String>,
     /// Whether the name is that in the Compose file, because no label has one.
@@ -44,11 +49,12 @@ pub struct ServiceOwner {
 impl ServiceClaim {
     /// Reads replicated labels; `None` if they name no service, or are invalid.
     pub fn read(labels: &ContainerLabels) -> Option<Self> {
-        let (service, spec) = labels::service(labels).ok()??;
+        let read = labels::read(labels).ok()??;
         let since = labels.get(SINCE).and_then(|since| since.parse().ok());
         Some(Self {
-            service,
-            spec,
+            service: read.name,
+            spec: read.spec,
+            preference: read.preference,
             project: labels.get(PROJECT).cloned(),
             has_default_name: labels.contains_key(DEFAULT_NAME),
             since: since.unwrap_or(u64::MAX),
@@ -66,9 +72,15 @@ impl ServiceClaim {
         &self.spec
     }
 
+    /// Returns the value of the label `weft.prefer`.
+    pub(super) fn preference(&self) -> BackendDistance {
+        self.preference
+    }
+
     /// Returns whether the labels must not change or keep the service, because it belongs to another project and is not shared.
     pub fn is_overruled(&self, service: Option<&ServiceSpec>) -> bool {
-        self.owner.is_some() && service.is_some_and(|service| !self.shares(service))
+        self.owner.is_some()
+            && service.is_some_and(|service| !self.shares(service) && !is_reservation(service))
     }
 
     /// Returns whether the labels have other ports than the service, or another `weft.sticky`.
@@ -109,7 +121,9 @@ impl ServiceOwner {
         now: Duration,
     ) {
         // Any project may give ports to a service that has none.
-        let Some(service) = service.filter(|spec| spec.from_labels && !is_plain(spec)) else {
+        let has_owner =
+            |spec: &&ServiceSpec| spec.from_labels && !is_plain(spec) && !is_reservation(spec);
+        let Some(service) = service.filter(has_owner) else {
             *self = Self::default();
             return;
         };

@@ -103,7 +103,7 @@ impl FlowTargets {
         if self.ready.contains_key(&address) {
             return Some((address, *self.ports.get(&(address, port))?));
         }
-        // The node of the backend also tracks the connection of a published port, but does not translate it.
+        // Release 0.3.0 has translated the connections of published ports, and they continue after an upgrade.
         let published = self.published.get(&(Family::of(address), port));
         published.copied().filter(|_| flow.is_translated())
     }

@@ -1,8 +1,11 @@
-//! Hosts as members of a network. Each has an ordinary endpoint, with its interface in the namespace of the host.
+//! The endpoints of hosts. That of a member of the network has its interface in the namespace of the host.
+//!
+//! A host that only publishes ports has the same endpoint without an interface: other nodes send the replies for its clients to that
+//! address. It has only one endpoint for both purposes, because release 0.3.0 knows only one for each node.
 
 use std::collections::BTreeMap;
 
-use crate::model::{EndpointId, LabelError, Labels, NetworkId, NetworkRecord, NodeId, mix};
+use crate::model::{EndpointId, LabelError, Labels, Name, NetworkId, NetworkRecord, NodeId, mix};
 
 /// The option of a network that selects the hosts that join it: `all`, or a label `KEY=VALUE` of their nodes.
 pub const HOSTS_OPTION: &str = "weft.hosts";
@@ -20,6 +23,12 @@ pub fn endpoint(node: NodeId, network: NetworkId) -> EndpointId {
 /// Returns whether an endpoint of a node is that of its host.
 pub fn is_host(node: NodeId, endpoint: EndpointId) -> bool {
     endpoint.0 as u64 == mix((endpoint.0 >> 64) as u64 ^ node.0)
+}
+
+/// Returns the name of a host's endpoint while it only publishes ports.
+#[doc(hidden)]
+pub fn ports_name(node: NodeId) -> Name {
+    Name::new(&format!("ports-{node}")).expect("an id has only hexadecimal digits")
 }
 
 /// Returns the name of a host's interface: `weft-` and the name of the network, or its id if the name does not fit.

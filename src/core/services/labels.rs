@@ -2,9 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::balancer::lower_case;
+use super::{
+    balancer::lower_case, choice::BackendDistance, discovery, ports::MappingRange,
+    reservations::is_reservation,
+};
 use crate::model::{
-    ContainerLabels, Name, NetworkRecord, PortError, PortMapping, ServiceSpec, UnixMillis,
+    ContainerLabels, Name, NetworkRecord, PORTS_MAX, PortError, PortMapping, ServiceSpec,
+    UnixMillis,
 };
 
 /// The name of the service of which the container is a backend.
@@ -15,14 +19,21 @@ pub const PUBLISH: &str = "weft.publish";
 pub const PORTS: &str = "weft.ports";
 /// Whether it is sticky.
 pub const STICKY: &str = "weft.sticky";
+/// The addresses of hosts at which its published ports are open.
+pub const ON: &str = "weft.on";
+/// Whether nodes use their own backends first, or those of their zone.
+pub const PREFER: &str = "weft.prefer";
+/// The labels that give a service its properties.
+#[doc(hidden)]
+pub const PROPERTIES: [&str; 5] = [PUBLISH, PORTS, STICKY, ON, PREFER];
 /// The only network in which the labels apply, for a container in several.
 pub const NETWORK: &str = "weft.network";
 /// Replaces labels that exceed [`LABELS_MAX`].
 const TOO_LARGE: &str = "weft.too-large";
 /// The name of a container's service in its Compose file.
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// The name of that file's project.
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// `True` for a container of `docker compose run`, which has the labels of its service, and another command.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// Added for a container of a Compose project with a service: the project.
@@ -57,6 +68,29 @@ pub enum ContainerLabelError {
     TooLarge,
 }
 
+/// Why the labels of a container define no service.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ServiceLabelError {
+    #[error(transparent)]
+    Basic(#[from] ContainerLabelError),
+    #[error("the label {ON} has {0:?}: use addresses of hosts, separated by commas")]
+    On(String),
+    #[error("the label {PREFER} is {0:?}: use node or zone")]
+    Prefer(String),
+}
+
+/// The service that the labels of a container define.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ServiceLabels {
+    pub name: Name,
+    pub spec: ServiceSpec,
+    pub preference: BackendDistance,
+}
+
 /// What a node must do for a service that labels define.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LabelStep<'a> {
@@ -85,7 +119,7 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
     let mut chosen = ContainerLabels::new();
     for (key, value) in all {
         let lower = key.to_ascii_lowercase();
-        if [SERVICE, PUBLISH, PORTS, STICKY].contains(&lower.as_str()) {
+        if lower == SERVICE || PROPERTIES.contains(&lower.as_str()) {
             chosen.insert(lower, value.trim().to_owned());
         } else if prefixes.iter().any(|prefix| lower.starts_with(prefix))
             && ![PROJECT, DEFAULT_NAME, SINCE, OWNER].contains(&lower.as_str())
@@ -94,10 +128,7 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
         }
     }
     let has_default_name = !chosen.contains_key(SERVICE);
-    if [PUBLISH, PORTS, STICKY]
-        .iter()
-        .any(|it| chosen.contains_key(*it))
-    {
+    if PROPERTIES.iter().any(|key| chosen.contains_key(*key)) {
         let default = all.get(COMPOSE_SERVICE).cloned();
         let default = default.unwrap_or_else(|| name.to_string());
         chosen.entry(SERVICE.to_owned()).or_insert(default);
@@ -109,6 +140,8 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
     if length > LABELS_MAX {
         return [(TOO_LARGE.to_owned(), String::new())].into();
     }
+    expand_ranges(&mut chosen);
+    discovery::add_defaults(&mut chosen, name, all);
     if let Some(project) = all.get(COMPOSE_PROJECT)
         && chosen.contains_key(SERVICE)
     {
@@ -119,6 +152,19 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
         chosen.extend(has_default_name.then(|| (DEFAULT_NAME.to_owned(), String::new())));
     }
     chosen
+}
+
+/// Replaces valid ranges by their ports, because release 0.3.0 reads no ranges.
+fn expand_ranges(labels: &mut ContainerLabels) {
+    for key in [PUBLISH, PORTS] {
+        if labels.get(key).is_some_and(|value| value.contains('-'))
+            && let Ok(ports) = mappings(labels, key)
+            && ports.len() <= PORTS_MAX
+        {
+            let texts: Vec<String> = ports.iter().map(ToString::to_string).collect();
+            labels.insert(key.to_owned(), texts.join(","));
+        }
+    }
 }
 
 /// Returns the result of [`replicated`] with the time since which the container has a service; `None` if the stored labels are the same.
@@ -141,6 +187,34 @@ pub fn changed(
 }
 
 /// Returns the service that replicated labels define, if any.
+#[doc(hidden)]
+pub fn read(labels: &ContainerLabels) -> Result<Option<ServiceLabels>, ServiceLabelError> {
+    let Some((name, mut spec)) = service(labels)? else {
+        return Ok(None);
+    };
+    for text in labels.get(ON).into_iter().flat_map(|value| list(value)) {
+        let address = text.parse().or(Err(ServiceLabelError::On(text.to_owned())));
+        spec.on.insert(address?);
+    }
+    if labels.contains_key(ON) && spec.on.is_empty() {
+        // An unset variable in a Compose file must not open the ports at all addresses.
+        return Err(ServiceLabelError::On(String::new()));
+    }
+    spec.check().map_err(ContainerLabelError::from)?;
+    let preference = match labels.get(PREFER) {
+        None => BackendDistance::Any,
+        Some(value) if value.eq_ignore_ascii_case("node") => BackendDistance::Node,
+        Some(value) if value.eq_ignore_ascii_case("zone") => BackendDistance::Zone,
+        Some(value) => return Err(ServiceLabelError::Prefer(value.clone())),
+    };
+    Ok(Some(ServiceLabels {
+        name,
+        spec,
+        preference,
+    }))
+}
+
+/// Returns the service that replicated labels define, if any, without the labels [`ON`] and [`PREFER`].
 pub fn service(
     labels: &ContainerLabels,
 ) -> Result<Option<(Name, ServiceSpec)>, ContainerLabelError> {
@@ -151,23 +225,27 @@ pub fn service(
         return Ok(None);
     };
     let name = lower_case(name).ok_or_else(|| ContainerLabelError::Name(name.clone()))?;
-    let ports = |key: &str| -> Result<BTreeSet<PortMapping>, PortError> {
-        let texts = labels.get(key).into_iter().flat_map(|value| list(value));
-        texts.map(str::parse).collect()
-    };
     let sticky = labels.get(STICKY).map_or(Ok(false), |value| {
         let sticky = value.to_ascii_lowercase().parse();
         sticky.or(Err(ContainerLabelError::Sticky(value.clone())))
     })?;
     let spec = ServiceSpec {
-        ports: ports(PORTS)?,
-        publish: ports(PUBLISH)?,
+        ports: mappings(labels, PORTS)?,
+        publish: mappings(labels, PUBLISH)?,
         on: BTreeSet::new(),
         sticky,
         from_labels: true,
     };
     spec.check()?;
     Ok(Some((name, spec)))
+}
+
+fn mappings(labels: &ContainerLabels, key: &str) -> Result<BTreeSet<PortMapping>, PortError> {
+    let mut all = BTreeSet::new();
+    for text in labels.get(key).into_iter().flat_map(|value| list(value)) {
+        all.extend(text.parse::<MappingRange>()?);
+    }
+    Ok(all)
 }
 
 /// Decides about one service. `labelled` has the labels of all its containers, and whether each is on this node.
@@ -187,6 +265,9 @@ pub fn decide<'a, K>(
     if labelled.is_empty() && existing.from_labels {
         return LabelStep::Remove;
     }
+    if is_reservation(existing) {
+        return decide(None, labelled);
+    }
     let is_replaceable =
         existing.from_labels && !all().any(|spec| agrees(spec, existing) && !is_plain(spec));
     let is_differing = |spec: &ServiceSpec| {
@@ -199,10 +280,11 @@ pub fn decide<'a, K>(
     }
 }
 
-/// Returns whether labels have the properties of a service, as far as labels can express them.
+/// Returns whether labels have the properties of a service. They need not repeat the `--on` of a command.
 pub(super) fn agrees(labelled: &ServiceSpec, service: &ServiceSpec) -> bool {
     (&labelled.ports, &labelled.publish, labelled.sticky)
         == (&service.ports, &service.publish, service.sticky)
+        && (labelled.on == service.on || (labelled.on.is_empty() && !service.from_labels))
 }
 
 /// Returns whether labels have only the name of a service.

@@ -8,9 +8,12 @@
 //! Each node balances the connections of its own clients. A new connection selects a slot of its service, and each slot belongs to a
 //! ready backend.
 //!
-//! **Invariant:** the entries depend only on the current records, not on their history. So all nodes compute the same ones.
+//! **Invariant:** the slots of a sticky service depend only on the current records, not on their history. So all nodes that use the same
+//! backends send a client to the same one.
 
 mod balancer;
+#[doc(hidden)]
+pub mod choice;
 pub mod claims;
 pub mod discovery;
 #[doc(hidden)]
@@ -20,6 +23,8 @@ pub mod labels;
 #[doc(hidden)]
 pub mod names;
 pub mod ports;
+#[doc(hidden)]
+pub mod reservations;
 mod slots;
 
 #[cfg(test)]

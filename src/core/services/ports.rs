@@ -1,7 +1,8 @@
-//! Which ports a node may publish: those that its setting allows, except Weft's own.
+//! Ranges of ports, and which ports a node may publish: those that its setting allows, except Weft's own.
 
 use std::{
     collections::BTreeSet,
+    fmt,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
     str::FromStr,
@@ -9,7 +10,7 @@ use std::{
 
 use super::labels::list;
 use crate::{
-    model::{NetworkRecord, Port, PortProtocol},
+    model::{NetworkRecord, PORTS_MAX, Port, PortError, PortMapping, PortProtocol},
     overlay::TunnelSettings,
 };
 
@@ -23,6 +24,14 @@ pub struct PortRanges(Vec<(Option<PortProtocol>, RangeInclusive<u16>)>);
     "invalid ports {0:?}: expected all, none, or numbers from 1 to 65535 as in 80,8000-8999,53/udp"
 )]
 pub struct PortRangesError(String);
+
+/// Consecutive ports with consecutive targets. Written as a [`PortMapping`], or as `8000-8009` or `8000-8009:9000-9009/udp`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MappingRange {
+    first: PortMapping,
+    /// The number of further ports.
+    more: u16,
+}
 
 /// The rules of one node for published ports.
 #[derive(Clone, Debug, Default)]
@@ -93,9 +102,7 @@ impl FromStr for PortRanges {
                 Some(_) => return None,
                 None => (item, None),
             };
-            let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
-            let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
-            (0 < first && first <= last).then_some((protocol, first..=last))
+            Some((protocol, read_range(numbers)?))
         };
         let text = text.to_ascii_lowercase();
         match list(&text).collect::<Vec<_>>()[..] {
@@ -110,4 +117,78 @@ impl FromStr for PortRanges {
             }
         }
     }
+}
+
+impl MappingRange {
+    /// Joins sorted mappings to as few ranges as possible.
+    pub fn join(mappings: impl IntoIterator<Item = PortMapping>) -> Vec<Self> {
+        let mut ranges: Vec<Self> = Vec::new();
+        for mapping in mappings {
+            match ranges.last_mut() {
+                Some(last) if last.nth(last.more + 1) == Some(mapping) => last.more += 1,
+                Some(_) | None => ranges.push(Self {
+                    first: mapping,
+                    more: 0,
+                }),
+            }
+        }
+        ranges
+    }
+
+    fn nth(self, offset: u16) -> Option<PortMapping> {
+        let mut mapping = self.first;
+        mapping.port.number = mapping.port.number.checked_add(offset)?;
+        mapping.target = mapping.target.checked_add(offset)?;
+        Some(mapping)
+    }
+}
+
+impl IntoIterator for MappingRange {
+    type Item = PortMapping;
+    type IntoIter = std::vec::IntoIter<PortMapping>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        let all = (0..=self.more).filter_map(|offset| self.nth(offset));
+        all.collect::<Vec<_>>().into_iter()
+    }
+}
+
+impl FromStr for MappingRange {
+    type Err = PortError;
+
+    fn from_str(text: &str) -> Result<Self, PortError> {
+        let read = || {
+            let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+            let (ports, targets) = numbers.split_once(':').unwrap_or((numbers, numbers));
+            let ports = read_range(ports)?;
+            let targets = read_range(targets).filter(|targets| targets.len() == ports.len())?;
+            let first = format!("{}:{}/{protocol}", ports.start(), targets.start());
+            Some(Self {
+                first: first.parse().ok()?,
+                more: ports.end() - ports.start(),
+            })
+        };
+        let range = read().ok_or_else(|| PortError::Mapping(text.to_owned()))?;
+        if usize::from(range.more) >= PORTS_MAX {
+            return Err(PortError::TooMany);
+        }
+        Ok(range)
+    }
+}
+
+impl fmt::Display for MappingRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(last) = self.nth(self.more).filter(|_| self.more > 0) else {
+            return self.first.fmt(f);
+        };
+        let PortMapping { port, target } = self.first;
+        let ports = format!("{}-{}", port.number, last.port.number);
+        write!(f, "{ports}:{target}-{}/{}", last.target, port.protocol)
+    }
+}
+
+fn read_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let range = first.parse().ok()?..=last.parse().ok()?;
+    (*range.start() > 0 && !range.is_empty()).then_some(range)
 }

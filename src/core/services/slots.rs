@@ -1,7 +1,14 @@
-//! Assigns the slots of a service to its backends by rendezvous hashing (Thaler and Ravishankar, 1998): a slot belongs to the backend
-//! with the highest score for it. So a change of one backend moves only the slots that it gets or loses.
+//! Assigns the slots of a service to its backends. A change of one backend moves only the slots that it gets or loses.
+//!
+//! Random slots are divided equally. Those of a sticky service must be the same on all nodes, so they are assigned by rendezvous hashing
+//! (Thaler and Ravishankar, 1998): a slot belongs to the backend with the highest score for it.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    iter::repeat_n,
+    net::IpAddr,
+};
 
 use crate::model::mix;
 
@@ -45,7 +52,37 @@ impl SlotRange {
     }
 }
 
-/// Returns the backend of each slot; empty without backends. `before` is an earlier result and its backends, which only saves time.
+/// Returns the backend of each slot; empty without backends. Their shares differ by at most one slot. `before` is an earlier result.
+pub(super) fn divide(count: u32, backends: &BTreeSet<IpAddr>, before: &[IpAddr]) -> Vec<IpAddr> {
+    let count = count as usize;
+    let Some(share) = count.checked_div(backends.len()) else {
+        return Vec::new();
+    };
+    let before = before.get(..count).unwrap_or(before);
+    let mut held = BTreeMap::new();
+    for backend in before {
+        *held.entry(backend).or_insert(0_usize) += 1;
+    }
+    let mut by_share: Vec<&IpAddr> = backends.iter().collect();
+    by_share.sort_by_key(|backend| Reverse(held.get(backend)));
+    let mut missing = BTreeMap::new();
+    for (rank, backend) in by_share.into_iter().enumerate() {
+        missing.insert(*backend, share + usize::from(rank < count % backends.len()));
+    }
+    let mut keep = |slot| {
+        let backend = before.get(slot)?;
+        let left = missing.get_mut(backend)?;
+        *left = left.checked_sub(1)?;
+        Some(*backend)
+    };
+    let kept: Vec<Option<IpAddr>> = (0..count).map(&mut keep).collect();
+    let mut others = (missing.into_iter()).flat_map(|(backend, left)| repeat_n(backend, left));
+    kept.into_iter()
+        .filter_map(|backend| backend.or_else(|| others.next()))
+        .collect()
+}
+
+/// The same for a sticky service. `before` is an earlier result and its backends, which only saves time.
 pub(super) fn assign(
     count: u32,
     backends: &BTreeSet<IpAddr>,
@@ -65,7 +102,7 @@ pub(super) fn assign(
     (0..count).filter_map(winner).collect()
 }
 
-fn key(backend: IpAddr) -> u64 {
+pub(super) fn key(backend: IpAddr) -> u64 {
     let bits = match backend {
         IpAddr::V4(address) => address.to_bits().into(),
         IpAddr::V6(address) => address.to_bits(),

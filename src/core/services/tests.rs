@@ -12,7 +12,7 @@ use super::{
     claims::{self, KEPT_FOR, ServiceClaim, ServiceOwner},
     discovery::{self, LabelledEndpoint},
     labels::{self, LabelStep},
-    ports::PortPolicy,
+    ports::{MappingRange, PortPolicy},
     *,
 };
 use crate::{
@@ -88,6 +88,41 @@ fn ports_are_parsed_in_the_usual_forms_and_checked() {
         let labels = texts(&[("weft.service", "web"), (key, value)]);
         assert!(labels::service(&labels).is_err(), "{value}");
     }
+}
+
+#[test]
+fn range_of_ports_has_as_many_targets_and_a_limit() {
+    let read = |text: &str| text.parse::<MappingRange>().ok();
+    let joined = |text| MappingRange::join(read(text).unwrap())[0].to_string();
+
+    assert_eq!(joined("7000-7002:80-82/UDP"), "7000-7002:80-82/udp");
+    assert_eq!(joined("65534-65535"), "65534-65535:65534-65535/tcp");
+    assert_eq!(joined("80"), "80:80/tcp");
+    for text in ["2-1", "0-1", "1-2:80", "1-", "1-65535", "1-2/sctp"] {
+        assert_eq!(read(text), None, "{text}");
+    }
+}
+
+#[test]
+fn label_for_addresses_must_name_one() {
+    let read = |on| {
+        labels::read(&texts(&[
+            ("weft.service", "web"),
+            ("weft.publish", "80"),
+            ("weft.on", on),
+        ]))
+    };
+
+    assert_eq!(
+        read("192.0.2.1, 2001:db8::1")
+            .unwrap()
+            .unwrap()
+            .spec
+            .on
+            .len(),
+        2
+    );
+    assert!(read("").is_err() && read("eth0").is_err());
 }
 
 #[test]
@@ -390,6 +425,30 @@ fn containers_with_different_routers_share_no_service_of_traefik() {
                 "app~2": {"loadBalancer": {"servers": [{"url": "http://10.0.0.1:80"}, {"url": "http://10.0.0.3:80"}]}},
             },
         }})
+    );
+}
+
+#[test]
+fn router_of_traefik_needs_a_label_to_choose_between_services() {
+    let second = ("traefik.http.services.admin.loadbalancer.server.port", "90");
+    let endpoint = traefik_server(1, "app", &[second]);
+
+    assert!(discovery::check(&endpoint.labels).is_err());
+    assert_eq!(json!(discovery::traefik(&[endpoint])), json!({}));
+}
+
+#[test]
+fn label_of_traefik_for_tcp_is_reported_and_leaves_the_http_routers() {
+    let endpoint = traefik_server(
+        1,
+        "app",
+        &[("traefik.tcp.routers.ssh.rule", "HostSNI(`*`)")],
+    );
+
+    assert!(discovery::check(&endpoint.labels).is_err());
+    assert_eq!(
+        discovery::traefik(&[endpoint]),
+        discovery::traefik(&[traefik_server(1, "app", &[])])
     );
 }
 

@@ -23,11 +23,13 @@ const HOSTS: usize = 4;
 const BACKENDS_PER_HOST: u8 = 3;
 
 #[test]
-fn all_nodes_compute_the_same_slots_for_the_ready_backends() {
-    for seed in 0..4 {
+fn ready_backends_have_equal_shares_or_the_same_sticky_slots_on_all_nodes() {
+    for seed in 0..6 {
+        let is_sticky = seed % 2 == 0;
         let mut rng = StdRng::seed_from_u64(seed);
         let mut world = Simulation::settled(seed, HOSTS, APP, NoObserver);
-        let mut nodes: Vec<BalancingNode> = (0..HOSTS).map(|_| BalancingNode::new()).collect();
+        let mut nodes: Vec<BalancingNode> =
+            (0..HOSTS).map(|_| BalancingNode::new(is_sticky)).collect();
         let mut ready = BTreeSet::new();
 
         for _ in 0..40 {
@@ -57,11 +59,22 @@ fn all_nodes_compute_the_same_slots_for_the_ready_backends() {
         world.run_for(Duration::from_secs(60));
 
         ready.retain(|address| (0..BACKENDS_PER_HOST).all(|it| backend(0, it).0 != *address));
-        let mut fresh = BalancingNode::new();
+        let mut fresh = BalancingNode::new(is_sticky);
         fresh.follow(&mut world, 1);
         for (at, node) in nodes.iter_mut().enumerate().skip(1) {
             node.follow(&mut world, at);
-            assert_eq!(node.kernel, fresh.kernel, "seed {seed}");
+            let slots = slots(&node.kernel);
+            let share = |backend| slots.values().filter(|slot| *slot == backend).count();
+            if is_sticky {
+                assert_eq!(node.kernel, fresh.kernel, "seed {seed}");
+            } else {
+                assert!(
+                    ready
+                        .iter()
+                        .all(|backend| share(backend).abs_diff(slots.len() / ready.len()) <= 1),
+                    "seed {seed}"
+                );
+            }
         }
         let used: BTreeSet<IpAddr> = slots(&fresh.kernel).into_values().collect();
         assert_eq!(used, ready, "seed {seed}");
@@ -75,20 +88,23 @@ struct BalancingNode {
 }
 
 impl BalancingNode {
-    fn new() -> Self {
+    fn new(sticky: bool) -> Self {
         let mut balancer = Balancer::default();
         let record = ServiceRecord {
             network: APP,
             name: web(),
             addresses: vec![[10, 0, 255, 1].into()],
-            spec: ServiceSpec::default(),
+            spec: ServiceSpec {
+                sticky,
+                ..ServiceSpec::default()
+            },
         };
         balancer.handle_service(web(), Some(record));
         let kernel = BTreeSet::new();
         Self { balancer, kernel }
     }
 
-    /// Applies the entries of a node, and checks that a slot moves only from a lost backend, or to a new one.
+    /// Applies the entries of a node, and checks that only the necessary slots move.
     fn follow(&mut self, world: &mut Simulation<NoObserver>, at: usize) {
         let listed = world.with(at, |node, _| node.list(&WatchFilter::default()).0);
         self.balancer.clear_endpoints();
@@ -104,10 +120,19 @@ impl BalancingNode {
         assert!(added.iter().all(|entry| self.kernel.insert(*entry)));
         assert_eq!(self.kernel, self.balancer.entries());
         let after = slots(&self.kernel);
-        let [old, new] = [&before, &after].map(|it| it.values().collect::<BTreeSet<_>>());
-        for (number, from) in &before {
-            let to = after.get(number).unwrap_or(from);
-            assert!(from == to || !new.contains(from) || !old.contains(to));
+        let moves = before
+            .iter()
+            .filter_map(|(number, from)| Some((from, after.get(number)?)));
+        let (losers, winners): (BTreeSet<&IpAddr>, BTreeSet<&IpAddr>) =
+            moves.filter(|(from, to)| from != to).unzip();
+        if self.balancer.services()[&web()].spec.sticky {
+            let [old, new] = [&before, &after].map(|slots| slots.values().collect::<BTreeSet<_>>());
+            for (number, from) in &before {
+                let to = after.get(number).unwrap_or(from);
+                assert!(from == to || !new.contains(from) || !old.contains(to));
+            }
+        } else {
+            assert!(losers.is_disjoint(&winners));
         }
     }
 }

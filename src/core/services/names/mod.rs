@@ -285,7 +285,7 @@ pub fn readings(name: &str) -> impl Iterator<Item = NameReading<'_>> {
 }
 
 /// Removes the hosts from the endpoints that a client finds under one name, if a container or a service has that name too. A host
-/// joins a network unasked when a port is published, and drops the connections of containers.
+/// drops the connections of containers, and one of release 0.3.0 joins a network unasked when a port is published.
 pub fn remove_hidden_hosts(named: &mut Vec<IndexedEndpoint<'_>>, has_service: bool) {
     if has_service || named.iter().any(|endpoint| !endpoint.is_host()) {
         named.retain(|endpoint| !endpoint.is_host());
