@@ -37,7 +37,8 @@
 //! | [`store`] | the data file: endpoints, entries and identity of this node |
 //! | [`transport`] | event loop, UDP datagrams, TLS streams, certificates, join handshake |
 //! | [`raft`] | consensus: openraft on the data file, voters, elections |
-//! | `privileges` | drops the privileges of the DNS and WireGuard processes |
+//! | `privileges` | drops the privileges of the processes that outlive the daemon |
+//! | `ports` | sockets of published ports, and the process that serves them |
 //! | `wireguard` | WireGuard process for kernels without WireGuard |
 //! | [`dataplane`] | reconciles links, forwarding entries and filters in the kernel |
 //! | `lookup` | lookup of host names without the NSS modules of the C library |

@@ -72,6 +72,9 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     if std::env::args_os().skip(1).eq([dns::process::ARGUMENT]) {
         return dns::process::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    if std::env::args_os().skip(1).eq([weft_ports::ARGUMENT]) {
+        return weft_ports::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     if std::env::args_os().skip(1).eq([podman::ARGUMENT]) {
         return podman::follow().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }

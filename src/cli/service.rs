@@ -9,6 +9,7 @@ use weft_api::{
         types::{Code, Endpoint, Failure},
     },
 };
+use weft_core::services::ports::MappingRange;
 
 use super::{
     args::{HostCommand, ServiceCommand, ServiceNames},
@@ -36,8 +37,8 @@ pub(super) async fn run(
             let requested = CreateService {
                 name,
                 addresses,
-                ports: ports.into_iter().collect(),
-                publish: publish.into_iter().collect(),
+                ports: ports.into_iter().flatten().collect(),
+                publish: publish.into_iter().flatten().collect(),
                 on: on.into_iter().collect(),
                 sticky,
             };
@@ -97,7 +98,8 @@ pub(super) async fn host(
     }
 }
 
-/// Drains the endpoints of this node with a name or id, in one network or in all. `undo` lets them get connections again.
+/// Drains the endpoints of this node with a name or id, or else its backends of a service, in one network or in all.
+/// `undo` lets them get connections again.
 pub(super) async fn drain(
     client: &Client,
     output: Output,
@@ -107,11 +109,20 @@ pub(super) async fn drain(
 ) -> Result<(), CliError> {
     let node = client.status().await?.node;
     let mut endpoints = client.endpoints(network).await?;
-    endpoints
-        .retain(|it| it.node == node && (it.name.as_str() == name || it.id.to_string() == name));
+    endpoints.retain(|endpoint| endpoint.node == node);
+    let is_named =
+        |endpoint: &Endpoint| endpoint.name.as_str() == name || endpoint.id.to_string() == name;
+    if endpoints.iter().any(is_named) {
+        endpoints.retain(is_named);
+    } else {
+        let mut services = client.services(network).await?;
+        services.retain(|service| service.name.as_str().eq_ignore_ascii_case(name));
+        let backends = || services.iter().flat_map(|service| &service.backends);
+        endpoints.retain(|endpoint| backends().any(|backend| backend.id == endpoint.id));
+    }
     if endpoints.is_empty() {
         let message = format!(
-            "this node has no endpoint {name}; `weft endpoint ls` shows the endpoints and their nodes"
+            "this node has no endpoint {name}, and no backend of such a service; `weft endpoint ls` shows the endpoints and their nodes"
         );
         return Err(Failure::new(Code::NoSuchEndpoint, message).into());
     }
@@ -154,8 +165,8 @@ fn show(services: &[Service]) -> String {
             service.name.to_string(),
             service.network.to_string(),
             words(&service.addresses, "-"),
-            words(&service.spec.ports, "all"),
-            words(&service.spec.publish, "-"),
+            words(MappingRange::join(service.spec.ports.clone()), "all"),
+            words(MappingRange::join(service.spec.publish.clone()), "-"),
             format!("{ready}/{}", service.backends.len()),
         ];
         listing.row(

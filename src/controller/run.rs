@@ -67,6 +67,7 @@ impl Controller {
             self.attachments.clone().sweep().boxed(),
             self.services.balancers.as_ref().clone().run().boxed(),
             self.services.hosts.clone().run().boxed(),
+            self.services.hosts.ports.clone().run().boxed(),
             self.services.clone().follow_labels().boxed(),
             self.bench.clone().supervise_networks().boxed(),
         ];

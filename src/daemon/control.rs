@@ -63,6 +63,9 @@ impl ControlServer {
         progress: &StartProgress,
     ) -> Result<Self, UnixServerError> {
         let socket = UnixServer::open(path).await?;
+        weft_ports::ProcessPlace::next_to(path)
+            .announce_daemon()
+            .await;
         let (routes, received) = watch::channel(None);
         let (stop, mut task) = (CancellationToken::new(), JoinSet::new());
         let all = Router::new()

@@ -246,6 +246,7 @@ impl Daemon {
                 clients: clients.clone(),
             });
             controller.services.configure(dataplane, dns_ttl(config));
+            controller.services.set_control_socket(&config.socket);
             let restored = controller.endpoints.restore_sandboxes().await;
             restored.map_err(anyhow::Error::from)?;
             stale::start(config, member.identity.node, &store, &handle, &overlay).await?;

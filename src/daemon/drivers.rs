@@ -143,9 +143,10 @@ pub(super) async fn clear_if_removed(
     Kernel::disconnect_stale_taps().await;
 }
 
-/// Ends the DNS process, and removes the journal of entries, which the daemon with this control socket has left.
+/// Ends the processes for DNS and for published ports, and removes the journal of entries, which the daemon with this control socket has left.
 pub async fn remove_stale_names(socket: &Path) {
     dns::process::stop(socket).await;
+    weft_ports::ProcessPlace::next_to(socket).stop_all().await;
     EntryJournal::next_to(socket).remove().await;
 }
 

@@ -258,6 +258,12 @@ impl Store {
         })
     }
 
+    /// Forgets the sandbox of an endpoint. It is on disk with the next durable write.
+    #[doc(hidden)]
+    pub fn remove_sandbox(&self, id: EndpointId) -> Result<(), StoreError> {
+        self.write_lazily(|transaction| forget_sandbox(transaction, id))
+    }
+
     /// Returns the sandbox of an endpoint.
     pub fn sandbox(&self, id: EndpointId) -> Result<Option<StoredSandbox>, StoreError> {
         self.read(|transaction| {

@@ -13,6 +13,7 @@ mod endpoints;
 mod error;
 mod fault_point;
 mod file;
+mod host_memberships;
 mod intent;
 mod medium;
 mod own_label_keys;

@@ -23,14 +23,14 @@ use weft_lab::local::launcher::{self, NodeFiles, NodeProcess, UpArguments};
 
 use super::{
     command::{CommandOutput, run},
-    outage::dns_process,
+    outage::{dns_process, process_at},
     until::{Observation, until},
 };
 
 /// Time limit of API calls: longer than a cluster without a leader needs to return an error.
 const CALL_MAX: Duration = Duration::from_secs(30);
 /// The files next to the control socket that outlive the daemon, but not a reboot.
-pub(super) const VOLATILE: [&str; 4] = ["dns.sock", "entries", "wireguard.keys", "wireguard.sock"];
+const VOLATILE: [&str; 4] = ["dns.sock", "entries", "wireguard.keys", "wireguard.sock"];
 /// Number of log lines that are shown when a test fails.
 const TAIL: usize = 40;
 
@@ -421,6 +421,16 @@ impl Node {
         Ok(kilobytes.trim().parse::<u64>()? * 1024)
     }
 
+    /// Kills the processes for DNS and for published ports.
+    pub(super) fn kill_helpers(&self) {
+        let directory = self.files.directory();
+        let ports = port_sockets(directory).filter_map(|socket| process_at(&socket));
+        for process in ports.chain(dns_process(directory)) {
+            // It may have ended.
+            let _ = kill(process, Signal::SIGKILL);
+        }
+    }
+
     /// Removes the network namespaces and the other files that a real host has in `/run`.
     pub(super) fn remove_volatile_files(&self) {
         // Each of them may be missing.
@@ -429,8 +439,8 @@ impl Node {
             let _ = umount2(&namespace.path(), MntFlags::MNT_DETACH);
             let _ = fs::remove_file(namespace.path());
         }
-        for name in VOLATILE {
-            let _ = fs::remove_file(self.files.directory().join(name));
+        for path in volatile_files(self.files.directory()) {
+            let _ = fs::remove_file(path);
         }
     }
 
@@ -439,14 +449,27 @@ impl Node {
     }
 }
 
+/// Returns the files in the directory of a control socket that a reboot removes. Some may be missing.
+pub(super) fn volatile_files(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    VOLATILE
+        .map(|name| directory.join(name))
+        .into_iter()
+        .chain(port_sockets(directory))
+}
+
+fn port_sockets(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    let files = fs::read_dir(directory).into_iter().flatten().flatten();
+    files
+        .filter(|file| file.file_name().to_string_lossy().starts_with("ports-"))
+        .map(|file| file.path())
+}
+
 impl Drop for Node {
     fn drop(&mut self) {
         // Kills the daemon, and waits until it has exited.
         drop(self.child.take());
-        // The DNS process and the network namespaces of its networks are designed to outlive the daemon.
-        if let Some(process) = dns_process(self.files.directory()) {
-            let _ = kill(process, Signal::SIGKILL);
-        }
+        // The helper processes and the network namespaces of its networks are designed to outlive the daemon.
+        self.kill_helpers();
         self.remove_volatile_files();
         if let Some(disk) = &self.disk {
             let _ = umount2(disk, MntFlags::MNT_DETACH);

@@ -101,7 +101,12 @@ impl EngineHost {
 
 /// Returns the process `weft-dns` of the node with its control socket in this directory, if it runs.
 pub(super) fn dns_process(directory: &Path) -> Option<Pid> {
-    let stream = UnixStream::connect(directory.join("dns.sock")).ok()?;
+    process_at(&directory.join("dns.sock"))
+}
+
+/// Returns the process that listens at a socket.
+pub(super) fn process_at(socket: &Path) -> Option<Pid> {
+    let stream = UnixStream::connect(socket).ok()?;
     let pid = getsockopt(&stream, PeerCredentials).ok()?.pid();
     // A process in another PID namespace has the id 0, which `kill` takes for the caller's group.
     (pid > 0).then(|| Pid::from_raw(pid))

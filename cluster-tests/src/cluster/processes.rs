@@ -188,6 +188,7 @@ impl Cluster {
         self.nodes[at].kill().await?;
         let host = self.underlay()?.host(at);
         host.kill_processes()?;
+        self.nodes[at].kill_helpers();
         self.nodes[at].remove_volatile_files();
         // The interface exists only with an encrypted network, and may end with its process.
         let _ = host.ip(&["link", "del", "weft-wg"]);

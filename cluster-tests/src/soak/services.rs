@@ -1,4 +1,4 @@
-//! A service of all containers in the encrypted network. Its port is published, so each host is a member of that network.
+//! A service of all containers in the encrypted network. Its port is published, and each host is a member of that network.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +16,8 @@ use crate::cluster::{Engines, PublicDns};
 
 /// Creates the service, and returns its address.
 pub(super) async fn create(engines: &Engines) -> anyhow::Result<Ipv4Addr> {
+    let join = ["network", "update", ENCRYPTED, "--option", "weft.hosts=all"];
+    engines.hosts()[0].weft(&join).await?.done()?;
     let line = format!("--json service create {ENCRYPTED} {BALANCED} --publish 80");
     let words: Vec<&str> = line.split(' ').collect();
     let service: serde_json::Value = engines.hosts()[0].weft(&words).await?.json()?;

@@ -8,6 +8,7 @@ use weft_controller::{ClusterChange, EndpointView};
 use weft_core::{
     model::{EndpointId, Name, NetworkId},
     netdb::EntryChange,
+    services::reservations::is_reservation,
     tables::{ENDPOINTS, NETWORKS, READINESS, SERVICES},
 };
 
@@ -110,6 +111,19 @@ fn of_entry(change: &EntryChange) -> Option<EventSubject> {
     }
     if SERVICES.is(table) {
         let record = SERVICES.read_record(value).ok()?;
+        let is_service = |value: &Option<_>| {
+            let record = value
+                .as_ref()
+                .and_then(|value| SERVICES.read_record(value).ok());
+            record.is_some_and(|record| !is_reservation(&record.spec))
+        };
+        // The reservation of its address is no service.
+        let kind = match [&change.previous, &change.value].map(is_service) {
+            [false, false] => return None,
+            [true, false] if change.value.is_some() => ChangeKind::Removed,
+            [false, true] if change.previous.is_some() => ChangeKind::Created,
+            _ => kind,
+        };
         let (network, name) = (record.network, record.name);
         return Some(EventSubject::Service {
             kind,

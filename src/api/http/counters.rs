@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use weft_core::{model::NodeId, netdb::RejectReason};
 use weft_dns::DnsLimit;
+use weft_ports::PortLimit;
 use weft_transport::{
     NodeStatus,
     streams::{CloseReason, StreamStats},
@@ -113,6 +114,10 @@ pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<CounterSample>
     counts.extend(
         DnsLimit::ALL
             .map(|limit| CounterSample::of("dns_limited_total", limit.as_str(), limit.total())),
+    );
+    counts.extend(
+        PortLimit::ALL
+            .map(|limit| CounterSample::of("ports_limited_total", limit.as_str(), limit.total())),
     );
     let refused = netdb.refused.iter();
     counts.extend(

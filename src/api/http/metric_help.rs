@@ -31,6 +31,7 @@ const HELP: &[(&str, &str)] = &[
     ("wireguard_handshake_age_seconds", "Time since the last handshake with a peer; infinite if there was none."),
     ("wireguard_sent_bytes_total", "Bytes sent to a WireGuard peer."),
     ("wireguard_received_bytes_total", "Bytes received from a WireGuard peer."),
+    ("ports_limited_total", "Connections and UDP flows of published ports that were refused or evicted."),
     ("dns_limited_total", "DNS queries and connections to which a limit applied."),
     ("entries", "Entries and tombstones on this node."),
     ("dots_applied_total", "Log entries that were new to this node."),

@@ -266,17 +266,18 @@ Examples:
     #[command(
         override_usage = "weft endpoint drain [OPTIONS] [NETWORK] <ENDPOINT>",
         after_help = "\
-Without a network, it applies to all networks of the container. It ends when the container stops.
+With the name of a service, it drains its backends on this node. Without a network, it applies to all networks. It ends when the
+container stops.
 
 Examples:
   weft endpoint drain web-1 --wait && docker rm -f web-1
   weft endpoint drain app web-1 --undo"
     )]
     Drain {
-        /// Optionally the network, then the name or id of the endpoint
+        /// Optionally the network, then the name or id of the endpoint, or the name of a service
         #[arg(required = true, num_args = 1..=2, value_name = "NAME")]
         names: Vec<String>,
-        /// Wait until it has no open TCP connections, which are counted only in networks with a service; exit 6 on a timeout
+        /// Wait until it has no open TCP connections; exit 6 on a timeout
         #[arg(long)]
         wait: bool,
         /// Maximum waiting time: 500ms, 10s, 2m

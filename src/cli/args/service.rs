@@ -3,7 +3,10 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-use weft_core::model::{Name, Port, PortMapping};
+use weft_core::{
+    model::{Name, Port},
+    services::ports::MappingRange,
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
@@ -15,18 +18,19 @@ Examples:
   weft service create app web
   weft service create app web --port 80:8080 --sticky
   weft service create app web --publish 8080:80
+  weft service create app rtp --publish 7000-7099/udp
   weft service create app dns --publish 53/udp --publish 53 --on 192.0.2.10")]
     Create {
         /// Name or id of the network
         network: String,
         /// Name of the service, and name or alias of its containers
         name: Name,
-        /// Accept only this port at the service's address (repeatable) [default: all ports]
+        /// Accept only this port or range at the service's address (repeatable) [default: all ports]
         #[arg(long = "port", value_name = "PORT[:TARGET][/udp]")]
-        ports: Vec<PortMapping>,
-        /// Open this port on every node (repeatable)
+        ports: Vec<MappingRange>,
+        /// Open this port or range on every node (repeatable)
         #[arg(long, short, value_name = "PORT[:TARGET][/udp]")]
-        publish: Vec<PortMapping>,
+        publish: Vec<MappingRange>,
         /// Open the published ports only at this address of a host (repeatable) [default: all addresses]
         #[arg(long, value_name = "IP", requires = "publish")]
         on: Vec<IpAddr>,

@@ -6,6 +6,7 @@ use weft_core::{
         Directory, EndFacts, EndQuery, KnownContainer, SourceError, Trace, TracedPath,
     },
     model::{NodeId, Port},
+    services::reservations::is_reservation,
     services::{
         claims::ServiceClaim,
         names::{AliasKind, EndpointNameIndex},
@@ -104,6 +105,7 @@ impl Controller {
         containers.sort_by_key(|container| container.record.network);
         let handle = self.parts.handle.in_scope(EntryScope::WithStale);
         let services = handle.rows(SERVICES).await?.into_iter();
+        let services = services.filter(|row| !is_reservation(&row.record.spec));
         let down = members.values().filter(|it| !it.is_alive());
         Ok(Directory {
             node: self.context.node(),

@@ -58,6 +58,6 @@ pub(crate) fn kernel_error(error: io::Error) -> ServiceError {
     ServiceError::Kernel {
         what: "install the rules that isolate this host from its networks".to_owned(),
         reason: error.to_string(),
-        features: "nftables and nft_ct, and for published ports nft_fib and nft_dup",
+        features: "nftables and nft_ct",
     }
 }

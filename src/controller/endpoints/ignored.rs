@@ -17,7 +17,7 @@ use weft_core::{
         ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, is_internal,
         printable,
     },
-    services::labels::{self, NETWORK, PORTS, PUBLISH, SERVICE, STICKY},
+    services::labels::{self, NETWORK, PROPERTIES, SERVICE},
 };
 use weft_driver::bridge_options;
 
@@ -244,7 +244,7 @@ fn option_warnings(network: &NetworkRecord) -> impl Iterator<Item = NodeFault> {
 
 /// Returns the labels of services that are among these keys, in lower case, and the prefixes of those for discovery.
 fn keys_of_weft(keys: &[String]) -> Vec<String> {
-    let known = [SERVICE, PUBLISH, PORTS, STICKY, NETWORK].into_iter();
+    let known = [SERVICE].into_iter().chain(PROPERTIES).chain([NETWORK]);
     let found = known.filter(|known| keys.iter().any(|key| key.eq_ignore_ascii_case(known)));
     let lower_case = keys.iter().map(|key| key.to_ascii_lowercase());
     let lower_case: Vec<String> = lower_case.filter(|key| key != "traefik.enable").collect();

@@ -1,6 +1,11 @@
 //! Keeps the kernel's maps in step with the services and their backends. Only a network with a service has a task.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
@@ -10,16 +15,21 @@ use tokio::{
 };
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
-    model::{Name, NetworkId, NetworkRecord, NodeId, ServiceRecord},
+    model::{LabelsRecord, Name, NetworkId, NetworkRecord, NodeId, ServiceRecord},
     overlay::{ComparedItem, StateItemKind},
-    services::{Balancer, labels::SERVICE},
-    tables::{NETWORKS, SERVICES},
+    services::{
+        Balancer,
+        choice::{NodeLocality, NodeZones},
+        labels::SERVICE,
+        reservations::is_reservation,
+    },
+    tables::{LABELS, NETWORKS, SERVICES},
     watch::WatchFilter,
 };
 use weft_dataplane::{BalancerLayout, Dataplane, KernelBalancer, NamespaceFeature};
 use weft_transport::{RowEvent, Stopped, WatcherEvent};
 
-use super::{KernelAccess, reply_routes::RoutedSandboxes, until_synced};
+use super::{KernelAccess, port_process::PortTargets, reply_routes::RoutedSandboxes, until_synced};
 use crate::{
     ServiceError,
     context::{
@@ -49,6 +59,9 @@ pub(crate) struct Balancers {
     networks: watch::Sender<BTreeMap<NetworkId, Arc<NetworkBalancer>>>,
     /// The networks without services that still have rules of them, and why these could not be removed.
     leftovers: watch::Sender<BTreeMap<NetworkId, NodeFault>>,
+    locality: watch::Sender<NodeLocality>,
+    /// Only for the networks in which this host can serve published ports.
+    port_targets: watch::Sender<BTreeMap<NetworkId, Arc<PortTargets>>>,
 }
 
 /// The balancer of one network.
@@ -74,6 +87,8 @@ pub(super) struct BalancerState {
     /// Whether the endpoints are known. Until then, the kernel keeps the entries of the previous run.
     has_endpoints: bool,
     routed: RoutedSandboxes,
+    /// The services with changes that the published ports do not have yet.
+    outdated_targets: BTreeSet<Name>,
 }
 
 /// The services of one network, as a feature of its namespace.
@@ -149,7 +164,32 @@ impl Balancers {
             kernel: kernel.clone(),
             networks: watch::Sender::default(),
             leftovers: watch::Sender::default(),
+            locality: watch::Sender::new(NodeZones::new(node).locality()),
+            port_targets: watch::Sender::default(),
         }
+    }
+
+    pub(super) fn port_targets(&self) -> watch::Receiver<BTreeMap<NetworkId, Arc<PortTargets>>> {
+        self.port_targets.subscribe()
+    }
+
+    pub(super) fn locality(&self) -> NodeLocality {
+        self.locality.borrow().clone()
+    }
+
+    /// Returns `false` if no connection through a published port of release 0.3.0 is open on this host.
+    pub(super) async fn may_have_copied_connections(&self, network: NetworkId) -> bool {
+        let Some(of_network) = self.get(network) else {
+            return false;
+        };
+        let state = of_network.state.lock().await;
+        let Some((kernel, _)) = &state.kernel else {
+            return true;
+        };
+        kernel
+            .has_copied_connections(&state.balancer.entries())
+            .await
+            .unwrap_or(true)
     }
 
     /// Returns the balancer of a network with services.
@@ -210,6 +250,8 @@ impl Balancers {
     pub(crate) async fn run(self) -> Result<(), Stopped> {
         until_synced(&self.kernel.handle, NetworkId::CLUSTER).await;
         let mut services = self.kernel.handle.watch_table(SERVICES);
+        let mut labels = self.kernel.handle.watch_table(LABELS);
+        let mut zones = NodeZones::new(self.node);
         let mut tasks = BTreeMap::new();
         let mut is_first = true;
         let mut retries = interval(RETRY_MAX);
@@ -218,6 +260,10 @@ impl Balancers {
             let leftovers: Vec<_> = self.leftovers.borrow().keys().copied().collect();
             let event = tokio::select! {
                 event = services.next() => event?,
+                event = labels.next() => {
+                    self.handle_labels(&mut zones, event?);
+                    continue;
+                }
                 _ = retries.tick(), if !leftovers.is_empty() => {
                     for network in leftovers {
                         self.clear(network).await;
@@ -231,6 +277,22 @@ impl Balancers {
             if std::mem::take(&mut is_first) {
                 self.clear_unused().await?;
             }
+        }
+    }
+
+    fn handle_labels(&self, zones: &mut NodeZones, event: RowEvent<NodeId, LabelsRecord>) {
+        let mut is_changed = false;
+        if let RowEvent::Snapshot(_) = &event {
+            *zones = NodeZones::new(self.node);
+            is_changed = true;
+        } else if let RowEvent::Removed { key, .. } = &event {
+            is_changed = zones.handle_labels(*key, None);
+        }
+        for row in event.into_rows() {
+            is_changed |= zones.handle_labels(row.key, Some(&row.record.labels));
+        }
+        if is_changed {
+            self.locality.send_replace(zones.locality());
         }
     }
 
@@ -252,7 +314,8 @@ impl Balancers {
         }
         for row in event.into_rows() {
             let of_network = changes.entry(row.key.0).or_default();
-            of_network.insert(row.key.1, Some(row.record));
+            let service = Some(row.record).filter(|record| !is_reservation(&record.spec));
+            of_network.insert(row.key.1, service);
         }
         changes
     }
@@ -271,6 +334,7 @@ impl Balancers {
         if state.balancer.services().is_empty() {
             tasks.remove(&network);
             *state = BalancerState::default();
+            self.remove_port_targets(network);
             self.clear(network).await;
             self.networks.send_modify(|all| drop(all.remove(&network)));
             return;
@@ -364,11 +428,13 @@ impl Balancers {
         };
         let mut entries = self.kernel.handle.watch(filter, None);
         let mut routes = self.kernel.routes.clone();
+        let mut locality = self.locality.subscribe();
         let mut event = Some(entries.next().await?);
         let mut retry = RETRY_FIRST;
         loop {
             let mut state = shared.state.lock().await;
             let mut revision = 0;
+            state.balancer.set_locality(&locality.borrow_and_update());
             while let Some(one) = event {
                 revision = revision.max(state.handle_event(one));
                 event = entries.next().now_or_never().transpose()?;
@@ -390,6 +456,7 @@ impl Balancers {
             event = tokio::select! {
                 event = entries.next() => Some(event?),
                 () = shared.changed.notified() => None,
+                Ok(()) = locality.changed() => None,
                 () = shared.tampered.notified() => {
                     shared.state.lock().await.kernel = None;
                     None
@@ -449,6 +516,7 @@ impl Balancers {
             state.routed = RoutedSandboxes::default();
             shared.hidden.send_modify(BTreeMap::clear);
             shared.diverted.send_modify(Vec::clear);
+            self.remove_port_targets(network);
             return Ok(());
         };
         let layout = BalancerLayout {
@@ -465,6 +533,9 @@ impl Balancers {
                 };
             }
         });
+        state
+            .outdated_targets
+            .extend(balancer.changed().iter().cloned());
         let change = balancer.take_change();
         let is_changed = kernel.has_layout(&layout)
             && kernel.change(&change).await.is_ok()
@@ -472,13 +543,53 @@ impl Balancers {
         if !is_changed {
             kernel.install(&layout, &balancer.entries()).await?;
         }
+        let mut outcome = Ok(());
         if state.routed.is_due() {
-            let routed = state.routed.apply(balancer, record, self.node, &self.store);
-            let outcome = routed.await;
+            outcome = state
+                .routed
+                .apply(balancer, record, self.node, &self.store)
+                .await;
             shared.diverted.send_replace(state.routed.warnings());
-            outcome?;
         }
-        Ok(())
+        let outdated = std::mem::take(&mut state.outdated_targets);
+        self.update_port_targets(network, balancer, outdated);
+        outcome
+    }
+
+    fn update_port_targets(
+        &self,
+        network: NetworkId,
+        balancer: &Balancer,
+        mut outdated: BTreeSet<Name>,
+    ) {
+        let Some(host) = balancer
+            .host(self.node)
+            .filter(|_| balancer.has_published_ports())
+        else {
+            return self.remove_port_targets(network);
+        };
+        self.port_targets.send_if_modified(|all| {
+            let targets = Arc::make_mut(all.entry(network).or_insert_with(|| {
+                outdated.extend(balancer.published().map(|service| service.name.clone()));
+                Arc::default()
+            }));
+            let host: Vec<_> = host.addresses().map(|prefix| prefix.0.addr()).collect();
+            let mut is_changed = targets.host != host;
+            targets.host = host;
+            for name in outdated {
+                let service = balancer.services().get(&name);
+                let service = service.filter(|service| !service.spec.publish.is_empty());
+                let choice = service.map(|service| Arc::new(balancer.choice(service)));
+                is_changed |= targets.backends.remove(&name) != choice;
+                targets.backends.extend(choice.map(|choice| (name, choice)));
+            }
+            is_changed
+        });
+    }
+
+    fn remove_port_targets(&self, network: NetworkId) {
+        self.port_targets
+            .send_if_modified(|all| all.remove(&network).is_some());
     }
 }
 

@@ -11,6 +11,7 @@ use weft_core::{
         claims::ServiceClaim,
         labels::{self, LabelStep},
         lower_case,
+        reservations::is_reservation,
     },
     tables::{CONTAINER_LABELS, SERVICES},
 };
@@ -45,7 +46,7 @@ impl Services {
     ) -> Result<ServiceRecord, DefineError> {
         let name = change.name.clone();
         let was = change.was.clone();
-        let outcome = || match was {
+        let outcome = || match was.as_ref().filter(|was| !is_reservation(was)) {
             None => format!("service {name} was not created"),
             Some(_) => format!("service {name} was not changed"),
         };

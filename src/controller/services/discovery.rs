@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::{
-    services::discovery::LabelledEndpoint,
-    tables::{CONTAINER_LABELS, ENDPOINTS, READINESS},
+    model::{ContainerLabels, EndpointId},
+    services::{choice::BackendDistance, discovery::LabelledEndpoint, labels},
+    tables::{CONTAINER_LABELS, ENDPOINTS, READINESS, Row},
 };
 
 use super::{Services, node_name};
@@ -12,6 +13,8 @@ use crate::ControllerError;
 
 impl Services {
     /// Lists the containers with labels in one network, or in all. Includes those of a host without its daemon.
+    ///
+    /// A backend does not count as ready while its service prefers a nearer one that is.
     pub async fn labelled(
         &self,
         network: Option<&str>,
@@ -21,12 +24,15 @@ impl Services {
             None => self.context.network_list().await?,
         };
         let (handle, nodes) = (&self.kernel.handle, self.context.admitted_names().await?);
-        let labels = handle.rows(CONTAINER_LABELS).await?.into_iter();
-        let mut labels: BTreeMap<_, _> =
-            labels.map(|it| ((it.network, it.key), it.record)).collect();
-        let used: BTreeSet<_> = labels.keys().map(|(network, _)| *network).collect();
         let unready = handle.rows(READINESS).await?.into_iter();
-        let unready: BTreeSet<_> = unready.map(|row| row.key).collect();
+        let mut unready: BTreeSet<_> = unready.map(|row| row.key).collect();
+        let labels = handle.rows(CONTAINER_LABELS).await?;
+        unready.extend(self.distant_backends(&labels, &unready));
+        let labels = labels
+            .into_iter()
+            .map(|row| ((row.network, row.key), row.record));
+        let mut labels: BTreeMap<_, _> = labels.collect();
+        let used: BTreeSet<_> = labels.keys().map(|(network, _)| *network).collect();
         let mut all = Vec::new();
         for network in networks.iter().filter(|it| used.contains(&it.id)) {
             let rows = handle.rows(ENDPOINTS.of(network.id)).await?.into_iter();
@@ -42,5 +48,32 @@ impl Services {
             }));
         }
         Ok(all)
+    }
+
+    fn distant_backends(
+        &self,
+        rows: &[Row<EndpointId, ContainerLabels>],
+        unready: &BTreeSet<EndpointId>,
+    ) -> Vec<EndpointId> {
+        let locality = self.balancers.locality();
+        let mut services: BTreeMap<_, Vec<(BackendDistance, EndpointId)>> = BTreeMap::new();
+        for row in rows.iter().filter(|row| !unready.contains(&row.key)) {
+            if let Ok(Some(service)) = labels::read(&row.record) {
+                let distance = locality.distance(row.owner).max(service.preference);
+                services
+                    .entry((row.network, service.name))
+                    .or_default()
+                    .push((distance, row.key));
+            }
+        }
+        let mut distant = Vec::new();
+        for backends in services.values() {
+            let nearest = backends.iter().map(|(distance, _)| *distance).min();
+            let others = backends
+                .iter()
+                .filter(|(distance, _)| Some(*distance) != nearest);
+            distant.extend(others.map(|(_, endpoint)| *endpoint));
+        }
+        distant
     }
 }

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 use weft_core::{
     model::{Name, NetworkId, NetworkRecord, Port, ServiceRecord},
-    services::hosts::HOSTS_OPTION,
+    services::{hosts::HOSTS_OPTION, reservations::is_reservation},
 };
 use weft_transport::MemberView;
 
@@ -148,6 +148,9 @@ impl Services {
     async fn apply(&self, query: &EffectQuery) -> Result<(), String> {
         match query {
             EffectQuery::Service(key, record) => {
+                let record = record
+                    .clone()
+                    .filter(|record| !is_reservation(&record.spec));
                 while !self.balancers.has_applied(key, record.as_ref()).await? {
                     sleep(CHECK_EVERY).await;
                 }
@@ -169,6 +172,9 @@ impl Services {
                         .filter(|_| is_published)
                         .map_or(Ok(()), Err)?;
                     self.balancers.has_applied(key, record.as_ref()).await?;
+                    while is_published && !self.hosts.ports.is_served(key.0).await? {
+                        sleep(CHECK_EVERY).await;
+                    }
                 }
                 Ok(())
             }

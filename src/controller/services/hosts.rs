@@ -1,26 +1,28 @@
-//! This host as a member of networks: because a user has joined it, an option selects it, or the network has a published port.
+//! This host in networks: as a member, because a user has joined it or an option selects it, and with their published ports.
 //!
 //! One function compares the endpoints, rules, sockets and name servers of the host with these reasons. It runs after their changes, and
-//! periodically only while the host is a member.
+//! periodically only while the host has one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    path::Path,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use tokio::{
     sync::{Mutex, Notify},
-    time::sleep,
+    time::{Instant, sleep},
 };
 use weft_core::{
     diagnosis::{
         fault::{FaultCode, FaultSubject, NodeFault},
         list,
     },
-    model::{EndpointId, HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
+    model::{HostRecord, Name, NetworkId, NetworkRecord, NodeId, Port, ServiceRecord},
     overlay::{ComparedItem, StateItemKind},
     services::{
         hosts::{self, HOSTS_OPTION},
@@ -28,32 +30,35 @@ use weft_core::{
     },
     tables::{HOSTS, LABELS, NETWORKS, SERVICES},
 };
-use weft_dataplane::{DataplaneError, HostLink, HostRoute, OpenSandbox, host_routes};
+use weft_dataplane::{DataplaneError, HostLink, HostRules, host_routes};
 use weft_dns::{GatewayDns, resolved};
-use weft_driver::{DriverError, SandboxPlace};
+use weft_driver::DriverError;
 use weft_store::StoredEndpoint;
 use weft_transport::{RowEvent, Stopped};
 
 use super::{
-    JoinHost, JoinedHost, KernelAccess, ServiceKey, check_driver,
+    JoinHost, JoinedHost, KernelAccess, ServiceKey,
+    balancers::Balancers,
+    check_driver,
     define::retry_hint,
+    host_endpoints::{HostEndpoints, gateways, host_namespace, is_connected},
     port_guard::{PortAnswer, PortGuard, PortQuery, PortRefusal},
-    published::PublishedPorts,
+    published::{PREPARED_WITHIN, PublishedPorts},
     until_synced,
 };
 use crate::{
-    Context, ControllerError, EndpointRequest, Endpoints, MemberDirectory, SandboxRequest,
-    ServiceError,
+    Context, ControllerError, Endpoints, MemberDirectory, ServiceError,
     context::{faults::FaultReporter, local_store::LocalStore},
     endpoints::{
         host_guard::{HostGuard, kernel_error},
-        properties::{record, set_record},
+        properties::record,
     },
-    networks::routes::overlapping_route,
 };
 
-/// The namespace of the daemon.
-const HOST_NAMESPACE: &str = "/proc/self/ns/net";
+/// How long the connections of the published ports of release 0.3.0 continue after an upgrade.
+const HANDOVER_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// Interval at which an upgraded node checks whether the process serves them.
+const SERVED_CHECK_EVERY: Duration = Duration::from_millis(10);
 /// Interval of comparisons, because other programs delete routes and the settings of the resolver; and the same after a failure.
 const COMPARE_EVERY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(2));
 
@@ -62,9 +67,13 @@ pub(crate) struct Hosts {
     context: Context,
     store: LocalStore,
     members: MemberDirectory,
-    endpoints: Endpoints,
+    endpoints: HostEndpoints,
     guard: HostGuard,
     kernel: KernelAccess,
+    balancers: Arc<Balancers>,
+    pub(crate) ports: Arc<PublishedPorts>,
+    /// Whether the last comparison has found a port that this node should publish.
+    has_ports: AtomicBool,
     policy: OnceLock<PortPolicy>,
     state: Mutex<HostState>,
     /// Notified after each comparison, which may have started the use.
@@ -77,9 +86,18 @@ pub(crate) struct Hosts {
 
 struct HostState {
     port_guard: PortGuard,
-    ports: PublishedPorts,
+    handover: Handover,
     /// `None` while the host is in no network.
     dns: Option<GatewayDns>,
+}
+
+/// The replacement of the rules with which release 0.3.0 has served published ports.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Handover {
+    Unknown,
+    /// Some of its connections are open.
+    Until(Instant),
+    Done,
 }
 
 /// The result of a comparison.
@@ -100,8 +118,7 @@ impl HostReport {
     }
 
     pub(super) fn of_service(&self, key: &(NetworkId, Name)) -> Option<String> {
-        let of_port = self.ports.get(key).map(ToString::to_string);
-        self.of_network(key.0).or(of_port)
+        self.ports.get(key).map(ToString::to_string)
     }
 }
 
@@ -113,18 +130,27 @@ impl Hosts {
         endpoints: &Endpoints,
         guard: &HostGuard,
         kernel: &KernelAccess,
+        balancers: &Arc<Balancers>,
     ) -> Self {
+        let ports = PublishedPorts::new(
+            kernel,
+            balancers.port_targets(),
+            context.faults().reporter(),
+        );
         Self {
             context: context.clone(),
             store: store.clone(),
             members: members.clone(),
-            endpoints: endpoints.clone(),
+            endpoints: HostEndpoints::new(context, store, endpoints, guard),
+            balancers: balancers.clone(),
+            ports: Arc::new(ports),
+            has_ports: AtomicBool::new(false),
             guard: guard.clone(),
             kernel: kernel.clone(),
             policy: OnceLock::new(),
             state: Mutex::new(HostState {
                 port_guard: PortGuard::new(store),
-                ports: PublishedPorts::default(),
+                handover: Handover::Unknown,
                 dns: None,
             }),
             compared: Notify::new(),
@@ -150,9 +176,7 @@ impl Hosts {
         let networks = self.context.network_list().await?;
         let allowed = query.ports.iter().filter(|port| policy.allows(**port));
         let allowed: BTreeSet<Port> = allowed.copied().collect();
-        let HostState {
-            port_guard, ports, ..
-        } = &mut *self.state.lock().await;
+        let port_guard = &mut self.state.lock().await.port_guard;
         port_guard.load().await?;
         let mut refusals = Vec::new();
         for &port in &allowed {
@@ -162,7 +186,7 @@ impl Hosts {
             if let Err(refusal) = port_guard.check(policy, port, &query.on, &networks) {
                 refusals.push(refusal);
             } else if self.kernel.dataplane().is_some()
-                && let Err(error) = ports.probe(port, &query.on)
+                && let Err(error) = self.ports.probe(port, &query.on).await
             {
                 refusals.push(port_guard.handle_failure(port, error).await);
             }
@@ -173,9 +197,11 @@ impl Hosts {
             .map_or(Ok(allowed), |refusal| Err(refusal.to_string())))
     }
 
-    /// Returns whether the host has an interface in a network, or should have one.
+    /// Returns whether the host has an interface or a port in a network, or should have one.
     pub(super) fn is_used(&self) -> bool {
-        !self.guard.interfaces.borrow().is_empty() || self.has_problems()
+        !self.guard.interfaces.borrow().is_empty()
+            || self.has_ports.load(Relaxed)
+            || self.has_problems()
     }
 
     fn has_problems(&self) -> bool {
@@ -244,13 +270,17 @@ impl Hosts {
             return Err(DriverError::Sandbox(DataplaneError::NoLinks).into());
         }
         let mut state = self.state.lock().await;
-        let before = self.stored(network.id).await?;
+        let before = self.endpoints.of_member(network.id).await?;
         let before = before.as_ref().and_then(|it| record(it, HOSTS));
         let routes = host_routes().await.map_err(DriverError::from)?;
         let allowed = request.allow.clone();
         let joined = async {
-            let endpoint = self.enter(network, &request.addresses, &routes).await?;
-            self.set_record(network.id, Some(HostRecord { allowed }))
+            let endpoint = self
+                .endpoints
+                .enter(network, &request.addresses, &routes)
+                .await?;
+            self.endpoints
+                .set_record(network.id, Some(HostRecord { allowed }))
                 .await?;
             let mut report = self.reconcile_locked(&mut state).await?;
             let failure = report.networks.remove(&network.id);
@@ -259,7 +289,7 @@ impl Hosts {
         let (endpoint, report) = match joined.await {
             Ok(joined) => joined,
             Err(error) => {
-                self.set_record(network.id, before).await?;
+                self.endpoints.set_record(network.id, before).await?;
                 self.reconcile_locked(&mut state).await?;
                 return Err(error);
             }
@@ -282,25 +312,25 @@ impl Hosts {
         let mut state = self.state.lock().await;
         let name = &network.name;
         let refused = |text: String| Err(ServiceError::Membership(text).into());
-        if self.stored(network.id).await?.is_none() {
+        if self.endpoints.of_member(network.id).await?.is_none() {
             return refused(format!("is not in network {name}"));
         }
-        self.set_record(network.id, None).await?;
+        self.endpoints.set_record(network.id, None).await?;
         let mut report = self.reconcile_locked(&mut state).await?;
         if let Some(error) = report.networks.remove(&network.id) {
             return Err(error);
         }
-        match self.stored(network.id).await? {
+        match self.endpoints.of_member(network.id).await? {
             None => Ok(()),
             Some(_) => refused(format!(
-                "stays in network {name}, without open ports, for its published ports or its option {HOSTS_OPTION}: remove those"
+                "stays in network {name}, without open ports, for its option {HOSTS_OPTION}: remove that"
             )),
         }
     }
 
     /// Compares the host's routes and the number of its rules with the kernel, if it is a member of this network.
     pub(super) async fn compare(&self, network: NetworkId) -> Option<ComparedItem> {
-        let stored = self.stored(network).await.ok()??;
+        let stored = self.endpoints.of_member(network).await.ok()??;
         let network = self.context.network_by_id(network).await.ok()?;
         let counted = self.guard.rules.lock().await.count().await;
         let (desired, mut actual) = match counted {
@@ -361,14 +391,18 @@ impl Hosts {
                 list(excluded)
             ));
         }
+        published.retain(|service| networks.iter().any(|network| network.id == service.network));
+        self.has_ports.store(!published.is_empty(), Relaxed);
+        // First, because a process keeps the namespace that the removal of the last endpoint deletes.
+        self.open_ports(state, published.clone(), &networks, &mut report)
+            .await?;
         let members = self
             .follow_reasons(&networks, &published, &mut report)
             .await?;
-
-        published.retain(|it| members.iter().any(|(network, _)| network.id == it.network));
-        self.open_ports(state, published, &networks, &mut report)
-            .await?;
-        self.install_rules(&members, &state.ports, &mut report)
+        let former_ports = self
+            .former_ports(&mut state.handover, &members, &published)
+            .await;
+        self.install_rules(&members, former_ports, &mut report)
             .await?;
         self.serve_names(&mut state.dns, &members, &mut report)
             .await;
@@ -430,7 +464,7 @@ impl Hosts {
                 }
             }
         }
-        for (port, error) in state.ports.set(&services).await {
+        for (port, error) in self.ports.set(networks, &services).await {
             let refusal = guard.handle_failure(port, error).await;
             report
                 .ports
@@ -444,7 +478,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Creates and removes the endpoints of the host. Returns those that exist.
+    /// Creates, changes and removes the endpoints of the host. Returns those of members.
     async fn follow_reasons<'a>(
         &self,
         networks: &'a [NetworkRecord],
@@ -454,95 +488,89 @@ impl Hosts {
         let labels = self.members.labels().await?;
         let (mut members, mut routes) = (Vec::new(), None);
         for network in networks {
-            let stored = self.stored(network.id).await?;
-            let is_wanted = stored
-                .as_ref()
-                .is_some_and(|it| record(it, HOSTS).is_some())
-                || hosts::is_selected(&network.options, &labels) == Ok(true)
-                || published.iter().any(|it| it.network == network.id);
-            let done = if is_wanted {
+            let services = published
+                .iter()
+                .filter(|service| service.network == network.id);
+            let has_ports = services.clone().next().is_some();
+            let is_selected = hosts::is_selected(&network.options, &labels) == Ok(true);
+            if is_selected || self.endpoints.is_joined(network.id, has_ports).await? {
                 if routes.is_none() {
                     routes = Some(host_routes().await.map_err(DriverError::from)?);
                 }
-                let entered = self.enter(network, &[], routes.as_deref().unwrap_or_default());
-                let entered = entered.await;
+                let entered =
+                    self.endpoints
+                        .enter(network, &[], routes.as_deref().unwrap_or_default());
+                report
+                    .networks
+                    .extend(entered.await.err().map(|error| (network.id, error)));
                 // An interface that exists keeps its rules.
-                let endpoint = entered
-                    .as_ref()
-                    .ok()
-                    .or(stored.as_ref().filter(|it| it.joined));
-                members.extend(endpoint.map(|endpoint| (network, endpoint.clone())));
-                entered.map(drop)
-            } else if let Some(stored) = stored {
-                let id = stored.record.id.to_string();
-                self.endpoints.remove(network.name.as_str(), &id).await
-            } else {
-                Ok(())
-            };
-            report
-                .networks
-                .extend(done.err().map(|error| (network.id, error)));
+                let member = self.endpoints.of_member(network.id).await?;
+                if let Some(endpoint) = member.clone().filter(|endpoint| endpoint.joined) {
+                    members.push((network, endpoint));
+                    continue;
+                }
+                if member.is_some() && !has_ports {
+                    continue;
+                }
+            }
+            if !has_ports {
+                let removed = self.endpoints.remove(network).await;
+                report
+                    .networks
+                    .extend(removed.err().map(|error| (network.id, error)));
+            } else if let Err(error) = self.endpoints.keep_for_ports(network).await {
+                for service in services {
+                    let refusal = PortRefusal::NoEndpoint(error.to_string());
+                    report
+                        .ports
+                        .insert((network.id, service.name.clone()), refusal);
+                }
+            }
         }
         Ok(members)
     }
 
-    /// Gives the host its interface in a network, unless it has one with its routes.
-    async fn enter(
+    /// Returns the ports with open connections of release 0.3.0. Its rules serve all clients until the process does.
+    async fn former_ports(
         &self,
-        network: &NetworkRecord,
-        wanted: &[IpAddr],
-        routes: &[HostRoute],
-    ) -> Result<StoredEndpoint, ControllerError> {
-        let (name, interface) = (network.name.as_str(), hosts::interface(network));
-        let stored = self.stored(network.id).await?;
-        if let Some(stored) = &stored {
-            let has = |wanted: &IpAddr| stored.record.addresses().any(|it| it.0.addr() == *wanted);
-            if !wanted.iter().all(has) {
-                let text = format!(
-                    "is in network {name} with another address: run `weft host leave {name}` first"
-                );
-                return Err(ServiceError::Membership(text).into());
+        handover: &mut Handover,
+        members: &[(&NetworkRecord, StoredEndpoint)],
+        published: &[ServiceRecord],
+    ) -> BTreeMap<NetworkId, BTreeMap<Port, BTreeSet<IpAddr>>> {
+        if *handover == Handover::Unknown && HostRules::has_port_rules().await {
+            let end = Instant::now() + PREPARED_WITHIN;
+            for (network, _) in members {
+                while self.ports.is_served(network.id).await == Ok(false) && Instant::now() < end {
+                    sleep(SERVED_CHECK_EVERY).await;
+                }
             }
-            if is_connected(network, stored, routes) {
-                return Ok(stored.clone());
+            *handover = Handover::Until(Instant::now() + HANDOVER_MAX);
+        }
+        let mut ports = BTreeMap::new();
+        if matches!(*handover, Handover::Until(end) if Instant::now() < end) {
+            for (network, _) in members {
+                if self.balancers.may_have_copied_connections(network.id).await {
+                    let services = published
+                        .iter()
+                        .filter(|service| service.network == network.id);
+                    let of_network = services.flat_map(|service| {
+                        let mappings = service.spec.publish.iter();
+                        mappings.map(|mapping| (mapping.port, service.spec.on.clone()))
+                    });
+                    ports.insert(network.id, of_network.collect());
+                }
             }
         }
-        if let Some((subnet, route)) = overlapping_route(network, routes, &self.guard) {
-            let network = network.name.clone();
-            return Err(ServiceError::Overlap {
-                network,
-                subnet,
-                route,
-            }
-            .into());
+        if ports.is_empty() {
+            *handover = Handover::Done;
         }
-        let id = self.endpoint(network.id);
-        if stored.is_none() {
-            let request = EndpointRequest {
-                name: self.context.own_name().clone(),
-                aliases: Vec::new(),
-                addresses: wanted.to_vec(),
-                mac: None,
-                id: Some(id),
-            };
-            Box::pin(self.endpoints.create_with(name, request)).await?;
-        }
-        let request = SandboxRequest {
-            place: SandboxPlace {
-                path: HOST_NAMESPACE.into(),
-                name: Some(interface),
-            },
-            has_default_route: false,
-        };
-        Box::pin(self.endpoints.enter(name, &id.to_string(), request)).await?;
-        let entered = self.stored(network.id).await?;
-        entered.ok_or_else(|| ControllerError::NoSuchNetwork(name.to_owned()))
+        ports
     }
 
     async fn install_rules(
         &self,
         members: &[(&NetworkRecord, StoredEndpoint)],
-        ports: &PublishedPorts,
+        mut former_ports: BTreeMap<NetworkId, BTreeMap<Port, BTreeSet<IpAddr>>>,
         report: &mut HostReport,
     ) -> Result<(), ControllerError> {
         let mut rules = self.guard.rules.lock().await;
@@ -557,7 +585,7 @@ impl Hosts {
             let link = HostLink {
                 allowed: Some(record(endpoint, HOSTS).unwrap_or_default().allowed),
                 gateways: gateways(network, endpoint).collect(),
-                published: ports.of(network.id),
+                published: former_ports.remove(&network.id).unwrap_or_default(),
             };
             links.insert(hosts::interface(network), link);
         }
@@ -583,8 +611,7 @@ impl Hosts {
     async fn interfaces_in_host(&self) -> Result<Vec<(String, bool)>, ControllerError> {
         let endpoints = self.store.access(|store| store.endpoints()).await?;
         let networks: BTreeSet<_> = endpoints.iter().map(|it| it.record.network).collect();
-        let host = OpenSandbox::at(Path::new(HOST_NAMESPACE)).ok().flatten();
-        let Some((dataplane, host)) = self.kernel.dataplane().zip(host) else {
+        let Some((dataplane, host)) = self.kernel.dataplane().zip(host_namespace()) else {
             return Ok(Vec::new());
         };
         let placed = networks.into_iter().flat_map(|it| dataplane.remembered(it));
@@ -642,27 +669,6 @@ impl Hosts {
         dns.serve(network.id, namespace, gateway).await?;
         resolved::configure(&hosts::interface(network), &network.name, gateway).await
     }
-
-    fn endpoint(&self, network: NetworkId) -> EndpointId {
-        hosts::endpoint(self.context.node(), network)
-    }
-
-    async fn stored(&self, network: NetworkId) -> Result<Option<StoredEndpoint>, ControllerError> {
-        self.store
-            .own_endpoint_by_id(network, self.endpoint(network))
-            .await
-    }
-
-    async fn set_record(
-        &self,
-        network: NetworkId,
-        record: Option<HostRecord>,
-    ) -> Result<(), ControllerError> {
-        let change = |endpoint: &mut _| set_record(endpoint, HOSTS, record.as_ref());
-        self.endpoints
-            .change_entries(network, self.endpoint(network), change)
-            .await
-    }
 }
 
 fn selects_hosts(event: RowEvent<NetworkId, NetworkRecord>) -> bool {
@@ -674,28 +680,6 @@ fn selects_hosts(event: RowEvent<NetworkId, NetworkRecord>) -> bool {
 fn is_about<V>(node: NodeId, event: RowEvent<NodeId, V>) -> bool {
     matches!(event, RowEvent::Removed { key, .. } if key == node)
         || event.into_rows().iter().any(|it| it.key == node)
-}
-
-/// Returns whether the host has its interface in a network, with the routes of its subnets.
-fn is_connected(network: &NetworkRecord, endpoint: &StoredEndpoint, routes: &[HostRoute]) -> bool {
-    let interface = Some(hosts::interface(network));
-    let is_routed = |gateway: IpAddr| {
-        let mut own = routes.iter().filter(|route| route.interface == interface);
-        own.any(|route| route.destination.0.contains(&gateway))
-    };
-    endpoint.joined && gateways(network, endpoint).all(is_routed)
-}
-
-/// Returns the gateways of the subnets in which an endpoint has its addresses.
-fn gateways(network: &NetworkRecord, endpoint: &StoredEndpoint) -> impl Iterator<Item = IpAddr> {
-    endpoint.record.addresses().filter_map(|address| {
-        let mut subnets = network.subnets.iter();
-        Some(
-            subnets
-                .find(|it| it.prefix.0.contains(&address.0.addr()))?
-                .gateway,
-        )
-    })
 }
 
 fn comparison_fault(error: &ControllerError) -> NodeFault {

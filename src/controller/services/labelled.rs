@@ -1,4 +1,5 @@
-//! Services that the labels of containers define. The node of such a container creates the service, and the leader removes it.
+//! Services that the labels of containers define. The node of such a container creates the service, and the leader replaces it by a
+//! reservation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,15 +15,18 @@ use weft_core::{
         claims::{self, KEPT_FOR, ServiceClaim, ServiceOwner},
         discovery,
         labels::{self, LabelStep},
+        reservations::is_reservation,
     },
-    tables::{CONTAINER_LABELS, Row, SERVICES},
+    tables::{CONTAINER_LABELS, ENDPOINTS, Row, SERVICES},
 };
 use weft_transport::{RowEvent, Stopped};
 
 use super::{
     ServiceKey, Services,
     define::{DefineError, change_of, retry_hint},
+    node_name,
     port_guard::PortRefusal,
+    reservations::{EXPIRE_EVERY, Reservations},
     until_synced,
 };
 use crate::{ControllerError, ServiceError, endpoints::properties};
@@ -45,9 +49,10 @@ struct LabelledServices {
     waiting: BTreeSet<ServiceKey>,
     /// Since when each service has had no container.
     unused: BTreeMap<ServiceKey, Instant>,
+    reservations: Reservations,
     /// The services that belong to a Compose project.
     owners: BTreeMap<ServiceKey, ServiceOwner>,
-    /// Warnings about the containers of this node, and about their services.
+    /// Warnings about all containers, and about the services of those of this node.
     invalid: BTreeMap<EndpointId, String>,
     failed: BTreeMap<ServiceKey, String>,
     /// The last failed attempt for each service with a container on this node.
@@ -71,6 +76,7 @@ impl Services {
         let mut services = self.handle.watch_table(SERVICES);
         let (mut state, mut next) = (LabelledServices::default(), Instant::now());
         let started = Instant::now();
+        let mut next_expiry = started + EXPIRE_EVERY;
         loop {
             tokio::select! {
                 biased;
@@ -79,6 +85,12 @@ impl Services {
                 () = sleep_until(next), if !state.waiting.is_empty() => {
                     state.changed.append(&mut state.waiting);
                     next = Instant::now() + RETRY;
+                }
+                () = sleep_until(next_expiry), if !state.reservations.is_empty() => {
+                    next_expiry = Instant::now() + EXPIRE_EVERY;
+                    if self.is_leader() && let Err(error) = self.expire_reservations(&state.reservations).await {
+                        tracing::warn!(%error, "cannot release the address of a former service, retrying");
+                    }
                 }
             }
             while let Some(key) = state.changed.pop_first() {
@@ -124,21 +136,18 @@ impl Services {
         };
         replaced.into_iter().for_each(|id| state.remove(id));
         for row in event.into_rows() {
-            let (is_own, service) = (
-                row.owner == self.context.node(),
-                labels::service(&row.record),
-            );
-            let invalid = service.as_ref().err().map(ToString::to_string);
+            let is_own = row.owner == self.context.node();
+            let invalid = labels::read(&row.record)
+                .err()
+                .map(|error| error.to_string());
             let invalid =
                 invalid.or_else(|| Some(discovery::check(&row.record).err()?.to_string()));
-            if let Some(reason) = invalid.filter(|_| is_own)
-                && let Ok(Some(endpoint)) =
-                    self.store.own_endpoint_by_id(row.network, row.key).await
-            {
-                let text = format!(
-                    "labels of container {}{BEFORE_LABEL_ERROR}{reason}",
-                    endpoint.record.name
-                );
+            if let Some(reason) = invalid {
+                let name = self
+                    .container_name(&row)
+                    .await
+                    .unwrap_or_else(|_stopped| row.key.to_string());
+                let text = format!("labels of container {name}{BEFORE_LABEL_ERROR}{reason}");
                 state.invalid.insert(row.key, text);
             }
             if let Some(claim) = ServiceClaim::read(&row.record) {
@@ -159,6 +168,7 @@ impl Services {
     ) -> Result<(), ControllerError> {
         let existing = self.handle.record(SERVICES, key.clone()).await?;
         let existing = existing.map(|record| record.spec);
+        let reserved_since = state.reservations.remove(key);
         self.publish_owner(state, key, existing.as_ref(), now)
             .await?;
         let (none, name) = (BTreeMap::new(), &key.1);
@@ -169,7 +179,7 @@ impl Services {
         let specs = specs.map(|(id, (is_own, claim))| (*id, (*is_own, claim.spec().clone())));
         let specs = specs.collect();
         let step = labels::decide(existing.as_ref(), &specs);
-        if let Some(service) = &existing
+        if let Some(service) = existing.as_ref().filter(|spec| !is_reservation(spec))
             && let Some(warning) = warning(name, service, step, containers)
         {
             state.failed.insert(key.clone(), warning);
@@ -177,21 +187,50 @@ impl Services {
         match step {
             LabelStep::Keep | LabelStep::Conflict => {}
             LabelStep::Put(spec) => self.apply_labels(state, key, existing, spec).await?,
+            LabelStep::Remove if existing.as_ref().is_some_and(is_reservation) => {
+                state
+                    .reservations
+                    .insert(key.clone(), reserved_since.unwrap_or_else(Instant::now));
+            }
             LabelStep::Remove => {
                 state.unused.insert(key.clone(), unused_since);
                 state.waiting.insert(key.clone());
                 let is_synced =
                     self.handle.synced().borrow().get(&key.0) == Some(&SyncState::Synced);
-                let is_leader = self.raft.leader() == Some(self.context.node());
-                if is_leader && is_synced && unused_since.elapsed() >= KEPT_FOR {
-                    let network = self.context.network_by_id(key.0).await?;
-                    let change = change_of(&network, name, existing, None);
-                    self.commit(&network, change).await?;
-                    tracing::info!(network = %network.name, service = %name, "service of labels removed after its last container");
+                if let Some(was) = existing
+                    && self.is_leader()
+                    && is_synced
+                    && unused_since.elapsed() >= KEPT_FOR
+                {
+                    self.reserve(&mut state.reservations, key, was).await?;
                 }
             }
         }
         Ok(())
+    }
+
+    fn is_leader(&self) -> bool {
+        self.raft.leader() == Some(self.context.node())
+    }
+
+    /// Returns the name of a container, with that of its node unless it is this one.
+    async fn container_name(
+        &self,
+        row: &Row<EndpointId, ContainerLabels>,
+    ) -> Result<String, ControllerError> {
+        if let Some(own) = self.store.own_endpoint_by_id(row.network, row.key).await? {
+            return Ok(own.record.name.to_string());
+        }
+        // The record may follow the labels.
+        let record = self
+            .kernel
+            .handle
+            .get(row.network, ENDPOINTS.name(), ENDPOINTS.key(&row.key))
+            .await?;
+        let record = record.and_then(|entry| ENDPOINTS.read_record(&entry.value).ok());
+        let name = record.map_or_else(|| row.key.to_string(), |record| record.name.to_string());
+        let node = node_name(&self.context.admitted_names().await?, row.owner);
+        Ok(format!("{name} on node {node}"))
     }
 
     /// Adds the owner of a service to the labels of this node's containers of other projects, or removes it.

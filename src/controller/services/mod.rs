@@ -3,27 +3,28 @@
 mod balancers;
 mod define;
 mod discovery;
+mod drain;
 mod effect;
+mod host_endpoints;
 mod hosts;
 mod labelled;
 mod port_guard;
+mod port_process;
 pub mod port_users;
 mod published;
 mod reply_routes;
+mod reservations;
 mod view;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::IpAddr,
+    path::Path,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, timeout},
-};
+use tokio::{sync::watch, time::timeout};
 
 pub use self::labelled::BEFORE_LABEL_ERROR;
 pub use self::view::{
@@ -39,18 +40,19 @@ use weft_core::{
     },
     netdb::SyncState,
     overlay::{ComparedItem, TunnelSettings},
-    services::{lower_case, ports::PortPolicy},
+    services::{lower_case, ports::PortPolicy, reservations::is_reservation},
     tables::SERVICES,
     watch::EntryScope,
 };
 use weft_dataplane::{Dataplane, OpenSandbox};
 use weft_dns::InstalledRoutes;
+use weft_ports::ProcessPlace;
 use weft_raft::Raft;
 use weft_transport::Handle;
 
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, MemberDirectory,
-    ServiceError, UpdateEndpoint, addresses,
+    ServiceError, addresses,
     cluster::ClusterClient,
     context::{faults::FaultReporter, local_store::LocalStore, propose},
     endpoints::host_guard::HostGuard,
@@ -64,8 +66,6 @@ const SYNCED_WITHIN: Duration = Duration::from_secs(5);
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// Number of proposals while other requests change the same service, or lease its address. Then the request fails.
 const ATTEMPTS: usize = 3;
-/// Interval at which the connections of a drained endpoint are counted. The first one lets other nodes change their maps.
-const COUNT_EVERY: Duration = Duration::from_millis(150);
 /// Maximum number of ports that a host allows, so that its record fits into one entry. A request with more is rejected.
 const ALLOWED_MAX: usize = 16_000;
 
@@ -127,7 +127,12 @@ impl Services {
             routes,
             settings: Arc::default(),
         };
-        let hosts = Hosts::new(context, &store, members, endpoints, guard, &kernel);
+        let balancers = context
+            .faults()
+            .register(Balancers::new(parts.node, &store, &kernel));
+        let hosts = Hosts::new(
+            context, &store, members, endpoints, guard, &kernel, &balancers,
+        );
         Self {
             context: context.clone(),
             handle: parts.handle.clone(),
@@ -136,9 +141,7 @@ impl Services {
             members: Arc::new(members.clone()),
             addresses: Arc::new(addresses.clone()),
             endpoints: Arc::new(endpoints.clone()),
-            balancers: context
-                .faults()
-                .register(Balancers::new(parts.node, &store, &kernel)),
+            balancers,
             hosts: Arc::new(hosts),
             faults: context.faults().reporter(),
             store,
@@ -156,6 +159,12 @@ impl Services {
     #[doc(hidden)]
     pub fn set_port_policy(&self, policy: PortPolicy) {
         self.hosts.set_port_policy(policy);
+    }
+
+    /// Lets the processes of published ports have their sockets next to this one. Must be called before the controller runs.
+    #[doc(hidden)]
+    pub fn set_control_socket(&self, path: &Path) {
+        self.hosts.ports.set_place(ProcessPlace::next_to(path));
     }
 
     /// Creates a service, and waits until it works on all live nodes. If it does not, removes it again.
@@ -192,7 +201,11 @@ impl Services {
         let nodes = self.context.admitted_names().await?;
         let mut services = Vec::new();
         for row in self.handle.rows(SERVICES).await? {
-            if let Some(network) = networks.iter().find(|it| it.id == row.record.network) {
+            if let Some(network) = networks
+                .iter()
+                .find(|network| network.id == row.record.network)
+                && !is_reservation(&row.record.spec)
+            {
                 services.push(self.view(network, row.record, &nodes).await);
             }
         }
@@ -208,11 +221,14 @@ impl Services {
             .await)
     }
 
-    /// Removes a service, and waits until the live nodes have closed its ports.
+    /// Removes a service, or the reservation of its addresses, and waits until the live nodes have closed its ports.
     pub async fn remove(&self, network: &str, name: &str) -> Result<(), ControllerError> {
         let network = self.context.network(network).await?;
         self.confirm().await?;
-        let record = self.find(&network, name).await?;
+        let record = match self.reservation(&network, name).await? {
+            Some(reservation) => reservation,
+            None => self.find(&network, name).await?,
+        };
         let change = change_of(&network, &record.name, Some(record.spec), None);
         self.commit(&network, change).await?;
         let outcome = format!(
@@ -221,37 +237,6 @@ impl Services {
         );
         let query = EffectQuery::Service((network.id, record.name), None);
         self.ask_nodes(&query, || outcome).await
-    }
-
-    /// Stops new connections to an endpoint of this node, and waits at most `limit` until it has no open ones.
-    pub async fn drain(
-        &self,
-        network: &str,
-        endpoint: &str,
-        limit: Duration,
-    ) -> Result<DrainedEndpoint, ControllerError> {
-        let deadline = Instant::now() + limit;
-        let update = UpdateEndpoint {
-            draining: Some(true),
-            ..UpdateEndpoint::default()
-        };
-        let record = self
-            .endpoints
-            .update(network, endpoint, update)
-            .await?
-            .record;
-        let applied = self.context.barrier(record.network, limit).await?;
-        let addresses: BTreeSet<IpAddr> = record.addresses().map(|it| it.0.addr()).collect();
-        loop {
-            sleep(COUNT_EVERY).await;
-            let open_connections = self.open_connections(record.network, &addresses).await?;
-            if open_connections == 0 || Instant::now() >= deadline {
-                return Ok(DrainedEndpoint {
-                    applied,
-                    open_connections,
-                });
-            }
-        }
     }
 
     /// Joins this host to a network, or changes the ports that containers may use.
@@ -301,9 +286,12 @@ impl Services {
             sticky: request.sticky,
             from_labels: false,
         };
+        let reserved = self
+            .take_over_reservation(network, &name, &request.addresses)
+            .await?;
         let change = ServiceChange {
             addresses: request.addresses,
-            ..change_of(network, &name, None, Some(spec))
+            ..change_of(network, &name, reserved, Some(spec))
         };
         let record = self.define(network, change, true).await?;
         tracing::info!(network = %network.name, service = %name, "service created");
@@ -430,6 +418,7 @@ impl Services {
             Some(name) => self.handle.record(SERVICES, (network.id, name)).await?,
             None => None,
         };
+        let found = found.filter(|record| !is_reservation(&record.spec));
         let (network, name) = (network.name.clone(), name.to_owned());
         Ok(found.ok_or(ServiceError::NotFound { network, name })?)
     }
@@ -465,25 +454,6 @@ impl Services {
             spec: record.spec,
             backends,
         }
-    }
-
-    async fn open_connections(
-        &self,
-        network: NetworkId,
-        addresses: &BTreeSet<IpAddr>,
-    ) -> Result<usize, ServiceError> {
-        let Some(of_network) = self.balancers.get(network) else {
-            return Ok(0);
-        };
-        let Some((kernel, _)) = &of_network.state.lock().await.kernel else {
-            return Ok(0);
-        };
-        let counted = kernel.open_connections(addresses).await;
-        counted.map_err(|error| ServiceError::Kernel {
-            what: "count the open connections".to_owned(),
-            reason: error.to_string(),
-            features: "nf_conntrack_netlink",
-        })
     }
 }
 

@@ -43,6 +43,8 @@ pub(super) enum PortRefusal {
     WasInUse(Port, String),
     #[error("cannot open port {0}: {1}")]
     Socket(Port, io::Error),
+    #[error("this host gets no endpoint for its published ports: {0}")]
+    NoEndpoint(String),
 }
 
 /// The ports that other programs have used. There is at most one entry for each port.

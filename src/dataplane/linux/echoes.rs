@@ -29,12 +29,12 @@ use crate::core::{
 
 const FORWARD: Chain = Chain::filter("forward", Hook::Forward, 0);
 /// Positions in a frame: the Ethertype, the target address of ARP, the next header of IPv6, and the type of ICMPv6.
-const AT_ETHERTYPE: u32 = 12;
-const AT_ARP_TARGET: u32 = 38;
+pub(super) const AT_ETHERTYPE: u32 = 12;
+pub(super) const AT_ARP_TARGET: u32 = 38;
 const AT_NEXT_HEADER: u32 = 20;
 const AT_ICMPV6_TYPE: u32 = 54;
-const NEIGHBOUR_SOLICITATION: u8 = 135;
-const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+pub(super) const NEIGHBOUR_SOLICITATION: u8 = 135;
+pub(super) const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 /// Maximum number of replies that are read at once. Further ones wait in the socket.
 const REPLIES_MAX: usize = 16_384;
 /// Size of the receive buffer in bytes: enough for one round of several hundred members.

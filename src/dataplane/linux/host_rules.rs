@@ -1,8 +1,7 @@
-//! The nftables rules for interfaces of endpoints in the host's own namespace: their guard, and published ports.
+//! The nftables rules for interfaces of endpoints in the host's own namespace.
 //!
-//! A packet for a published port passes the host's INPUT rules like one for a local server. Then a copy goes to the network's
-//! gateway, and the packet is dropped. Replies take the same way back. So no packet is forwarded: the FORWARD rules and `ip_forward`
-//! do not matter, and the client keeps its address.
+//! Release 0.3.0 served published ports with rules that copied their packets to the network's gateway, and the replies back. After an
+//! upgrade, such rules remain for the TCP connections that are still open: they take the segments that belong to no socket of the host.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,12 +16,14 @@ use tokio::{sync::Notify, task::JoinSet};
 use super::{
     namespace,
     nft::{
-        Address, Chain, Hook, InterfaceName, Protocol, Rule, Set, Table, TableFamily, Transaction,
+        Address, Chain, Hook, InterfaceName, Protocol, Rule, Set, Table, TableFamily,
         operand::{self, constant},
-        port_key, typed,
+        port_key,
+        tcp_flag::SYN,
+        typed,
     },
 };
-use crate::core::model::{Family, Port};
+use crate::core::model::{Family, Port, PortProtocol};
 
 const FORWARD: Chain = Chain::filter("forward", Hook::Forward, -10);
 const INPUT: Chain = Chain::filter("input", Hook::Input, -10);
@@ -32,6 +33,8 @@ const LATE: Chain = Chain::filter("input", Hook::Input, 300);
 
 /// The values `established` and `related` of `ct state`.
 const KNOWN_CONNECTIONS: [u32; 2] = [2, 4];
+/// The values `new` and `invalid`.
+const UNKNOWN_CONNECTIONS: [u32; 2] = [8, 1];
 /// ICMP messages that containers may send to a host: echo requests, neighbour solicitations and advertisements.
 const ALLOWED_ICMP: [(Family, u8); 4] = [
     (Family::V4, 8),
@@ -47,7 +50,7 @@ pub struct HostLink {
     pub allowed: Option<BTreeSet<Port>>,
     /// The gateways of its network.
     pub gateways: Vec<IpAddr>,
-    /// The published ports of that network, each with the addresses at which it is open; empty: all.
+    /// The published ports of that network with open TCP connections of release 0.3.0, each with its addresses.
     pub published: BTreeMap<Port, BTreeSet<IpAddr>>,
 }
 
@@ -72,6 +75,19 @@ impl HostRules {
     /// Returns whether there are no links.
     pub fn is_empty(&self) -> bool {
         self.links.is_empty()
+    }
+
+    /// Returns whether the kernel has rules for the published ports of release 0.3.0.
+    #[doc(hidden)]
+    pub async fn has_port_rules() -> bool {
+        let tables = tables();
+        let mut count = 0;
+        for table in &tables[1..] {
+            // A kernel without nftables has no rules.
+            count += table.rule_count().await.unwrap_or_default();
+        }
+        namespace::close_in_background(tables);
+        count > 0
     }
 
     /// Adds a link, unless it is known.
@@ -187,22 +203,28 @@ impl HostRules {
         }
         let mut transaction = table.transaction();
         transaction.reset_table().add_chain(&EARLY).add_chain(&LATE);
-        for (name, link, (_, index)) in &links {
-            let ports = all_ports(*index);
-            let keys = link.published.keys().map(|port| port_key(*port));
-            transaction.add_set(&ports).add_elements(&ports, keys);
+        for (name, link, (gateway, index)) in links {
+            let ports = Set::<u16>::new(format!("ports{index}"));
+            let tcp = link
+                .published
+                .keys()
+                .filter(|port| port.protocol == PortProtocol::Tcp);
+            transaction
+                .add_set(&ports)
+                .add_elements(&ports, tcp.map(|port| port.number));
             let reply = Rule::new()
                 .if_equal(operand::input_interface(), InterfaceName::new(name))
-                .if_in(operand::protocol().and(operand::source_port()), &ports)
+                .if_equal(operand::protocol(), Protocol::TCP)
+                .if_in(operand::source_port(), &ports)
                 .if_source_is_local();
             transaction.add_rule(&EARLY, reply.duplicate_to_destination::<A>().drop());
-        }
-        for rule in local_clients() {
-            transaction.add_rule(&EARLY, rule.clone().accept());
-            transaction.add_rule(&LATE, rule.accept());
-        }
-        for (_, link, next_hop) in links {
-            add_requests(&mut transaction, link, next_hop);
+            for state in UNKNOWN_CONNECTIONS {
+                let request = Rule::new()
+                    .if_tcp_flags(SYN, 0)
+                    .if_in(operand::destination_port(), &ports)
+                    .if_equal(operand::connection_state(), state);
+                transaction.add_rule(&LATE, request.duplicate(constant(gateway), index).drop());
+            }
         }
         transaction.commit().await?;
         Ok(transaction.rule_count())
@@ -242,68 +264,4 @@ async fn delete(tables: &[Table; 3]) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-fn all_ports(index: u32) -> Set<(Protocol, u16)> {
-    Set::new(format!("ports{index}"))
-}
-
-/// Matches the host itself and its containers. Their addresses are not unique in the cluster, so a proxy of the daemon serves them.
-fn local_clients() -> [Rule; 5] {
-    fn from<const N: usize>(prefix: &[u8; N]) -> Rule {
-        Rule::new().if_equal(operand::input_interface_prefix(), *prefix)
-    }
-    [
-        from(b"lo\0"),
-        from(b"docker"),
-        from(b"podman"),
-        from(b"cni"),
-        from(b"weft"),
-    ]
-}
-
-/// Adds the rules that send requests to the gateway, and the ICMP errors about their replies: those contain the path MTU.
-fn add_requests<A: Address + Copy>(
-    transaction: &mut Transaction<'_>,
-    link: &HostLink,
-    (gateway, index): (A, u32),
-) {
-    let anywhere = Set::new(format!("anywhere{index}"));
-    let at_address = Set::new(format!("at_address{index}"));
-    transaction.add_set(&anywhere).add_set(&at_address);
-    for (port, addresses) in &link.published {
-        let (protocol, number) = port_key(*port);
-        transaction.add_elements(
-            &anywhere,
-            addresses.is_empty().then_some((protocol, number)),
-        );
-        let addresses = addresses.iter().filter_map(|it| typed::<A>(*it));
-        transaction.add_elements(&at_address, addresses.map(|it| ((it, protocol), number)));
-    }
-    let port = operand::protocol().and(operand::destination_port());
-    let address_and_port = operand::destination::<A>()
-        .and(operand::protocol())
-        .and(operand::destination_port());
-    for request in [
-        Rule::new().if_in(port, &anywhere),
-        Rule::new().if_in(address_and_port, &at_address),
-    ] {
-        let tracked = request.clone().if_destination_is_local();
-        transaction.add_rule(&EARLY, tracked.no_track());
-        let sent = request
-            .if_destination_is_local()
-            .duplicate(constant(gateway), index);
-        transaction.add_rule(&LATE, sent.drop());
-    }
-    // The type of the message, and the positions of the protocol and the source port of the packet in it.
-    let (kind, at_protocol, at_port) = match A::FAMILY {
-        Family::V4 => (3, 17, 28),
-        Family::V6 => (2, 14, 48),
-    };
-    let quoted = operand::transport_header(at_protocol).and(operand::transport_header(at_port));
-    let error = Rule::new()
-        .if_icmp(A::FAMILY, kind)
-        .if_in(quoted, &all_ports(index))
-        .if_destination_is_local();
-    transaction.add_rule(&EARLY, error.duplicate(constant(gateway), index));
 }

@@ -1,7 +1,7 @@
 //! Reads the state of a host or a sandbox for a diagnosis. It changes none.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, BufRead, BufReader},
     net::{IpAddr, SocketAddr},
@@ -36,6 +36,8 @@ use crate::core::{
 const LOOPBACK: &str = "lo";
 /// The tables of iptables with the chain `INPUT`.
 const IPTABLES_TABLES: [&str; 4] = ["filter", "mangle", "nat", "security"];
+/// The states of a socket in which it can still send: `ESTABLISHED`, `SYN_RECV`, `FIN_WAIT1` and `CLOSE_WAIT`.
+const OPEN_STATES: [&str; 4] = ["01", "03", "04", "08"];
 /// The files of the calling thread's network namespace.
 const NET: &str = "/proc/thread-self/net";
 
@@ -181,6 +183,30 @@ impl Inspector {
             });
             let listening = sockets.filter(|(_, is_idle)| *is_idle);
             Ok(listening.map(|(address, _)| address).collect())
+        })
+        .await
+    }
+
+    /// Returns the number of open TCP connections that a server has accepted at one of these addresses.
+    #[doc(hidden)]
+    pub async fn accepted_connections(&self, addresses: BTreeSet<IpAddr>) -> io::Result<usize> {
+        self.run(move || {
+            let mut lines = fs::read_to_string(format!("{NET}/tcp"))?;
+            // A kernel without IPv6 has no such table.
+            lines += &fs::read_to_string(format!("{NET}/tcp6")).unwrap_or_default();
+            let sockets = lines
+                .lines()
+                .filter_map(|line| Some((read_socket(line)?, line.split_whitespace().nth(3)?)));
+            let listening = sockets.clone().filter(|((_, is_idle), _)| *is_idle);
+            let ports: BTreeSet<u16> = listening.map(|((local, _), _)| local.port()).collect();
+            let open = sockets
+                .filter(|(_, state)| OPEN_STATES.contains(state))
+                .map(|((local, _), _)| local);
+            Ok(open
+                .filter(|local| {
+                    addresses.contains(&local.ip().to_canonical()) && ports.contains(&local.port())
+                })
+                .count())
         })
         .await
     }

@@ -38,6 +38,12 @@ impl OpenSandbox {
         own.is_ok_and(|own| own.is_some_and(|own| own.id == self.id))
     }
 
+    /// Returns its descriptor.
+    #[doc(hidden)]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Runs `work` in a thread inside it, for example to open sockets.
     pub async fn run<T: Send + 'static>(
         self,

@@ -13,7 +13,10 @@ use weft_core::{
         ContainerLabels, DnsNamesRecord, EndpointId, EndpointRecord, Name, NamesRecord, NetworkId,
         NetworkRecord, NodeId, ReadinessRecord, ServiceRecord,
     },
-    services::{claims::ServiceClaim, names::AliasKind},
+    services::{
+        names::AliasKind,
+        {claims::ServiceClaim, reservations::is_reservation},
+    },
     tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, NETWORKS, READINESS, Row, SERVICES},
     watch::EntryScope,
 };
@@ -143,7 +146,15 @@ fn of_networks(event: RowEvent<NetworkId, NetworkRecord>) -> Option<NameChange> 
 fn of_services(event: RowEvent<(NetworkId, Name), ServiceRecord>) -> Option<NameChange> {
     Some(match event {
         RowEvent::Snapshot(rows) => {
-            NameChange::SetServices(rows.into_iter().map(|row| row.record).collect())
+            let records = rows.into_iter().map(|row| row.record);
+            NameChange::SetServices(
+                records
+                    .filter(|record| !is_reservation(&record.spec))
+                    .collect(),
+            )
+        }
+        RowEvent::Put { row, .. } if is_reservation(&row.record.spec) => {
+            NameChange::RemoveService(row.key.0, row.key.1)
         }
         RowEvent::Put { row, .. } => NameChange::PutService(row.record),
         RowEvent::Removed { key, .. } => NameChange::RemoveService(key.0, key.1),

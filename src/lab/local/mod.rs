@@ -345,6 +345,9 @@ impl LocalCluster {
         }
         for node in &self.nodes {
             weft_dns::process::stop(node.client.socket()).await;
+            weft_ports::ProcessPlace::next_to(node.client.socket())
+                .stop_all()
+                .await;
         }
     }
 

@@ -167,7 +167,7 @@ impl EngineHost {
              mount --bind {at}/state /var/lib/weft &&
              touch /run/docker.sock && mount --bind {at}/run/docker.sock /run/docker.sock &&
              ln -s {at}/weft.log /var/log/weft.log &&
-             ln -s {} {at}/bin/weft",
+             ln -sf {} {at}/bin/weft",
             self.program.display()
         );
         self.shell(&script, &[]).await.map(drop)

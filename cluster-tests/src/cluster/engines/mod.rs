@@ -163,8 +163,11 @@ impl Engines {
     pub async fn reboot(&mut self, at: usize) -> anyhow::Result<()> {
         let host = &mut self.hosts[at];
         host.end_processes().await?;
-        for name in VOLATILE.into_iter().chain(node::VOLATILE) {
-            let path = host.directory.join(name);
+        let of_engine = VOLATILE.map(|name| host.directory.join(name));
+        for path in of_engine
+            .into_iter()
+            .chain(node::volatile_files(&host.directory))
+        {
             match path.is_dir() {
                 true => fs::remove_dir_all(&path),
                 false => fs::remove_file(&path).or(Ok(())),

@@ -7,12 +7,19 @@ use nix::libc;
 use super::{TableFamily, netlink::Attributes, value::REGISTER_SIZE};
 use crate::core::model::Family;
 
+const NFTA_BITWISE_SREG: u16 = 1;
+const NFTA_BITWISE_DREG: u16 = 2;
+const NFTA_BITWISE_LEN: u16 = 3;
+const NFTA_BITWISE_MASK: u16 = 4;
+const NFTA_BITWISE_XOR: u16 = 5;
 const NFTA_CMP_SREG: u16 = 1;
 const NFTA_CMP_OP: u16 = 2;
 const NFTA_CMP_DATA: u16 = 3;
 const NFTA_CT_DREG: u16 = 1;
 const NFTA_CT_KEY: u16 = 2;
+const NFTA_CT_DIRECTION: u16 = 3;
 const NFTA_CT_SREG: u16 = 4;
+const NFT_CT_ZONE: u32 = 17;
 const NFTA_DATA_VERDICT: u16 = 2;
 const NFTA_DUP_SREG_ADDR: u16 = 1;
 const NFTA_DUP_SREG_DEV: u16 = 2;
@@ -107,6 +114,8 @@ pub(super) enum Source {
     Random(Range<u32>),
     /// A number in a range that depends only on this many bytes in the register.
     Hash(Range<u32>, usize),
+    /// These bits of the value in the register.
+    Mask(Vec<u8>),
     /// The entry of a map for the key that the register contains. The rule ends if there is none.
     Map(String),
 }
@@ -135,6 +144,9 @@ pub(super) enum Expression {
     SetMeta(i32),
     /// Writes one of `NFT_CT_*`.
     SetConnection(i32),
+    /// Writes the zone in which the kernel looks for a connection that this packet has opened.
+    SetOriginalZone,
+    Masquerade,
     /// Writes bytes of a header, and corrects the checksum at an offset in it.
     SetPayload {
         field: Field,
@@ -250,6 +262,13 @@ impl Expression {
                 let data = data.number(NFTA_CT_KEY, *key as u32);
                 ("ct", data.number(NFTA_CT_SREG, first))
             }
+            Self::SetOriginalZone => {
+                let data = data
+                    .number(NFTA_CT_KEY, NFT_CT_ZONE)
+                    .bytes(NFTA_CT_DIRECTION, &[0]);
+                ("ct", data.number(NFTA_CT_SREG, first))
+            }
+            Self::Masquerade => ("masq", data),
             Self::SetPayload {
                 field,
                 from,
@@ -344,6 +363,15 @@ impl Source {
                     .number(NFTA_HASH_SEED, 0)
                     .number(NFTA_HASH_OFFSET, range.start);
                 ("hash", data)
+            }
+            Self::Mask(mask) => {
+                let data = data
+                    .number(NFTA_BITWISE_SREG, register)
+                    .number(NFTA_BITWISE_DREG, register)
+                    .number(NFTA_BITWISE_LEN, mask.len() as u32)
+                    .value(NFTA_BITWISE_MASK, mask)
+                    .value(NFTA_BITWISE_XOR, &vec![0; mask.len()]);
+                ("bitwise", data)
             }
             Self::Map(name) => {
                 let data = data

@@ -35,6 +35,7 @@ pub(super) mod vtep_allowlist;
 
 pub use operand::Operand;
 pub use rule::Rule;
+pub(super) use rule::tcp_flag;
 pub use table::{Table, TableFamily};
 pub use transaction::{Chain, Hook, Transaction};
 pub use value::{Address, InterfaceName, Map, Protocol, Set, Value};

@@ -55,6 +55,13 @@ impl<T: Value> Operand<T> {
         self.cast()
     }
 
+    /// `self & mask`
+    pub(in crate::linux) fn masked(mut self, mask: T) -> Self {
+        self.loads
+            .push((Source::Mask(mask.encode()), Register::FIRST));
+        self
+    }
+
     fn cast<U>(self) -> Operand<U> {
         Operand {
             loads: self.loads,
@@ -82,6 +89,11 @@ pub fn random_in(range: Range<u32>) -> Operand<u32> {
 /// `ct state`: one bit, such as 2 for `established` and 4 for `related`.
 pub fn connection_state() -> Operand<u32> {
     Operand::new(Source::Connection(libc::NFT_CT_STATE))
+}
+
+/// `ct status`: several bits.
+pub(super) fn connection_status() -> Operand<u32> {
+    Operand::new(Source::Connection(libc::NFT_CT_STATUS))
 }
 
 /// `ct mark`. The rule skips packets without a connection.

@@ -14,6 +14,17 @@ use super::{
 };
 use crate::core::model::{Family, Mac};
 
+/// The value `new` of `ct state`, and the value `dnat` of `ct status`.
+const NEW_CONNECTION: u32 = 8;
+const TRANSLATED_DESTINATION: u32 = 0x20;
+
+/// Flags of a TCP segment.
+pub(in crate::linux) mod tcp_flag {
+    pub(in crate::linux) const SYN: u8 = 0x02;
+    pub(in crate::linux) const RST: u8 = 0x04;
+    pub(in crate::linux) const ACK: u8 = 0x10;
+}
+
 /// A sequence of conditions and actions. It ends for a packet at the first condition that is false.
 #[derive(Clone, Debug, Default)]
 #[must_use]
@@ -110,6 +121,25 @@ impl Rule {
         self.if_equal(direction, [u8::from(is_reply)])
     }
 
+    /// `ct state new`
+    pub(in crate::linux) fn if_new_connection(self) -> Self {
+        self.if_equal(operand::connection_state(), NEW_CONNECTION)
+    }
+
+    /// `ct status dnat`
+    pub(in crate::linux) fn if_destination_was_translated(self) -> Self {
+        self.if_not_equal(
+            operand::connection_status().masked(TRANSLATED_DESTINATION),
+            0,
+        )
+    }
+
+    /// `tcp flags & mask == flags`
+    pub(in crate::linux) fn if_tcp_flags(self, mask: u8, flags: u8) -> Self {
+        self.if_equal(operand::protocol(), Protocol::TCP)
+            .if_equal(operand::transport_header(13).masked([mask]), [flags])
+    }
+
     /// `meta pkttype other`: a unicast frame for another interface than the one that has received it.
     pub fn if_for_other_host(self) -> Self {
         self.if_equal(operand::packet_type(), [libc::PACKET_OTHERHOST])
@@ -161,6 +191,11 @@ impl Rule {
         self.nat(libc::NFT_NAT_SNAT, A::FAMILY, address, None)
     }
 
+    /// `masquerade`
+    pub(in crate::linux) fn masquerade(self) -> Self {
+        self.then(Expression::Masquerade)
+    }
+
     /// `dnat to address`
     pub fn dnat<A: Address>(self, address: Operand<A>) -> Self {
         self.nat(libc::NFT_NAT_DNAT, A::FAMILY, address, None)
@@ -202,6 +237,11 @@ impl Rule {
     pub fn set_connection_mark(self, mark: Operand<u32>) -> Self {
         let loaded = self.load(mark);
         loaded.then(Expression::SetConnection(libc::NFT_CT_MARK))
+    }
+
+    /// `ct original zone set zone`, before connection tracking.
+    pub(in crate::linux) fn set_original_zone(self, zone: Operand<u16>) -> Self {
+        self.load(zone).then(Expression::SetOriginalZone)
     }
 
     /// `ether type set ethertype`

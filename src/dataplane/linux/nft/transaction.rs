@@ -1,6 +1,6 @@
 //! Changes of one table: chains, rules, sets and their elements. The constants have the names of `nf_tables.h`.
 
-use std::io;
+use std::{io, time::Duration};
 
 use nix::libc;
 
@@ -26,6 +26,7 @@ const NFTA_SET_KEY_LEN: u16 = 5;
 const NFTA_SET_DATA_TYPE: u16 = 6;
 const NFTA_SET_DATA_LEN: u16 = 7;
 const NFTA_SET_ID: u16 = 10;
+const NFTA_SET_TIMEOUT: u16 = 11;
 const NFTA_SET_USERDATA: u16 = 13;
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFT_TABLE_F_OWNER: u32 = 2;
@@ -192,15 +193,33 @@ impl<'a> Transaction<'a> {
 
     /// Creates an empty set or map, unless it exists.
     pub fn add_set<K: Value, V: Value>(&mut self, set: &Map<K, V>) -> &mut Self {
-        self.add_set_with(set, if V::LENGTH > 0 { libc::NFT_SET_MAP } else { 0 })
+        self.add_set_with(set, if V::LENGTH > 0 { libc::NFT_SET_MAP } else { 0 }, None)
     }
 
     /// Creates an empty set to which rules add elements, unless it exists.
     pub fn add_dynamic_set<K: Value>(&mut self, set: &Set<K>) -> &mut Self {
-        self.add_set_with(set, libc::NFT_SET_EVAL)
+        self.add_set_with(set, libc::NFT_SET_EVAL, None)
     }
 
-    fn add_set_with<K: Value, V: Value>(&mut self, set: &Map<K, V>, flags: i32) -> &mut Self {
+    /// The same for a set with elements that expire after this time.
+    pub(in crate::linux) fn add_expiring_set<K: Value>(
+        &mut self,
+        set: &Set<K>,
+        timeout: Duration,
+    ) -> &mut Self {
+        self.add_set_with(
+            set,
+            libc::NFT_SET_EVAL | libc::NFT_SET_TIMEOUT,
+            Some(timeout),
+        )
+    }
+
+    fn add_set_with<K: Value, V: Value>(
+        &mut self,
+        set: &Map<K, V>,
+        flags: i32,
+        timeout: Option<Duration>,
+    ) -> &mut Self {
         let mut attributes = (self.table.attributes())
             .text(NFTA_SET_NAME, &set.name)
             .number(NFTA_SET_FLAGS, flags as u32)
@@ -212,6 +231,12 @@ impl<'a> Transaction<'a> {
             attributes = attributes
                 .number(NFTA_SET_DATA_TYPE, V::TYPE)
                 .number(NFTA_SET_DATA_LEN, V::LENGTH as u32);
+        }
+        if let Some(timeout) = timeout {
+            attributes = attributes.bytes(
+                NFTA_SET_TIMEOUT,
+                &(timeout.as_millis() as u64).to_be_bytes(),
+            );
         }
         let notes = [
             byte_order_note::<K>(KEY_BYTE_ORDER),

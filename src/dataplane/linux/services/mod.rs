@@ -1,9 +1,12 @@
 //! The services of one network in the kernel. All their state is in the network's namespace, and stays when the daemon ends.
 
+mod host_echoes;
+mod port_rules;
 mod reply_routes;
 mod routes;
 mod rules;
 mod settings;
+mod udp_calls;
 
 use std::{
     collections::BTreeSet,
@@ -123,9 +126,11 @@ impl KernelBalancer {
         }
         let mut routes = Vec::new();
         if layout.has_published_ports {
-            rules::add_bridge_output(&mut of_bridge, layout);
+            port_rules::add_bridge_output(&mut of_bridge, layout);
             let gateways = layout.gateways.iter();
-            routes.extend(gateways.flat_map(|it| routes::reply_route(*it, self.bridge.0)));
+            routes.extend(
+                gateways.flat_map(|it| routes::reply_routes(*it, self.bridge.0, &self.bridge_name)),
+            );
         }
         let settings = BalancerSettings::new(layout, &self.bridge_name);
         settings.apply(&self.namespace).await?;
@@ -206,7 +211,7 @@ impl KernelBalancer {
                 .iter()
                 .filter(|_| layout.has_published_ports)
             {
-                count += routes::count_missing_reply_route(&self.netlink, *gateway, self.bridge.0)
+                count += routes::count_missing_reply_routes(&self.netlink, *gateway, self.bridge.0)
                     .await?;
             }
             let targets = FlowTargets::new(entries);
@@ -274,6 +279,28 @@ impl KernelBalancer {
         Ok(count)
     }
 
+    /// Returns whether a TCP connection is open that a daemon of release 0.3.0 has passed from a published port of this host.
+    #[doc(hidden)]
+    pub async fn has_copied_connections(
+        &self,
+        entries: &BTreeSet<BalancerEntry>,
+    ) -> io::Result<bool> {
+        let services = services(entries);
+        for family in families_of(&services) {
+            let listed = conntrack::list(self.table(family), family, PortProtocol::Tcp).await?;
+            let mut open = listed
+                .iter()
+                .filter(|found| found.is_open())
+                .map(|found| found.flow);
+            if open.any(|flow| {
+                flow.server != flow.destination && !services.contains(&flow.destination)
+            }) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Deletes the outdated connections of a kind, except those that are established or have ended.
     async fn forget(
         &mut self,
@@ -333,7 +360,7 @@ impl KernelBalancer {
     ) -> io::Result<usize> {
         let maps = FamilyMaps::<A>::new();
         maps.edit_bridge(Edit::Create(of_bridge), entries).await?;
-        maps.add_bridge_rules(of_bridge, self.bridge);
+        maps.add_bridge_rules(of_bridge, layout, self.bridge);
         let mut transaction = table.transaction();
         maps.edit(Edit::Create(transaction.reset_table()), entries)
             .await?;

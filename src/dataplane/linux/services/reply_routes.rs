@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs::File,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
@@ -17,8 +18,12 @@ use rtnetlink::packet_route::{
     rule::{RuleAttribute, RuleMessage, RulePortRange},
 };
 
-use super::routes::{
-    REPLY_TABLE, add_rule, contains_route, default_of, list_rules, list_table, replace, route, rule,
+use super::{
+    routes::{
+        REPLY_TABLE, add_rule, contains_route, default_of, list_rules, list_table, replace, route,
+        rule,
+    },
+    udp_calls::{CALL_MARK, UdpCallRules},
 };
 use crate::{
     OpenSandbox,
@@ -34,6 +39,7 @@ use crate::{
 };
 
 /// The priorities of the rules, before that of the table `main`.
+const UDP_CALLS: u32 = 32_699;
 const FROM_ADDRESS: u32 = 32_700;
 const EXCEPT_DEFAULT: u32 = 32_701;
 const FROM_PORT: u32 = 32_702;
@@ -57,6 +63,13 @@ pub struct ReplyRoutes<'a> {
     pub udp_ports: Option<&'a BTreeSet<u16>>,
 }
 
+/// What a sandbox lacks, and what it should not have.
+struct SandboxChanges {
+    routing: Vec<NetlinkChange>,
+    /// `None` if the sandbox has no UDP ports, and had none.
+    calls: Option<UdpCallRules>,
+}
+
 /// Replies that do not reach the gateway although a sandbox has its routes, because another rule comes first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -68,6 +81,8 @@ pub struct DivertedReplies {
 /// A rule of Weft in a sandbox, for one address family.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ReplyRule {
+    /// Keeps the table `main` for [datagrams to new peers](super::udp_calls).
+    UdpCalls,
     FromAddress {
         address: IpAddr,
         link: u32,
@@ -104,21 +119,31 @@ impl ReplyRoutes<'_> {
     /// Adds what the sandbox lacks, removes what it should not have, and checks the effect. For a backend, fails with `NotFound` until it
     /// has the address.
     pub async fn reconcile(self, sandbox: OpenSandbox) -> io::Result<Option<DivertedReplies>> {
+        let namespace = sandbox.file.try_clone()?;
         let inspector = Inspector::open(Some(sandbox)).await?;
         let inside = &inspector.netlink;
         let addresses = address::list(inside).await.map_err(io::Error::other)?;
-        let changes = self.changes(inside, &addresses).await?;
-        let executed = inside.execute_all(changes).await;
+        let changes = self.changes(inside, namespace, &addresses).await?;
+        // First, because the routing rules show that work is left.
+        if let Some(calls) = &changes.calls {
+            calls.compare(true).await?;
+        }
+        let executed = inside.execute_all(changes.routing).await;
         executed.map_err(|(_number, error)| error)?;
         self.find_diverted(&inspector, &addresses).await
     }
 
     /// Returns the number of routes and rules that differ, or 1 if they have no effect.
     pub async fn count_differences(self, sandbox: OpenSandbox) -> io::Result<usize> {
+        let namespace = sandbox.file.try_clone()?;
         let inspector = Inspector::open(Some(sandbox)).await?;
         let inside = &inspector.netlink;
         let addresses = address::list(inside).await.map_err(io::Error::other)?;
-        let count = self.changes(inside, &addresses).await?.len();
+        let changes = self.changes(inside, namespace, &addresses).await?;
+        let mut count = changes.routing.len();
+        if let Some(calls) = &changes.calls {
+            count += usize::from(calls.compare(false).await?);
+        }
         let diverted = self.find_diverted(&inspector, &addresses).await?;
         Ok(count.max(diverted.is_some().into()))
     }
@@ -162,8 +187,9 @@ impl ReplyRoutes<'_> {
     async fn changes(
         self,
         inside: &Netlink,
+        namespace: File,
         addresses: &LinkAddresses,
-    ) -> io::Result<Vec<NetlinkChange>> {
+    ) -> io::Result<SandboxChanges> {
         let link = link_with(self.address, addresses);
         let mut changes = match link {
             Some(link) => self.route_changes(inside, link).await?,
@@ -182,7 +208,14 @@ impl ReplyRoutes<'_> {
             let removal = RouteNetlinkMessage::DelRule(stale.message(self.address));
             changes.push(NetlinkChange::existing(removal).accept(ENOENT));
         }
-        Ok(changes)
+        let has_calls = [&desired, &actual]
+            .iter()
+            .any(|rules| rules.contains(&ReplyRule::UdpCalls));
+        Ok(SandboxChanges {
+            routing: changes,
+            calls: has_calls
+                .then(|| UdpCallRules::new(namespace, self.address, udp_servers(&desired))),
+        })
     }
 
     /// The rules of other interfaces stay as they are, while these have the address of their rule.
@@ -205,7 +238,7 @@ impl ReplyRoutes<'_> {
             ReplyRule::FromAddress { link, .. } | ReplyRule::FromPort { link, .. } => {
                 other_links.contains(link)
             }
-            ReplyRule::ExceptDefault { .. } => false,
+            ReplyRule::UdpCalls | ReplyRule::ExceptDefault { .. } => false,
         });
         if let Some((link, ports)) = link.zip(self.udp_ports) {
             let address = self.address;
@@ -214,7 +247,7 @@ impl ReplyRoutes<'_> {
         }
         for rule in desired.clone() {
             if let ReplyRule::FromPort { port, .. } = rule {
-                desired.insert(ReplyRule::ExceptDefault { port });
+                desired.extend([ReplyRule::UdpCalls, ReplyRule::ExceptDefault { port }]);
             }
         }
         desired
@@ -259,6 +292,7 @@ impl ReplyRule {
             }
         }
         let rule = match priority? {
+            UDP_CALLS => Self::UdpCalls,
             FROM_ADDRESS => Self::FromAddress {
                 address: address?,
                 link: link?,
@@ -287,7 +321,9 @@ impl ReplyRule {
                 RuleAttribute::SourcePortRange(range),
             ]
         };
+        let main = RouteHeader::RT_TABLE_MAIN.into();
         match self {
+            Self::UdpCalls => rule(family, UDP_CALLS, main, &[RuleAttribute::FwMark(CALL_MARK)]),
             Self::FromAddress { address, link } => {
                 let table = REPLY_TABLE.wrapping_add(link);
                 let source = [RuleAttribute::Source(address)];
@@ -296,7 +332,6 @@ impl ReplyRule {
                 message
             }
             Self::ExceptDefault { port } => {
-                let main = RouteHeader::RT_TABLE_MAIN.into();
                 let mut message = rule(family, EXCEPT_DEFAULT, main, &from_port(port));
                 message.attributes.push(RuleAttribute::SuppressPrefixLen(0));
                 message
@@ -307,6 +342,24 @@ impl ReplyRule {
             }
         }
     }
+}
+
+/// Returns the address and the port of each UDP server that has these rules.
+fn udp_servers(rules: &BTreeSet<ReplyRule>) -> BTreeSet<(IpAddr, u16)> {
+    let mut servers = BTreeSet::new();
+    for rule in rules {
+        let ReplyRule::FromAddress { address, link: own } = rule else {
+            continue;
+        };
+        for other in rules {
+            if let ReplyRule::FromPort { port, link } = other
+                && link == own
+            {
+                servers.insert((*address, *port));
+            }
+        }
+    }
+    servers
 }
 
 fn link_with(address: IpAddr, addresses: &LinkAddresses) -> Option<u32> {

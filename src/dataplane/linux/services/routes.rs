@@ -13,7 +13,7 @@ use rtnetlink::{
     },
 };
 
-use super::rules::PUBLISHED_MARK;
+use super::port_rules::{PROCESS_MARK, PUBLISHED_MARK};
 use crate::{
     core::model::Prefix,
     linux::{
@@ -29,7 +29,10 @@ pub(super) const LOOPBACK_INDEX: u32 = 1;
 const LOCAL_TABLE: u32 = 255;
 /// The routing table for replies of published ports. In a sandbox, the index of the interface is added.
 pub(super) const REPLY_TABLE: u32 = u32::from_be_bytes(*b"w\0\0\0");
-/// The priority of a rule after that of the table `main`.
+/// The routing table that delivers every packet to the sockets of the namespace.
+const PROCESS_TABLE: u32 = REPLY_TABLE + 1;
+/// The priorities of rules before and after that of the table `main`.
+const BEFORE_MAIN: u32 = 30_000;
 const AFTER_MAIN: u32 = 40_000;
 
 /// Makes the address of a service local, so that the namespace answers ARP requests and neighbour solicitations for it.
@@ -55,6 +58,9 @@ pub(super) async fn list_services(netlink: &Netlink) -> io::Result<BTreeSet<IpAd
         if let RouteNetlinkMessage::NewRoute(route) = part
             && (route.header.kind, route.header.protocol)
                 == (RouteType::Local, RouteProtocol::Static)
+            && route
+                .attributes
+                .contains(&RouteAttribute::Table(LOCAL_TABLE))
         {
             for attribute in &route.attributes {
                 if let RouteAttribute::Destination(address) = attribute {
@@ -88,25 +94,29 @@ pub(super) async fn list_proxies(netlink: &Netlink) -> io::Result<BTreeSet<IpAdd
     Ok(found)
 }
 
-/// Returns the number of objects of [`reply_route`] that the namespace lacks.
-pub(super) async fn count_missing_reply_route(
+/// Returns the number of objects of [`reply_routes`] that the namespace lacks.
+pub(super) async fn count_missing_reply_routes(
     netlink: &Netlink,
     gateway: IpAddr,
     bridge: u32,
 ) -> io::Result<usize> {
-    let desired = route(default_of(gateway), bridge, REPLY_TABLE).map(RouteMessageBuilder::build);
-    let actual = list_table(netlink, gateway, REPLY_TABLE).await?;
-    let has_route = desired.is_none_or(|desired| contains_route(&actual, &desired));
-    let conditions = [
-        RuleAttribute::FwMark(PUBLISHED_MARK),
-        RuleAttribute::Table(REPLY_TABLE),
-    ];
-    let has_rule = list_rules(netlink, gateway).await?.iter().any(|rule| {
-        conditions
-            .iter()
-            .all(|condition| rule.attributes.contains(condition))
-    });
-    Ok(usize::from(!has_route) + usize::from(!has_rule))
+    let rules = list_rules(netlink, gateway).await?;
+    let mut count = 0;
+    for (table, mark, desired) in [
+        (REPLY_TABLE, PUBLISHED_MARK, reply_route(gateway, bridge)),
+        (PROCESS_TABLE, PROCESS_MARK, process_route(gateway)),
+    ] {
+        let actual = list_table(netlink, gateway, table).await?;
+        let has_route = desired.is_none_or(|desired| contains_route(&actual, &desired));
+        let conditions = [RuleAttribute::FwMark(mark), RuleAttribute::Table(table)];
+        let has_rule = rules.iter().any(|rule| {
+            conditions
+                .iter()
+                .all(|condition| rule.attributes.contains(condition))
+        });
+        count += usize::from(!has_route) + usize::from(!has_rule);
+    }
+    Ok(count)
 }
 
 /// Returns the routes of a table, in the family of an address.
@@ -161,12 +171,40 @@ pub(super) fn contains_route(listed: &[RouteMessage], desired: &RouteMessage) ->
     })
 }
 
-/// Gives the replies of published ports a route. A rule of nftables then chooses their next hop.
-pub(super) fn reply_route(gateway: IpAddr, bridge: u32) -> impl Iterator<Item = NetlinkChange> {
-    let route = route(default_of(gateway), bridge, REPLY_TABLE).map(RouteMessageBuilder::build);
-    let marked = [RuleAttribute::FwMark(PUBLISHED_MARK)];
-    let rule = add_rule(rule(gateway, AFTER_MAIN, REPLY_TABLE, &marked));
-    route.map(replace).into_iter().chain([rule])
+/// Gives the replies of published ports their routes: to another host, which a rule of nftables then chooses, or to the process.
+pub(super) fn reply_routes(
+    gateway: IpAddr,
+    bridge: u32,
+    bridge_name: &str,
+) -> impl Iterator<Item = NetlinkChange> + use<> {
+    let for_process = [
+        RuleAttribute::FwMark(PROCESS_MARK),
+        RuleAttribute::Iifname(bridge_name.to_owned()),
+    ];
+    let rules = [
+        rule(
+            gateway,
+            AFTER_MAIN,
+            REPLY_TABLE,
+            &[RuleAttribute::FwMark(PUBLISHED_MARK)],
+        ),
+        rule(gateway, BEFORE_MAIN, PROCESS_TABLE, &for_process),
+    ];
+    let routes = [reply_route(gateway, bridge), process_route(gateway)];
+    routes
+        .into_iter()
+        .flatten()
+        .map(replace)
+        .chain(rules.map(add_rule))
+}
+
+fn reply_route(family: IpAddr, bridge: u32) -> Option<RouteMessage> {
+    route(default_of(family), bridge, REPLY_TABLE).map(RouteMessageBuilder::build)
+}
+
+fn process_route(family: IpAddr) -> Option<RouteMessage> {
+    let route = route(default_of(family), LOOPBACK_INDEX, PROCESS_TABLE)?;
+    Some(route.kind(RouteType::Local).scope(RouteScope::Host).build())
 }
 
 fn local_route(address: IpAddr) -> Option<RouteMessage> {

@@ -2,12 +2,10 @@
 //!
 //! The bridge passes all packets from and to backends to the IP layer, which tracks their connections. The first packet to a service
 //! selects a slot, and is translated to the backend of that slot. The client keeps its address.
-//!
-//! The client of a published port is outside of the network, so no route leads back to it. Its packets have the MAC address of the host
-//! through which they came. Each node stores that host in the mark of the connection, and sends the replies to it.
 
-use std::{collections::BTreeSet, io, net::IpAddr};
+use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
 
+use super::{host_echoes, port_rules::HostMaps};
 use crate::{
     core::{
         model::{Family, Mac},
@@ -15,25 +13,26 @@ use crate::{
     },
     linux::nft::{
         Address, Chain, Hook, Map, Operand, Protocol, Rule, Set, Table, Transaction, Value,
-        operand::{self, connection_mark, constant, destination, source},
-        port_key, typed,
+        operand::{self, constant, destination, source},
+        port_key,
+        tcp_flag::{ACK, RST, SYN},
+        typed,
     },
 };
 
-/// The mark of packets of published ports. It selects a default route, and is removed before the packet enters a tunnel.
-pub(super) const PUBLISHED_MARK: u32 = 1;
 /// Types of ICMPv6: neighbour solicitation and advertisement, and redirect.
 const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
 const REDIRECT: u8 = 137;
 
-/// After connection tracking.
-const MARK: Chain = Chain::filter("marks", Hook::Prerouting, -150);
+/// How long a client's port is remembered after a dropped refusal. The client repeats its SYN after a second.
+const REFUSAL_KEPT: Duration = Duration::from_secs(5);
+
 const DNAT: Chain = Chain::nat("balance", Hook::Prerouting, -110);
 const SNAT: Chain = Chain::nat("hairpin", Hook::Postrouting, 100);
 /// After the address of the backend was replaced in a reply.
-const REPLIES: Chain = Chain::filter("replies", Hook::Postrouting, 200);
-const OUTPUT: Chain = Chain::filter("output", Hook::Output, 0);
-const BRIDGE_INPUT: Chain = Chain::filter("prerouting", Hook::Prerouting, -300);
+pub(super) const REPLIES: Chain = Chain::filter("replies", Hook::Postrouting, 200);
+pub(super) const OUTPUT: Chain = Chain::filter("output", Hook::Output, 0);
+pub(super) const BRIDGE_INPUT: Chain = Chain::filter("prerouting", Hook::Prerouting, -300);
 
 /// The properties of a network that the rules depend on.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,13 +63,9 @@ pub(super) struct FamilyMaps<A> {
     slots: Map<(A, u32), A>,
     all_ports: Set<A>,
     ports: Map<((A, Protocol), u16), u16>,
-    published: Map<(Protocol, u16), A>,
-    published_targets: Map<(Protocol, u16), u16>,
     /// Each backend with itself.
     hairpins: Set<(A, A)>,
-    hosts: Set<A>,
-    host_marks: Map<Mac, u32>,
-    marked_hosts: Map<u32, A>,
+    hosts: HostMaps<A>,
     /// In the table of the bridge: services and backends.
     routed: Set<A>,
 }
@@ -81,12 +76,8 @@ impl<A: Address + Copy> FamilyMaps<A> {
             slots: Map::new("slots"),
             all_ports: Set::new("all_ports"),
             ports: Map::new("ports"),
-            published: Map::new("published"),
-            published_targets: Map::new("published_targets"),
             hairpins: Set::new("hairpins"),
-            hosts: Set::new("hosts"),
-            host_marks: Map::new("host_marks"),
-            marked_hosts: Map::new("marked_hosts"),
+            hosts: HostMaps::new(),
             routed: Set::new(match A::FAMILY {
                 Family::V4 => "routed4",
                 Family::V6 => "routed6",
@@ -101,22 +92,18 @@ impl<A: Address + Copy> FamilyMaps<A> {
         entries: &BTreeSet<BalancerEntry>,
     ) -> io::Result<()> {
         let (mut slots, mut all_ports, mut ports) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut published, mut targets, mut hairpins) = (Vec::new(), Vec::new(), Vec::new());
+        let mut hairpins = Vec::new();
         let mut hosts = Vec::new();
         for entry in entries {
             let Some(address) = typed::<A>(address_of(entry)) else {
                 continue;
             };
             match *entry {
-                BalancerEntry::Service(_) => {}
+                BalancerEntry::Service(_) | BalancerEntry::Published(..) => {}
                 BalancerEntry::AllPorts(_) => all_ports.push((address, ())),
                 BalancerEntry::Port(_, mapping) => {
                     let (protocol, port) = port_key(mapping.port);
                     ports.push((((address, protocol), port), mapping.target));
-                }
-                BalancerEntry::Published(_, mapping) => {
-                    published.push((port_key(mapping.port), address));
-                    targets.push((port_key(mapping.port), mapping.target));
                 }
                 BalancerEntry::Slot {
                     number, backend, ..
@@ -128,15 +115,8 @@ impl<A: Address + Copy> FamilyMaps<A> {
         edit.apply(&self.slots, slots).await?;
         edit.apply(&self.all_ports, all_ports).await?;
         edit.apply(&self.ports, ports).await?;
-        edit.apply(&self.published, published).await?;
-        edit.apply(&self.published_targets, targets).await?;
         edit.apply(&self.hairpins, hairpins).await?;
-        let addresses = hosts.iter().map(|(address, _)| (*address, ()));
-        edit.apply(&self.hosts, addresses.collect()).await?;
-        let marks = hosts.iter().map(|(_, mac)| (*mac, mark_of(*mac)));
-        edit.apply(&self.host_marks, marks.collect()).await?;
-        let marked = hosts.iter().map(|(address, mac)| (mark_of(*mac), *address));
-        edit.apply(&self.marked_hosts, marked.collect()).await
+        self.hosts.edit(&mut edit, &hosts).await
     }
 
     /// Applies entries to the table of the bridge.
@@ -160,24 +140,12 @@ impl<A: Address + Copy> FamilyMaps<A> {
         (bridge, _): BridgeLink,
     ) {
         let service = destination::<A>;
-        let port = || operand::protocol().and(operand::destination_port());
-        let host = layout.host.filter(|_| layout.has_published_ports);
-        let from_host = host.map(|mac| Rule::new().if_equal(connection_mark(), mark_of(mac)));
         let note_protocol = Rule::new().add_to(&used_protocols(), operand::protocol());
         (transaction.add_dynamic_set(&used_protocols()))
             .add_chain(&DNAT)
             .add_rule(&DNAT, note_protocol);
-        if let Some(from_host) = from_host.clone() {
-            // The connection keeps the address of the host, which the replies get as their source.
-            let to_service = from_host.set_destination(port().map(&self.published));
-            transaction.add_rule(&DNAT, to_service);
-        }
         for range in SlotRange::all() {
             let backend = || service().and(slot::<A>(range)).map(&self.slots);
-            if let Some(from_host) = from_host.clone() {
-                let target = backend().and(port().map(&self.published_targets));
-                transaction.add_rule(&DNAT, from_host.dnat_with_port(target));
-            }
             let to_any_port = Rule::new().if_in(service(), &self.all_ports);
             transaction.add_rule(&DNAT, to_any_port.dnat(backend()));
             let key = service()
@@ -185,10 +153,6 @@ impl<A: Address + Copy> FamilyMaps<A> {
                 .and(operand::destination_port());
             let target = backend().and(key.map(&self.ports));
             transaction.add_rule(&DNAT, Rule::new().dnat_with_port(target));
-        }
-        if let Some(from_host) = from_host {
-            // Without a backend: the address of the service is local, so the kernel refuses the connection.
-            transaction.add_rule(&DNAT, from_host.dnat(port().map(&self.published)));
         }
         if let Some(gateway) = layout.gateways.iter().find_map(|it| typed::<A>(*it)) {
             let to_itself = Rule::new().if_in(source::<A>().and(destination()), &self.hairpins);
@@ -199,13 +163,22 @@ impl<A: Address + Copy> FamilyMaps<A> {
             let redirect = Rule::new().if_icmp(Family::V6, REDIRECT);
             (transaction.add_chain(&OUTPUT)).add_rule(&OUTPUT, redirect.drop());
         }
+        add_retry_rules::<A>(transaction);
         if layout.has_published_ports {
-            self.add_reply_rules(transaction, bridge);
+            self.hosts.add_rules(transaction, layout, bridge);
         }
     }
 
     /// Adds the rules of the family to the table of the bridge.
-    pub(super) fn add_bridge_rules(&self, transaction: &mut Transaction<'_>, (_, mac): BridgeLink) {
+    pub(super) fn add_bridge_rules(
+        &self,
+        transaction: &mut Transaction<'_>,
+        layout: &BalancerLayout,
+        (_, mac): BridgeLink,
+    ) {
+        if let Some(host) = layout.host.filter(|_| layout.has_published_ports) {
+            host_echoes::add_rules(transaction, &self.routed, host, mac);
+        }
         transaction.add_chain(&BRIDGE_INPUT);
         if A::FAMILY == Family::V6 {
             for kind in NEIGHBOUR_DISCOVERY {
@@ -219,21 +192,31 @@ impl<A: Address + Copy> FamilyMaps<A> {
             transaction.add_rule(&BRIDGE_INPUT, routed.set_packet_type_host());
         }
     }
+}
 
-    fn add_reply_rules(&self, transaction: &mut Transaction<'_>, bridge: u32) {
-        let from_outside = Rule::new()
-            .if_reply(false)
-            .if_not_in(source::<A>(), &self.hosts)
-            .set_connection_mark(operand::source_mac().map(&self.host_marks));
-        let published = Rule::new().if_not_equal(connection_mark(), 0);
-        let reply = Rule::new()
-            .if_reply(true)
-            .duplicate(connection_mark().map(&self.marked_hosts), bridge);
-        (transaction.add_chain(&MARK).add_chain(&REPLIES))
-            .add_rule(&MARK, from_outside)
-            .add_rule(&MARK, published.set_mark(PUBLISHED_MARK))
-            .add_rule(&REPLIES, reply.drop());
-    }
+/// Drops the first refusal of a connection to a port of a service that has accepted connections. The client repeats its SYN, and selects a
+/// backend again. A server closes its port at the stop signal, some milliseconds before the nodes know of that signal.
+fn add_retry_rules<A: Address + Copy>(transaction: &mut Transaction<'_>) {
+    let accepting = Set::<(A, u16)>::new("accepting");
+    let refused = Set::<(A, u16)>::new("refused");
+    let service = || source::<A>().and(operand::source_port());
+    let client = || destination::<A>().and(operand::destination_port());
+    let reply = |flags| {
+        Rule::new()
+            .if_tcp_flags(SYN | RST | ACK, flags)
+            .if_destination_was_translated()
+    };
+    // Only the refusal of a SYN has the sequence number zero.
+    let refusal = reply(RST | ACK)
+        .if_equal(operand::transport_header(4), [0; 4])
+        .if_in(service(), &accepting)
+        .if_not_in(client(), &refused)
+        .add_to(&refused, client());
+    (transaction.add_dynamic_set(&accepting))
+        .add_expiring_set(&refused, REFUSAL_KEPT)
+        .add_chain(&REPLIES)
+        .add_rule(&REPLIES, reply(SYN | ACK).add_to(&accepting, service()))
+        .add_rule(&REPLIES, refusal.drop());
 }
 
 /// Returns the set with the protocols of all connections since the table of a family was installed.
@@ -241,17 +224,8 @@ pub(super) fn used_protocols() -> Set<Protocol> {
     Set::new("used_protocols")
 }
 
-/// Adds the rule that gives the packets of published ports the MAC address of this host.
-pub(super) fn add_bridge_output(transaction: &mut Transaction<'_>, layout: &BalancerLayout) {
-    let mut published = Rule::new().if_equal(operand::mark(), PUBLISHED_MARK);
-    if let Some(host) = layout.host {
-        published = published.set_source_mac(host);
-    }
-    (transaction.add_chain(&OUTPUT)).add_rule(&OUTPUT, published.set_mark(0));
-}
-
 impl Edit<'_, '_> {
-    async fn apply<K: Value, V: Value>(
+    pub(super) async fn apply<K: Value, V: Value>(
         &mut self,
         map: &Map<K, V>,
         entries: Vec<(K, V)>,
@@ -290,11 +264,6 @@ fn slot<A: Address>(range: SlotRange) -> Operand<u32> {
         true => source::<A>().hash(numbers),
         false => operand::random_in(numbers),
     }
-}
-
-/// Returns the mark of the connections through a host. The end of its MAC address is its IPv4 address, or a hash.
-fn mark_of(Mac([.., a, b, c, d]): Mac) -> u32 {
-    u32::from_be_bytes([a, b, c, d]).max(1)
 }
 
 fn address_of(entry: &BalancerEntry) -> IpAddr {

@@ -30,6 +30,14 @@ const SYSCTLS: [(&str, &str); 7] = [
     ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
 ];
 
+/// Settings for the connections of `weft-ports`. It finds a lost backend after minutes, and can repeat the port of a client at once.
+const PORTS_SYSCTLS: [(&str, &str); 3] = [
+    // Otherwise a socket would get the replies for a client that uses the same port through another host. It also applies to IPv6.
+    ("ipv4/ip_early_demux", "0"),
+    ("ipv4/tcp_keepalive_time", "300"),
+    ("ipv4/tcp_tw_reuse", "1"),
+];
+
 /// Names under `/proc/sys/net`, with their desired values.
 pub(super) struct BalancerSettings(Vec<(String, &'static str)>);
 
@@ -43,6 +51,9 @@ impl BalancerSettings {
         for (family, name, value) in INTERFACE_SYSCTLS {
             let paths = ["all", bridge].map(|link| format!("{family}/conf/{link}/{name}"));
             settings.extend(paths.map(|path| (path, value)));
+        }
+        if layout.has_published_ports {
+            settings.extend(PORTS_SYSCTLS.map(|(path, value)| (path.to_owned(), value)));
         }
         let has_ipv6 = layout.gateways.iter().any(IpAddr::is_ipv6);
         settings.retain(|(path, _)| has_ipv6 || !path.starts_with("ipv6"));
