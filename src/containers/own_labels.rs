@@ -5,7 +5,10 @@
 use std::collections::BTreeSet;
 
 use weft_controller::IgnoredInput;
-use weft_core::{model::ContainerLabels, services::labels::NETWORK};
+use weft_core::{
+    model::ContainerLabels,
+    services::{discovery::EXPOSED_PORT, labels::NETWORK},
+};
 
 /// Maximum size of a container's own labels, in bytes. Beyond it, only those of Weft and Compose count, and the status shows that.
 const OWN_BYTES_MAX: usize = 64 * 1024;
@@ -98,6 +101,22 @@ impl OwnLabels {
         };
         ignored.add_to(self.labels.clone())
     }
+}
+
+/// Adds the lowest exposed TCP port to labels for Traefik, as their default. The ports are written as `80/tcp`.
+pub(super) fn with_exposed_port<'a>(
+    mut labels: ContainerLabels,
+    exposed: impl Iterator<Item = &'a String>,
+) -> ContainerLabels {
+    let tcp = exposed.filter_map(|port| port.strip_suffix("/tcp")?.parse::<u16>().ok());
+    if let Some(port) = tcp.min()
+        && labels
+            .keys()
+            .any(|key| key.to_ascii_lowercase().starts_with("traefik."))
+    {
+        labels.insert(EXPOSED_PORT.to_owned(), port.to_string());
+    }
+    labels
 }
 
 /// Returns the labels that count, and the others.

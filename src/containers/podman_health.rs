@@ -1,7 +1,7 @@
 //! Reports the labels and the health of a Podman container, which its network plugins do not receive.
 //!
 //! Podman has no daemon to ask, and shows a container only after its plugins have ended. So the plugin starts this process, with
-//! Podman's environment. It ends after one inspection, unless the container has a health check.
+//! Podman's environment. It ends after one inspection, unless the container has a health check or labels for a service.
 
 use std::{
     io::{self, Write},
@@ -25,12 +25,14 @@ use weft_api::{
 use weft_core::model::{ContainerLabels, EndpointId};
 use weft_transport::clock::wall;
 
-use super::own_labels::OwnLabels;
+use super::own_labels::{OwnLabels, with_exposed_port};
 
 /// The only argument of the process. Its input is a `FollowedContainer`.
 pub const ARGUMENT: &str = "--internal-podman-health";
 /// Number of attempts to report a state while the daemon is away, and their interval. Then the next result of the check is awaited.
 const RETRY: (usize, Duration) = (30, Duration::from_secs(1));
+/// Interval of inspections while Podman logs no events.
+const INSPECT_EVERY: Duration = Duration::from_secs(2);
 
 /// A container and its endpoint.
 #[derive(Serialize, Deserialize)]
@@ -68,24 +70,30 @@ impl FollowedContainer {
     async fn run(&self) -> io::Result<()> {
         let begun = wall().0;
         // Without an answer, the container counts as healthy.
-        let inspected = inspect("container", &self.container)
-            .await
-            .unwrap_or_default();
-        let config = &inspected[0]["Config"];
-        let has_check = config["Healthcheck"]["Test"][0]
-            .as_str()
-            .is_some_and(|it| it != "NONE");
+        let inspected = self.inspect().await;
+        let labels = own_labels(&inspected).await.report(&self.unapplied_options);
+        let ports = [
+            &inspected["Config"]["ExposedPorts"],
+            &inspected["NetworkSettings"]["Ports"],
+        ];
+        let exposed = ports
+            .into_iter()
+            .filter_map(Value::as_object)
+            .flat_map(|ports| ports.keys());
+        // Podman's configuration can turn off these events, or all.
+        let mut lacks_health_events = has_check(&inspected);
+        let is_followed = has_check(&inspected)
+            || labels
+                .keys()
+                .any(|key| key.to_ascii_lowercase().starts_with("weft."));
         let mut update = UpdateEndpoint {
-            labels: Some(
-                own_labels(&inspected[0])
-                    .await
-                    .report(&self.unapplied_options),
-            ),
-            healthy: Some(!has_check || inspected[0]["State"]["Health"]["Status"] == "healthy"),
+            labels: Some(with_exposed_port(labels, exposed)),
+            healthy: Some(is_ready(&inspected)),
             draining: None,
         };
+        let sandbox = inspected["NetworkSettings"]["SandboxKey"].clone();
         drop(inspected);
-        if !self.report(&update).await || !has_check {
+        if !self.report(&update).await || !is_followed {
             return Ok(());
         }
         let since = format!("--since={}.{:03}", begun / 1_000, begun % 1_000);
@@ -93,25 +101,47 @@ impl FollowedContainer {
         let mut events = podman(&["events", "--format=json", &since, &filter]).spawn()?;
         let output = events.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let mut lines = BufReader::new(output).lines();
-        while let Some(line) = lines.next_line().await? {
-            let event: Value = serde_json::from_str(&line).unwrap_or_default();
-            match event["Status"].as_str() {
+        let mut has_events = true;
+        loop {
+            let event: Value = tokio::select! {
+                line = lines.next_line(), if has_events => {
+                    let line = line?;
+                    has_events = line.is_some();
+                    serde_json::from_str(&line.unwrap_or_default()).unwrap_or_default()
+                }
+                () = sleep(INSPECT_EVERY), if !has_events || lacks_health_events => Value::Null,
+            };
+            update.healthy = Some(match event["Status"].as_str() {
                 Some("died" | "cleanup" | "remove") => return Ok(()),
                 Some("health_status") => {
+                    lacks_health_events = false;
                     // The name of the field depends on the version.
-                    let fields = ["HealthStatus", "health_status"];
-                    update.healthy = Some(fields.iter().any(|field| event[field] == "healthy"));
-                    if !self.report(&update).await {
+                    ["HealthStatus", "health_status"]
+                        .iter()
+                        .any(|field| event[field] == "healthy")
+                }
+                Some("pause") => false,
+                Some("unpause") | None => {
+                    let now = self.inspect().await;
+                    if !now.is_null() && now["NetworkSettings"]["SandboxKey"] != sandbox {
                         return Ok(());
                     }
+                    !now.is_null() && is_ready(&now)
                 }
-                _ => {}
+                Some(_) => continue,
+            });
+            if !self.report(&update).await {
+                return Ok(());
             }
         }
-        // Podman logs no events, so the health is unknown.
-        update.healthy = Some(true);
-        self.report(&update).await;
-        Ok(())
+    }
+
+    /// Returns null if Podman does not show the container.
+    async fn inspect(&self) -> Value {
+        let all = inspect("container", &self.container)
+            .await
+            .unwrap_or_default();
+        all[0].clone()
     }
 
     /// Returns `false` if the endpoint does not exist, or the daemon is of an older release.
@@ -131,6 +161,17 @@ impl FollowedContainer {
         }
         true
     }
+}
+
+fn has_check(container: &Value) -> bool {
+    let kind = container["Config"]["Healthcheck"]["Test"][0].as_str();
+    kind.is_some_and(|kind| kind != "NONE")
+}
+
+fn is_ready(container: &Value) -> bool {
+    let state = &container["State"];
+    let is_halted = matches!(state["Status"].as_str(), Some("paused" | "stopping"));
+    !is_halted && (!has_check(container) || state["Health"]["Status"] == "healthy")
 }
 
 /// Returns the labels of a container without those of its image.

@@ -24,6 +24,7 @@ use super::{
     names::{ContainerCache, OldNames},
     new_endpoints::NewEndpoints,
     process::EngineProcess,
+    readiness::ContainerReadiness,
     unused_addresses::UnusedAddresses,
 };
 use crate::docker::creations::Creations;
@@ -60,6 +61,7 @@ pub(super) struct EngineFollower {
     pub(super) dns_probe: DnsProbe,
     pub(super) containers: ContainerCache,
     pub(super) old_names: OldNames,
+    pub(super) readiness: ContainerReadiness,
     pub(super) places: ContainerEndpoints,
     /// The names that were published for each endpoint. Only changes are published.
     pub(super) named: BTreeMap<Place, EndpointNames>,
@@ -98,6 +100,7 @@ impl EngineFollower {
             .set_next_bridges(next_bridges(&self.bridge_pools));
         self.places = ContainerEndpoints::default();
         self.named.clear();
+        self.readiness = ContainerReadiness::default();
         self.reconnected.clear();
         self.forget_removed_containers().await;
         self.containers = ContainerCache::new(self.controller.engine.own_label_keys().await?);
@@ -283,7 +286,25 @@ impl EngineFollower {
                 self.containers.inspect(&self.client, &event.actor.id);
                 nothing
             }
-            ("container", action) if action.starts_with("health_status") => {
+            ("container", "kill") => {
+                let id = event.actor.id;
+                let signal = event
+                    .actor
+                    .attributes
+                    .get("signal")
+                    .map_or("", String::as_str);
+                let endpoints = self.containers.endpoints(&id).into_values();
+                if self
+                    .readiness
+                    .handle_signal(&id, self.containers.get(&id), signal, endpoints)
+                {
+                    return ReconcileScope::Container(id);
+                }
+                nothing
+            }
+            ("container", action)
+                if action.starts_with("health_status") || matches!(action, "pause" | "unpause") =>
+            {
                 if !self.containers.endpoints(&event.actor.id).is_empty() {
                     self.containers.inspect(&self.client, &event.actor.id);
                 }
@@ -302,6 +323,7 @@ impl EngineFollower {
                 let had_problem = self.containers.has_failed(id);
                 self.containers.remove(id);
                 self.old_names.remove(id);
+                self.readiness.remove(id);
                 self.places.take(id);
                 if let Err(error) = self.controller.engine.forget_container(id).await {
                     tracing::debug!(%error, "cannot forget the addresses of a removed container");

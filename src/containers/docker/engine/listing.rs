@@ -10,6 +10,7 @@ use weft_core::model::{ContainerLabels, EndpointId, Prefix};
 use weft_dns::Bridge;
 
 use super::{endpoint_id, inspection::ImageManifest};
+use crate::own_labels::with_exposed_port;
 use crate::{
     docker::definition::{NETWORK_OPTION, RESERVED_OPTION, TextOptions},
     own_labels::OwnLabels,
@@ -213,6 +214,7 @@ pub(super) struct EngineContainer {
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase", default)]
 struct ContainerState {
+    paused: bool,
     #[serde(deserialize_with = "null_as_default")]
     health: ContainerHealth,
 }
@@ -258,6 +260,12 @@ struct ContainerConfig {
     labels: ContainerLabels,
     #[serde(default, deserialize_with = "null_as_default")]
     healthcheck: HealthCheck,
+    /// Empty for SIGTERM.
+    #[serde(default)]
+    stop_signal: String,
+    /// The keys are written as `80/tcp`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    exposed_ports: BTreeMap<String, serde_json::Value>,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -331,22 +339,28 @@ impl EngineContainer {
     /// Returns its labels; `None` if it has none. `options` names the unapplied options of the endpoint's network.
     pub(super) fn labels(&self, options: &[String]) -> Option<UpdateEndpoint> {
         let labels = self.own_labels.report(options);
+        let labels = with_exposed_port(labels, self.config.exposed_ports.keys());
         (!labels.is_empty()).then(|| UpdateEndpoint {
             labels: Some(labels),
             ..UpdateEndpoint::default()
         })
     }
 
-    /// Returns the health of one of its endpoints; `None` if it has no health check.
-    pub(super) fn health(&self, endpoint: EndpointId) -> Option<UpdateEndpoint> {
-        let kind = self.config.healthcheck.test.first()?;
-        // The result of a check may be from before a restart.
+    /// Returns whether one of its endpoints can serve; `None` if it has no health check, and is not paused.
+    pub(super) fn is_healthy(&self, endpoint: EndpointId) -> Option<bool> {
+        // The state may be from before a restart.
         let mut endpoints = self.endpoints();
         let is_current = endpoints.any(|(_, id)| endpoint_id(id).is_ok_and(|id| id == endpoint));
-        (kind != "NONE").then(|| UpdateEndpoint {
-            healthy: Some(is_current && self.state.health.status == "healthy"),
-            ..UpdateEndpoint::default()
-        })
+        if is_current && self.state.paused {
+            return Some(false);
+        }
+        let kind = self.config.healthcheck.test.first()?;
+        (kind != "NONE").then(|| is_current && self.state.health.status == "healthy")
+    }
+
+    /// Returns the signal that `docker stop` sends, as a name or a number; empty for the default.
+    pub(super) fn stop_signal(&self) -> &str {
+        &self.config.stop_signal
     }
 
     /// Returns whether it requests a certain address in the network with this id.

@@ -29,6 +29,7 @@ mod names;
 mod naming;
 mod new_endpoints;
 mod process;
+mod readiness;
 mod reconcile;
 mod starting;
 mod stopped_containers;
@@ -157,6 +158,7 @@ pub async fn run(
         dns_probe: DnsProbe::new(dns),
         containers: ContainerCache::default(),
         old_names: Default::default(),
+        readiness: Default::default(),
         places: Default::default(),
         named: BTreeMap::new(),
         unused: Default::default(),

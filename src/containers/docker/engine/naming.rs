@@ -149,14 +149,45 @@ impl EngineFollower {
             if let Some(known) = self.containers.get(container)
                 && let Ok(id) = endpoint_id(&endpoint.id)
             {
-                health.extend(known.health(id).map(|update| (id, update)));
+                health.extend(
+                    self.readiness
+                        .health(container, known, id)
+                        .map(|is_healthy| (container, id, is_healthy)),
+                );
                 labels.extend(known.labels(options).map(|update| (id, update)));
             }
         }
-        let has_health = self.describe_endpoints(network, health).await;
+        let has_health = self.report_health(network, health).await;
         let is_named = self.rename_endpoints(listed, network).await;
         let is_stored = self.remember_own_label_keys(listed).await;
         has_health && self.describe_endpoints(network, labels).await && is_named && is_stored
+    }
+
+    /// Publishes the health of endpoints, each with the id of its container; returns whether no change failed.
+    async fn report_health(
+        &mut self,
+        network: NetworkId,
+        health: Vec<(&String, EndpointId, bool)>,
+    ) -> bool {
+        let update = |is_healthy| UpdateEndpoint {
+            healthy: Some(is_healthy),
+            ..UpdateEndpoint::default()
+        };
+        let updates = health
+            .iter()
+            .map(|(_, endpoint, is_healthy)| (*endpoint, update(*is_healthy)));
+        if !self.describe_endpoints(network, updates.collect()).await {
+            return false;
+        }
+        for (container, endpoint, is_healthy) in health {
+            self.readiness.record(
+                container,
+                endpoint,
+                is_healthy,
+                &self.containers.endpoints(container),
+            );
+        }
+        true
     }
 
     /// Stores which labels are the containers' own, because the engine may remove their images. Returns whether that has succeeded.
