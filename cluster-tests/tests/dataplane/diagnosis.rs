@@ -19,6 +19,21 @@ use super::{
 /// The connection of most tests, from the first node to the second.
 const TO_SERVER: &str = "client server --port 80";
 
+/// Lays the files of ufw and firewalld over those of this machine. It needs a mount namespace.
+pub(super) const WITH_FIREWALLS: &str = r#"
+    mount -t tmpfs lab /run; mkdir /run/etc /run/work /run/dbus /run/data
+    files=$(dirname "$(command -v traefik)")/firewalls
+    mount -t overlay lab -o "lowerdir=$files/etc:/etc,upperdir=/run/etc,workdir=/run/work" /etc
+    mount -t overlay lab -o "lowerdir=$files/usr:/usr" /usr
+    [ ! -d "$files/lib" ] || mount -t overlay lab -o "lowerdir=$files/lib:/lib" /lib"#;
+pub(super) const START_UFW: &str = "cp /usr/share/ufw/iptables/*.rules /usr/share/ufw/ufw.conf /etc/ufw; sed -i '/^IPT_SYSCTL/d' /etc/default/ufw; ufw --force enable";
+pub(super) const START_FIREWALLD: &str = "
+    # This bus starts no services of the machine, such as polkit, which lacks the actions of an unpacked firewalld.
+    [ ! -d /usr/share/dbus-1/system-services ] || mount -t tmpfs lab /usr/share/dbus-1/system-services
+    dbus-daemon --system --fork --nopidfile >/dev/null
+    firewalld --nofork --nopid --log-file /run/log >/run/output 2>&1 &
+    for _ in $(seq 200); do nft list chain inet firewalld filter_IN_public >/dev/null 2>&1 && firewall-cmd -q --state && break; sleep 0.3; done";
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
 async fn trace_names_faults_of_containers_and_services() -> anyhow::Result<()> {
@@ -391,27 +406,16 @@ async fn doctor_names_a_wrong_clock_and_a_wrong_address() -> anyhow::Result<()> 
 #[ignore = "needs root, ip and the programs of .ci/tools"]
 async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() -> anyhow::Result<()>
 {
-    // The files of both firewalls are laid over those of this machine, in a mount namespace.
-    let prepare = r#"
-        mount -t tmpfs lab /run; mkdir /run/etc /run/work /run/dbus /run/data
-        files=$(dirname "$(command -v traefik)")/firewalls
-        mount -t overlay lab -o "lowerdir=$files/etc:/etc,upperdir=/run/etc,workdir=/run/work" /etc
-        mount -t overlay lab -o "lowerdir=$files/usr:/usr" /usr
-        [ ! -d "$files/lib" ] || mount -t overlay lab -o "lowerdir=$files/lib:/lib" /lib
+    let prepare = WITH_FIREWALLS.to_owned()
+        + r#"
         export WEFT_SOCKET=/run/none WEFT_CONFIG=/run/weft.toml
         printf 'docker = "off"\ndata-dir = "/run/data/weft"\n' >$WEFT_CONFIG
         # Replaces nft with a script. `$nft` is the real program.
         nft=$(command -v nft)
         replace_nft() { mkdir /run/bin; printf '#!/bin/sh\n%s\n' "$1" >/run/bin/nft; chmod +x /run/bin/nft; PATH=/run/bin:$PATH; }
         fix() { "$WEFT" doctor >/run/shown || true; cat /run/shown; sed -n 's/^  fix: //p' /run/shown | sh -e; "$WEFT" doctor; }"#;
-    let ufw = "cp /usr/share/ufw/iptables/*.rules /usr/share/ufw/ufw.conf /etc/ufw; sed -i '/^IPT_SYSCTL/d' /etc/default/ufw; ufw --force enable; fix";
-    let firewalld = r#"
-        # This bus starts no services of the machine, such as polkit, which lacks the actions of an unpacked firewalld.
-        [ ! -d /usr/share/dbus-1/system-services ] || mount -t tmpfs lab /usr/share/dbus-1/system-services
-        dbus-daemon --system --fork --nopidfile >/dev/null
-        firewalld --nofork --nopid --log-file /run/log >/run/output 2>&1 &
-        for _ in $(seq 200); do nft list chain inet firewalld filter_IN_public >/dev/null 2>&1 && firewall-cmd -q --state && break; sleep 0.3; done
-        fix"#;
+    let ufw = &*format!("{START_UFW}; fix");
+    let firewalld = &*format!("{START_FIREWALLD}\nfix");
     let host = "ip link set u0 mtu 1300; mount -t tmpfs -o ro lab /run/data; echo 'listen = \"192.0.2.1:9338\"' >>$WEFT_CONFIG; fix; [ ! -e /run/data/weft ]";
     let port = "busybox nc -l -p 9338 -e true & until grep -q :247A /proc/net/tcp*; do sleep 0.1; done; ! \"$WEFT\" doctor";
     let stopped = r#"mkdir /run/data/weft; touch /run/data/weft/weft.redb; ! "$WEFT" doctor"#;

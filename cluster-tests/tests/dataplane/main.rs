@@ -1,16 +1,19 @@
 //! Traffic between endpoints: daemons on separate hosts (network namespaces), endpoints in sandboxes, real packets.
 
 mod away;
+mod backends;
 mod blocked;
 mod changes;
 mod conntrack;
 mod diagnosis;
 mod encryption;
 mod families;
+mod host_server;
 mod hosts;
 mod names;
 mod namespace;
 mod plugins;
+mod port_process;
 mod published;
 mod servers;
 mod services;

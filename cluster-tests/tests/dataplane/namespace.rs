@@ -84,6 +84,7 @@ async fn interface_of_the_host_is_compared_and_restored() -> anyhow::Result<()> 
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 1).await?;
     create_network(&cluster, "--ipv6").await?;
     weft(&cluster[0], "service create app web --publish 8080:80").await?;
+    weft(&cluster[0], "host join app").await?;
     let backend = Backend::start(&cluster[0], "backend").await?;
     let underlay = cluster.underlay()?;
     let host = underlay.host(0);
@@ -204,11 +205,13 @@ async fn settings_and_rules_in_sandboxes_are_restored_without_a_notification() -
         (&place, &*remove_proxy),
         (&place, "ip -6 rule del priority 40000"),
         (&place, "ip route flush table 1996488704"),
+        (&place, "ip rule del priority 30000"),
         (&sandbox, "ip -6 rule del priority 32702"),
+        (&sandbox, "nft delete table ip weft-replies"),
         (&sandbox, replace_gateway),
     ];
     let show = format!(
-        "cat {setting} /proc/sys/net/ipv4/ip_forward; ip -6 neighbour show proxy; ip -6 rule; ip route show table all | grep 'table 1996'"
+        "cat {setting} /proc/sys/net/ipv4/ip_forward; ip -6 neighbour show proxy; ip -6 rule; ip rule; nft list tables | sort; ip route show table all | grep 'table 1996'"
     );
     until_as_desired(&cluster).await?;
 

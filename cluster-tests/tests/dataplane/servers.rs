@@ -9,7 +9,12 @@ use std::{
 
 use anyhow::Context;
 use cluster_tests::cluster::{Cluster, Namespace, Node, Observation, open_in, udp_in, until};
-use tokio::{io::AsyncWriteExt, net::TcpListener, task::JoinSet};
+use tokio::{
+    io::AsyncWriteExt,
+    net::{TcpListener, TcpSocket},
+    task::JoinSet,
+    time::timeout,
+};
 use weft::{
     api::http::{
         services::UpdateEndpoint,
@@ -109,6 +114,30 @@ pub(super) fn connect(
         TcpStream::connect_timeout(&to.into(), EXPECTED)
     });
     let stream = stream.with_context(|| format!("cannot connect to {to:?}"))?;
+    read_greeting(stream)
+}
+
+/// The same from a port that other connections may have, too.
+pub(super) async fn connect_from_port(
+    from: &Namespace,
+    port: u16,
+    to: (IpAddr, u16),
+) -> anyhow::Result<(Greeting, TcpStream)> {
+    let socket = open_in(from.path(), TcpSocket::new_v6)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    let address = match to.0 {
+        IpAddr::V4(address) => address.to_ipv6_mapped(),
+        IpAddr::V6(address) => address,
+    };
+    let stream = timeout(EXPECTED, socket.connect((address, to.1).into()))
+        .await??
+        .into_std()?;
+    stream.set_nonblocking(false)?;
+    read_greeting(stream)
+}
+
+fn read_greeting(stream: TcpStream) -> anyhow::Result<(Greeting, TcpStream)> {
     stream.set_read_timeout(Some(EXPECTED))?;
     let mut line = String::new();
     BufReader::new(&stream).read_line(&mut line)?;

@@ -8,6 +8,7 @@ mod created;
 mod encrypted;
 mod families;
 mod gone;
+mod guide;
 mod images;
 mod instructions;
 mod isolation;
@@ -24,6 +25,7 @@ mod services;
 mod setup;
 mod soak;
 mod swarm;
+mod traefik;
 mod update;
 
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 
 use super::{
@@ -76,6 +76,22 @@ async fn labels_and_health_define_a_service(engines: &Engines) -> anyhow::Result
         until_ready(other, ready).await?;
     }
     host.podman("podman rm --force --time 0 api1", "").await?;
+
+    for setting in ["healthcheck_events = false", "events_logger = 'none'"] {
+        let quiet = async |script: &str| {
+            let script = format!(
+                "printf \"[engine]\\n{setting}\\n\" >quiet.conf; export CONTAINERS_CONF_OVERRIDE=$PWD/quiet.conf\n{script}"
+            );
+            host.podman(&script, "").await
+        };
+        quiet(run).await?;
+        until_ready(other, 0).await?;
+        quiet("podman exec api1 busybox touch /ready; podman healthcheck run api1").await?;
+        until_ready(other, 1).await.context(setting)?;
+        quiet("podman pause api1").await?;
+        until_ready(other, 0).await.context(setting)?;
+        quiet("podman unpause api1; podman rm --force --time 0 api1").await?;
+    }
     Ok(())
 }
 

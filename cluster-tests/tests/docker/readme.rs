@@ -63,7 +63,7 @@ fn section<'a>(readme: &'a str, heading: &str) -> anyhow::Result<&'a str> {
 }
 
 /// Returns the code blocks in a language.
-fn blocks<'a>(section: &'a str, language: &str) -> Vec<&'a str> {
+pub(super) fn blocks<'a>(section: &'a str, language: &str) -> Vec<&'a str> {
     let start = format!("```{language}\n");
     let blocks = section.split(&start).skip(1);
     blocks

@@ -15,9 +15,10 @@ use futures_util::FutureExt;
 use super::{WEFT, step};
 
 const PAGE: &str = include_str!("../../../docs/services.md");
-/// Sends requests to two nodes, and prints one line for each.
+/// Sends requests to two nodes and to the address of the service, and prints one line for each.
 const LOAD: &str = r#"for _ in $(seq 50); do
     for node in $NODES; do timeout 10 busybox wget -qO- "http://$node:8080/" 2>&1 || echo lost; done
+    timeout 10 nsenter --net="/proc/$CLIENT/ns/net" busybox wget -qO- "http://$SERVICE/" 2>&1 || echo lost
 done"#;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,18 +29,14 @@ async fn application_of_the_documentation_is_updated_without_a_lost_request() ->
     engines.start_weft().await?;
     for host in engines.hosts() {
         host.docker(&["tag", IMAGE, "busybox"]).await?.done()?;
-        // The image of the tests has only some links to its program.
-        host.compose(
-            "shop",
-            &block("yaml", 0)?.replace("mkdir", "busybox mkdir"),
-            "up --detach",
-        )
-        .await?;
+        host.compose("shop", &compose_file("first")?, "up --detach")
+            .await?;
     }
 
     step(until_served_by_all(&engines)).await?;
     step(rolling_update_loses_no_request(&engines)).await?;
     step(unhealthy_container_gets_no_requests(&engines)).await?;
+    step(container_that_is_paused_or_stopping_is_not_ready(&engines)).await?;
     step(contradictory_labels_are_reported(&engines)).await?;
     step(service_is_removed_after_its_containers(&engines)).await?;
     engines.end()
@@ -77,25 +74,43 @@ async fn rolling_update_loses_no_request(engines: &Engines) -> anyhow::Result<()
         anyhow::bail!("there must be three hosts")
     };
     let nodes = format!("{} {}", first.address(), second.address());
-    let update = block("sh", 0)?.replace(
-        "docker compose",
-        "docker-compose --project-name shop --file shop.yml",
-    );
+    let run = format!("run --detach --name client --network shop_default {IMAGE} sleep 900");
+    client
+        .docker(&run.split(' ').collect::<Vec<_>>())
+        .await?
+        .done()?;
+    let pid = client
+        .docker(&["inspect", "--format={{.State.Pid}}", "client"])
+        .await?;
+    let service = client
+        .client()
+        .service("shop_default", "web")
+        .await?
+        .addresses[0]
+        .to_string();
+    let variables = [
+        ("NODES", &*nodes),
+        ("CLIENT", pid.done()?.trim()),
+        ("SERVICE", &service),
+    ];
+    // Version 1 of Compose cannot wait.
+    let update = block("sh", 0)?
+        .replace("docker compose", "")
+        .replace("--wait", "");
     let updated = async {
-        for host in engines.hosts() {
-            let (engine, socket) = (
-                host.engine_socket(),
-                host.client().socket().to_string_lossy(),
-            );
-            let variables = [
-                ("DOCKER_HOST", &*engine),
-                ("WEFT_SOCKET", &socket),
-                ("COMPOSE_COMPATIBILITY", "true"),
-                ("PROGRAM", WEFT),
-            ];
-            host.shell(&update.replace("weft ", "\"$PROGRAM\" "), &variables)
+        let hosts = engines.hosts();
+        for (at, version, scale, ready) in [
+            (0, "second", 2, 4),
+            (1, "second", 1, 4),
+            (2, "second", 1, 4),
+            (0, "third", 2, 4),
+            (0, "third", 1, 3),
+        ] {
+            let arguments = format!("{} --scale web={scale}", update.trim());
+            hosts[at]
+                .compose("shop", &compose_file(version)?, &arguments)
                 .await?;
-            until_ready(host, 3).await?;
+            until_ready(&hosts[at], ready).await?;
         }
         anyhow::Ok(())
     };
@@ -104,7 +119,7 @@ async fn rolling_update_loses_no_request(engines: &Engines) -> anyhow::Result<()
     let load = async {
         let mut answers = String::new();
         while !is_updated.load(Relaxed) {
-            answers += &client.shell(LOAD, &[("NODES", &nodes)]).await?;
+            answers += &client.shell(LOAD, &variables).await?;
         }
         anyhow::Ok(answers)
     };
@@ -113,6 +128,7 @@ async fn rolling_update_loses_no_request(engines: &Engines) -> anyhow::Result<()
         tokio::join!(load, updated.inspect(|_| is_updated.store(true, Relaxed)));
 
     updated?;
+    client.docker(&["rm", "--force", "client"]).await?.done()?;
     let answers = answers?;
     let servers: BTreeSet<&str> = answers.lines().collect();
     ensure!(
@@ -142,6 +158,35 @@ async fn unhealthy_container_gets_no_requests(engines: &Engines) -> anyhow::Resu
     until_served_by_all(engines).await
 }
 
+async fn container_that_is_paused_or_stopping_is_not_ready(
+    engines: &Engines,
+) -> anyhow::Result<()> {
+    let (other, host) = (&engines.hosts()[0], &engines.hosts()[1]);
+    let docker = async |line: &str| {
+        host.docker(&line.split(' ').collect::<Vec<_>>())
+            .await?
+            .done()
+            .map(drop)
+    };
+    // It has no health check. As the first process of its container, it ignores the signals.
+    docker(&format!("run --detach --name idle --network shop_default --label weft.service=web --stop-signal QUIT {IMAGE} sleep 900")).await?;
+    until_ready(other, 4).await?;
+    // Its port is closed.
+    ensure!(answers(engines).await?.len() == 3);
+
+    for (line, ready) in [
+        ("pause", 3),
+        ("unpause", 4),
+        ("kill --signal QUIT", 3),
+        ("restart --time 0", 4),
+    ] {
+        docker(&format!("{line} idle")).await?;
+        until_ready(other, ready).await.context(line)?;
+    }
+    docker("rm --force idle").await?;
+    until_ready(other, 3).await
+}
+
 async fn contradictory_labels_are_reported(engines: &Engines) -> anyhow::Result<()> {
     let host = &engines.hosts()[2];
     let run = "run --detach --name other --network shop_default --label weft.service=web --label weft.publish=9090:80";
@@ -163,9 +208,8 @@ async fn contradictory_labels_are_reported(engines: &Engines) -> anyhow::Result<
 
 async fn service_is_removed_after_its_containers(engines: &Engines) -> anyhow::Result<()> {
     for host in engines.hosts() {
-        host.docker(&["rm", "--force", "shop_web_1"])
-            .await?
-            .done()?;
+        host.compose("shop", &compose_file("third")?, "rm --stop --force")
+            .await?;
     }
 
     until_within(
@@ -212,6 +256,16 @@ pub(super) async fn until_ready(host: &EngineHost, count: usize) -> anyhow::Resu
         ))
     })
     .await
+}
+
+/// Returns the Compose file of the page, with a setting that differs between versions.
+fn compose_file(version: &str) -> anyhow::Result<String> {
+    // The image of the tests has only some links to its program.
+    let file = block("yaml", 0)?.replace("mkdir", "busybox mkdir");
+    Ok(file.replace(
+        "    restart:",
+        &format!("    environment: [VERSION={version}]\n    restart:"),
+    ))
 }
 
 /// Returns a block of the page in this language, counted from 0.

@@ -17,10 +17,12 @@ const UNPRIVILEGED: &str = "65529\t65529\t65529\t65529";
 const NONE: &str = "0000000000000000";
 /// `CAP_DAC_READ_SEARCH`, `CAP_NET_ADMIN`, `CAP_SYS_PTRACE` and `CAP_SYS_ADMIN`.
 const OF_DNS: &str = "0000000000281004";
+/// `CAP_NET_BIND_SERVICE` and `CAP_NET_RAW`.
+const OF_PORTS: &str = "0000000000002400";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
-async fn dns_and_wireguard_processes_do_not_run_as_root() -> anyhow::Result<()> {
+async fn helper_processes_do_not_run_as_root() -> anyhow::Result<()> {
     let mut cluster = start(Underlay::create(2)?, 2).await?;
     let (here, there) = connect(&cluster, &["--encrypted"]).await?;
     until_found(&here.sandbox, "there", &there).await?;
@@ -31,7 +33,16 @@ async fn dns_and_wireguard_processes_do_not_run_as_root() -> anyhow::Result<()> 
     until_ended(first).await?;
     namespace_of_a_process_gets_names(&cluster).await?;
 
-    for (socket, capabilities) in [("dns.sock", OF_DNS), ("wireguard.sock", NONE)] {
+    cluster[0]
+        .run_line("service create app web --publish 80")
+        .await?
+        .done()?;
+
+    for (socket, capabilities) in [
+        ("dns.sock", OF_DNS),
+        ("wireguard.sock", NONE),
+        ("ports-1.sock", OF_PORTS),
+    ] {
         let expected = [
             ("Uid", UNPRIVILEGED),
             ("Gid", UNPRIVILEGED),

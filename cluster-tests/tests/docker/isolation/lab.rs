@@ -29,6 +29,8 @@ pub(super) const MEMBERS: usize = 2;
 pub(super) const TARGET_NETWORKS: [&str; 2] = ["app", "vault"];
 /// The name of the service in each of them.
 pub(super) const SERVICE: &str = "db";
+/// The published UDP ports of these services.
+pub(super) const PUBLISHED_PORTS: [u16; 2] = [7001, 7002];
 pub(super) const API_PORT: u16 = 9340;
 pub(super) const METRICS_PORT: u16 = 9341;
 pub(super) const WEB_PORT: u16 = 9342;
@@ -268,8 +270,11 @@ fn add_own_settings(
 
 async fn create_services(host: &EngineHost) -> anyhow::Result<Vec<(&'static str, IpAddr)>> {
     let mut services = Vec::new();
-    for network in TARGET_NETWORKS {
-        let create = format!("--json service create {network} {SERVICE}");
+    for (network, port) in TARGET_NETWORKS.into_iter().zip(PUBLISHED_PORTS) {
+        let create = format!(
+            "--json service create {network} {SERVICE} --publish {port}:{}/udp",
+            Inbox::PORT
+        );
         let created: Value = weft(host, &create).await?.json()?;
         let addresses: [IpAddr; 2] = serde_json::from_value(created["addresses"].clone())?;
         services.extend(addresses.map(|address| (network, address)));

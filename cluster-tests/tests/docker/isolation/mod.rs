@@ -45,6 +45,7 @@ const ROLES: [(&str, Role); 7] = [
 enum Target {
     Container,
     Service,
+    PublishedPort,
     PlainTunnel,
     ForgedPlainTunnel,
     EncryptedTunnel,
@@ -64,9 +65,10 @@ enum Target {
 }
 
 /// The beginning of each row.
-const TARGETS: [(&str, Target); 18] = [
+const TARGETS: [(&str, Target); 19] = [
     ("a container", Target::Container),
     ("a service address", Target::Service),
+    ("a published port", Target::PublishedPort),
     ("VXLAN, plain network: own", Target::PlainTunnel),
     ("VXLAN, plain network: forged", Target::ForgedPlainTunnel),
     ("VXLAN, encrypted network", Target::EncryptedTunnel),

@@ -43,7 +43,7 @@ pub(super) struct Probe {
 #[derive(Clone)]
 enum Variant {
     /// A datagram for the inbox.
-    Datagram(IpAddr),
+    Datagram(SocketAddr),
     /// The same in a VXLAN packet.
     Tunnel(IpAddr, VxlanPacket),
     /// A query that must return an address.
@@ -93,6 +93,7 @@ impl Planner<'_> {
                 )
             }
             Target::Service => self.datagrams(self.lab.services.iter().copied()),
+            Target::PublishedPort => self.published_ports(),
             Target::PlainTunnel => self.tunnel(TARGET_NETWORKS[0], &self.origins(&[])),
             Target::ForgedPlainTunnel => self.tunnel(TARGET_NETWORKS[0], &self.forged_members()),
             Target::EncryptedTunnel => {
@@ -156,8 +157,24 @@ impl Planner<'_> {
                 .endpoints(network)
                 .flat_map(|endpoint| endpoint.addresses)
                 .collect();
-            let variants = combine(&self.origins(&peers), [Variant::Datagram(address)]);
+            let variants = combine(
+                &self.origins(&peers),
+                [Variant::Datagram((address, Inbox::PORT).into())],
+            );
             (address.to_string(), variants)
+        });
+        probe_variants.collect()
+    }
+
+    /// Sends to each port at all addresses of its host.
+    fn published_ports(&self) -> Vec<(String, Variants)> {
+        let probe_variants = self.sockets_of(Target::PublishedPort).map(|listener| {
+            let addresses = self.addresses(|at| at == listener.host).into_iter();
+            let ports = addresses.filter_map(|ip| ip_address(&at_address(&listener.address, ip)?));
+            (
+                format!("{listener:?}"),
+                combine(&self.origins(&[]), ports.map(Variant::Datagram)),
+            )
         });
         probe_variants.collect()
     }
@@ -315,7 +332,7 @@ impl Variant {
     async fn run(&self, origin: &Origin, text: &str, lab: &Lab) -> anyhow::Result<Reach> {
         let is_reached = match self {
             Self::Datagram(address) => {
-                origin.send((*address, Inbox::PORT).into(), &[text.as_bytes()])?;
+                origin.send(*address, &[text.as_bytes()])?;
                 lab.inbox.receives(text, SILENCE).await
             }
             Self::Tunnel(address, packet) => {

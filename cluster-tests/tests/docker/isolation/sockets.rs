@@ -10,7 +10,7 @@ use cluster_tests::cluster::inside;
 
 use super::{
     Target,
-    lab::{API_PORT, Lab, MEMBERS, METRICS_PORT, WEB_PORT},
+    lab::{API_PORT, Lab, MEMBERS, METRICS_PORT, PUBLISHED_PORTS, WEB_PORT},
 };
 
 /// The namespace of a socket.
@@ -87,6 +87,7 @@ fn row(place: Place, address: &ListenerAddress) -> Option<Target> {
         (Place::Host, true, API_PORT) => Target::Api,
         (Place::Host, true, METRICS_PORT) => Target::Metrics,
         (Place::Host, true, WEB_PORT) => Target::WebPage,
+        (Place::Host, false, port) if PUBLISHED_PORTS.contains(&port) => Target::PublishedPort,
         _ => return None,
     })
 }
