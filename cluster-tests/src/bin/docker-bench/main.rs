@@ -111,6 +111,12 @@ struct Part {
     /// Measure round trips to this address
     #[arg(long, hide = true)]
     ping: Option<SocketAddr>,
+    /// Measure requests over one connection to this address
+    #[arg(long, hide = true)]
+    request: Option<SocketAddr>,
+    /// Measure new connections to this address
+    #[arg(long, hide = true)]
+    connect: Option<SocketAddr>,
     /// Measure kernel entries in this namespace
     #[arg(long, hide = true)]
     entries: bool,
@@ -136,6 +142,8 @@ async fn main() -> anyhow::Result<()> {
         report.begin(row);
         if row == Row::Away {
             away::measure(&program(&args).await?, &args, &mut report).await?;
+        } else if row == Row::Ports {
+            services::ports::measure(&program(&args).await?, args.flows, &mut report).await?;
         } else if row == Row::Creation {
             creation::measure(&program(&args).await?, &args, &mut report).await?;
         } else {
@@ -170,7 +178,7 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::ManyServices => {
                 services::many::measure(engines.hosts(), args.services, report).await?;
             }
-            Row::Away | Row::Creation | Row::Entries => {}
+            Row::Away | Row::Ports | Row::Creation | Row::Entries => {}
         }
     }
     engines.end()
@@ -182,11 +190,16 @@ impl Part {
         if let Some(name) = &self.probe {
             probe::watch_for(name)?;
         } else if self.answer {
+            services::ports::answer()?;
             traffic::answer()?;
         } else if let Some(to) = self.stream {
             traffic::stream(to)?;
         } else if let Some(to) = self.ping {
             traffic::ping(to)?;
+        } else if let Some(to) = self.request {
+            services::ports::request(to)?;
+        } else if let Some(to) = self.connect {
+            services::ports::connect(to)?;
         } else if self.entries {
             entries::in_this_namespace().await?;
         } else {

@@ -38,6 +38,8 @@ pub(crate) enum Row {
     ManyServices,
     /// Traffic and names while daemons are stopped, killed or frozen
     Away,
+    /// A published port and a service address, beside those of the previous release
+    Ports,
     /// Many hosts create a network with the same name at the same time
     Creation,
     /// Adding entries to the kernel
@@ -45,7 +47,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 16] = [
+    pub(crate) const ALL: [Self; 17] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -60,13 +62,14 @@ impl Row {
         Self::Replacement,
         Self::ManyServices,
         Self::Away,
+        Self::Ports,
         Self::Creation,
         Self::Entries,
     ];
 
     /// Returns whether the measurement uses the three engines with Weft and Swarm.
     pub(crate) fn needs_engines(self) -> bool {
-        ![Self::Away, Self::Creation, Self::Entries].contains(&self)
+        ![Self::Away, Self::Ports, Self::Creation, Self::Entries].contains(&self)
     }
 }
 

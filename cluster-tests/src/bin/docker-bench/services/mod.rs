@@ -2,6 +2,7 @@
 //! IPVS, as in `cluster-tests/guest`.
 
 pub(crate) mod many;
+pub(crate) mod ports;
 mod requests;
 mod swarm;
 
@@ -24,16 +25,16 @@ use crate::{
     traffic::{PORT, Path},
 };
 
-/// A backend, which responds with its number.
+/// A backend, which responds with its number. It closes its port half a second after SIGTERM, so its backlog is empty.
 const SERVER: [&str; 3] = [
     "sh",
     "-c",
-    "echo $NUMBER >/www/index.html; exec httpd -f -h /www",
+    "echo $NUMBER >/www/index.html; httpd -f -h /www & trap 'sleep .5; kill $!; exit' TERM; wait",
 ];
 /// A removed backend counts as gone after this many time limits of a request without it.
 const SETTLED: u32 = 50;
 /// Minimum number of requests during the replacement of backends.
-const REQUESTS_MIN: usize = 10_000;
+const REQUESTS_MIN: usize = 20_000;
 
 /// The client of one system on the second host, and the service `web`.
 struct ServiceClient {
@@ -117,12 +118,24 @@ impl ServiceClient {
     }
 }
 
-/// Drains and replaces one backend on each host in turn.
+/// Stops and replaces one backend on each host in turn, without draining it.
 pub(crate) async fn measure_replacement(
     hosts: &[EngineHost],
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let client = ServiceClient::start(hosts, WEFT, create(&hosts[0], "web").await?).await?;
+    let service = serde_json::from_value(json!({ "name": "web", "publish": ["8080:80"] }))?;
+    let service = hosts[0].client().service_create(WEFT, &service).await?;
+    let client = ServiceClient::start(
+        hosts,
+        WEFT,
+        *service.addresses.first().context("no address")?,
+    )
+    .await?;
+    let outside = PathBuf::from(format!(
+        "/proc/{}/ns/net",
+        hosts[0].engine_pid().context("no engine")?
+    ));
+    let entry = SocketAddr::new(hosts[1].address().parse()?, 8080);
     let start = async |host, count| {
         let check = [
             "--health-interval=200ms",
@@ -141,21 +154,30 @@ pub(crate) async fn measure_replacement(
     for (host, count) in hosts.iter().zip(1..) {
         start(host, count).await?;
     }
-    let requests = Requests::start(&client.namespace, client.web, Duration::from_secs(1));
-    while requests.responses.borrow().len() < REQUESTS_MIN {
-        for host in hosts {
-            let drain = ["endpoint", "drain", "web1", "--wait"];
-            host.weft(&drain).await?.done()?;
-            net::remove(host, "web1").await?;
-            start(host, hosts.len()).await?;
+    for (what, from, to) in [
+        ("service address", &client.namespace, client.web),
+        ("published port", &outside, entry),
+    ] {
+        let requests = Requests::start(from, to, Duration::from_secs(5));
+        let mut replaced = 0;
+        while requests.responses.borrow().len() < REQUESTS_MIN {
+            for host in hosts {
+                host.docker(&["stop", "web1"]).await?.done()?;
+                net::remove(host, "web1").await?;
+                start(host, hosts.len()).await?;
+                replaced += 1;
+            }
         }
+        let all = requests.responses.borrow().clone();
+        drop(requests);
+        let lost = all.iter().filter(|response| response.1.is_none()).count();
+        let what = format!(
+            "{what}: lost of {} requests in {replaced} replacements",
+            all.len()
+        );
+        let goal = Goal::at_most(Statistic::Every, 0.0);
+        report.add(line(&what, "", Distribution::single(lost as f64), goal));
     }
-    let all = requests.responses.borrow().clone();
-    drop(requests);
-    let lost = all.iter().filter(|it| it.1.is_none()).count();
-    let what = format!("lost of {} requests while backends are replaced", all.len());
-    let goal = Goal::at_most(Statistic::Every, 0.0);
-    report.add(line(&what, "", Distribution::single(lost as f64), goal));
     for host in hosts {
         net::remove(host, "web1").await?;
     }
@@ -278,7 +300,7 @@ async fn create(host: &EngineHost, name: &str) -> anyhow::Result<IpAddr> {
 /// Starts the container `webNUMBER`, a backend of the service `web`.
 async fn start_backend(host: &EngineHost, number: usize, options: &[&str]) -> anyhow::Result<()> {
     let run = format!(
-        "run --detach --network {WEFT} --network-alias web --name web{number} --env NUMBER={number} --stop-signal KILL"
+        "run --detach --network {WEFT} --network-alias web --name web{number} --env NUMBER={number}"
     );
     let run: Vec<&str> = run.split(' ').collect();
     let words = [&run[..], options, &[IMAGE], &SERVER].concat();
