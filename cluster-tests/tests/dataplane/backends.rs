@@ -36,7 +36,8 @@ async fn equal_backends_get_equal_shares_and_a_closed_one_costs_no_request() -> 
     )
     .await?;
     let underlay = cluster.underlay()?;
-    let (outside, entry) = (underlay.host(2), underlay.address(0));
+    let outside = underlay.host(2);
+    let entry = underlay.address(0);
 
     // With 8,000 random choices, a tenth of a share is five standard deviations.
     for (from, to, count) in [
@@ -173,8 +174,10 @@ async fn service_from_labels_returns_with_its_address() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
     create_network(&cluster, "").await?;
     let _backend = Backend::start(&cluster[0], "box").await?;
-    let (node, underlay) = (&cluster[0], cluster.underlay()?);
-    let (client, on) = (underlay.host(2), underlay.address(1).to_string());
+    let node = &cluster[0];
+    let underlay = cluster.underlay()?;
+    let client = underlay.host(2);
+    let on = underlay.address(1).to_string();
     let labels = [
         ("weft.service", "shop"),
         ("weft.publish", "8079-8080:79-80"),
@@ -224,7 +227,8 @@ async fn udp_server_calls_a_new_peer_through_its_default_route() -> anyhow::Resu
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 1).await?;
     create_network(&cluster, "").await?;
     let backend = Backend::start(&cluster[0], "box").await?;
-    let (sandbox, peer) = (backend.sandbox.path(), Namespace::create()?);
+    let sandbox = backend.sandbox.path();
+    let peer = Namespace::create()?;
     backend.sandbox.ip(&[
         "link",
         "set",
@@ -238,10 +242,8 @@ async fn udp_server_calls_a_new_peer_through_its_default_route() -> anyhow::Resu
         let socket = open_in(place, move || UdpSocket::bind(address))?;
         anyhow::Ok(socket.set_read_timeout(Some(EXPECTED)).map(|()| socket)?)
     };
-    let (server, callee) = (
-        bind(sandbox.clone(), "0.0.0.0:5060")?,
-        bind(peer.path(), "203.0.113.7:5060")?,
-    );
+    let server = bind(sandbox.clone(), "0.0.0.0:5060")?;
+    let callee = bind(peer.path(), "203.0.113.7:5060")?;
     weft(&cluster[0], "service create app web --publish 5060/udp").await?;
     let underlay = cluster.underlay()?;
     let client = flow(underlay.host(1), (underlay.address(0), 5060))?;
@@ -295,8 +297,10 @@ async fn drain_counts_connections_without_a_service_or_fails() -> anyhow::Result
 async fn backend_with_a_new_target_port_serves_beside_the_former_ones() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 1).await?;
     create_network(&cluster, "").await?;
-    let (node, underlay) = (&cluster[0], cluster.underlay()?);
-    let (client, entry) = (underlay.host(1), (underlay.address(0), 8080));
+    let node = &cluster[0];
+    let underlay = cluster.underlay()?;
+    let client = underlay.host(1);
+    let entry = (underlay.address(0), 8080);
     let _old = Backend::start(node, "old").await?;
     let new = Backend::start(node, "new").await?;
     let _moved = serve(&new.sandbox, "moved", 81)?;

@@ -49,11 +49,9 @@ async fn client_at_the_limit_is_reset_and_other_clients_are_served() -> anyhow::
     )
     .await?;
     let underlay = cluster.underlay()?;
-    let (greedy, other, entry) = (
-        underlay.host(1),
-        underlay.host(2),
-        (underlay.address(0), 8080),
-    );
+    let greedy = underlay.host(1);
+    let other = underlay.host(2);
+    let entry = (underlay.address(0), 8080);
 
     let mut open = Vec::new();
     let refusal = loop {
@@ -97,12 +95,11 @@ async fn client_at_the_limit_is_reset_and_other_clients_are_served() -> anyhow::
 async fn process_is_replaced_after_a_fault_and_exists_only_with_a_port() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 1).await?;
     create_network(&cluster, "").await?;
-    let (node, underlay) = (&cluster[0], cluster.underlay()?);
-    let (host, client, entry) = (
-        underlay.host(0),
-        underlay.host(1),
-        (underlay.address(0), 8080),
-    );
+    let node = &cluster[0];
+    let underlay = cluster.underlay()?;
+    let host = underlay.host(0);
+    let client = underlay.host(1);
+    let entry = (underlay.address(0), 8080);
     let backend = Backend::start(node, "box").await?;
     // The host has another route to the subnet of the network.
     host.ip(&[
@@ -145,7 +142,8 @@ async fn ports_continue_while_their_host_joins_and_leaves() -> anyhow::Result<()
     let _backend = Backend::start(&cluster[1], "box").await?;
     weft(&cluster[0], "service create app web --publish 8080:80").await?;
     let underlay = cluster.underlay()?;
-    let (client, entry) = (underlay.host(2), (underlay.address(0), 8080));
+    let client = underlay.host(2);
+    let entry = (underlay.address(0), 8080);
     cluster[0]
         .run_line("host leave app")
         .await?

@@ -81,12 +81,10 @@ async fn follow_guide(engines: &mut Engines) -> anyhow::Result<()> {
 
     let client = format!("/proc/{}/ns/net", hosts[0].engine_pid().unwrap_or_default());
     let is_done = Arc::new(AtomicBool::new(false));
-    let (stop, request) = (
-        is_done.clone(),
-        request
-            .replace("$SERVER1", &first)
-            .replace("--retry 10 --retry-all-errors", ""),
-    );
+    let stop = is_done.clone();
+    let request = request
+        .replace("$SERVER1", &first)
+        .replace("--retry 10 --retry-all-errors", "");
     let load = tokio::task::spawn_blocking(move || {
         let mut pages = Vec::new();
         while !stop.load(Relaxed) {

@@ -161,7 +161,8 @@ async fn unhealthy_container_gets_no_requests(engines: &Engines) -> anyhow::Resu
 async fn container_that_is_paused_or_stopping_is_not_ready(
     engines: &Engines,
 ) -> anyhow::Result<()> {
-    let (other, host) = (&engines.hosts()[0], &engines.hosts()[1]);
+    let other = &engines.hosts()[0];
+    let host = &engines.hosts()[1];
     let docker = async |line: &str| {
         host.docker(&line.split(' ').collect::<Vec<_>>())
             .await?

@@ -146,7 +146,8 @@ impl HostEndpoints {
         &self,
         network: &NetworkRecord,
     ) -> Result<(), ControllerError> {
-        let (name, id) = (network.name.as_str(), self.id(network.id));
+        let name = network.name.as_str();
+        let id = self.id(network.id);
         match self.stored(network.id).await? {
             None => self.create(network, self.ports_name(), &[]).await?,
             Some(stored) => {

@@ -128,9 +128,9 @@ impl KernelBalancer {
         if layout.has_published_ports {
             port_rules::add_bridge_output(&mut of_bridge, layout);
             let gateways = layout.gateways.iter();
-            routes.extend(
-                gateways.flat_map(|it| routes::reply_routes(*it, self.bridge.0, &self.bridge_name)),
-            );
+            routes.extend(gateways.flat_map(|gateway| {
+                routes::reply_routes(*gateway, self.bridge.0, &self.bridge_name)
+            }));
         }
         let settings = BalancerSettings::new(layout, &self.bridge_name);
         settings.apply(&self.namespace).await?;
