@@ -29,7 +29,10 @@ pub use linux::{
     listen_for_addresses, nft, route_replies, run_in_namespace, sandboxes_with_processes,
 };
 #[doc(hidden)]
-pub use linux::{DivertedReplies, ReplyRoutes};
+pub use linux::{
+    DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, QueryFlow, ReplyRoutes,
+    masquerade_tunnels,
+};
 pub use memory::Memory;
 pub use steps::{Step, steps};
 

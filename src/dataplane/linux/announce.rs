@@ -182,10 +182,10 @@ pub(super) fn icmpv6_frame(
 }
 
 /// The checksum of the Internet protocols (RFC 1071) over an even number of bytes.
-fn checksum(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks_exact(2);
+pub(super) fn checksum(bytes: &[u8]) -> u16 {
+    let words = bytes.chunks(2);
     let mut sum: u32 = words
-        .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
+        .map(|word| u32::from(word[0]) << 8 | u32::from(word.get(1).copied().unwrap_or(0)))
         .sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);

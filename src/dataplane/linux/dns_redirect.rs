@@ -1,4 +1,5 @@
-//! Redirects the DNS queries of a sandbox to sockets of this process.
+//! Redirects the DNS queries of a sandbox to sockets of this process, by changing their headers. `DnsProxy` uses it only
+//! on a kernel without `tproxy`, and for sandboxes that release 0.3.0 has set up.
 //!
 //! The rules exchange the addresses of each packet. So the query arrives on the loopback interface, with the DNS server that it was
 //! meant for as its sender, and the answer takes the same way back:
@@ -38,12 +39,12 @@ use super::{
 };
 use crate::core::model::Family;
 
-const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 /// The resolver of the Docker engine in each container.
-const ENGINE_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+pub(super) const ENGINE_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Marks of the packets of this process: answers to clients, and queries that it passes on.
 const ANSWER_MARK: u32 = u32::from_be_bytes(*b"weft");
-const UPSTREAM_MARK: u32 = ANSWER_MARK + 1;
+pub(super) const UPSTREAM_MARK: u32 = ANSWER_MARK + 1;
 
 /// Before connection tracking, so that the engine's own NAT rules do not see the packets.
 const OUTPUT: Chain = Chain::route("output", -300);
@@ -53,7 +54,7 @@ const FLAGS: (u32, [u8; 1]) = (10, [1]);
 /// Position of the destination in an IPv6 header, and the start of a link-local address. An answer could not name its interface.
 const LINK_LOCAL: (u32, [u8; 2]) = (24, [0xfe, 0x80]);
 
-const LOOPBACK_INDEX: u32 = 1;
+pub(super) const LOOPBACK_INDEX: u32 = 1;
 /// Number of the routing table for a sandbox without a default route, and priority of its rules: after the table `main`.
 const LAST_RESORT: u32 = 49_338;
 /// Maximum number of TCP connections that wait to be accepted.
@@ -102,16 +103,7 @@ impl Drop for RedirectRules {
 impl DnsRedirect {
     /// Opens the sockets and adds the rules. Fails while the sandbox has the rules of another redirect.
     pub async fn open(sandbox: OpenSandbox, servers: DnsServers) -> io::Result<Self> {
-        let (udp, tcp) = namespace::inside(sandbox.file.try_clone()?, move || {
-            let tcp = bind(servers, Type::STREAM)?;
-            tcp.listen(BACKLOG)?;
-            let udp = UdpSocket::from_std(bind(servers, Type::DGRAM)?.into())?;
-            Ok((udp, TcpListener::from_std(tcp.into())?))
-        })
-        .await?;
-        if servers == DnsServers::Any {
-            prepare_routes(&sandbox).await?;
-        }
+        let (udp, tcp) = open_sockets(&sandbox, servers).await?;
         let table = Table::in_namespace(sandbox.file, TableFamily::Inet, "weft-dns");
         let mut transaction = table.transaction();
         transaction.add_owned_table().add_chain(&OUTPUT);
@@ -130,6 +122,11 @@ impl DnsRedirect {
             }
         }
         transaction.commit().await?;
+        Self::with_table(udp, tcp, table)
+    }
+
+    /// Keeps an owned table as long as the sockets.
+    pub(super) fn with_table(udp: UdpSocket, tcp: TcpListener, table: Table) -> io::Result<Self> {
         let owner = table.into_owner().ok_or(io::ErrorKind::NotConnected)?;
         let rules = RedirectRules(Some(owner.socket_ref().as_fd().try_clone_to_owned()?));
         Ok(Self { udp, tcp, rules })
@@ -179,6 +176,24 @@ fn upstream_socket(sandbox: &OpenSandbox, to: SocketAddr, kind: Type) -> io::Res
     Ok(socket)
 }
 
+/// Opens the sockets for queries, and lets clients send them without a route to their server.
+pub(super) async fn open_sockets(
+    sandbox: &OpenSandbox,
+    servers: DnsServers,
+) -> io::Result<(UdpSocket, TcpListener)> {
+    let sockets = namespace::inside(sandbox.file.try_clone()?, move || {
+        let tcp = bind(servers, Type::STREAM)?;
+        tcp.listen(BACKLOG)?;
+        let udp = UdpSocket::from_std(bind(servers, Type::DGRAM)?.into())?;
+        Ok((udp, TcpListener::from_std(tcp.into())?))
+    })
+    .await?;
+    if servers == DnsServers::Any {
+        prepare_routes(sandbox).await?;
+    }
+    Ok(sockets)
+}
+
 /// Binds a socket to a free port of the addresses that clients use.
 fn bind(servers: DnsServers, kind: Type) -> io::Result<Socket> {
     let bind_to = |address: IpAddr| {
@@ -200,24 +215,37 @@ fn bind(servers: DnsServers, kind: Type) -> io::Result<Socket> {
     }
 }
 
-fn output_rules(servers: DnsServers, protocol: Protocol, local: SocketAddr) -> Vec<Rule> {
-    let query = of_protocol(protocol)
+/// Returns the condition for the queries of clients to any server of a family, except link-local ones.
+pub(super) fn any_query(protocol: Protocol, family: Family) -> Rule {
+    let mut query = to_dns_port(protocol);
+    if protocol == Protocol::UDP {
+        // This leaves out the queries of a resolver in the container to authoritative servers, and other protocols.
+        query = query.if_equal(operand::transport_header(FLAGS.0), FLAGS.1);
+    }
+    match family {
+        Family::V4 => query,
+        Family::V6 => {
+            query.if_not_equal(operand::network_header(family, LINK_LOCAL.0), LINK_LOCAL.1)
+        }
+    }
+}
+
+fn to_dns_port(protocol: Protocol) -> Rule {
+    of_protocol(protocol)
         .if_equal(operand::destination_port(), DNS_PORT)
-        .if_not_equal(operand::mark(), UPSTREAM_MARK);
+        .if_not_equal(operand::mark(), UPSTREAM_MARK)
+}
+
+fn output_rules(servers: DnsServers, protocol: Protocol, local: SocketAddr) -> Vec<Rule> {
     let query = match servers {
-        DnsServers::Engine => query
+        DnsServers::Engine => to_dns_port(protocol)
             .if_equal(operand::source(), Ipv4Addr::LOCALHOST)
             .if_equal(operand::destination(), ENGINE_RESOLVER),
-        // This leaves out the queries of a resolver in the container to authoritative servers, and other protocols.
-        DnsServers::Any if protocol == Protocol::UDP => {
-            query.if_equal(operand::transport_header(FLAGS.0), FLAGS.1)
-        }
-        DnsServers::Any => query,
+        DnsServers::Any => any_query(protocol, Family::V4),
     };
-    let mut rules = Vec::from(both_ways::<Ipv4Addr>(query.clone(), protocol, local.port()));
+    let mut rules = Vec::from(both_ways::<Ipv4Addr>(query, protocol, local.port()));
     if local.is_ipv6() {
-        let prefix = operand::network_header(Family::V6, LINK_LOCAL.0);
-        let query = query.if_not_equal(prefix, LINK_LOCAL.1);
+        let query = any_query(protocol, Family::V6);
         rules.extend(both_ways::<Ipv6Addr>(query, protocol, local.port()));
     }
     rules
@@ -233,7 +261,7 @@ fn both_ways<A: Address>(query: Rule, protocol: Protocol, port: u16) -> [Rule; 2
     rules.map(|rule| rule.no_track().accept())
 }
 
-fn of_protocol(protocol: Protocol) -> Rule {
+pub(super) fn of_protocol(protocol: Protocol) -> Rule {
     Rule::new().if_equal(operand::protocol(), protocol)
 }
 

@@ -9,6 +9,7 @@ mod actual_state;
 mod address;
 mod announce;
 mod changed_networks;
+mod dns_proxy;
 mod dns_redirect;
 mod echoes;
 mod entries;
@@ -38,6 +39,7 @@ mod tunnel_guard;
 mod tunnel_probes;
 mod underlay;
 mod unmanaged;
+mod uplink;
 mod virtual_hosts;
 mod wireguard;
 
@@ -56,6 +58,7 @@ use tokio::{
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
+pub use dns_proxy::{DnsProxy, InheritedProxy, QueryFlow};
 pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, connect_udp};
 pub use echoes::{EchoListener, echo_packet};
 pub use host_routes::{HostRoute, host_routes, listen_for_addresses};
@@ -69,6 +72,7 @@ pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
 pub use services::{BalancerLayout, DivertedReplies, KernelBalancer, ReplyRoutes, route_replies};
 pub use tunnel_guard::TunnelGuard;
+pub use uplink::{Ipv6Uplink, masquerade_tunnels};
 pub use virtual_hosts::VirtualHost;
 pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
 

@@ -143,7 +143,7 @@ async fn move_in(
 
 /// Enables IPv6 on an interface of a sandbox. Docker disables it in containers without an IPv6 network, and the kernel then rejects
 /// IPv6 addresses.
-async fn enable_ipv6(sandbox: File, name: String) -> Result<(), DataplaneError> {
+pub(super) async fn enable_ipv6(sandbox: File, name: String) -> Result<(), DataplaneError> {
     let setting = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
     let what = format!("enable IPv6 on link {name} in the sandbox, where {setting} is 1");
     let enabled = namespace::inside(sandbox, move || match fs::read(&setting)?.first() {
@@ -212,7 +212,7 @@ async fn add_route(
     inside.execute(added.accept(EEXIST)).await
 }
 
-fn route(link: u32, destination: Prefix, via: Option<IpAddr>) -> Option<RouteMessage> {
+pub(super) fn route(link: u32, destination: Prefix, via: Option<IpAddr>) -> Option<RouteMessage> {
     let (ip, length) = (destination.0.network(), destination.0.prefix_len());
     let built = RouteMessageBuilder::<IpAddr>::new()
         .output_interface(link)

@@ -9,9 +9,13 @@ use std::{
     path::Path,
 };
 
+use rtnetlink::{
+    RouteMessageBuilder,
+    packet_route::{RouteNetlinkMessage, route::RouteAttribute},
+};
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::{address, namespace, netlink::Netlink};
+use super::{address, host_routes, namespace, netlink::Netlink};
 use crate::SandboxId;
 
 /// The network namespace of a sandbox. It exists at least as long as this value.
@@ -57,6 +61,24 @@ impl OpenSandbox {
         namespace::visit(&self.file, || {
             fs::write("/proc/sys/net/ipv4/conf/all/arp_ignore", "8")
         })
+    }
+
+    /// Returns the router through which it reaches an address; `None` if it needs none.
+    #[doc(hidden)]
+    pub async fn next_hop(&self, to: IpAddr) -> io::Result<Option<IpAddr>> {
+        let length = if to.is_ipv4() { 32 } else { 128 };
+        let asked = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to, length);
+        let asked = RouteNetlinkMessage::GetRoute(asked.map_err(io::Error::other)?.build());
+        let inside = namespace::visit(&self.file, Netlink::open)?;
+        let RouteNetlinkMessage::NewRoute(route) = inside.get(asked).await? else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        Ok(route.attributes.iter().find_map(|attribute| {
+            let RouteAttribute::Gateway(router) = attribute else {
+                return None;
+            };
+            host_routes::ip(router)
+        }))
     }
 
     /// Returns the addresses of its interfaces.

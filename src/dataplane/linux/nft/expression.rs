@@ -74,6 +74,9 @@ const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 const NFTA_TARGET_NAME: u16 = 1;
 const NFTA_TARGET_REV: u16 = 2;
 const NFTA_TARGET_INFO: u16 = 3;
+const NFTA_TPROXY_FAMILY: u16 = 1;
+const NFTA_TPROXY_REG_ADDR: u16 = 2;
+const NFTA_TPROXY_REG_PORT: u16 = 3;
 const NFTA_VERDICT_CODE: u16 = 1;
 
 /// A position in the registers, in bytes from the first one.
@@ -163,6 +166,11 @@ pub(super) enum Expression {
     },
     Duplicate {
         interface: Option<Register>,
+    },
+    /// The address is in the first register.
+    TransparentProxy {
+        family: Family,
+        port: Register,
     },
 }
 
@@ -295,6 +303,12 @@ impl Expression {
                     Some(port) => ("nat", data.number(NFTA_NAT_REG_PROTO_MIN, port.number())),
                     None => ("nat", data),
                 }
+            }
+            Self::TransparentProxy { family, port } => {
+                let data = data
+                    .number(NFTA_TPROXY_FAMILY, family_number(*family).into())
+                    .number(NFTA_TPROXY_REG_ADDR, first);
+                ("tproxy", data.number(NFTA_TPROXY_REG_PORT, port.number()))
             }
             Self::Duplicate { interface } => {
                 let data = data.number(NFTA_DUP_SREG_ADDR, first);

@@ -207,6 +207,16 @@ impl Rule {
         self.nat(libc::NFT_NAT_DNAT, A::FAMILY, target, Some(port))
     }
 
+    /// `tproxy to address:port`: a transparent socket receives the unchanged packet. The rule ends if there is none.
+    pub(in crate::linux) fn transparent_proxy<A: Address>(mut self, address: A, port: u16) -> Self {
+        self.require(Header::Ip(A::FAMILY));
+        let loaded = self.load(constant(address).and(constant(port)));
+        loaded.then(Expression::TransparentProxy {
+            family: A::FAMILY,
+            port: Register(padded_length::<A>()),
+        })
+    }
+
     /// `ether daddr set mac`
     pub fn set_destination_mac(mut self, mac: Operand<Mac>) -> Self {
         self.require(Header::Ethernet);
@@ -316,6 +326,12 @@ impl Rule {
     pub fn duplicate_to_destination<A: Address>(self) -> Self {
         let loaded = self.load(operand::destination::<A>());
         loaded.then(Expression::Duplicate { interface: None })
+    }
+
+    /// Returns whether it writes to the headers of a packet. NAT does not count.
+    pub(super) fn changes_headers(&self) -> bool {
+        let mut expressions = self.expressions.iter();
+        expressions.any(|expression| matches!(expression, Expression::SetPayload { .. }))
     }
 
     /// Returns the list of expressions for a table of this family; `None` if the rule needs the other address family.

@@ -1,6 +1,6 @@
 //! Changes of one table: chains, rules, sets and their elements. The constants have the names of `nf_tables.h`.
 
-use std::{io, time::Duration};
+use std::{fs, io, time::Duration};
 
 use nix::libc;
 
@@ -125,6 +125,7 @@ pub struct Transaction<'a> {
     table: &'a Table,
     changes: Vec<NftChange>,
     has_rule_of_other_family: bool,
+    changes_headers: bool,
 }
 
 struct NftChange {
@@ -140,6 +141,7 @@ impl<'a> Transaction<'a> {
             table,
             changes: Vec::new(),
             has_rule_of_other_family: false,
+            changes_headers: false,
         }
     }
 
@@ -180,6 +182,7 @@ impl<'a> Transaction<'a> {
 
     /// Appends a rule to a chain. The transaction fails with `InvalidInput` if the table never sees its address family.
     pub fn add_rule(&mut self, chain: &Chain, rule: Rule) -> &mut Self {
+        self.changes_headers |= rule.changes_headers();
         let Some(expressions) = rule.encode(self.table.family) else {
             // The kernel would accept the rule, but `nft list ruleset` can crash on it.
             self.has_rule_of_other_family = true;
@@ -324,7 +327,20 @@ impl<'a> Transaction<'a> {
         // All errors arrive before this acknowledgement.
         batch.extend(encode(last, libc::NLM_F_ACK));
         batch.extend(end);
-        self.table.exchange(&batch).await.map(drop)
+        let sent = self.table.exchange(&batch).await;
+        sent.map(drop).map_err(|error| self.explain(error))
+    }
+
+    /// Adds the reason if the kernel refuses a rule only because of a user namespace.
+    fn explain(&self, error: io::Error) -> io::Error {
+        if error.kind() != io::ErrorKind::PermissionDenied
+            || !self.changes_headers
+            || !is_in_user_namespace()
+        {
+            return error;
+        }
+        let reason = "in a user namespace, this kernel refuses nftables rules that change headers (`ether daddr set`)";
+        io::Error::new(error.kind(), reason)
     }
 
     fn element_lists(&self, set: &str, elements: Vec<Attributes>) -> Vec<Attributes> {
@@ -352,6 +368,12 @@ impl<'a> Transaction<'a> {
         });
         self
     }
+}
+
+/// Returns whether this process is outside of the initial user namespace, which has all ids.
+fn is_in_user_namespace() -> bool {
+    let ids = fs::read_to_string("/proc/self/uid_map");
+    ids.is_ok_and(|ids| ids.split_whitespace().ne(["0", "0", "4294967295"]))
 }
 
 fn element(key: &impl Value) -> Attributes {

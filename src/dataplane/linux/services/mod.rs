@@ -3,7 +3,7 @@
 mod host_echoes;
 mod port_rules;
 mod reply_routes;
-mod routes;
+pub(super) mod routes;
 mod rules;
 mod settings;
 mod udp_calls;

@@ -144,7 +144,10 @@ pub(super) async fn list_table(
 }
 
 /// Returns the routing rules of the family of an address.
-pub(super) async fn list_rules(netlink: &Netlink, family: IpAddr) -> io::Result<Vec<RuleMessage>> {
+pub(in crate::linux) async fn list_rules(
+    netlink: &Netlink,
+    family: IpAddr,
+) -> io::Result<Vec<RuleMessage>> {
     let mut asked = RuleMessage::default();
     asked.header.family = family_of(family);
     let mut rules = Vec::new();
@@ -220,7 +223,7 @@ fn proxy_entry(address: IpAddr, bridge: u32) -> Option<NeighbourMessage> {
     address.is_ipv6().then_some(message)
 }
 
-pub(super) fn route(
+pub(in crate::linux) fn route(
     destination: Prefix,
     link: u32,
     table: u32,
@@ -233,18 +236,18 @@ pub(super) fn route(
         .ok()
 }
 
-pub(super) fn replace(route: RouteMessage) -> NetlinkChange {
+pub(in crate::linux) fn replace(route: RouteMessage) -> NetlinkChange {
     NetlinkChange::replace(RouteNetlinkMessage::NewRoute(route))
 }
 
-pub(super) fn default_of(family: IpAddr) -> Prefix {
+pub(in crate::linux) fn default_of(family: IpAddr) -> Prefix {
     Prefix(match family {
         IpAddr::V4(_) => IpNet::V4(Default::default()),
         IpAddr::V6(_) => IpNet::V6(Default::default()),
     })
 }
 
-pub(super) fn rule(
+pub(in crate::linux) fn rule(
     family: IpAddr,
     priority: u32,
     table: u32,
@@ -261,7 +264,7 @@ pub(super) fn rule(
     rule
 }
 
-pub(super) fn add_rule(rule: RuleMessage) -> NetlinkChange {
+pub(in crate::linux) fn add_rule(rule: RuleMessage) -> NetlinkChange {
     NetlinkChange::create(RouteNetlinkMessage::NewRule(rule)).accept(EEXIST)
 }
 
