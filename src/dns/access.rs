@@ -201,7 +201,7 @@ impl Access {
     }
 }
 
-fn interface_with(own: IpAddr) -> Option<String> {
+pub(super) fn interface_with(own: IpAddr) -> Option<String> {
     getifaddrs().ok()?.find_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));

@@ -25,6 +25,7 @@ pub mod query;
 mod rotation;
 mod run;
 mod sandbox;
+mod search;
 mod server;
 mod table;
 mod upstream;
@@ -52,6 +53,8 @@ pub use run::{HostServer, run_all};
 pub use sandbox::{NameMethod, NamesStatus};
 #[doc(hidden)]
 pub use sandbox::{SandboxDns, SandboxSettings};
+#[doc(hidden)]
+pub use search::{NameSource, PODMAN_DOMAIN, SearchedNetwork};
 pub use server::{DnsService, serve};
 pub use table::NameTable;
 #[doc(hidden)]

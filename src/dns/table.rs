@@ -37,6 +37,15 @@ pub struct NameTable {
     services: BTreeMap<NameKey, ServiceRecord>,
 }
 
+/// The endpoints that a search finds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum EndpointKinds {
+    /// Containers and services.
+    Containers,
+    /// Also a host, unless one of these has its name.
+    WithHosts,
+}
+
 /// The aliases of an endpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Aliases {
@@ -178,13 +187,38 @@ impl NameTable {
         found.map(|network| network.id)
     }
 
+    /// Returns the gateways of the overlay network that has the address `source`, unless it also has `destination`. They forward to no
+    /// other network.
+    pub(super) fn dead_ends(&self, source: IpAddr, destination: IpAddr) -> Vec<IpAddr> {
+        let networks = self.networks.values();
+        let networks = networks.filter(|network| {
+            network.driver.as_str() == "overlay"
+                && has_address(network, source)
+                && !has_address(network, destination)
+        });
+        networks
+            .flat_map(|network| &network.subnets)
+            .map(|subnet| subnet.gateway)
+            .collect()
+    }
+
     /// Returns the addresses of the service or the endpoints with this name, which is in lower case; `None` if the client sees none.
     ///
     /// `<endpoint>.<network>` has precedence over a name alone. Both parts may contain dots, and `.weft.internal` may follow.
     /// `tasks.<name>` has all backends of a service, or all endpoints with the name, ready or not, as in Docker Swarm.
     pub fn resolve(&self, name: &str, client: &DnsClient) -> Option<Vec<IpAddr>> {
-        readings(name)
-            .find_map(|reading| self.resolve_exactly(reading.name, client, reading.wants_all))
+        self.resolve_kinds(name, client, EndpointKinds::WithHosts)
+    }
+
+    pub(super) fn resolve_kinds(
+        &self,
+        name: &str,
+        client: &DnsClient,
+        kinds: EndpointKinds,
+    ) -> Option<Vec<IpAddr>> {
+        readings(name).find_map(|reading| {
+            self.resolve_exactly(reading.name, client, reading.wants_all, kinds)
+        })
     }
 
     fn resolve_exactly(
@@ -192,19 +226,20 @@ impl NameTable {
         name: &str,
         client: &DnsClient,
         wants_all: bool,
+        kinds: EndpointKinds,
     ) -> Option<Vec<IpAddr>> {
         let mut dots = name.match_indices('.');
         let in_network = dots.find_map(|(dot, _)| {
             let networks = self.by_network_name.get(&name[dot + 1..])?.iter();
-            let found =
-                networks.filter_map(|id| self.find(&name[..dot], client, *id..=*id, wants_all));
+            let found = networks
+                .filter_map(|id| self.find(&name[..dot], client, *id..=*id, wants_all, kinds));
             found.reduce(|all, more| [all, more].concat())
         });
         // For a machine that is in no network, an alias such as `auth.example.com` must not replace the public name.
         if in_network.is_some() || (*client == DnsClient::Other && name.contains('.')) {
             return in_network;
         }
-        self.find(name, client, ALL_NETWORKS, wants_all)
+        self.find(name, client, ALL_NETWORKS, wants_all, kinds)
     }
 
     /// Returns the names `<endpoint>.<network>` with this address; `None` if the client sees no network that it belongs to.
@@ -228,12 +263,13 @@ impl NameTable {
     ///
     /// Unless it `wants_all`, a service replaces the endpoints of its network, and an alias leaves out those that are not ready, if
     /// others are.
-    fn find(
+    pub(super) fn find(
         &self,
         name: &str,
         client: &DnsClient,
         networks: RangeInclusive<NetworkId>,
         wants_all: bool,
+        kinds: EndpointKinds,
     ) -> Option<Vec<IpAddr>> {
         let is_visible = |network| self.visible(network, client).is_some();
         let keys = (name.to_owned(), *networks.start())..=(name.to_owned(), *networks.end());
@@ -242,7 +278,10 @@ impl NameTable {
         let services: BTreeMap<_, _> = services.map(|service| (service.network, service)).collect();
         let has_no_service = |network| is_visible(network) && !services.contains_key(&network);
         let mut endpoints = self.endpoints.with_name(name, networks, has_no_service);
-        remove_hidden_hosts(&mut endpoints, !services.is_empty());
+        remove_hidden_hosts(
+            &mut endpoints,
+            !services.is_empty() || kinds == EndpointKinds::Containers,
+        );
         let mut found = Vec::new();
         for service in services.values() {
             if wants_all {
@@ -264,7 +303,7 @@ impl NameTable {
     }
 
     /// Returns a network if it exists and the client may resolve names in it.
-    fn visible(&self, network: NetworkId, client: &DnsClient) -> Option<&NetworkRecord> {
+    pub(super) fn visible(&self, network: NetworkId, client: &DnsClient) -> Option<&NetworkRecord> {
         let record = self.networks.get(&network)?;
         match client {
             DnsClient::Container(networks) => networks.contains(&network).then_some(record),
@@ -305,6 +344,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::search::{NameSource, SearchRules, SearchedNetwork};
 
     const ONE: NetworkId = NetworkId(1);
     const TWO: NetworkId = NetworkId(2);
@@ -510,6 +550,50 @@ mod tests {
 
         assert_eq!(resolved(&table, "db"), ["10.0.1.100"]);
         assert_eq!(table.resolve("tasks.db", &DnsClient::Other), None);
+    }
+
+    #[test]
+    fn host_does_not_take_the_name_of_a_container_in_a_later_network_or_a_bridge() {
+        let mut table = table(&[(1, "app"), (2, "shop")]);
+        put_host(&mut table, "db", "10.0.1.9/24");
+        let client = DnsClient::Container([ONE, TWO].into());
+        let bridge = [SearchedNetwork {
+            name: "zone".to_owned(),
+            source: NameSource::Engine(["db".to_owned()].into()),
+            links: BTreeMap::new(),
+            is_internal: false,
+        }];
+        let addresses = |text: &str| Some(vec![text.parse::<IpAddr>().unwrap()]);
+        let bridged = addresses("10.89.0.2");
+        let podman = SearchRules::Podman {
+            has_resolver: true,
+            bridged: bridged.as_deref(),
+        };
+        let docker = SearchRules::Docker(&[]);
+
+        assert_eq!(docker.resolve(&table, "db", &client), addresses("10.0.1.9"));
+        assert_eq!(
+            SearchRules::Docker(&bridge).resolve(&table, "db", &client),
+            None
+        );
+        assert_eq!(podman.resolve(&table, "db", &client), bridged);
+        table.put_endpoint(endpoint(1, 2, "db", "10.0.2.2/24"));
+        assert_eq!(docker.resolve(&table, "db", &client), addresses("10.0.2.2"));
+    }
+
+    #[test]
+    fn unhealthy_container_of_the_first_network_is_not_replaced_by_one_of_the_second() {
+        let mut table = table(&[(1, "shop"), (2, "app")]);
+        for (id, address) in [(1, "10.0.1.2/24"), (2, "10.0.2.2/24")] {
+            table.put_endpoint(endpoint(id.into(), id, "pg", address));
+            table.put_aliases(AliasKind::Short, aliases(id.into(), "db"));
+        }
+        let client = DnsClient::Container([ONE, TWO].into());
+
+        table.put_readiness(EndpointId(2), UNHEALTHY);
+
+        let found = SearchRules::Docker(&[]).resolve(&table, "db", &client);
+        assert_eq!(found, Some(vec!["10.0.2.2".parse().unwrap()]));
     }
 
     /// Adds a host to the first network.

@@ -175,7 +175,7 @@ pub(super) fn is_failure(answer: &[u8]) -> bool {
     RETRYABLE_RCODES.contains(&response_code(answer))
 }
 
-fn response_code(answer: &[u8]) -> u8 {
+pub(super) fn response_code(answer: &[u8]) -> u8 {
     answer.get(3).map_or(0, |flags| flags & 0x0f)
 }
 

@@ -30,7 +30,13 @@ use super::{
 /// Time limit of API calls: longer than a cluster without a leader needs to return an error.
 const CALL_MAX: Duration = Duration::from_secs(30);
 /// The files next to the control socket that outlive the daemon, but not a reboot.
-const VOLATILE: [&str; 4] = ["dns.sock", "entries", "wireguard.keys", "wireguard.sock"];
+const VOLATILE: [&str; 5] = [
+    "dns-networks",
+    "dns.sock",
+    "entries",
+    "wireguard.keys",
+    "wireguard.sock",
+];
 /// Number of log lines that are shown when a test fails.
 const TAIL: usize = 40;
 

@@ -43,6 +43,7 @@ async fn upgrade_and_roll_back(release: Release, is_encrypted: bool) -> anyhow::
     let traffic = Traffic::start(&here, &there)?;
 
     let mut dns_processes = Vec::new();
+    let mut later = None;
     for (at, program) in [(0, WEFT), (1, WEFT), (0, &previous), (1, &previous)] {
         if program == previous {
             dns_processes.push(away::dns_process(&cluster, at).await?);
@@ -58,6 +59,15 @@ async fn upgrade_and_roll_back(release: Release, is_encrypted: bool) -> anyhow::
             // The new DNS process has taken over the sandbox.
             until_found([&here.sandbox, &there.sandbox][at], "new", &new).await?;
         }
+        if at == 0 && program == WEFT {
+            later = Some(join(&cluster, at, "app", "later").await?);
+        } else if let Some(later) = later
+            .as_ref()
+            .filter(|_| at == 0 && release.0 == Release::PREVIOUS.0)
+        {
+            // The previous release has replaced the proxy of the current one.
+            until_found(&later.sandbox, "new", &new).await?;
+        }
         cluster[at].client().endpoint_remove("app", "new").await?;
     }
     traffic.until_sent(1_000).await?;
@@ -70,6 +80,7 @@ async fn upgrade_and_roll_back(release: Release, is_encrypted: bool) -> anyhow::
     let is_readable = capture.contains(here.address, there.address).await?;
     ensure!(is_readable != is_encrypted, "plain text: {is_readable}");
     cluster[0].client().endpoint_remove("app", "here").await?;
+    cluster[0].client().endpoint_remove("app", "later").await?;
     cluster[1].client().endpoint_remove("app", "there").await?;
     // The WireGuard link exists as long as an encrypted network does.
     until("the network is removed", async || {

@@ -1,6 +1,6 @@
 //! Computes the answer to a DNS query from its bytes and the table of names, without IO.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, ops::Range, time::Duration};
 
 use hickory_proto::{
     op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode},
@@ -8,17 +8,23 @@ use hickory_proto::{
         DNSClass, Name, RData, Record, RecordType,
         rdata::{A, AAAA, PTR},
     },
-    serialize::binary::{BinDecodable, BinDecoder},
+    serialize::binary::{BinDecodable, BinDecoder, BinEncodable},
 };
 use weft_core::services::names::DOMAIN;
 
-use super::{DnsClient, NameTable, Resolvers, Rotation, limits::QUERY_MAX};
+use super::{
+    DnsClient, NameTable, Resolvers, Rotation,
+    limits::QUERY_MAX,
+    search::{PODMAN_DOMAIN, SearchRules, without_podman_domain},
+};
 
 /// Default time for which a resolver may cache an answer. It is short because an address is reused after its endpoint is removed.
 pub const TTL: Duration = Duration::from_secs(5);
 
 /// Maximum length of an answer over UDP, in bytes: no path fragments it (DNS flag day 2020).
 const UDP_MAX: u16 = 1232;
+/// The same for an answer that does not leave its sandbox: the most that an IPv4 packet carries.
+const LOCAL_UDP_MAX: u16 = 65_507;
 
 /// Maximum number of records in an answer, which fit into a message over TCP. If there are more, the rotation decides which ones are
 /// sent.
@@ -28,11 +34,14 @@ const RECORDS_MAX: usize = 2048;
 /// Each further one costs a few bytes to send, but a long name to decode.
 const QUERY_ENTRIES_MAX: usize = 4;
 
-/// Length of an A record with a compressed name, in bytes.
-const RECORD_MIN: usize = 16;
+/// A compressed name that refers to the question, which follows the header (RFC 1035 §4.1.4).
+const QUESTION_NAME: [u8; 2] = [0xc0, HEADER_LEN as u8];
 
 /// Length of the header of a message, in bytes.
 const HEADER_LEN: usize = 12;
+/// The flag TC in its third byte, and the position of the number of answers.
+const TRUNCATED: u8 = 0x02;
+const ANSWER_COUNT: Range<usize> = 6..8;
 
 /// How a query arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,15 +93,23 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
     }
     let mut response = empty_response(&request);
     let mut forward_to = None;
+    let rules = match context.client {
+        DnsClient::Container(_) => SearchRules::Docker(&[]),
+        DnsClient::Other | DnsClient::Pending => SearchRules::Plain,
+    };
     response.metadata.response_code = match &request.queries[..] {
         _ if request.version() > 0 => ResponseCode::BADVERS,
         _ if request.metadata.op_code != OpCode::Query => ResponseCode::NotImp,
         [question] => {
             response.queries = vec![question.clone()];
-            match resolve(question, names, context) {
+            match resolve(question, names, context, rules) {
                 Resolution::Records(records) => {
                     response.metadata.authoritative = true;
                     response.add_answers(records);
+                    ResponseCode::NoError
+                }
+                Resolution::OtherType(to) => {
+                    forward_to = Some(to);
                     ResponseCode::NoError
                 }
                 Resolution::NetworkName => {
@@ -120,7 +137,7 @@ pub fn answer(query: &[u8], names: &NameTable, context: &QueryContext<'_>) -> Qu
         }
         _ => ResponseCode::FormErr,
     };
-    let Some(bytes) = encode(response, &request, context.transport) else {
+    let Some(bytes) = encode(response, &request, context.transport, UDP_MAX) else {
         return QueryOutcome::Ignore;
     };
     match forward_to {
@@ -138,14 +155,16 @@ pub(super) fn answer_if_known(
     query: &[u8],
     names: &NameTable,
     context: &QueryContext<'_>,
+    rules: SearchRules<'_>,
 ) -> Option<Vec<u8>> {
     let Some(request) = standard_query(query) else {
         return reject_if_reserved(query, names, context);
     };
-    let (code, records) = match resolve(request.queries.first()?, names, context) {
+    let (code, records) = match resolve(request.queries.first()?, names, context, rules) {
         Resolution::Records(records) => (ResponseCode::NoError, records),
         Resolution::Reserved(code) => (code, Vec::new()),
         Resolution::NetworkName
+        | Resolution::OtherType(_)
         | Resolution::NoSuchName
         | Resolution::Forward(_)
         | Resolution::UnknownClient => return None,
@@ -153,7 +172,35 @@ pub(super) fn answer_if_known(
     let mut response = final_response(&request);
     response.metadata.response_code = code;
     response.add_answers(records);
-    encode(response, &request, context.transport)
+    encode(response, &request, context.transport, LOCAL_UDP_MAX)
+}
+
+/// Returns the query for the addresses that Podman's bridges have for a name of Weft. Podman passes on no name of its domain.
+pub(super) fn query_for_podman(
+    query: &[u8],
+    names: &NameTable,
+    client: &DnsClient,
+) -> Option<Vec<u8>> {
+    let mut request = standard_query(query)?;
+    let question = request
+        .queries
+        .first_mut()
+        .filter(|question| question.query_type().is_ip_addr())?;
+    let name = lower_case(question.name())?;
+    let name = without_podman_domain(&name).unwrap_or(&name);
+    names.resolve(name, client)?;
+    question.set_name(Name::from_ascii(format!("{name}.{PODMAN_DOMAIN}.")).ok()?);
+    request.to_vec().ok()
+}
+
+/// Returns the addresses in a response; `None` if its name does not exist.
+pub(super) fn addresses_in(response: &[u8]) -> Option<Vec<IpAddr>> {
+    let response = Message::from_vec(response).ok()?;
+    let addresses = response
+        .answers
+        .iter()
+        .filter_map(|record| record.data.ip_addr());
+    (response.metadata.response_code == ResponseCode::NoError).then(|| addresses.collect())
 }
 
 /// Returns the error for an unsupported message if its first question must not be forwarded. Another server might accept the message.
@@ -166,7 +213,10 @@ fn reject_if_reserved(
     decoder.read_slice(HEADER_LEN).ok()?;
     let question = Query::read(&mut decoder).ok()?;
     if !is_in_domain(question.name())
-        && !matches!(resolve(&question, names, context), Resolution::Reserved(_))
+        && !matches!(
+            resolve(&question, names, context, SearchRules::Plain),
+            Resolution::Reserved(_)
+        )
     {
         return None;
     }
@@ -187,9 +237,7 @@ pub(super) fn end_of_search(
     let name = lower_case(request.queries.first()?.name())?;
     let mut dots = name.match_indices('.');
     dots.find_map(|(dot, _)| names.resolve(&name[..dot], client))?;
-    let mut response = final_response(&request);
-    response.metadata.response_code = ResponseCode::NXDomain;
-    response.to_vec().ok()
+    no_such_name(query)
 }
 
 /// Returns whether a message is not decoded, because that could take much longer than for a query.
@@ -229,32 +277,61 @@ fn final_response(request: &Message) -> Message {
 
 /// Encodes a response with as many records as fit. If some do not, the response is marked as truncated: the client can use the records
 /// or repeat the query over TCP.
-fn encode(mut response: Message, request: &Message, transport: Transport) -> Option<Vec<u8>> {
+///
+/// The library compresses only the first 120 names of a message, so the records are written here.
+fn encode(
+    mut response: Message,
+    request: &Message,
+    transport: Transport,
+    udp_max: u16,
+) -> Option<Vec<u8>> {
     let limit = usize::from(match transport {
-        Transport::Udp => request.max_payload().min(UDP_MAX),
+        Transport::Udp => request.max_payload().min(udp_max),
         Transport::Tcp => u16::MAX,
     });
-    // Only the first names of a message are compressed, so more records would distort the estimate below.
-    if response.answers.len() > limit / RECORD_MIN {
-        response.answers.truncate(limit / RECORD_MIN);
-        response.metadata.truncation = true;
-    }
-    loop {
-        let bytes = response.to_vec().ok()?;
-        let count = response.answers.len();
-        if bytes.len() <= limit || count == 0 {
-            return Some(bytes);
+    let records = std::mem::take(&mut response.answers);
+    let mut bytes = response.to_vec().ok()?;
+    let Some(question) = response.queries.first() else {
+        return Some(bytes);
+    };
+    // Each label has its length before it. The root label, the type and the class follow.
+    let name_length: usize = question.name().iter().map(|label| 1 + label.len()).sum();
+    let additionals = bytes.split_off(HEADER_LEN + name_length + 5);
+    let mut count = 0_u16;
+    for record in &records {
+        let data = record.data.to_bytes().ok()?;
+        let fields = [record.record_type().into(), record.dns_class.into()].map(u16::to_be_bytes);
+        let length = u16::try_from(data.len()).ok()?.to_be_bytes();
+        let encoded = [
+            &QUESTION_NAME,
+            fields.as_flattened(),
+            &record.ttl.to_be_bytes(),
+            &length,
+            &data,
+        ]
+        .concat();
+        if bytes.len() + encoded.len() + additionals.len() > limit {
+            bytes[2] |= TRUNCATED;
+            break;
         }
-        // Records of one type have the same length. The header is shared, so this estimate is too high at first.
-        let estimate = count * limit / bytes.len();
-        response.answers.truncate(estimate.min(count - 1));
-        response.metadata.truncation = true;
+        bytes.extend(encoded);
+        count += 1;
     }
+    bytes[ANSWER_COUNT].copy_from_slice(&count.to_be_bytes());
+    bytes.extend(additionals);
+    Some(bytes)
 }
 
 /// Creates the answer for a query that could not be forwarded, or whose client is unknown: server failure.
 pub(super) fn failed(query: &[u8]) -> Option<Vec<u8>> {
     with_code(query, ResponseCode::ServFail)
+}
+
+/// Creates the answer for a sandbox that reaches no resolver.
+pub(super) fn no_such_name(query: &[u8]) -> Option<Vec<u8>> {
+    let mut response = final_response(&standard_query(query)?);
+    response.metadata.response_code = ResponseCode::NXDomain;
+    response.to_vec().ok()
 }
 
 /// Creates the answer for a sender that may not use the server. It is not longer than the query.
@@ -300,6 +377,8 @@ fn malformed(query: &[u8]) -> Option<Vec<u8>> {
 enum Resolution {
     /// The name exists. Without records it has none of the requested type.
     Records(Vec<Record>),
+    /// The name exists, but its records of this type are those of other servers. An alias may be a public name.
+    OtherType(Resolvers),
     /// The name of a network. "Does not exist" would also apply to the names below it (RFC 8020).
     NetworkName,
     /// The name does not exist, and no resolver can know it.
@@ -311,7 +390,12 @@ enum Resolution {
     UnknownClient,
 }
 
-fn resolve(question: &Query, names: &NameTable, context: &QueryContext<'_>) -> Resolution {
+fn resolve(
+    question: &Query,
+    names: &NameTable,
+    context: &QueryContext<'_>,
+    rules: SearchRules<'_>,
+) -> Resolution {
     if !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
         return if is_in_domain(question.name()) {
             Resolution::Reserved(ResponseCode::NXDomain)
@@ -319,12 +403,15 @@ fn resolve(question: &Query, names: &NameTable, context: &QueryContext<'_>) -> R
             Resolution::Forward(Resolvers::All)
         };
     }
-    let found = match question.name().parse_arpa_name() {
-        Ok(prefix) if prefix.prefix_len() == prefix.max_prefix_len() => {
+    // The parser is slow for other names.
+    let is_arpa = (question.name().iter().next_back())
+        .is_some_and(|label| label.eq_ignore_ascii_case(b"arpa"));
+    let found = match is_arpa.then(|| question.name().parse_arpa_name()) {
+        Some(Ok(prefix)) if prefix.prefix_len() == prefix.max_prefix_len() => {
             reverse(prefix.addr(), names, &context.client)
         }
-        Ok(_subnet) => Err(Resolution::Forward(Resolvers::All)),
-        Err(_not_reverse) => forward(question, names, context),
+        Some(Ok(_subnet)) => Err(Resolution::Forward(Resolvers::All)),
+        Some(Err(_)) | None => forward(question, names, context, rules),
     };
     let data = match found {
         Ok(data) => data,
@@ -346,6 +433,7 @@ fn forward(
     question: &Query,
     names: &NameTable,
     context: &QueryContext<'_>,
+    rules: SearchRules<'_>,
 ) -> Result<Vec<RData>, Resolution> {
     let is_reserved = is_in_domain(question.name());
     let name = lower_case(question.name()).ok_or(if is_reserved {
@@ -354,7 +442,23 @@ fn forward(
         Resolution::Forward(Resolvers::All)
     })?;
     let kind = question.query_type();
-    if let Some(addresses) = names.resolve(&name, &context.client) {
+    let is_single_label = question.name().iter().len() == 1;
+    let found = rules.resolve(names, &name, &context.client);
+    if rules.is_final(&name) && (found.is_none() || !kind.is_ip_addr()) {
+        return Err(Resolution::Reserved(ResponseCode::NXDomain));
+    }
+    if let Some(addresses) = found {
+        // Without a mail server, a client sends mail to the address (RFC 5321 §5.1).
+        let is_own_type = kind.is_ip_addr()
+            || (kind == RecordType::MX && matches!(rules, SearchRules::Docker(_)));
+        if !is_own_type && !is_reserved && !matches!(rules, SearchRules::Plain) {
+            let to = if is_single_label {
+                Resolvers::Local
+            } else {
+                Resolvers::All
+            };
+            return Err(Resolution::OtherType(to));
+        }
         let data = addresses.into_iter().map(record);
         let mut data: Vec<RData> = data.filter(|data| data.record_type() == kind).collect();
         if data.len() > 1 && context.client != DnsClient::Pending {
@@ -374,8 +478,7 @@ fn forward(
         });
     }
     // A resolver that validates signatures requests other types of top-level domains.
-    let is_address = matches!(kind, RecordType::A | RecordType::AAAA);
-    Err(match is_address && question.name().iter().len() == 1 {
+    Err(match kind.is_ip_addr() && is_single_label {
         true if names.has_network(&name) => Resolution::NetworkName,
         true => Resolution::Forward(Resolvers::Local),
         false => Resolution::Forward(Resolvers::All),
@@ -425,7 +528,7 @@ fn reverse(
         Some([]) => Err(Resolution::NoSuchName),
         Some(found) => {
             let targets = found.iter();
-            let targets = targets.filter_map(|name| Name::from_utf8(format!("{name}.")).ok());
+            let targets = targets.filter_map(|name| Name::from_ascii(format!("{name}.")).ok());
             Ok(targets.map(|target| RData::PTR(PTR(target))).collect())
         }
     }

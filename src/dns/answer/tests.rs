@@ -243,6 +243,51 @@ fn truncated_answer_has_as_many_records_as_fit() {
 }
 
 #[test]
+fn answer_inside_a_container_is_as_large_as_its_client_allows() {
+    let inside = |size| {
+        let mut query = query("many.", RecordType::A);
+        query.edns.insert(Edns::new()).set_max_payload(size);
+        ask_inside(&query, SearchRules::Docker(&[])).unwrap()
+    };
+
+    // The header, the question and EDNS have 33 bytes, and each record has 16.
+    let whole = inside(33 + 200 * 16);
+    let cut = inside(32 + 200 * 16);
+
+    assert_eq!(
+        (whole.answers.len(), whole.metadata.truncation),
+        (200, false)
+    );
+    assert_eq!((cut.answers.len(), cut.metadata.truncation), (199, true));
+    assert!(whole.edns.is_some());
+}
+
+#[test]
+fn other_record_types_of_a_container_are_passed_on() {
+    let podman = SearchRules::Podman {
+        has_resolver: false,
+        bridged: None,
+    };
+    let is_answered = |name, kind, rules| ask_inside(&query(name, kind), rules).is_some();
+
+    for rules in [SearchRules::Docker(&[]), podman] {
+        assert!(!is_answered("web.", RecordType::SOA, rules));
+        assert!(!is_answered("web.app.", RecordType::TXT, rules));
+        assert!(is_answered(
+            "web.app.weft.internal.",
+            RecordType::TXT,
+            rules
+        ));
+    }
+    assert!(is_answered(
+        "web.",
+        RecordType::MX,
+        SearchRules::Docker(&[])
+    ));
+    assert!(!is_answered("web.", RecordType::MX, podman));
+}
+
+#[test]
 fn unsupported_messages_are_refused_or_ignored() {
     let mut response = query("web.app.", RecordType::A);
     response.metadata.message_type = MessageType::Response;
@@ -396,6 +441,17 @@ fn bytes(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
     }
 }
 
+/// Returns the answer inside a container of `app`; `None` if the query is passed on.
+fn ask_inside(query: &Message, rules: SearchRules<'_>) -> Option<Message> {
+    let rotation = Rotation::default();
+    let context = QueryContext {
+        client: DnsClient::Container([APP].into()),
+        ..context(Transport::Udp, &rotation)
+    };
+    let bytes = answer_if_known(&query.to_vec().ok()?, &names(), &context, rules)?;
+    Message::from_vec(&bytes).ok()
+}
+
 /// Returns the response codes for a container of `example.com`, inside it and on the host; `None` if the query is passed on.
 fn codes_in_dotted(query: &Message) -> [Option<ResponseCode>; 2] {
     let query = query.to_vec().unwrap();
@@ -409,8 +465,11 @@ fn codes_in_dotted(query: &Message) -> [Option<ResponseCode>; 2] {
         QueryOutcome::Reply(bytes) => Some(bytes),
         QueryOutcome::Ignore | QueryOutcome::Forward { .. } | QueryOutcome::LookUpClient => None,
     };
-    [answer_if_known(&query, &names, &context), on_host]
-        .map(|bytes| Some(Message::from_vec(&bytes?).unwrap().metadata.response_code))
+    [
+        answer_if_known(&query, &names, &context, SearchRules::Docker(&[])),
+        on_host,
+    ]
+    .map(|bytes| Some(Message::from_vec(&bytes?).unwrap().metadata.response_code))
 }
 
 fn forwarded(name: &str, kind: RecordType) -> Option<Resolvers> {

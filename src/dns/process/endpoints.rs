@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     path::Path,
     sync::{Arc, Weak},
     time::Duration,
@@ -17,15 +18,16 @@ use tokio::{
 };
 use tracing_mutex::stdsync::Mutex;
 use weft_core::model::EndpointId;
-use weft_dataplane::{DnsRedirect, DnsServers, MountChanges, OpenSandbox, SandboxId};
+use weft_dataplane::{DnsProxy, DnsServers, InheritedProxy, MountChanges, OpenSandbox, SandboxId};
 use weft_transport::Backoff;
 
 use super::{
     admission::ProcessSlots,
     protocol::{ProcessReport, SandboxedPlace, ServerState},
-    server::{SandboxNames, SandboxServer, ServerTasks},
+    sandbox_names::{Descriptions, SandboxNames},
+    server::{SandboxServer, ServerTasks},
 };
-use crate::{NameTable, Rotation, follower::NameChange, lock};
+use crate::{NameTable, Rotation, SearchedNetwork, follower::NameChange, lock};
 
 /// Interval between checks of a path that may change without a notification, such as `/proc/PID/ns/net`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,13 +49,14 @@ pub(super) struct ServedEndpoints {
 
 struct SharedServers {
     names: watch::Sender<NameTable>,
+    descriptions: watch::Sender<Descriptions>,
     is_started: watch::Sender<bool>,
     rotation: Arc<Rotation>,
     ttl: Duration,
     mounts: watch::Sender<()>,
     servers: Mutex<BTreeMap<SandboxId, Weak<SandboxServer>>>,
-    /// Redirects of the previous process that no server has used yet.
-    inherited: Mutex<BTreeMap<SandboxId, DnsRedirect>>,
+    /// Proxies of the previous process that no server has used yet.
+    inherited: Mutex<BTreeMap<SandboxId, InheritedProxy>>,
     tasks: ServerTasks,
     slots: ProcessSlots,
     reports: mpsc::Sender<ProcessReport>,
@@ -63,6 +66,7 @@ impl ServedEndpoints {
     pub(super) fn new(ttl: Duration, reports: mpsc::Sender<ProcessReport>) -> Self {
         let shared = SharedServers {
             names: watch::Sender::default(),
+            descriptions: watch::Sender::default(),
             is_started: watch::Sender::default(),
             rotation: Arc::default(),
             ttl,
@@ -81,7 +85,7 @@ impl ServedEndpoints {
     }
 
     /// Lets the endpoints start their servers.
-    pub(super) fn start(&mut self, inherited: BTreeMap<SandboxId, DnsRedirect>) {
+    pub(super) fn start(&mut self, inherited: BTreeMap<SandboxId, InheritedProxy>) {
         *lock(&self.shared.inherited) = inherited;
         self.shared.is_started.send_replace(true);
         let shared = self.shared.clone();
@@ -119,19 +123,27 @@ impl ServedEndpoints {
         of_engine.filter_map(|place| OpenSandbox::at(&place.path).ok()?)
     }
 
+    pub(super) fn describe(&self, endpoint: EndpointId, networks: Vec<SearchedNetwork>) {
+        let descriptions = &self.shared.descriptions;
+        descriptions.send_modify(|all| drop(all.insert(endpoint, networks)));
+    }
+
     pub(super) fn leave(&mut self, endpoint: EndpointId) {
         self.tasks.remove(&endpoint);
+        self.shared
+            .descriptions
+            .send_modify(|all| drop(all.remove(&endpoint)));
     }
 
     /// Returns whether no sandbox has a server.
     pub(super) fn is_empty(&self) -> bool {
-        self.redirects().is_empty()
+        self.proxies().is_empty()
     }
 
-    pub(super) fn redirects(&self) -> Vec<(SandboxId, Arc<DnsRedirect>)> {
+    pub(super) fn proxies(&self) -> Vec<(SandboxId, Arc<DnsProxy>)> {
         let servers = lock(&self.shared.servers);
         let running =
-            (servers.iter()).filter_map(|(id, server)| Some((*id, server.upgrade()?.redirect()?)));
+            (servers.iter()).filter_map(|(id, server)| Some((*id, server.upgrade()?.proxy()?)));
         running.collect()
     }
 
@@ -175,8 +187,13 @@ impl SharedServers {
                     failures += 1;
                     if failures > SILENT_FAILURES {
                         report(ServerState::Failed(format!(
-                            "the kernel refuses the rules or sockets in {}, which need Linux 5.12: {error}",
-                            place.path.display()
+                            "the kernel refuses the rules or sockets in {}: {error}{}",
+                            place.path.display(),
+                            if is_unsupported(&error) {
+                                "; they need Linux 5.12"
+                            } else {
+                                ""
+                            }
                         )));
                     }
                     backoff.wait().await;
@@ -195,6 +212,7 @@ impl SharedServers {
         let names = SandboxNames::new(
             id,
             self.names.subscribe(),
+            self.descriptions.subscribe(),
             self.rotation.clone(),
             self.ttl,
             &self.slots,
@@ -203,6 +221,14 @@ impl SharedServers {
         servers.insert(id, Arc::downgrade(&server));
         server
     }
+}
+
+/// Returns whether an error is that of a kernel without owned tables.
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
+    )
 }
 
 /// Waits for the namespace of an endpoint.

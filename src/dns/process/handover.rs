@@ -1,7 +1,7 @@
 //! Passes the sockets of the sandboxes from a DNS process to its successor, so that no query is lost.
 //!
 //! The successor connects and writes [`TAKE_OVER`]. It then receives one message for each sandbox: its id in 8 bytes, big endian, with
-//! the descriptors of its [`DnsRedirect`]. The two processes may be of different releases, so this format must not change.
+//! the descriptors of its [`DnsProxy`]. The two processes may be of different releases, so this format must not change.
 
 use std::{
     collections::BTreeMap,
@@ -27,9 +27,11 @@ use tokio::{
     net::{UnixListener, UnixStream},
     time::timeout,
 };
-use weft_dataplane::{DnsRedirect, SandboxId};
+use weft_dataplane::{DnsProxy, DnsRedirect, InheritedProxy, SandboxId};
 
 const TAKE_OVER: u8 = 1;
+/// Set in the id of a sandbox with a transparent proxy. Release 0.3.0 then finds no such sandbox, and opens sockets of its own.
+const TRANSPARENT: u64 = 1 << 63;
 /// Time limit for each step of the other process.
 const STEP_MAX: Duration = Duration::from_secs(2);
 const ANCILLARY_LENGTH: usize = rustix::cmsg_space!(ScmRights(3));
@@ -76,22 +78,27 @@ impl HandoverSocket {
 impl Successor {
     pub(super) async fn hand_over(
         mut self,
-        redirects: Vec<(SandboxId, Arc<DnsRedirect>)>,
+        proxies: Vec<(SandboxId, Arc<DnsProxy>)>,
     ) -> io::Result<()> {
         // A client may have connected before the permissions were set.
         let is_allowed = self.stream.peer_cred()?.uid() == self.owner;
         if !is_allowed || timeout(STEP_MAX, self.stream.read_u8()).await?? != TAKE_OVER {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        for (SandboxId(id), redirect) in redirects {
+        for (SandboxId(id), proxy) in proxies {
+            let id = if proxy.is_transparent() {
+                id | TRANSPARENT
+            } else {
+                id
+            };
             let send = || {
-                let (descriptors, id) = (redirect.descriptors(), id.to_be_bytes());
+                let descriptors = proxy.descriptors();
                 let mut space = [MaybeUninit::uninit(); ANCILLARY_LENGTH];
                 let mut ancillary = SendAncillaryBuffer::new(&mut space);
                 ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
                 Ok(sendmsg(
                     &self.stream,
-                    &[IoSlice::new(&id)],
+                    &[IoSlice::new(&id.to_be_bytes())],
                     &mut ancillary,
                     SendFlags::NOSIGNAL,
                 )?)
@@ -102,23 +109,27 @@ impl Successor {
     }
 }
 
-/// Returns the redirects of the previous process, if there is one. One that does not hand them over is killed.
-pub(super) async fn take_over(control_socket: &Path) -> BTreeMap<SandboxId, DnsRedirect> {
-    let mut redirects = BTreeMap::new();
+/// Returns the proxies of the previous process, if there is one. One that does not hand them over is killed.
+pub(super) async fn take_over(control_socket: &Path) -> BTreeMap<SandboxId, InheritedProxy> {
+    let mut proxies = BTreeMap::new();
     let Ok(mut stream) = UnixStream::connect(path(control_socket)).await else {
-        return redirects;
+        return proxies;
     };
     let received = async {
         stream.write_u8(TAKE_OVER).await?;
         while let Some((id, descriptors)) = timeout(STEP_MAX, receive(&stream)).await?? {
-            redirects.insert(id, DnsRedirect::from_descriptors(descriptors)?);
+            let inherited = InheritedProxy {
+                sockets: DnsRedirect::from_descriptors(descriptors)?,
+                is_transparent: id & TRANSPARENT != 0,
+            };
+            proxies.insert(SandboxId(id & !TRANSPARENT), inherited);
         }
         io::Result::Ok(())
     };
     if received.await.is_err() {
         kill_peer(stream).await;
     }
-    redirects
+    proxies
 }
 
 /// Ends the DNS process of the daemon with this control socket, if there is one.
@@ -131,7 +142,7 @@ pub async fn stop(control_socket: &Path) {
     let _missing = fs::remove_file(path);
 }
 
-async fn receive(stream: &UnixStream) -> io::Result<Option<(SandboxId, [OwnedFd; 3])>> {
+async fn receive(stream: &UnixStream) -> io::Result<Option<(u64, [OwnedFd; 3])>> {
     let read = || {
         let (mut id, mut space) = ([0; 8], [MaybeUninit::uninit(); ANCILLARY_LENGTH]);
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
@@ -144,7 +155,7 @@ async fn receive(stream: &UnixStream) -> io::Result<Option<(SandboxId, [OwnedFd;
         };
         let descriptors = descriptors.collect::<Vec<_>>().try_into();
         let descriptors = descriptors.map_err(|_fewer| io::ErrorKind::InvalidData)?;
-        Ok(Some((SandboxId(u64::from_be_bytes(id)), descriptors)))
+        Ok(Some((u64::from_be_bytes(id), descriptors)))
     };
     stream.async_io(Interest::READABLE, read).await
 }

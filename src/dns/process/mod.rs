@@ -14,6 +14,7 @@ mod admission;
 mod endpoints;
 mod handover;
 pub(super) mod protocol;
+mod sandbox_names;
 mod server;
 
 use std::{
@@ -47,9 +48,11 @@ const REPORTS_MAX: usize = 65_536;
 ///
 /// - enter the network namespaces of sandboxes (`SYS_ADMIN`),
 /// - add rules and routes there, and mark its packets (`NET_ADMIN`),
+/// - answer with the address of another server (`NET_RAW`),
 /// - open these namespaces in directories of root (`DAC_READ_SEARCH`) and in `/proc` (`SYS_PTRACE`).
 const CAPABILITIES: CapabilitySet = CapabilitySet::SYS_ADMIN
     .union(CapabilitySet::NET_ADMIN)
+    .union(CapabilitySet::NET_RAW)
     .union(CapabilitySet::DAC_READ_SEARCH)
     .union(CapabilitySet::SYS_PTRACE);
 
@@ -116,7 +119,7 @@ async fn serve(daemon: UnixStream) -> io::Result<()> {
                 }
             },
             Ok(successor) = socket.accept() => {
-                if successor.hand_over(endpoints.redirects()).await.is_ok() {
+                if successor.hand_over(endpoints.proxies()).await.is_ok() {
                     endpoints.finish().await;
                     return Ok(());
                 }
@@ -141,6 +144,7 @@ fn handle_request(
         ProcessRequest::Configure(_) | ProcessRequest::Start => {}
         ProcessRequest::Names(change) => endpoints.change_names(change),
         ProcessRequest::Enter(place) => endpoints.enter(place),
+        ProcessRequest::Describe(endpoint, networks) => endpoints.describe(endpoint, networks),
         ProcessRequest::Leave(endpoint) => endpoints.leave(endpoint),
         ProcessRequest::Ping => {
             if let Ok(report) = reports.try_reserve() {

@@ -12,7 +12,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use weft_core::model::{EndpointId, NetworkId};
 use weft_dataplane::{DnsServers, SandboxId};
 
-use crate::{follower::NameChange, limits::DnsLimitCounts};
+use crate::{SearchedNetwork, follower::NameChange, limits::DnsLimitCounts};
 
 /// Interval of [`ProcessRequest::Ping`].
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,6 +23,8 @@ pub(crate) enum ProcessRequest {
     Configure(ProcessConfig),
     Names(NameChange),
     Enter(SandboxedPlace),
+    /// The networks of an endpoint's Docker container.
+    Describe(EndpointId, Vec<SearchedNetwork>),
     Leave(EndpointId),
     /// The names and the endpoints are complete: the process replaces the previous one.
     Start,

@@ -3,6 +3,7 @@
 //! The socket identifies the container, so its networks are known from its first query on. The servers run in the
 //! [DNS process](super::process). This module has the endpoints that need one, and keeps that process running.
 
+mod description_files;
 mod status;
 mod supervisor;
 
@@ -19,12 +20,13 @@ use tokio::{
 };
 use tracing_mutex::stdsync::Mutex;
 
+use self::description_files::DescriptionFiles;
 pub use self::status::{NameMethod, NamesStatus};
 use weft_core::model::{EndpointId, NetworkId};
 use weft_dataplane::{DnsServers, OpenSandbox};
 
 use super::{
-    DnsClients, lock,
+    DnsClients, SearchedNetwork, lock,
     process::protocol::{ProcessConfig, SandboxedPlace, ServerState},
 };
 
@@ -59,10 +61,14 @@ struct SandboxedEndpoints {
     all: BTreeMap<EndpointId, SandboxedEndpoint>,
     /// Those that have entered or left since the last request to the process.
     changed: BTreeSet<EndpointId>,
+    /// Those with a new description since then.
+    described: BTreeSet<EndpointId>,
 }
 
 struct SandboxedEndpoint {
     place: SandboxedPlace,
+    /// `None` until the Docker engine has shown its container.
+    networks: Option<Vec<SearchedNetwork>>,
     state: watch::Sender<ServerState>,
 }
 
@@ -83,13 +89,39 @@ impl SandboxDns {
 
     /// As [`Self::enter`], but does not wait.
     pub fn restore(&self, place: SandboxedPlace) {
+        let endpoint = place.endpoint;
         self.add(place);
+        if let Some(networks) = self.files().and_then(|files| files.read(endpoint)) {
+            self.describe(endpoint, &networks, true);
+        }
+    }
+
+    /// Sets the networks of an endpoint's Docker container, in the order in which they are searched. A description that may lack
+    /// names does not replace another one.
+    pub fn describe(&self, endpoint: EndpointId, networks: &[SearchedNetwork], is_complete: bool) {
+        let mut endpoints = lock(&self.0.endpoints);
+        if self.is_enabled()
+            && let Some(known) = endpoints.all.get_mut(&endpoint)
+            && known
+                .networks
+                .as_deref()
+                .is_none_or(|before| is_complete && before != networks)
+            && let Some(files) = self.files()
+        {
+            files.write(endpoint, networks);
+            known.networks = Some(networks.to_vec());
+            endpoints.described.insert(endpoint);
+            self.0.changed.notify_one();
+        }
     }
 
     /// Stops answering for an endpoint.
     pub fn leave(&self, endpoint: EndpointId) {
         let mut endpoints = lock(&self.0.endpoints);
-        if endpoints.all.remove(&endpoint).is_some() {
+        if let Some(left) = endpoints.all.remove(&endpoint) {
+            if let Some(files) = self.files().filter(|_| left.networks.is_some()) {
+                files.remove(endpoint);
+            }
             self.mark_changed(&mut endpoints, endpoint);
         }
     }
@@ -111,15 +143,48 @@ impl SandboxDns {
         let (mut endpoints, id) = (lock(&self.0.endpoints), place.endpoint);
         if (endpoints.all.get(&id)).is_none_or(|known| known.place != place) {
             let state = watch::Sender::new(ServerState::Starting);
-            endpoints.all.insert(id, SandboxedEndpoint { place, state });
+            endpoints.all.insert(
+                id,
+                SandboxedEndpoint {
+                    place,
+                    networks: None,
+                    state,
+                },
+            );
             self.mark_changed(&mut endpoints, id);
         }
         let added = endpoints.all.get(&id).filter(|_| settings.is_enabled);
         added.map(|endpoint| endpoint.state.subscribe())
     }
 
+    fn files(&self) -> Option<DescriptionFiles> {
+        Some(DescriptionFiles::beside(
+            &self.0.settings.get()?.process.control_socket,
+        ))
+    }
+
+    /// Removes the descriptions of the endpoints that were not restored.
+    fn remove_stale_files(&self) {
+        let Some(files) = self.files() else { return };
+        let endpoints = lock(&self.0.endpoints);
+        for stale in files
+            .endpoints()
+            .into_iter()
+            .filter(|id| !endpoints.all.contains_key(id))
+        {
+            files.remove(stale);
+        }
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.0
+            .settings
+            .get()
+            .is_some_and(|settings| settings.is_enabled)
+    }
+
     fn mark_changed(&self, endpoints: &mut SandboxedEndpoints, endpoint: EndpointId) {
-        if self.0.settings.get().is_some_and(|it| it.is_enabled) {
+        if self.is_enabled() {
             endpoints.changed.insert(endpoint);
             self.0.changed.notify_one();
         }

@@ -58,6 +58,7 @@ impl SandboxDns {
         let Some(config) = self.0.settings.get().map(|settings| &settings.process) else {
             return std::future::pending().await;
         };
+        self.remove_stale_files();
         if lock(&self.0.endpoints).changed.is_empty() {
             process::stop(&config.control_socket).await;
             self.0.changed.notified().await;
@@ -155,14 +156,22 @@ impl SandboxDns {
     fn take_changes(&self, is_all: bool) -> Vec<ProcessRequest> {
         let mut endpoints = lock(&self.0.endpoints);
         let mut changed = std::mem::take(&mut endpoints.changed);
+        let mut described = std::mem::take(&mut endpoints.described);
         if is_all {
             changed.extend(endpoints.all.keys());
+            described.extend(endpoints.all.keys());
         }
         let requests = changed.into_iter().map(|id| match endpoints.all.get(&id) {
             Some(endpoint) => ProcessRequest::Enter(endpoint.place.clone()),
             None => ProcessRequest::Leave(id),
         });
-        requests.collect()
+        let descriptions = described.into_iter().filter_map(|id| {
+            Some(ProcessRequest::Describe(
+                id,
+                endpoints.all.get(&id)?.networks.clone()?,
+            ))
+        });
+        requests.chain(descriptions).collect()
     }
 
     fn set_state(&self, endpoint: EndpointId, state: ServerState) {

@@ -2,6 +2,7 @@
 
 mod limits;
 mod privileges;
+mod surroundings;
 
 use std::{
     fs::File,
