@@ -58,6 +58,8 @@ use self::{
 };
 
 #[doc(hidden)]
+pub use self::networks::unused::{DEFINITION_OPTION, EngineContainers, PROJECT_LABEL};
+#[doc(hidden)]
 pub use bench::{BENCH_CAPABILITY, BENCH_MAX};
 pub use bench::{
     BENCH_NETWORK, BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries,

@@ -97,6 +97,9 @@ impl Controller {
             MemberRequest::Ports(query) => {
                 codec::encode(&Box::pin(self.services.answer_ports(query)).await)
             }
+            MemberRequest::NetworkUse(network) => {
+                codec::encode(&Box::pin(self.networks.is_used_here(network)).await)
+            }
             MemberRequest::Diagnose(query) => {
                 self.answer_diagnosis(&query).await.map_err(CallRejection)?
             }

@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Maximum number of aliases of an endpoint, as for containers of an engine.
-const ALIASES_MAX: usize = 63;
+const ALIASES_MAX: usize = 250;
 /// Maximum length of an interface name (`IFNAMSIZ` in Linux, without the final zero).
 const INTERFACE_MAX: usize = 15;
 

@@ -186,7 +186,11 @@ async fn network_create(
     State(api): State<Api>,
     Body(requested): Body<CreateNetwork>,
 ) -> Result<Created<Network>, Failure> {
-    let network = api.controller.networks.create(requested).await?;
+    let network = api
+        .controller
+        .networks
+        .create_replacing_unused(requested)
+        .await?;
     if network.options.contains_key(HOSTS_OPTION) {
         api.controller.services.until_hosts_follow(&network).await?;
     }

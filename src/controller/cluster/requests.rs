@@ -3,7 +3,10 @@
 use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
-use weft_core::{allocator::ReceivedLog, model::NodeId};
+use weft_core::{
+    allocator::ReceivedLog,
+    model::{NetworkId, NodeId},
+};
 
 use crate::{
     addresses::transfers::AddressQuery,
@@ -49,6 +52,8 @@ pub(crate) enum MemberRequest {
     Diagnose(Vec<u8>),
     /// Asks whether the member can publish ports. The answer is a `PortAnswer`. Release 0.3.0 rejects it.
     Ports(PortQuery),
+    /// Asks whether the member has an endpoint or a container in a network. The answer is a `bool`. Release 0.3.0 rejects it.
+    NetworkUse(NetworkId),
 }
 
 /// Answer to [`MemberRequest::Ring`] and [`MemberRequest::Authorities`]. Only voters have this data, and they

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_core::{
-    model::{EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord},
-    tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES},
+    model::{EndpointId, EndpointRecord, Name, NetworkId, NetworkRecord, NodeId, NodeRecord},
+    tables::{ENDPOINTS, MEMBERS, NETWORKS, NODES, Row},
 };
 use weft_driver::Joined;
 use weft_store::StoredEndpoint;
@@ -103,6 +103,20 @@ impl Context {
     pub async fn node_names(&self) -> Result<BTreeMap<NodeId, Name>, ControllerError> {
         let records = self.node_records().await?.into_iter();
         Ok(records.map(|(node, record)| (node, record.name)).collect())
+    }
+
+    /// Returns `ENDPOINT@NODE` for each endpoint.
+    pub(crate) async fn endpoint_labels<const N: usize>(
+        &self,
+        rows: [&Row<EndpointId, EndpointRecord>; N],
+    ) -> Result<[String; N], ControllerError> {
+        let nodes = self.admitted_names().await?;
+        Ok(rows.map(|row| {
+            let node = nodes
+                .get(&row.owner)
+                .map_or_else(|| row.owner.to_string(), Name::to_string);
+            format!("{}@{node}", row.record.name)
+        }))
     }
 
     /// Returns the names under which the members were admitted.

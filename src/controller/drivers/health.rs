@@ -178,13 +178,7 @@ impl DriverReports {
         }
         let duplicates = holders.into_iter().filter(|(_, rows)| rows.len() > 1);
         for (address, rows) in duplicates.take(DUPLICATES_MAX) {
-            let nodes = self.context.admitted_names().await?;
-            let [one, other] = [rows[0], rows[1]].map(|row| {
-                let node = nodes
-                    .get(&row.owner)
-                    .map_or_else(|| row.owner.to_string(), Name::to_string);
-                format!("{}@{node}", row.record.name)
-            });
+            let [one, other] = self.context.endpoint_labels([rows[0], rows[1]]).await?;
             let message = format!(
                 "{one} and {other} both have the address {address} in network {}",
                 network.name

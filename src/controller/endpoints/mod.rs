@@ -1,6 +1,7 @@
 //! Endpoints: created, joined, left and removed on their node; visible on all nodes after the join.
 
 mod abandoned;
+mod duplicate_macs;
 pub(super) mod engine;
 pub(super) mod host_guard;
 pub(super) mod ignored;
@@ -50,6 +51,7 @@ pub struct Endpoints {
     host_guard: HostGuard,
     lost: sandboxes::LostSandboxes,
     ignored: Arc<ignored::IgnoredInputs>,
+    _duplicate_macs: Arc<duplicate_macs::DuplicateMacs>,
 }
 
 impl Endpoints {
@@ -75,6 +77,10 @@ impl Endpoints {
             sandbox_dns: sandbox_dns.clone(),
             host_guard: host_guard.clone(),
             lost: sandboxes::LostSandboxes::default(),
+            _duplicate_macs: context.faults().register(duplicate_macs::DuplicateMacs {
+                context: context.clone(),
+                handle: parts.handle.clone(),
+            }),
             ignored: context
                 .faults()
                 .register(ignored::IgnoredInputs::new(LocalStore::new(&parts.store))),

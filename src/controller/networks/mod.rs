@@ -6,6 +6,7 @@ pub(super) mod encryption;
 pub(super) mod mtu;
 mod plugins;
 pub(super) mod routes;
+pub(super) mod unused;
 pub(super) mod update;
 pub(super) mod usage;
 
@@ -69,6 +70,7 @@ pub struct Networks {
     routes_changed: Arc<Notify>,
     /// Why networks are missing in this host's container engine.
     engine_problems: watch::Sender<BTreeMap<NetworkId, String>>,
+    engine_containers: watch::Sender<Option<Arc<dyn unused::EngineContainers>>>,
     /// For each network, the options that are in effect on this node.
     applied_options: watch::Sender<BTreeMap<NetworkId, Options>>,
 }
@@ -99,6 +101,7 @@ impl Networks {
                 .register(mtu::MtuFaults::new(context, &parts.handle)),
             routes_changed: Arc::default(),
             engine_problems: watch::Sender::default(),
+            engine_containers: watch::Sender::default(),
             applied_options: watch::Sender::default(),
         }
     }

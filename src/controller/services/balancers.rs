@@ -487,7 +487,12 @@ impl Balancers {
         let applied = applied.map_err(|error| ServiceError::Kernel {
             what: format!("install the services of network {}", name.unwrap_or(network.to_string())),
             reason: error.to_string(),
-            features: "nftables NAT (nft_nat, nft_chain_nat), nft_numgen, nft_hash, nft_ct, nft_dup, nf_conntrack_netlink and the family bridge",
+            // The data plane replaces the kernel's error if a user namespace is its cause.
+            features: if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() {
+                "no such restriction, or a daemon in a privileged container or a virtual machine"
+            } else {
+                "nftables NAT (nft_nat, nft_chain_nat), nft_numgen, nft_hash, nft_ct, nft_dup, nf_conntrack_netlink and the family bridge"
+            },
         });
         let problem = applied.as_ref().err().map(ToString::to_string);
         let before = shared.problem.send_replace(problem.clone());

@@ -51,6 +51,7 @@ impl Handler for Attacker {
             | MemberRequest::RotateCa { .. }
             | MemberRequest::Effect(_)
             | MemberRequest::Ports(_)
+            | MemberRequest::NetworkUse(_)
             | MemberRequest::Diagnose(_)
             | MemberRequest::NetworkOptions(_)
             | MemberRequest::Bench(_)

@@ -24,7 +24,7 @@ pub enum FaultCode {
     External,
     /// A network does not fit the underlay of a node.
     Mtu,
-    /// Plugins have given one address to several endpoints.
+    /// Several endpoints have one IP address or MAC address.
     DuplicateAddress,
     /// A network needs a plugin that this host lacks.
     PluginMissing,

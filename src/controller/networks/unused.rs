@@ -1,0 +1,137 @@
+//! Networks that Compose has created and that no host uses. `docker compose down` removes only the copy of one host, so such a network
+//! stays until another one needs its subnet.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use weft_core::{
+    allocator::AllocatorError,
+    model::{NetworkId, NetworkRecord, Prefix},
+    services::reservations::is_reservation,
+    tables::SERVICES,
+};
+use weft_transport::MemberView;
+
+use super::Networks;
+use crate::{
+    ControllerError, CreateNetwork,
+    cluster::{AskError, RequestLoad, requests::MemberRequest},
+};
+
+/// Option of a network with its definition in Docker or Compose.
+pub const DEFINITION_OPTION: &str = "weft.docker";
+/// The label in that definition with the name of the Compose project.
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+/// Time limit for the answer of a node.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+/// The containers of this host's engine, running or not.
+pub trait EngineContainers: Send + Sync {
+    /// Returns whether one is in the engine's network with this id. `true` if the engine does not answer.
+    fn use_network<'a>(&'a self, id: &'a str) -> BoxFuture<'a, bool>;
+}
+
+impl Networks {
+    /// Lets [`Self::free_subnet_of_compose`] consider the stopped containers of this host.
+    #[doc(hidden)]
+    pub fn set_engine_containers(&self, containers: Arc<dyn EngineContainers>) {
+        self.engine_containers.send_replace(Some(containers));
+    }
+
+    /// As [`Self::create`], but unused networks of Compose do not block the subnets.
+    #[doc(hidden)]
+    pub async fn create_replacing_unused(
+        &self,
+        request: CreateNetwork,
+    ) -> Result<NetworkRecord, ControllerError> {
+        let created = Box::pin(self.create(request.clone())).await;
+        if !matches!(
+            created,
+            Err(ControllerError::Refused(AllocatorError::Overlap { .. }))
+        ) {
+            return created;
+        }
+        for subnet in request.subnets.iter().filter_map(|subnet| subnet.prefix) {
+            self.free_subnet_of_compose(subnet).await?;
+        }
+        Box::pin(self.create(request)).await
+    }
+
+    /// Removes the unused networks of Compose that overlap a subnet.
+    #[doc(hidden)]
+    pub async fn free_subnet_of_compose(&self, subnet: Prefix) -> Result<(), ControllerError> {
+        for network in self.context.network_list().await? {
+            let mut prefixes = network.subnets.iter().map(|other| other.prefix.0);
+            if prefixes.any(|other| other.contains(&subnet.0) || subnet.0.contains(&other)) {
+                self.remove_if_unused(&network).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a network if Compose has created it and no host uses it. It counts as used if a member does not answer. Returns whether
+    /// it no longer exists.
+    #[doc(hidden)]
+    pub async fn remove_if_unused(&self, network: &NetworkRecord) -> Result<bool, ControllerError> {
+        if !is_of_compose(network) || !self.is_unused(network).await? {
+            return Ok(false);
+        }
+        tracing::info!(network = %network.name, "removing an unused network of Compose: a new network needs its name or its subnet");
+        match self.remove(network.name.as_str()).await {
+            Ok(()) | Err(ControllerError::NoSuchNetwork(_)) => Ok(true),
+            Err(ControllerError::NetworkInUse { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether this host has an endpoint or a container in a network. `true` if that is unknown.
+    pub(crate) async fn is_used_here(&self, network: NetworkId) -> bool {
+        let Ok(mut copies) = self.store.access(|store| store.engine_networks()).await else {
+            return true;
+        };
+        copies.retain(|_, copied| *copied == network);
+        let engine = self.engine_containers.borrow().clone();
+        for id in copies.keys() {
+            if let Some(engine) = &engine
+                && engine.use_network(id).await
+            {
+                return true;
+            }
+        }
+        let endpoints = self.store.own_endpoints(network).await;
+        !endpoints.is_ok_and(|endpoints| endpoints.is_empty())
+    }
+
+    async fn is_unused(&self, network: &NetworkRecord) -> Result<bool, ControllerError> {
+        let services = self.handle.rows(SERVICES).await?;
+        let mut specs = services
+            .iter()
+            .filter(|row| row.record.network == network.id)
+            .map(|row| &row.record.spec);
+        if specs.any(|spec| !spec.from_labels && !is_reservation(spec)) {
+            return Ok(false);
+        }
+        let ask = |member| self.is_used_on(member, network.id);
+        let answers = self.cluster.ask_members(RequestLoad::Report, ask).await?;
+        Ok(answers
+            .iter()
+            .all(|(_, answer)| matches!(answer, Ok(false))))
+    }
+
+    async fn is_used_on(&self, member: MemberView, network: NetworkId) -> Result<bool, AskError> {
+        if member.ours {
+            return Ok(self.is_used_here(network).await);
+        }
+        let request = MemberRequest::NetworkUse(network);
+        self.cluster
+            .ask(member.node, member.addr, &request, ANSWER_WITHIN)
+            .await
+    }
+}
+
+fn is_of_compose(network: &NetworkRecord) -> bool {
+    let definition = network.options.get(DEFINITION_OPTION);
+    let definition =
+        definition.and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
+    definition.is_some_and(|definition| definition["labels"][PROJECT_LABEL].is_string())
+}
