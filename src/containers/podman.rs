@@ -28,7 +28,7 @@ use weft_core::{
     },
     overlay::is_encrypted,
 };
-use weft_dns::second_resolver;
+use weft_dns::{PODMAN_DOMAIN, second_resolver};
 use weft_driver::{DriverError, bridge_options};
 
 use super::{
@@ -43,7 +43,7 @@ const API_VERSION: &str = "1.0.0";
 /// The option of Podman's network that names the Weft network, if that has another name.
 const NETWORK_OPTION: &str = "weft.network";
 /// Maximum number of names of a container.
-const NAMES_MAX: usize = 63;
+const NAMES_MAX: usize = 250;
 /// How long a container waits for the daemon, its networks and a leader, and the interval of the attempts. At boot, Podman starts each
 /// container only once.
 const STARTED_WITHIN: Duration = Duration::from_secs(45);
@@ -438,9 +438,11 @@ fn status(container: &PodmanContainer, endpoint: &Endpoint, resolvers: &[IpAddr]
         .map(|address| json!({ "ipnet": address, "gateway": gateway(&address.0) }))
         .collect();
     let interface = json!({ "mac_address": endpoint.mac, "subnets": subnets });
+    // As on a bridge, so that a wildcard in a search domain of the host does not hide containers.
+    let domains = Vec::from_iter(resolvers.is_empty().then_some(PODMAN_DOMAIN));
     json!({
         "interfaces": { &container.network_options.interface_name: interface },
-        "dns_search_domains": [],
+        "dns_search_domains": domains,
         "dns_server_ips": resolvers,
     })
 }

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Maximum number of names of a container.
-const NAMES_MAX: usize = 63;
+const NAMES_MAX: usize = 250;
 /// Number of digits that are left of a long id in a name, as in container engines.
 const SHORT_ID: usize = 12;
 /// Minimum number of hexadecimal digits of a random container id.

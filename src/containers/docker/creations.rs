@@ -108,6 +108,14 @@ impl Creations {
         offer.is_some_and(|offer| !offer.is_created)
     }
 
+    /// Returns whether the engine has created a network with a subnet, which does not belong to the cluster yet.
+    pub(super) fn awaits_adoption(&self, subnet: Prefix) -> bool {
+        self.lock()
+            .offers
+            .get(&subnet)
+            .is_some_and(|offer| offer.is_created)
+    }
+
     /// Returns whether Weft has chosen a subnet. `false` after a restart of the daemon.
     pub(super) fn is_automatic(&self, subnet: Prefix) -> bool {
         let state = self.lock();

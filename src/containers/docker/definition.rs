@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+pub(super) use weft_controller::DEFINITION_OPTION;
+use weft_controller::{PROJECT_LABEL, UpdateNetwork};
 use weft_core::{
     model::{INTERNAL_OPTION, NetworkRecord, is_internal},
     overlay::{ENCRYPTED_OPTION, is_encrypted},
@@ -15,8 +17,8 @@ use weft_core::{
 pub(super) const NETWORK_OPTION: &str = "weft.network";
 /// Driver option of a Docker network that only keeps the engine's bridges out of a subnet.
 pub(super) const RESERVED_OPTION: &str = "weft.reserved";
-/// Option of a Weft network with its [`NetworkDefinition`].
-pub(super) const DEFINITION_OPTION: &str = "weft.docker";
+/// Driver option with the beginning of the names of containers' interfaces.
+pub(super) const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
 /// Options that newer engines add themselves.
 const ADDED_BY_ENGINE: [&str; 2] = [
     "com.docker.network.enable_ipv4",
@@ -41,6 +43,52 @@ impl NetworkDefinition {
     pub(super) fn of(network: &NetworkRecord) -> Option<Self> {
         serde_json::from_str(network.options.get(DEFINITION_OPTION)?).ok()
     }
+
+    /// Returns the value of [`DEFINITION_OPTION`].
+    pub(super) fn encode(&self) -> String {
+        serde_json::to_string(self).expect("maps of texts can be written as JSON")
+    }
+
+    /// Returns whether it is from the Compose project that has created a network.
+    pub(super) fn is_of_same_project(&self, network: &NetworkRecord) -> bool {
+        let project = self.labels.get(PROJECT_LABEL);
+        project.is_some()
+            && Self::of(network).is_some_and(|other| other.labels.get(PROJECT_LABEL) == project)
+    }
+
+    /// Returns the update that gives a network this definition; `None` if it has it, or has none.
+    ///
+    /// Options that the file has not changed stay, and so do the encryption and the ranges.
+    pub(super) fn update_of(&self, network: &NetworkRecord) -> Option<UpdateNetwork> {
+        let before = Self::of(network)?;
+        let after = Self {
+            ranges: before.ranges.clone(),
+            ..self.clone()
+        };
+        if after == before {
+            return None;
+        }
+        let mut options = added_options(network, &self.options);
+        options.remove(ENCRYPTED_OPTION);
+        options.insert(DEFINITION_OPTION.to_owned(), after.encode());
+        let removed = before.options.into_keys().filter(|name| {
+            !self.options.contains_key(name)
+                && network.options.contains_key(name)
+                && name != ENCRYPTED_OPTION
+        });
+        Some(UpdateNetwork {
+            options,
+            remove_options: removed.collect(),
+        })
+    }
+}
+
+/// Returns the beginning of the names of containers' interfaces, if an option sets it.
+pub(super) fn interface_prefix(network: &NetworkRecord) -> Option<&String> {
+    network
+        .options
+        .get(PREFIX_OPTION)
+        .filter(|prefix| !prefix.is_empty())
 }
 
 /// Returns the driver options of a Docker network without those that the engine has added.
@@ -102,8 +150,17 @@ pub(super) fn needs_encryption(network: &NetworkRecord, options: &TextOptions) -
 /// Describes a difference to the existing network, with the remedy.
 pub(super) fn describe_difference(network: &NetworkRecord, difference: &str) -> String {
     let name = &network.name;
+    let is_of_compose = NetworkDefinition::of(network)
+        .is_some_and(|definition| definition.labels.contains_key(PROJECT_LABEL));
+    let removal = if is_of_compose {
+        format!(
+            "run `docker compose down` on every host, then `weft network rm {name}`, then `docker compose up`"
+        )
+    } else {
+        format!("remove that network with `weft network rm {name}`")
+    };
     format!(
-        "the cluster already has a network {name}, and {difference}: use the same settings (`weft network inspect {name}` shows them), or remove that network with `weft network rm {name}`"
+        "the cluster already has a network {name}, and {difference}: use the same settings (`weft network inspect {name}` shows them), or {removal}"
     )
 }
 

@@ -69,7 +69,7 @@ impl EngineFollower {
             .expire(&new.iter().flat_map(|network| network.subnets()).collect());
         let mut is_complete = true;
         for network in &new {
-            if let Err(error) = self.adopt(network, lists).await {
+            if let Err(error) = Box::pin(self.adopt(network, lists)).await {
                 is_complete &= matches!(error, AdoptionError::Rejected(_));
                 let problem = format!(
                     "containers cannot use the Docker network {}: {error}",
@@ -104,31 +104,22 @@ impl EngineFollower {
         // Weft has created it, for a network that it no longer knows or has not received yet.
         let is_old_copy = network.labels.contains_key(NETWORK_OPTION);
         let record = match self.find(&name).await? {
-            Some(record) => record,
+            Some(record) if is_old_copy => record,
+            Some(record) => self.apply_definition(network, record).await?,
             None if is_old_copy => return Ok(()),
-            None => self.create_in_cluster(network, name).await?,
+            None => {
+                // It may be that of a faster host.
+                let record = self.create_in_cluster(network, name).await?;
+                self.apply_definition(network, record).await?
+            }
         };
-        let rejected =
-            |difference: String| AdoptionError::Rejected(describe_difference(&record, &difference));
-        if !is_old_copy {
-            check_settings(network, &record).map_err(rejected)?;
-        }
         if needs_encryption(&record, &network.options) {
             self.controller
                 .networks
                 .encrypt(record.name.as_str())
                 .await?;
         }
-        let others = other_subnets(network, &record);
-        if let Some(chosen) = others
-            .iter()
-            .find(|other| !is_old_copy && !self.creations.is_automatic(**other))
-        {
-            return Err(rejected(format!(
-                "it does not have the subnet {chosen} with this gateway"
-            )));
-        }
-        if !others.is_empty() {
+        if !other_subnets(network, &record).is_empty() {
             return self.replace(network, &record).await;
         }
         // Engine 20.10 accepts a name twice if Weft creates its copy at the same time.
@@ -155,6 +146,64 @@ impl EngineFollower {
         self.addresses.refresh(&network.id);
         tracing::info!(network = %record.name, engine = network.name, "network of the Docker engine is shared with all hosts");
         Ok(())
+    }
+
+    /// Returns the cluster's network if it has what a network of the engine requests. If its Compose file has changed, the network is
+    /// updated. If that is impossible and no host uses it, it is created again.
+    async fn apply_definition(
+        &self,
+        network: &EngineNetwork,
+        record: NetworkRecord,
+    ) -> Result<NetworkRecord, AdoptionError> {
+        let networks = &self.controller.networks;
+        let definition = definition_of(network);
+        let is_own_file =
+            network.name == record.name.as_str() && definition.is_of_same_project(&record);
+        let update = definition.update_of(&record).filter(|_| is_own_file);
+        let mut updated = record.clone();
+        updated
+            .options
+            .extend(update.iter().flat_map(|update| update.options.clone()));
+        let difference = match (self.difference(network, &updated), update) {
+            (Some(difference), _) => difference,
+            (None, None) => return Ok(record),
+            (None, Some(update)) => match networks.update(record.name.as_str(), update).await {
+                Ok(updated) => {
+                    tracing::info!(network = %record.name, "network changed as in its Compose file");
+                    return Ok(updated.network);
+                }
+                Err(error @ ControllerError::Driver(_)) => {
+                    format!("it cannot be changed ({error})")
+                }
+                Err(error) => return Err(error.into()),
+            },
+        };
+        if !is_own_file || !networks.remove_if_unused(&record).await? {
+            return Err(AdoptionError::Rejected(describe_difference(
+                &record,
+                &difference,
+            )));
+        }
+        let created = self.create_in_cluster(network, record.name.clone()).await?;
+        if let Some(difference) = self.difference(network, &created) {
+            return Err(AdoptionError::Rejected(describe_difference(
+                &created,
+                &difference,
+            )));
+        }
+        if needs_encryption(&created, &record.options) {
+            return Ok(networks.encrypt(created.name.as_str()).await?);
+        }
+        Ok(created)
+    }
+
+    /// Describes what the cluster's network lacks. An automatic subnet may differ.
+    fn difference(&self, network: &EngineNetwork, record: &NetworkRecord) -> Option<String> {
+        let mut others = other_subnets(network, record).into_iter();
+        let chosen = others.find(|other| !self.creations.is_automatic(*other));
+        let subnet =
+            chosen.map(|chosen| format!("it does not have the subnet {chosen} with this gateway"));
+        check_settings(network, record).err().or(subnet)
     }
 
     async fn find(&self, name: &Name) -> Result<Option<NetworkRecord>, ControllerError> {
@@ -238,10 +287,9 @@ fn request_for(network: &EngineNetwork, name: Name) -> CreateNetwork {
     let mut options = network_options(&network.options, network.internal);
     // Under another name, the labels of Compose would make it remove the copies.
     if network.name == name.as_str() {
-        let definition = serde_json::to_string(&definition_of(network));
         options.insert(
             DEFINITION_OPTION.to_owned(),
-            definition.expect("maps of texts can be written as JSON"),
+            definition_of(network).encode(),
         );
     }
     let subnets = network.ipam.config.iter().map(|config| SubnetRequest {

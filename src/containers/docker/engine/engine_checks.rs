@@ -38,6 +38,7 @@ impl ApiVersion {
 pub(super) struct EngineVersion {
     pub(super) version: String,
     api_version: String,
+    experimental: bool,
     #[serde(deserialize_with = "null_as_default")]
     components: Vec<EngineComponent>,
 }
@@ -59,6 +60,31 @@ impl EngineVersion {
     /// Returns whether it is newer than the tested ones. Newer engines keep the plugin protocol, so they usually work.
     pub(super) fn is_newer(&self) -> bool {
         ApiVersion::parse(&self.api_version).is_some_and(|api| api > TESTED.1)
+    }
+
+    /// Returns whether its bridges masquerade IPv6. Before Docker 27, that is an experimental setting.
+    pub(super) fn masquerades_ipv6(&self) -> bool {
+        self.experimental || self.release() >= Some((27, 0))
+    }
+
+    /// Returns whether it gives the containers of an internal bridge a gateway.
+    pub(super) fn has_internal_gateways(&self) -> bool {
+        self.release().is_some_and(|release| release < (25, 0))
+    }
+
+    /// Returns a warning if it writes the IPv4 addresses of IPAM plugins as IPv6 addresses. No response of a plugin avoids that.
+    pub(super) fn mapped_addresses(&self) -> Option<String> {
+        let is_affected = ((28, 0)..(29, 1)).contains(&self.release()?);
+        is_affected.then(|| format!(
+            "Docker {} writes the address of a container in a Weft network to its /etc/hosts as ::ffff:A.B.C.D, so `hostname -i` prints that form, and musl finds no IPv4 address for the host name; upgrade to Docker 29.1, or let such programs use the name of the container or its service",
+            self.version
+        ))
+    }
+
+    /// Returns the major and the minor version.
+    fn release(&self) -> Option<(u32, u32)> {
+        let mut numbers = self.version.split('.').map(|number| number.parse().ok());
+        numbers.next()?.zip(numbers.next()?)
     }
 
     /// Returns a note if Weft is not tested with this version.
@@ -194,7 +220,7 @@ mod tests {
         let version = |text: &str| EngineVersion {
             version: "28.2.2".to_owned(),
             api_version: text.to_owned(),
-            components: Vec::new(),
+            ..EngineVersion::default()
         };
 
         for tested in ["1.41", "1.45", "1.51"] {
@@ -213,6 +239,27 @@ mod tests {
             );
             assert_eq!(message, expected);
         }
+    }
+
+    #[test]
+    fn engines_that_write_mapped_addresses_are_reported() {
+        let is_reported = |version: &str| {
+            let engine: EngineVersion =
+                serde_json::from_value(json!({"Version": version})).unwrap();
+            engine.mapped_addresses().is_some()
+        };
+
+        let reported = [
+            "27.5.1",
+            "28.0.0",
+            "28.5.2+dfsg1",
+            "29.0.4",
+            "29.1.0",
+            "dev",
+        ]
+        .map(is_reported);
+
+        assert_eq!(reported, [false, true, true, true, false, false]);
     }
 
     #[test]

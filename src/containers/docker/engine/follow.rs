@@ -17,6 +17,7 @@ use super::{
     ReconcileError,
     addresses::ContainerAddresses,
     bridge_pools::{BridgePool, next_bridges},
+    descriptions::KnownNetworks,
     dns_probe::DnsProbe,
     engine_checks::{EngineInfo, EngineVersion},
     events::{ContainerEndpoints, EventMessage, Place, WAITING_MAX, read_events},
@@ -26,6 +27,7 @@ use super::{
     process::EngineProcess,
     readiness::ContainerReadiness,
     unused_addresses::UnusedAddresses,
+    uplinks::{ContainerUplinks, UplinkRequests},
 };
 use crate::docker::creations::Creations;
 
@@ -50,8 +52,10 @@ pub(super) struct EngineFollower {
     pub(super) addresses: ContainerAddresses,
     /// Whether the DNS server listens on an address of the host. Only then it needs `addresses`.
     pub(super) has_dns_listener: bool,
-    /// The names of the engine's networks, by id.
-    pub(super) network_names: BTreeMap<String, String>,
+    pub(super) version: EngineVersion,
+    pub(super) networks: KnownNetworks,
+    pub(super) uplinks: ContainerUplinks,
+    pub(super) uplink_requests: UplinkRequests,
     /// The restricting options that these networks have in addition to their Weft networks.
     pub(super) unapplied_options: BTreeMap<String, Vec<String>>,
     /// The pools from which the engine takes the subnets of its bridges.
@@ -152,6 +156,10 @@ impl EngineFollower {
                     self.report_dns(answered);
                     ReconcileScope::Networks(BTreeSet::new())
                 }
+                Some(request) = self.uplink_requests.next() => {
+                    Box::pin(self.handle_uplink_request(request)).await;
+                    ReconcileScope::Networks(BTreeSet::new())
+                }
                 () = sleep_until(next) => ReconcileScope::All,
             };
         }
@@ -209,10 +217,11 @@ impl EngineFollower {
             }
         }
         self.view = EngineView {
-            version: Some(version.version),
+            version: Some(version.version.clone()),
             untested,
             ..std::mem::take(&mut self.view)
         };
+        self.version = version;
         self.controller.engine.set_state(self.view.clone());
         Ok(())
     }
@@ -324,6 +333,8 @@ impl EngineFollower {
                 self.containers.remove(id);
                 self.old_names.remove(id);
                 self.readiness.remove(id);
+                self.uplinks.remove(id);
+                self.report_warnings();
                 self.places.take(id);
                 if let Err(error) = self.controller.engine.forget_container(id).await {
                     tracing::debug!(%error, "cannot forget the addresses of a removed container");
@@ -335,6 +346,7 @@ impl EngineFollower {
                 }
             }
             ("network", "connect") => self.handle_connect(event),
+            ("network", "disconnect") => self.handle_other_network(event),
             ("network", "create" | "destroy") => {
                 self.controller.networks.notify_routes_changed();
                 if event.action == "destroy"

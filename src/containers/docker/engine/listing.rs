@@ -238,6 +238,10 @@ struct ContainerHostConfig {
     auto_remove: bool,
     #[serde(deserialize_with = "null_as_default")]
     restart_policy: RestartPolicy,
+    network_mode: String,
+    privileged: bool,
+    #[serde(deserialize_with = "null_as_default")]
+    cap_add: Vec<String>,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -274,16 +278,19 @@ struct ContainerNetworks {
     /// By name or id, as in the request that created the container.
     #[serde(default, deserialize_with = "null_as_default")]
     networks: BTreeMap<String, NetworkAttachment>,
+    /// The path of its network namespace.
+    #[serde(default)]
+    sandbox_key: String,
 }
 
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(rename_all = "PascalCase")]
-struct NetworkAttachment {
+pub(super) struct NetworkAttachment {
     #[serde(rename = "NetworkID", default)]
-    network: String,
+    pub(super) network: String,
     /// Empty unless the container runs.
     #[serde(rename = "EndpointID", default)]
-    endpoint: String,
+    pub(super) endpoint: String,
     #[serde(default, deserialize_with = "null_as_default")]
     aliases: Vec<String>,
     /// All names, including that of the container, in Docker 25 and later.
@@ -291,6 +298,31 @@ struct NetworkAttachment {
     dns_names: Vec<String>,
     #[serde(rename = "IPAMConfig", default, deserialize_with = "null_as_default")]
     fixed: FixedAddresses,
+    /// Each is `TARGET:ALIAS`, or only the target.
+    #[serde(default, deserialize_with = "null_as_default")]
+    links: Vec<String>,
+    /// Since Docker 28.
+    #[serde(default)]
+    pub(super) gw_priority: i64,
+    #[serde(rename = "GlobalIPv6Address", default)]
+    pub(super) ipv6_address: String,
+    #[serde(default)]
+    pub(super) mac_address: String,
+}
+
+impl NetworkAttachment {
+    /// Returns the target for each alias of a link, in lower case.
+    pub(super) fn links(&self) -> BTreeMap<String, String> {
+        let pairs = self
+            .links
+            .iter()
+            .map(|link| link.split_once(':').unwrap_or((link, link)));
+        // The engine also has the form `/TARGET:/CONTAINER/ALIAS`.
+        let last = |path: &str| path.rsplit('/').next().unwrap_or(path).to_ascii_lowercase();
+        pairs
+            .map(|(target, alias)| (last(alias), last(target)))
+            .collect()
+    }
 }
 
 /// The values of `--ip` and `--ip6`; empty if not given.
@@ -322,9 +354,35 @@ impl EngineContainer {
 
     /// Returns the ids of its networks and of its endpoints there. Empty unless it runs.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.attachments()
+            .map(|attachment| (attachment.network.as_str(), attachment.endpoint.as_str()))
+    }
+
+    /// Returns its settings in each network. Empty unless it runs.
+    pub(super) fn attachments(&self) -> impl Iterator<Item = &NetworkAttachment> {
         let attachments = self.network_settings.networks.values();
-        let connected = attachments.filter(|attachment| !attachment.endpoint.is_empty());
-        connected.map(|attachment| (attachment.network.as_str(), attachment.endpoint.as_str()))
+        attachments.filter(|attachment| !attachment.endpoint.is_empty())
+    }
+
+    /// Returns the path of its network namespace.
+    pub(super) fn sandbox(&self) -> &str {
+        &self.network_settings.sandbox_key
+    }
+
+    /// Returns the id of the container that shares its network namespace with this one.
+    pub(super) fn main_container(&self) -> Option<&str> {
+        self.host_config.network_mode.strip_prefix("container:")
+    }
+
+    /// Returns whether it may create interfaces and firewall rules.
+    pub(super) fn is_network_admin(&self) -> bool {
+        let mut added = self
+            .host_config
+            .cap_add
+            .iter()
+            .map(|name| name.to_ascii_uppercase());
+        self.host_config.privileged
+            || added.any(|name| name == "ALL" || name.ends_with("NET_ADMIN"))
     }
 
     pub(super) fn image_name(&self) -> &str {

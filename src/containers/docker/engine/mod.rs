@@ -19,6 +19,7 @@ mod addresses;
 mod adoption;
 mod bridge_pools;
 mod copies;
+mod descriptions;
 mod dns_probe;
 mod engine_checks;
 mod events;
@@ -34,12 +35,14 @@ mod reconcile;
 mod starting;
 mod stopped_containers;
 mod unused_addresses;
+mod uplinks;
 mod withdraw;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
@@ -92,12 +95,17 @@ pub(crate) enum ReconcileError {
 pub struct ChangeNotifier {
     endpoints: NewEndpoints,
     creations: Creations,
+    uplinks: uplinks::UplinkRequests,
 }
 
 impl ChangeNotifier {
     /// Notes an endpoint that was created or joined. `network` is the engine's id.
     pub fn notify(&self, network: String, endpoint: (NetworkId, EndpointId)) {
         self.endpoints.insert(network, endpoint.1, wall());
+    }
+
+    pub(super) fn uplinks(&self) -> &uplinks::UplinkRequests {
+        &self.uplinks
     }
 
     pub(super) fn creations(&self) -> &Creations {
@@ -151,7 +159,10 @@ pub async fn run(
         creations: changes.creations,
         addresses: ContainerAddresses::new(clients),
         has_dns_listener: dns.is_some(),
-        network_names: BTreeMap::new(),
+        version: Default::default(),
+        networks: Default::default(),
+        uplinks: Default::default(),
+        uplink_requests: changes.uplinks,
         unapplied_options: BTreeMap::new(),
         bridge_pools: Vec::new(),
         reconnected: BTreeSet::new(),
@@ -167,6 +178,14 @@ pub async fn run(
         view: EngineView::default(),
         swarm_checked: None,
     };
+    let lister = stopped_containers::ContainerLister {
+        client: follower.client.clone(),
+        process: follower.process.clone(),
+    };
+    follower
+        .controller
+        .networks
+        .set_engine_containers(Arc::new(lister));
     let followed = async {
         let mut backoff = Backoff::new(RETRY);
         let mut is_logged = false;

@@ -31,8 +31,6 @@ const WAITING_MAX: usize = 4096;
 const START_MAX: Duration = Duration::from_secs(120);
 /// The engine lists an endpoint under this prefix and its own id until its container is connected.
 pub(super) const UNCONNECTED_PREFIX: &str = "ep-";
-/// Maximum number of names of an endpoint.
-const NAMES_MAX: usize = 64;
 /// Time for which a renamed container keeps its old name, unless another container gets it. If two containers exchange their names, the
 /// name resolves all the time, although the engine has no container with that name between two `docker rename`.
 const OLD_NAME_KEPT: Duration = Duration::from_secs(2);
@@ -149,6 +147,11 @@ impl ContainerCache {
             }
         }
         problems
+    }
+
+    /// Returns whether the result of an inspection is missing.
+    pub(super) fn is_inspecting(&self) -> bool {
+        !self.inspections.is_empty()
     }
 
     /// Returns whether the last inspection of a container has failed.
@@ -296,7 +299,7 @@ impl ContainerCache {
         let names = names.filter(|name| seen.insert(name.clone()));
         Some(EndpointNames {
             endpoint: endpoint_id(&endpoint.id).ok()?,
-            names: names.take(NAMES_MAX).collect(),
+            names: names.collect(),
             is_complete: known.is_some(),
         })
     }

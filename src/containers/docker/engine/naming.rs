@@ -16,11 +16,16 @@ use super::{
 impl EngineFollower {
     /// Returns what to reconcile after a container was connected to a network.
     pub(super) fn handle_connect(&mut self, event: EngineEvent) -> ReconcileScope {
-        let (network, attributes) = (event.actor.id, event.actor.attributes);
-        let is_ours = attributes
+        if event
+            .actor
+            .attributes
             .get("type")
-            .is_none_or(|driver| *driver == self.driver);
-        let Some(container) = attributes.get("container").filter(|_| is_ours) else {
+            .is_some_and(|driver| *driver != self.driver)
+        {
+            return self.handle_other_network(event);
+        }
+        let network = event.actor.id;
+        let Some(container) = event.actor.attributes.get("container") else {
             return ReconcileScope::Networks(BTreeSet::new());
         };
         self.containers.inspect(&self.client, container);
@@ -36,14 +41,40 @@ impl EngineFollower {
         }
     }
 
+    /// Returns what to reconcile after an event that adds no endpoint of Weft: a container has left a network, or entered one of another
+    /// driver.
+    pub(super) fn handle_other_network(&mut self, event: EngineEvent) -> ReconcileScope {
+        let is_shared = self.networks.is_shared(&event.actor.id);
+        if let Some(container) = event.actor.attributes.get("container") {
+            let is_new_network =
+                event.action == "connect" && !self.containers.endpoints(container).is_empty();
+            if is_shared || is_new_network || self.uplinks.contains(container) {
+                self.containers.inspect(&self.client, container);
+            }
+        }
+        ReconcileScope::Networks(is_shared.then_some(event.actor.id).into_iter().collect())
+    }
+
     /// Names the endpoints of one container; returns whether no change failed.
     pub(super) async fn name_container(&mut self, container: &str) -> Result<bool, ReconcileError> {
+        let admin = self
+            .containers
+            .get(container)
+            .filter(|known| known.is_network_admin());
+        if let Some(main) = admin
+            .and_then(|sidecar| sidecar.main_container())
+            .map(str::to_owned)
+            && self.uplinks.record_admin_sidecar(&main)
+        {
+            self.complete_uplink(&main).await;
+        }
         let endpoints = self.containers.endpoints(container);
+        let shared = self.shared_networks_of(container);
         if endpoints.is_empty() {
-            return Ok(true);
+            return self.name_networks(&shared).await;
         }
         let known = self.controller.engine.networks().await?;
-        let mut unclear = BTreeSet::new();
+        let mut unclear = shared;
         let mut all = true;
         for (id, endpoint) in endpoints {
             let Some(network) = known.get(&id) else {
@@ -89,7 +120,7 @@ impl EngineFollower {
         );
         Some(EngineNetwork {
             id: network.to_owned(),
-            name: self.network_names.get(network)?.clone(),
+            name: self.networks.listed.get(network)?.name.clone(),
             containers: [(container.to_owned(), listed)].into(),
             ..EngineNetwork::default()
         })
@@ -108,6 +139,11 @@ impl EngineFollower {
             if ids.contains(&id) {
                 let listed = self.inspect(&id).await?;
                 all &= self.name_listed(&listed, network).await;
+            }
+        }
+        for id in ids {
+            if self.networks.is_shared(id) {
+                self.refresh_shared(id).await?;
             }
         }
         Ok(all)
@@ -160,7 +196,18 @@ impl EngineFollower {
         let has_health = self.report_health(network, health).await;
         let is_named = self.rename_endpoints(listed, network).await;
         let is_stored = self.remember_own_label_keys(listed).await;
-        has_health && self.describe_endpoints(network, labels).await && is_named && is_stored
+        let mut is_described = true;
+        for container in listed.containers.keys() {
+            if let Err(error) = self.describe_container(container).await {
+                tracing::debug!(%error, "cannot read the other networks of a container, retrying");
+                is_described = false;
+            }
+        }
+        has_health
+            && self.describe_endpoints(network, labels).await
+            && is_named
+            && is_stored
+            && is_described
     }
 
     /// Publishes the health of endpoints, each with the id of its container; returns whether no change failed.

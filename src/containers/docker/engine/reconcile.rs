@@ -86,7 +86,12 @@ impl EngineFollower {
         }
         self.named
             .retain(|(_, endpoint), _| in_use.endpoints.contains(endpoint));
+        for network in self.networks.shared() {
+            self.refresh_shared(&network).await?;
+        }
         self.report_problems(problems);
+        self.report_warnings();
+        all &= self.prune_uplinks().await;
         // Other endpoints may wait for the names of the removed ones.
         all &= self.release_unused(&in_use).await? == 0;
         self.check_swarm(&lists.listed, &lists.wanted).await?;
@@ -99,20 +104,17 @@ impl EngineFollower {
         // A network that the plugin stores after this may be missing in the list.
         let before = engine.networks().await?;
         let listed: Vec<EngineNetwork> = self.client.get("/networks").await?;
-        let names = listed
-            .iter()
-            .map(|network| (network.id.clone(), network.name.clone()));
-        let names: BTreeMap<String, String> = names.collect();
-        for id in before.keys().filter(|id| !names.contains_key(*id)) {
+        let ids: BTreeSet<&String> = listed.iter().map(|network| &network.id).collect();
+        for id in before.keys().filter(|id| !ids.contains(id)) {
             engine.remove_network(id).await?;
         }
         let mut ours = engine.networks().await?;
-        ours.retain(|id, _| names.contains_key(id));
+        ours.retain(|id, _| ids.contains(id));
         let wanted = self.controller.networks.states().await?;
         self.seen
             .extend(wanted.iter().map(|state| state.network.id));
-        self.reconnected.retain(|id| names.contains_key(id));
-        self.network_names = names;
+        self.reconnected.retain(|id| ids.contains(id));
+        self.networks.replace(&listed, &ours);
         Ok(NetworkLists {
             listed,
             wanted,

@@ -3,14 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::{FutureExt, future::BoxFuture};
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Map, Value, json};
 use weft_api::null_as_default;
+use weft_controller::EngineContainers;
+use weft_plugin::Client;
 
 use super::{
     ReconcileError,
     follow::EngineFollower,
     listing::{EngineNetwork, query_value},
+    process::EngineProcess,
     reconcile::NetworkLists,
 };
 
@@ -43,6 +47,35 @@ impl ContainerSummary {
         let id = settings.get("NetworkID")?.as_str()?;
         let is_listed = lists.listed.iter().any(|listed| listed.id == id);
         (!id.is_empty() && !is_listed).then_some(settings)
+    }
+}
+
+/// Asks the engine for the containers of a network.
+pub(super) struct ContainerLister {
+    pub(super) client: Client,
+    pub(super) process: EngineProcess,
+}
+
+impl EngineContainers for ContainerLister {
+    fn use_network<'a>(&'a self, id: &'a str) -> BoxFuture<'a, bool> {
+        let is_used = async move {
+            if !self.process.is_accepting() {
+                return true;
+            }
+            // A container that has never started knows only the name.
+            let Ok(network) = self
+                .client
+                .get::<EngineNetwork>(&format!("/networks/{id}"))
+                .await
+            else {
+                return true;
+            };
+            let filters = query_value(&json!({"network": [id, network.name]}));
+            let path = format!("/containers/json?all=1&filters={filters}");
+            let listed: Result<Vec<IgnoredAny>, _> = self.client.list(&path).await;
+            !listed.is_ok_and(|containers| containers.is_empty())
+        };
+        is_used.boxed()
     }
 }
 

@@ -10,7 +10,7 @@ use weft_plugin::{Client, PluginAddress};
 
 use super::{
     CALL_MAX, EngineConfig, ReconcileError, engine_checks::EngineVersion, listing::EngineNetwork,
-    names::UNCONNECTED_PREFIX, process::EngineProcess,
+    names::UNCONNECTED_PREFIX, process::EngineProcess, uplinks::ipv6_bridge_name,
 };
 
 /// Maximum total time. The engine calls the plugin for each container.
@@ -50,7 +50,9 @@ async fn withdraw_with(client: &Client, driver: &str) -> Result<(), ReconcileErr
         return Ok(());
     }
     let listed: Vec<EngineNetwork> = client.get("/networks").await?;
-    let ours = listed.iter().filter(|network| network.driver == driver);
+    let ours = listed
+        .iter()
+        .filter(|network| network.driver == driver || network.name == ipv6_bridge_name(driver));
     for network in ours {
         let path = format!("/networks/{}", network.id);
         let detail: EngineNetwork = client.get(&path).await?;

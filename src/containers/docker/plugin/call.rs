@@ -65,7 +65,7 @@ pub(super) enum PluginCallError {
     Rejected(String),
     /// The subnet belongs to another network.
     #[error(
-        "subnet {asked} overlaps {has} of network {network}: choose another subnet, or none; to use that network under a second name, add --ipam-opt {NETWORK_OPTION}={network}"
+        "subnet {asked} overlaps {has} of network {network}: choose another subnet or none, or remove the containers of that network on all hosts and run `weft network rm {network}`; to use that network under a second name, add --ipam-opt {NETWORK_OPTION}={network}"
     )]
     SubnetInUse {
         /// Requested subnet.

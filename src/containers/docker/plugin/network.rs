@@ -18,7 +18,8 @@ use super::{
 };
 use crate::docker::{
     definition::{
-        RESERVED_OPTION, added_options, check_options, describe_difference, needs_encryption,
+        RESERVED_OPTION, added_options, check_options, describe_difference, interface_prefix,
+        needs_encryption,
     },
     engine,
 };
@@ -374,15 +375,29 @@ async fn join(
     let (docker_network, endpoint) = read_endpoint(&body)?;
     let sandbox = read_sandbox(&body)?;
     let network = known_network(&state, &docker_network).await?;
+    let record = state.controller.engine.ready_by_id(network).await?;
     let joined = state
         .controller
         .engine
-        .join(network, endpoint, sandbox)
+        .join(network, endpoint, sandbox.clone())
         .await?;
-    let Some(answer) = joined.sandbox.and_then(joined_answer) else {
+    let has_ipv6 = joined
+        .record
+        .addresses()
+        .any(|address| address.0.addr().is_ipv6());
+    let Some(mut answer) = joined.sandbox.and_then(joined_answer) else {
         state.controller.engine.leave(network, endpoint).await?;
         return Err(PluginCallError::NoInterface);
     };
+    if let Some(prefix) = interface_prefix(&record) {
+        answer.interface_name.dst_prefix.clone_from(prefix);
+    }
+    if let Some(sandbox) = sandbox.filter(|_| has_ipv6 && state.controller.engine.is_running()) {
+        let uplinks = state.changes.uplinks();
+        uplinks
+            .until_attached(docker_network.clone(), sandbox.display().to_string())
+            .await;
+    }
     state.changes.notify(docker_network, (network, endpoint));
     Ok(PluginResponse(answer))
 }

@@ -93,20 +93,27 @@ pub(super) async fn offer_subnet(
             let asked = parse_subnet(text)?;
             checked(asked).map_err(|error| PluginCallError::Rejected(error.to_string()))?;
             check_range(asked).map_err(ControllerError::from)?;
-            for network in &networks {
-                let overlay = network.subnets.iter().filter(|subnet| subnet.vni.is_some());
-                let mut others = overlay
-                    .map(|subnet| subnet.prefix)
-                    .filter(|has| *has != asked || !may_be_meant(network));
-                if let Some(has) =
-                    others.find(|has| has.0.contains(&asked.0) || asked.0.contains(&has.0))
-                {
+            let conflict = |networks: &[NetworkRecord]| {
+                networks.iter().find_map(|network| {
+                    let overlay = network.subnets.iter().filter(|subnet| subnet.vni.is_some());
+                    let mut others = overlay
+                        .map(|subnet| subnet.prefix)
+                        .filter(|has| *has != asked || !may_be_meant(network));
+                    let has =
+                        others.find(|has| has.0.contains(&asked.0) || asked.0.contains(&has.0))?;
                     let network = network.name.clone();
-                    return Err(PluginCallError::SubnetInUse {
+                    Some(PluginCallError::SubnetInUse {
                         asked,
                         network,
                         has,
-                    });
+                    })
+                })
+            };
+            if conflict(&networks).is_some() {
+                let controller = &state.controller;
+                controller.networks.free_subnet_of_compose(asked).await?;
+                if let Some(error) = conflict(&controller.context.network_list().await?) {
+                    return Err(error);
                 }
             }
             asked
@@ -196,14 +203,18 @@ pub(super) async fn until_subnet_exists(
 ) -> Result<NetworkRecord, PluginCallError> {
     let (controller, begun) = (&state.controller, Instant::now());
     loop {
-        if let Some(network) = network_by_subnet(controller, prefix).await? {
+        // The adoption may replace the network that has the subnet now.
+        let may_change =
+            state.creations.awaits_adoption(prefix) && begun.elapsed() <= ADOPTED_WITHIN;
+        if !may_change && let Some(network) = network_by_subnet(controller, prefix).await? {
             return Ok(network);
         }
         if let Some(reason) = state.creations.rejection_of_subnet(prefix) {
             return Err(PluginCallError::Rejected(reason));
         }
         // A node that boots without the others receives its networks later.
-        if begun.elapsed() > ADOPTED_WITHIN && !controller.engine.is_booting_alone() {
+        if !may_change && begun.elapsed() > ADOPTED_WITHIN && !controller.engine.is_booting_alone()
+        {
             return Err(PluginCallError::Rejected(format!(
                 "the cluster has no network with subnet {prefix}: `weft status` shows the reason"
             )));

@@ -1,0 +1,193 @@
+//! What the engine's gateway bridge lacks, compared with a container's own bridge: IPv6, and the name `eth0`, which the rules of VPN
+//! servers and firewalls expect.
+
+mod ipv6;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::Ipv6Addr,
+    path::Path,
+};
+
+use weft_controller::{ControllerError, Faults};
+use weft_core::model::{Mac, NetworkId};
+use weft_dataplane::{OpenSandbox, masquerade_tunnels};
+use weft_plugin::CallError;
+
+pub(in crate::docker) use self::ipv6::{UplinkRequests, ipv6_bridge_name};
+use super::follow::EngineFollower;
+use crate::docker::definition::{PREFIX_OPTION, interface_prefix};
+
+/// The uplinks of containers. Removed containers are not in it.
+#[derive(Default)]
+pub(super) struct ContainerUplinks {
+    /// The sandbox of each running container that has needed any part.
+    sandboxes: BTreeMap<String, String>,
+    /// The containers with a sidecar that may change their network.
+    with_admin_sidecar: BTreeSet<String>,
+    warnings: BTreeMap<String, String>,
+    /// Whether the ports of earlier runs of the daemon were checked.
+    is_pruned: bool,
+}
+
+/// What the inspection of a running container shows.
+struct UplinkNeeds {
+    sandbox: String,
+    /// One of its IPv6 addresses in the Weft networks that are not internal.
+    ipv6_address: Option<Ipv6Addr>,
+    has_other_ipv6_route: bool,
+    /// Set if it may create tunnels and rules, and has its default route from the gateway bridge.
+    admin: Option<NetworkAdmin>,
+}
+
+struct NetworkAdmin {
+    /// Its first Weft network.
+    network: NetworkId,
+    /// Its MAC address in each of its networks.
+    macs: Vec<Mac>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum UplinkError {
+    #[error("the engine does not create its bridge for IPv6: {0}")]
+    Bridge(#[from] CallError),
+    #[error("the daemon does not see its network namespace")]
+    NoSandbox,
+    #[error(transparent)]
+    Kernel(#[from] io::Error),
+    #[error(transparent)]
+    Controller(#[from] ControllerError),
+}
+
+impl ContainerUplinks {
+    pub(super) fn contains(&self, container: &str) -> bool {
+        self.sandboxes.contains_key(container)
+    }
+
+    /// Returns whether it is the first sidecar of this container that may change its network.
+    pub(super) fn record_admin_sidecar(&mut self, container: &str) -> bool {
+        self.with_admin_sidecar.insert(container.to_owned())
+    }
+
+    pub(super) fn remove(&mut self, container: &str) {
+        self.sandboxes.remove(container);
+        self.with_admin_sidecar.remove(container);
+        self.warnings.remove(container);
+    }
+}
+
+impl EngineFollower {
+    /// Gives a container the parts that it needs, and removes the others. A failure is a warning in the status, and the next full
+    /// reconciliation repeats the attempt.
+    pub(super) async fn complete_uplink(&mut self, id: &str) {
+        let applied = Box::pin(self.apply_uplink(id)).await;
+        let name = self.containers.name(id).map_or(id, String::as_str);
+        let warning = applied.unwrap_or_else(|error| {
+            Some(format!(
+                "lacks outgoing IPv6, or NAT for its tunnels, retrying: {error}"
+            ))
+        });
+        let warning = warning.map(|warning| format!("container {name} {warning}"));
+        let before = match &warning {
+            Some(warning) => self.uplinks.warnings.insert(id.to_owned(), warning.clone()),
+            None => self.uplinks.warnings.remove(id),
+        };
+        if before != warning {
+            self.report_warnings();
+        }
+    }
+
+    /// Replaces the warnings about the engine and its containers in `weft status`.
+    pub(super) fn report_warnings(&self) {
+        let of_engine = self
+            .version
+            .mapped_addresses()
+            .filter(|_| !self.networks.ours.is_empty());
+        let warnings = of_engine
+            .into_iter()
+            .chain(self.uplinks.warnings.values().cloned());
+        let faults = Faults {
+            warnings: warnings.collect(),
+            ..Faults::default()
+        };
+        self.controller.reachability.report_faults("docker", faults);
+    }
+
+    /// Returns a warning about the container, if there is one.
+    async fn apply_uplink(&mut self, id: &str) -> Result<Option<String>, UplinkError> {
+        let needs = self
+            .uplink_needs(id)
+            .filter(|needs| !has_ended(&needs.sandbox));
+        let needs = needs.filter(|needs| needs.ipv6_address.is_some() || needs.admin.is_some());
+        let Some(needs) = needs else {
+            if let Some(sandbox) = self.uplinks.sandboxes.get(id) {
+                ipv6::detach(sandbox).await?;
+                self.uplinks.sandboxes.remove(id);
+            }
+            return Ok(None);
+        };
+        self.uplinks
+            .sandboxes
+            .insert(id.to_owned(), needs.sandbox.clone());
+        match needs.ipv6_address.filter(|_| !needs.has_other_ipv6_route) {
+            Some(address) => self.attach_ipv6(&needs.sandbox, address).await?,
+            None => ipv6::detach(&needs.sandbox).await?,
+        }
+        let Some(admin) = needs.admin else {
+            return Ok(None);
+        };
+        let gateway = masquerade_tunnels(open(&needs.sandbox)?, &admin.macs).await?;
+        let network = self.controller.context.network_by_id(admin.network).await?;
+        let is_chosen = interface_prefix(&network).is_some_and(|prefix| prefix == "eth");
+        let gateway = gateway.filter(|interface| interface != "eth0" && !is_chosen);
+        Ok(gateway.map(|interface| format!(
+            "may have a firewall, and its rules for eth0 do not apply to its default route on {interface}; to have that route on eth0, run `weft network update {} --option {PREFIX_OPTION}=lan` and restart the container, or keep the names with the value eth",
+            network.name
+        )))
+    }
+
+    /// Returns `None` unless the container runs in a Weft network.
+    fn uplink_needs(&self, id: &str) -> Option<UplinkNeeds> {
+        let attachments = self.current_attachments(id);
+        let container = self
+            .containers
+            .get(id)
+            .filter(|_| !attachments.is_empty())?;
+        let routed = attachments.iter().filter(|(_, network)| !network.internal);
+        let (ours, others): (Vec<_>, Vec<_>) =
+            routed.partition(|(_, network)| self.networks.ours.contains_key(&network.id));
+        let is_admin = container.is_network_admin() || self.uplinks.with_admin_sidecar.contains(id);
+        let network = ours
+            .first()
+            .and_then(|(_, network)| self.networks.ours.get(&network.id));
+        let macs = attachments
+            .iter()
+            .filter_map(|(attachment, _)| attachment.mac_address.parse().ok());
+        Some(UplinkNeeds {
+            sandbox: container.sandbox().to_owned(),
+            ipv6_address: ours
+                .iter()
+                .find_map(|(attachment, _)| attachment.ipv6_address.parse().ok()),
+            has_other_ipv6_route: others
+                .iter()
+                .any(|(attachment, _)| !attachment.ipv6_address.is_empty()),
+            admin: network
+                .filter(|_| is_admin && others.is_empty())
+                .map(|network| NetworkAdmin {
+                    network: *network,
+                    macs: macs.collect(),
+                }),
+        })
+    }
+}
+
+/// Returns `false` if the daemon does not see the directory of the sandboxes.
+fn has_ended(sandbox: &str) -> bool {
+    let path = Path::new(sandbox);
+    !path.exists() && path.parent().is_some_and(Path::is_dir)
+}
+
+fn open(sandbox: &str) -> Result<OpenSandbox, UplinkError> {
+    OpenSandbox::at(Path::new(sandbox))?.ok_or(UplinkError::NoSandbox)
+}
