@@ -2,7 +2,7 @@
 //! Docker's resolver forwards the query.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use cluster_tests::cluster::{EngineHost, PublicDns, udp_in};
 use hickory_proto::{
     op::{Message, MessageType, OpCode, Query},
-    rr::{Name, RData, RecordType, rdata::A},
+    rr::{Name, RecordType},
 };
 use tokio::{
     net::UdpSocket,
@@ -45,7 +45,10 @@ pub(crate) async fn measure(
     let mut times = networks.map(|_| Vec::new());
     for number in 0..queries {
         for (socket, times) in sockets.iter().zip(&mut times) {
-            times.push(query(socket, number).await?);
+            // Each query has another name, so that no cache can answer it.
+            let (time, address) = query(socket, &format!("www{number}.example.com")).await?;
+            ensure!(address == PublicDns::ANSWER, "wrong answer: {address}");
+            times.push(time);
         }
     }
     for network in networks {
@@ -68,9 +71,9 @@ fn client(network: &str) -> String {
     format!("client-{network}")
 }
 
-/// Returns the time until the answer. Each query has another name, so that no cache can answer it.
-async fn query(socket: &UdpSocket, number: usize) -> anyhow::Result<Duration> {
-    let name = Name::from_ascii(format!("www{number}.example.com."))?;
+/// Returns the time until the answer, and its first address.
+pub(crate) async fn query(socket: &UdpSocket, name: &str) -> anyhow::Result<(Duration, IpAddr)> {
+    let name = Name::from_ascii(format!("{name}."))?;
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
     query.add_query(Query::query(name, RecordType::A));
@@ -80,8 +83,12 @@ async fn query(socket: &UdpSocket, number: usize) -> anyhow::Result<Duration> {
     let len = timeout(QUERY_MAX, socket.recv(&mut buffer)).await;
     let time = begun.elapsed();
     let response = Message::from_vec(&buffer[..len.context("a query has no answer")??])?;
-    let mut records = response.answers.iter();
-    let is_correct = records.any(|record| record.data == RData::A(A(PublicDns::ANSWER)));
-    ensure!(is_correct, "wrong answer: {response:?}");
-    Ok(time)
+    let address = response
+        .answers
+        .iter()
+        .find_map(|record| record.data.ip_addr());
+    Ok((
+        time,
+        address.with_context(|| format!("no address: {response:?}"))?,
+    ))
 }

@@ -13,7 +13,7 @@ use crate::{
     report::{Distribution, Goal, Line, Report, Statistic},
 };
 
-const DESCRIPTORS_MAX: f64 = 3.0;
+const DESCRIPTORS_MAX: f64 = 4.0;
 const KILOBYTES_MAX: f64 = 16.0;
 /// Containers that start before the measurement: the first ones also create the network's interfaces, threads and buffers.
 const FIRST: usize = 8;

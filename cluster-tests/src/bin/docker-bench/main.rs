@@ -24,6 +24,7 @@ mod manual_vxlan;
 mod memory;
 mod net;
 mod probe;
+mod queries;
 mod report;
 mod services;
 mod traffic;
@@ -70,7 +71,7 @@ struct Args {
     /// Number of new containers that send a first query
     #[arg(long, default_value_t = 1000)]
     starts: usize,
-    /// Number of queries for an external name, for each system
+    /// Number of queries for each name and system
     #[arg(long, default_value_t = 10_000)]
     queries: usize,
     /// Number of hosts that create a network at the same time
@@ -144,6 +145,8 @@ async fn main() -> anyhow::Result<()> {
             away::measure(&program(&args).await?, &args, &mut report).await?;
         } else if row == Row::Ports {
             services::ports::measure(&program(&args).await?, args.flows, &mut report).await?;
+        } else if row == Row::Queries {
+            queries::measure(&program(&args).await?, args.queries, &mut report).await?;
         } else if row == Row::Creation {
             creation::measure(&program(&args).await?, &args, &mut report).await?;
         } else {
@@ -178,7 +181,7 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::ManyServices => {
                 services::many::measure(engines.hosts(), args.services, report).await?;
             }
-            Row::Away | Row::Ports | Row::Creation | Row::Entries => {}
+            Row::Away | Row::Ports | Row::Queries | Row::Creation | Row::Entries => {}
         }
     }
     engines.end()

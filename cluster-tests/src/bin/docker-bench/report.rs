@@ -40,6 +40,8 @@ pub(crate) enum Row {
     Away,
     /// A published port and a service address, beside those of the previous release
     Ports,
+    /// DNS queries inside a container, beside those with the previous release
+    Queries,
     /// Many hosts create a network with the same name at the same time
     Creation,
     /// Adding entries to the kernel
@@ -47,7 +49,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -63,13 +65,21 @@ impl Row {
         Self::ManyServices,
         Self::Away,
         Self::Ports,
+        Self::Queries,
         Self::Creation,
         Self::Entries,
     ];
 
     /// Returns whether the measurement uses the three engines with Weft and Swarm.
     pub(crate) fn needs_engines(self) -> bool {
-        ![Self::Away, Self::Ports, Self::Creation, Self::Entries].contains(&self)
+        ![
+            Self::Away,
+            Self::Ports,
+            Self::Queries,
+            Self::Creation,
+            Self::Entries,
+        ]
+        .contains(&self)
     }
 }
 
