@@ -7,6 +7,7 @@ use cluster_tests::cluster::{EngineHost, Engines, IMAGE, Observation, until};
 
 use super::{
     WEFT,
+    generated::{self, RuntimeKind},
     instructions::{ICC, ensure_logged_once, until_services, until_status},
     services::until_ready,
     until_driver,
@@ -46,6 +47,12 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
     containers_start_after_a_power_failure_before_the_daemon(&mut engines).await?;
     endpoint_is_removed_after_a_missed_teardown(&mut engines).await?;
     engines.end()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker, Podman, nft and musl-gcc"]
+async fn generated_projects_behave_as_with_bridges() -> anyhow::Result<()> {
+    generated::compare(RuntimeKind::Podman).await
 }
 
 async fn labels_and_health_define_a_service(engines: &Engines) -> anyhow::Result<()> {

@@ -67,6 +67,17 @@ impl EngineHost {
         )?)
     }
 
+    /// Starts the engine again with this content of `daemon.json`.
+    pub async fn restart_engine_with(
+        &mut self,
+        settings: &serde_json::Value,
+    ) -> anyhow::Result<()> {
+        self.stop_engine()?;
+        fs::write(self.directory.join("daemon.json"), settings.to_string())?;
+        self.start_engine()?;
+        self.until_engine().await
+    }
+
     /// Configures whether the running engine leaves its containers running when it stops.
     pub async fn live_restore(&self, on: bool) -> anyhow::Result<()> {
         self.configure_engine(on)?;

@@ -1,14 +1,17 @@
-//! DNS servers that stand for the public ones. Each name with a dot has the same address, except below `.test`.
+//! DNS servers that stand for the public ones. Each name with a dot has the same address, mail server and text, except below `.test`.
 
 use std::{
     fs::{self, File},
-    net::Ipv4Addr,
+    net::{Ipv4Addr, Ipv6Addr},
 };
 
 use anyhow::Context;
 use hickory_proto::{
     op::{Message, ResponseCode},
-    rr::{RData, Record, RecordType, rdata::A},
+    rr::{
+        RData, Record,
+        rdata::{A, MX, TXT},
+    },
 };
 use nix::{
     sched::{CloneFlags, setns},
@@ -42,6 +45,30 @@ impl PublicDns {
     pub const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 253);
     /// The address that this one returns.
     pub const OTHER_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
+    /// A name with 6 kB of text.
+    pub const LARGE: &str = "large.example.com";
+    /// A domain for which the servers fail.
+    pub const BROKEN: &str = "broken.example";
+    /// The address of [`Self::add_ipv6_gateway`].
+    pub const IPV6_GATEWAY: Ipv6Addr = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x254);
+
+    /// Gives the hosts an IPv6 address, and a default route through the machine of the servers.
+    pub async fn add_ipv6_gateway(engines: &Engines) -> anyhow::Result<()> {
+        let gateway = Self::IPV6_GATEWAY;
+        let add = format!("address add {gateway}/64 dev shared nodad");
+        engines.underlay.ip(&add).await?;
+        for host in engines.hosts() {
+            // Otherwise a new bridge does not answer for a second.
+            host.shell("echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad", &[])
+                .await?;
+            let add = format!("address add fd77::{}/64 dev eth0 nodad", host.number);
+            host.namespace.ip(&add).await?;
+            host.namespace
+                .ip(&format!("route add default via {gateway}"))
+                .await?;
+        }
+        Ok(())
+    }
 
     /// Starts both servers for UDP and TCP, and writes the first one into `/etc/resolv.conf` of each host.
     pub async fn start(engines: &Engines) -> anyhow::Result<Self> {
@@ -85,7 +112,7 @@ fn sockets(namespace: &str, server: Ipv4Addr) -> anyhow::Result<(UdpSocket, TcpL
 async fn serve_udp(socket: UdpSocket, address: Ipv4Addr) {
     let mut buffer = [0; 1500];
     while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-        if let Ok(response) = answer(&buffer[..len], address) {
+        if let Ok(response) = answer(&buffer[..len], address, true) {
             // A client that has ended needs no answer.
             let _ = socket.send_to(&response, from).await;
         }
@@ -105,23 +132,43 @@ async fn serve_connection(mut stream: TcpStream, address: Ipv4Addr) -> anyhow::R
     loop {
         let mut query = vec![0; stream.read_u16().await?.into()];
         stream.read_exact(&mut query).await?;
-        let response = answer(&query, address)?;
+        let response = answer(&query, address, false)?;
         let len = u16::try_from(response.len())?.to_be_bytes();
         stream.write_all(&[&len[..], &response].concat()).await?;
     }
 }
 
-fn answer(query: &[u8], address: Ipv4Addr) -> anyhow::Result<Vec<u8>> {
+fn answer(query: &[u8], address: Ipv4Addr, is_datagram: bool) -> anyhow::Result<Vec<u8>> {
     let query = Message::from_vec(query)?;
     let question = query.queries.first().context("no question")?;
     let name = question.name();
     let mut response = Message::response(query.metadata.id, query.metadata.op_code);
     response.metadata.recursion_available = true;
     response.add_query(question.clone());
-    if name.num_labels() < 2 || name.to_ascii().ends_with(".test.") {
+    let text = name.to_ascii();
+    let parts = if text.starts_with(PublicDns::LARGE) {
+        30
+    } else {
+        1
+    };
+    if text.contains(PublicDns::BROKEN) {
+        response.metadata.response_code = ResponseCode::ServFail;
+    } else if name.num_labels() < 2 || text.ends_with(".test.") || text.ends_with(".podman.") {
         response.metadata.response_code = ResponseCode::NXDomain;
-    } else if question.query_type() == RecordType::A {
-        response.add_answer(Record::from_rdata(name.clone(), TTL, RData::A(A(address))));
+    } else {
+        let all = [
+            RData::A(A(address)),
+            RData::MX(MX::new(1, name.base_name())),
+            RData::TXT(TXT::new(vec!["t".repeat(200); parts])),
+        ];
+        let wanted = all
+            .into_iter()
+            .filter(|data| data.record_type() == question.query_type());
+        response.add_answers(wanted.map(|data| Record::from_rdata(name.clone(), TTL, data)));
+    }
+    if is_datagram && response.to_vec()?.len() > query.max_payload().into() {
+        response.answers.clear();
+        response.metadata.truncation = true;
     }
     Ok(response.to_vec()?)
 }

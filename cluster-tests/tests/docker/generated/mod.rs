@@ -1,0 +1,209 @@
+//! A container notices no difference between a bridge and Weft, except those in `docs/docker.md`.
+//!
+//! Each generated project runs twice: with bridges on one host, and with Weft on two. All containers get the same questions.
+
+mod differences;
+mod project;
+mod questions;
+mod runtime;
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, ensure};
+use cluster_tests::cluster::{Engines, Observation, PublicDns, until};
+
+use self::{
+    differences::{DOCUMENTED, Difference},
+    project::{Project, Variant},
+    questions::{Answers, Questioner},
+    runtime::Runtime,
+};
+use super::WEFT;
+
+/// The seeds of the gate. Together they show every documented difference.
+const GATE_SEEDS: [u64; 3] = [0, 1, 10];
+/// Maximum number of differences in an error.
+const SHOWN_MAX: usize = 30;
+
+/// The runtime that a test uses.
+#[derive(Clone, Copy)]
+pub(super) enum RuntimeKind {
+    Docker,
+    Podman,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker, nft and musl-gcc"]
+async fn projects_behave_as_with_bridges() -> anyhow::Result<()> {
+    compare(RuntimeKind::Docker).await
+}
+
+/// Compares the projects of the gate, or of the seeds in `WEFT_SEEDS`, such as `100..130`.
+#[expect(
+    clippy::print_stderr,
+    reason = "shown if the test fails or with --nocapture"
+)]
+pub(super) async fn compare(kind: RuntimeKind) -> anyhow::Result<()> {
+    let chosen = std::env::var("WEFT_SEEDS").ok();
+    let seeds = match chosen.as_ref().map(|range| range.split_once("..")) {
+        Some(range) => {
+            let (first, end) = range.context("WEFT_SEEDS is not FIRST..END")?;
+            (first.parse()?..end.parse()?).collect()
+        }
+        None => GATE_SEEDS.to_vec(),
+    };
+    let mut engines = Engines::start(WEFT, 2).await?;
+    let _dns = PublicDns::start(&engines).await?;
+    PublicDns::add_ipv6_gateway(&engines).await?;
+    let runtime = match kind {
+        RuntimeKind::Docker => Runtime::docker(&mut engines).await?,
+        RuntimeKind::Podman => Runtime::podman(&mut engines).await?,
+    };
+    engines.start_weft().await?;
+
+    let mut seen = BTreeSet::new();
+    let mut failures = Vec::new();
+    for seed in seeds {
+        match compare_project(&engines, runtime, &Project::generate(seed)).await {
+            Ok(rows) => {
+                eprintln!("seed {seed}: {rows:?}");
+                seen.extend(rows);
+            }
+            Err(error) => failures.push(format!("seed {seed}: {error:#}")),
+        }
+        remove_project(&engines, runtime).await?;
+    }
+
+    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    let rows = DOCUMENTED.iter().filter(|row| (row.applies_to)(runtime));
+    let unseen: Vec<_> = rows
+        .map(|row| row.subject)
+        .filter(|row| !seen.contains(row))
+        .collect();
+    ensure!(
+        chosen.is_some() || unseen.is_empty(),
+        "documented, but not found: {unseen:?}"
+    );
+    engines.end()
+}
+
+/// Returns the documented differences that a project shows, or the others as an error.
+async fn compare_project(
+    engines: &Engines,
+    runtime: Runtime,
+    project: &Project,
+) -> anyhow::Result<BTreeSet<&'static str>> {
+    let containers = &runtime.start(engines, project, Variant::Bridges).await?;
+    let expected = Questioner {
+        runtime,
+        project,
+        containers,
+    }
+    .ask_all()
+    .await?;
+    runtime.remove_all(engines).await?;
+
+    let containers = &runtime.start(engines, project, Variant::Weft).await?;
+    until_names_are_known(engines, project).await?;
+    let actual = Questioner {
+        runtime,
+        project,
+        containers,
+    }
+    .ask_all()
+    .await?;
+
+    explain(runtime, project, &expected, &actual)
+}
+
+/// Waits until both hosts list the containers of their networks under their final names.
+async fn until_names_are_known(engines: &Engines, project: &Project) -> anyhow::Result<()> {
+    for (at, host) in engines.hosts().iter().enumerate() {
+        for network in project
+            .networks_on(Variant::Weft, at)
+            .into_iter()
+            .filter(|network| network.is_weft)
+        {
+            let members = project.containers().filter(|(_, service)| {
+                let networks = project.networks_of(service);
+                networks.iter().any(|other| other.name == network.name)
+            });
+            let expected: BTreeSet<String> = members.map(|(name, _)| name).collect();
+            until("the host lists all containers", async || {
+                let listed = host.client().endpoints(Some(&network.name)).await?;
+                let names: BTreeSet<String> = listed
+                    .iter()
+                    .map(|endpoint| endpoint.name.to_string())
+                    .collect();
+                Ok(Observation::when(names == expected, || {
+                    format!("{names:?}")
+                }))
+            })
+            .await?;
+        }
+    }
+    Ok(())
+}
+
+fn explain(
+    runtime: Runtime,
+    project: &Project,
+    expected: &Answers,
+    actual: &Answers,
+) -> anyhow::Result<BTreeSet<&'static str>> {
+    let mut seen = BTreeSet::new();
+    let mut unexplained = Vec::new();
+    for key @ (container, question) in BTreeSet::from_iter(expected.keys().chain(actual.keys())) {
+        let [bridge, weft] =
+            [expected, actual].map(|answers| answers.get(key).map_or("not asked", String::as_str));
+        if bridge == weft {
+            continue;
+        }
+        let (_, service) = project
+            .containers()
+            .find(|(name, _)| name == container)
+            .context("unknown container")?;
+        // A sidecar has the settings of its main container.
+        let main = project
+            .containers()
+            .find(|(name, _)| service.sidecar_of.as_ref() == Some(name));
+        let service = main.map_or(service, |(_, main)| main);
+        let difference = Difference {
+            service,
+            networks: project.networks_of(service),
+            question,
+            bridge,
+            weft,
+        };
+        let mut rows = DOCUMENTED.iter().filter(|row| (row.applies_to)(runtime));
+        match rows.find(|row| (row.explains)(&difference)) {
+            Some(row) => seen.extend([row.subject]),
+            None => unexplained.push(format!(
+                "{container} {question:?}: bridge {bridge}, Weft {weft}"
+            )),
+        }
+    }
+    let count = unexplained.len();
+    let shown: Vec<String> = unexplained
+        .into_iter()
+        .step_by(count / SHOWN_MAX + 1)
+        .collect();
+    ensure!(
+        count == 0,
+        "{count} of {} answers differ:\n{}\n{project:?}",
+        expected.len(),
+        shown.join("\n")
+    );
+    Ok(seen)
+}
+
+async fn remove_project(engines: &Engines, runtime: Runtime) -> anyhow::Result<()> {
+    runtime.remove_all(engines).await?;
+    let first = &engines.hosts()[0];
+    until("the networks are removed", async || {
+        first.weft(&["network", "prune"]).await?.done()?;
+        let left = first.client().networks().await?;
+        Ok(Observation::when(left.is_empty(), || format!("{left:?}")))
+    })
+    .await
+}
