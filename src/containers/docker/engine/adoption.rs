@@ -142,6 +142,10 @@ impl EngineFollower {
             .engine
             .put_network(&network.id, record.id)
             .await?;
+        if network.name == record.name.as_str() {
+            // Otherwise its subnet would be offered for the next network of the same Compose file.
+            self.creations.set_missing(record.id, false);
+        }
         self.creations.accept(&network.id, &network.subnets());
         self.addresses.refresh(&network.id);
         tracing::info!(network = %record.name, engine = network.name, "network of the Docker engine is shared with all hosts");
