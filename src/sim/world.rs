@@ -85,6 +85,8 @@ pub struct Simulation<O = NoObserver> {
     /// Keys for programs that start.
     pub(super) keyring: Keyring,
     cluster: ClusterId,
+    /// See [`Self::set_direct_up_to`].
+    direct_up_to: Option<usize>,
     /// `None` while processor time is free.
     pub(super) processor: Option<SharedProcessor>,
 }
@@ -134,6 +136,7 @@ impl<O: Observer> Simulation<O> {
             settings,
             keyring,
             cluster,
+            direct_up_to: None,
             processor: None,
         }
     }
@@ -228,7 +231,23 @@ impl<O: Observer> Simulation<O> {
             netdb: self.settings.netdb.clone(),
             seed: self.rng.random(),
         };
-        Node::new(config, self.now_at(at))
+        let mut node = Node::new(config, self.now_at(at));
+        if let Some(members) = self.direct_up_to {
+            node.set_direct_up_to(members);
+        }
+        node
+    }
+
+    /// Applies [`Node::set_direct_up_to`] to all programs, also to those that start later.
+    pub fn set_direct_up_to(&mut self, members: usize) {
+        self.direct_up_to = Some(members);
+        for node in self
+            .machines
+            .iter_mut()
+            .filter_map(|machine| machine.node.as_mut())
+        {
+            node.set_direct_up_to(members);
+        }
     }
 
     /// Returns the cluster of a machine, and its keys.

@@ -1,7 +1,10 @@
 //! The only module that reads clocks and asks the operating system for random numbers.
 
 use std::{
-    sync::LazyLock,
+    sync::{
+        LazyLock,
+        atomic::{AtomicI64, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -15,6 +18,9 @@ use crate::core::model::{Instant, Now, UnixMillis};
 /// A time before the first release of this program: 2026-01-01. A host without a battery for its clock shows an earlier time
 /// after a power failure, until it reaches a time server.
 pub const EARLIEST: UnixMillis = UnixMillis(1_767_225_600_000);
+
+/// See [`set_step`].
+static STEP_MS: AtomicI64 = AtomicI64::new(0);
 
 /// The monotonic clock and the wall clock of this process.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +59,19 @@ pub fn wall() -> UnixMillis {
 pub fn since_epoch() -> Duration {
     #[expect(clippy::disallowed_methods, reason = "this is the clock")]
     let now = SystemTime::now();
-    now.duration_since(UNIX_EPOCH).unwrap_or_default()
+    let time = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    match STEP_MS.load(Ordering::Relaxed) {
+        0 => time,
+        step @ 1.. => time.saturating_add(Duration::from_millis(step.unsigned_abs())),
+        step => time.saturating_sub(Duration::from_millis(step.unsigned_abs())),
+    }
+}
+
+/// Sets the wall clock of this process to that of the host plus a number of milliseconds, for chaos tests. Linux has no namespace
+/// for the wall clock, and a static program loads no library that could replace it.
+#[doc(hidden)]
+pub fn set_step(millis: i64) {
+    STEP_MS.store(millis, Ordering::Relaxed);
 }
 
 /// Returns a random seed from the operating system.

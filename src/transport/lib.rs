@@ -8,6 +8,7 @@ use weft_core as core;
 pub mod backoff;
 pub mod clock;
 mod event_loop;
+mod gossip;
 mod handle;
 pub mod host_address;
 pub mod join;

@@ -1,10 +1,14 @@
 //! Access to the [stale entries](crate::core::stale) of the node.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{Handle, Stopped, clock::Clock};
 use crate::core::{
-    stale::{AwayMember, EarlierEntry, Echo, EchoReply, StaleEntries},
+    model::{EndpointId, EndpointRecord, NetworkId, NodeId, TableName},
+    stale::{AwayMember, CheckedTables, EarlierEntry, Echo, EchoReply, StaleEntries},
     watch::EntryScope,
 };
 
@@ -13,6 +17,8 @@ use crate::core::{
 pub(super) struct StaleWork {
     echoes_due: Option<tokio::time::Instant>,
     is_used: bool,
+    needs_checks: bool,
+    checked_tables_version: u64,
 }
 
 impl StaleWork {
@@ -20,6 +26,8 @@ impl StaleWork {
         Self {
             echoes_due: stale.poll_timeout().map(|at| clock.to_tokio(at)),
             is_used: stale.is_used(),
+            needs_checks: stale.needs_checks(),
+            checked_tables_version: stale.checked_tables_version(),
         }
     }
 }
@@ -91,6 +99,59 @@ impl Handle {
             has_more: node.stale().poll_timeout().is_some(),
         })
         .await
+    }
+
+    /// See [`Node::set_checked_tables`](crate::core::node::Node::set_checked_tables).
+    pub async fn set_checked_tables(
+        &self,
+        network: NetworkId,
+        tables: Option<BTreeSet<TableName>>,
+    ) -> Result<(), Stopped> {
+        self.ask(move |node, now| node.set_checked_tables(now, network, tables))
+            .await
+    }
+
+    /// Returns [`StaleEntries::checked_tables`] with their version.
+    pub async fn checked_tables(&self) -> Result<(CheckedTables, u64), Stopped> {
+        self.ask(|node, _| {
+            let stale = node.stale();
+            (
+                stale.checked_tables().clone(),
+                stale.checked_tables_version(),
+            )
+        })
+        .await
+    }
+
+    /// Waits until [`Self::checked_tables`] have a newer version. Cancel-safe.
+    pub async fn until_checked_tables_changed(&self, version: u64) -> Result<(), Stopped> {
+        let mut work = self.stale.clone();
+        let changed = work
+            .wait_for(|work| work.checked_tables_version > version)
+            .await;
+        changed.map(drop).map_err(|_closed| Stopped)
+    }
+
+    /// Waits until [`StaleEntries::needs_checks`], and returns the endpoints to check in one network. Cancel-safe.
+    pub async fn endpoints_to_check(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<(NodeId, EndpointRecord)>, Stopped> {
+        let mut work = self.stale.clone();
+        let needed = work.wait_for(|work| work.needs_checks).await.map(drop);
+        needed.map_err(|_closed| Stopped)?;
+        self.ask(move |node, _| node.stale().endpoints_to_check(network))
+            .await
+    }
+
+    /// See [`Node::handle_endpoint_check`](crate::core::node::Node::handle_endpoint_check).
+    pub async fn report_endpoint_check(
+        &self,
+        network: NetworkId,
+        results: BTreeMap<EndpointId, bool>,
+    ) -> Result<(), Stopped> {
+        self.ask(move |node, now| node.handle_endpoint_check(now, network, &results))
+            .await
     }
 
     /// Returns the members that have stale entries and have not returned.

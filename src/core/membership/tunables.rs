@@ -300,7 +300,7 @@ impl Tunable {
     }
 }
 
-fn read_time(text: &str) -> Option<TunableValue> {
+pub(crate) fn read_time(text: &str) -> Option<TunableValue> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
     let (_, millis) = UNITS.iter().find(|(name, _)| *name == unit)?;

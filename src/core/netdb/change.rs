@@ -103,6 +103,15 @@ impl ChangeQueue {
         change
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns the changes after the first `count` ones.
+    pub(super) fn after(&self, count: usize) -> impl Iterator<Item = &EntryChange> {
+        self.waiting.iter().skip(count)
+    }
+
     /// Reserves capacity for `count` changes.
     pub(super) fn reserve(&mut self, count: usize) {
         self.waiting.reserve(count);

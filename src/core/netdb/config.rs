@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::model::Mutated;
 
-/// The nodes to which a new log entry is pushed immediately in a network of more than 256 nodes, by its owner and by
+/// The nodes to which a new log entry is pushed immediately in a large network (by default more than 256 nodes), by its owner and by
 /// each node that receives it for the first time. In a smaller network the owner pushes to all nodes; this scheme
 /// applies only to log entries that arrive from other nodes.
 ///

@@ -50,6 +50,7 @@ mod attach_keys;
 mod barrier;
 mod change;
 mod config;
+mod delivery;
 mod error;
 mod gossip;
 mod logs;
@@ -57,6 +58,7 @@ mod message;
 mod receive;
 mod rejection;
 mod republish;
+mod settings;
 mod sync;
 mod write;
 
@@ -70,6 +72,7 @@ use std::{
 
 use self::{
     barrier::Barriers,
+    delivery::DeliveryLog,
     gossip::{Gossip, QueuedMessage},
     logs::{LogStore, PendingLogs, Replica, VisibleEntry},
     sync::{AntiEntropy, Gaps, SyncContext},
@@ -78,10 +81,12 @@ pub use self::{
     barrier::{BarrierId, BarrierResult},
     change::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
     config::{NetDbConfig, PushScheme},
+    delivery::Delivery,
     error::WriteError,
     logs::LogView,
     message::LogId,
     rejection::RejectReason,
+    settings::{GossipSetting, GossipSettingError, GossipSettings},
     sync::{ACCEPT_UNSYNCED_AFTER, CallId, STREAM_RETRIED_AFTER, StreamCall},
     write::PutMode,
 };
@@ -195,6 +200,7 @@ pub struct NetDb {
     gaps: Gaps,
     barriers: Barriers,
     is_follower: bool,
+    deliveries: Option<DeliveryLog>,
 }
 
 impl NetDb {
@@ -217,6 +223,7 @@ impl NetDb {
             gaps: Gaps::default(),
             barriers: Barriers::default(),
             is_follower: false,
+            deliveries: None,
             config,
         };
         let (sync, mut parts) = db.sync_parts();
@@ -381,6 +388,37 @@ impl NetDb {
         self.gossip.set_silent(silent);
     }
 
+    /// Sets the number of members of a network up to which the owner of a log entry pushes it to all of them.
+    pub fn set_direct_up_to(&mut self, members: usize) {
+        self.gossip.set_direct_up_to(members);
+    }
+
+    /// Returns all [`GossipSettings`] with their current values, separated by commas.
+    pub fn gossip_settings(&self) -> String {
+        let active = settings::ActiveSettings {
+            config: &self.config,
+            direct_up_to: self.gossip.direct_up_to(),
+        };
+        active.to_string()
+    }
+
+    /// Records how the entries of a table arrive, until this node detaches from the network. It replaces an earlier recording.
+    pub fn record_deliveries(&mut self, network: NetworkId, table: TableName) {
+        self.deliveries = Some(DeliveryLog::new(network, table));
+    }
+
+    /// Returns the recording of [`Self::record_deliveries`]. An entry that arrived while its owner was down is missing.
+    pub fn deliveries(&self) -> Option<&BTreeMap<Key, Delivery>> {
+        self.deliveries.as_ref().map(DeliveryLog::deliveries)
+    }
+
+    /// Records the changes after the first `known` ones in the queue.
+    fn record_delivery(&mut self, known: usize, delivery: impl Fn(NodeId) -> Delivery) {
+        if let Some(log) = &mut self.deliveries {
+            log.record(self.store.changes().after(known), delivery);
+        }
+    }
+
     /// Sets whether membership has detected packet loss.
     pub fn set_lossy(&mut self, is_lossy: bool) {
         self.gossip.set_lossy(is_lossy);
@@ -438,8 +476,10 @@ impl NetDb {
     ) -> Result<(), RejectReason> {
         self.gossip.queues().set_now(now.instant);
         self.store.rejections.set_peer(now.instant, id.to);
+        let known = self.store.changes().len();
         let (sync, mut parts) = self.sync_parts();
         let result = sync.handle_reply(&mut parts, now, id, reply);
+        self.record_delivery(known, |_| Delivery::AntiEntropy);
         self.push_new_entries(now.instant);
         result
     }
@@ -494,8 +534,18 @@ impl NetDb {
             pending: &mut self.pending,
             gossip: &mut self.gossip,
         };
-        self.gaps
-            .send_due_pulls(&mut parts, &mut self.sync, &self.config, now.instant);
+        let record = |to, log, up_to| {
+            if let Some(deliveries) = &mut self.deliveries {
+                deliveries.record_pull(to, log, up_to);
+            }
+        };
+        self.gaps.send_due_pulls(
+            &mut parts,
+            &mut self.sync,
+            &self.config,
+            now.instant,
+            record,
+        );
         if parts.store.expire_owners(now.instant) {
             self.sync.client().repeat_in_flight();
         }

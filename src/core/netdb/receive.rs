@@ -1,7 +1,7 @@
 //! Routes the messages of other nodes to the parts of the database.
 
 use super::{
-    LogId, NetDb, RejectReason,
+    Delivery, LogId, NetDb, RejectReason,
     logs::{HashedEntry, LogUpdateSource, SignedUpdate, UpdateResult, read_entries},
     message::{
         Digest, Ihave, ProgressQuery, ProgressReport, Pull, PushHead, SEQ_MAX, SyncRequest,
@@ -30,6 +30,9 @@ impl NetDb {
         self.gossip.queues().set_now(now.instant);
         self.store.rejections.set_peer(now.instant, from);
         let result = match kind {
+            RecordKind::PUSH if self.deliveries.is_some() => {
+                self.handle_recorded_push(now, from, body)
+            }
             RecordKind::PUSH => self.handle_push(now, from, body),
             RecordKind::IHAVE => {
                 decode(body).and_then(|ihave| self.handle_ihave(now.instant, from, &ihave))
@@ -48,6 +51,35 @@ impl NetDb {
         };
         self.push_new_entries(now.instant);
         result.inspect_err(|reason| self.store.rejections.count(*reason))
+    }
+
+    /// Handles a push, and records how its entries have arrived. The response to a pull is a push, too.
+    fn handle_recorded_push(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        body: &[u8],
+    ) -> Result<(), RejectReason> {
+        let is_pulled =
+            codec::decode_borrowed::<PushHead>(body).is_ok_and(|(PushHead { log, .. }, _)| {
+                let requested = self
+                    .deliveries
+                    .as_ref()
+                    .and_then(|deliveries| deliveries.pulled_up_to(from, log));
+                requested > Some(self.store.position(&log).0)
+            });
+        let known = self.store.changes().len();
+        let result = self.handle_push(now, from, body);
+        self.record_delivery(known, |owner| {
+            if is_pulled {
+                Delivery::Pulled
+            } else if owner == from {
+                Delivery::Direct
+            } else {
+                Delivery::Forwarded
+            }
+        });
+        result
     }
 
     fn handle_push(&mut self, now: Now, from: NodeId, body: &[u8]) -> Result<(), RejectReason> {

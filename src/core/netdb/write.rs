@@ -167,6 +167,7 @@ impl NetDb {
 
     /// Detaches this node from a network. All nodes remove its entries, and this node removes the entries of others.
     pub fn detach(&mut self, now: Now, network: NetworkId) -> Result<(), WriteError> {
+        self.deliveries.take_if(|log| log.network() == network);
         if network == NetworkId::CLUSTER || self.store.our_log(network).is_none() {
             return Err(WriteError::NotAttached(network));
         }

@@ -531,6 +531,16 @@ impl Node {
         renewed
     }
 
+    /// See [`NetDb::set_direct_up_to`].
+    pub fn set_direct_up_to(&mut self, members: usize) {
+        self.netdb.set_direct_up_to(members);
+    }
+
+    /// See [`NetDb::record_deliveries`].
+    pub fn record_deliveries(&mut self, network: NetworkId, table: TableName) {
+        self.netdb.record_deliveries(network, table);
+    }
+
     /// Sets whether another voter leads, and therefore sends the cluster log to all nodes.
     pub fn set_follower(&mut self, is_follower: bool) {
         self.netdb.set_follower(is_follower);

@@ -1,10 +1,13 @@
 //! Passes the changes of the network database through the [stale entries](crate::stale) to the watch history.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{Node, NodeEvent};
 use crate::{
-    model::{NodeId, Now},
+    model::{EndpointId, NetworkId, NodeId, Now, TableName},
     stale::{EarlierEntry, Echo, EchoReply, StaleEntries},
     watch::{EntryScope, WatchFilter},
 };
@@ -29,6 +32,28 @@ impl Node {
         let echoes = self.stale.poll_echoes(now.instant, rtt);
         self.record_changes(now);
         echoes
+    }
+
+    /// Sets the tables of a network's driver if it checks endpoints, so that their entries can become stale; otherwise `None`.
+    pub fn set_checked_tables(
+        &mut self,
+        now: Now,
+        network: NetworkId,
+        tables: Option<BTreeSet<TableName>>,
+    ) {
+        self.stale.set_checked_tables(network, tables);
+        self.record_changes(now);
+    }
+
+    /// Handles the result of a driver's check of [`StaleEntries::endpoints_to_check`]: for each endpoint, whether it has answered.
+    pub fn handle_endpoint_check(
+        &mut self,
+        now: Now,
+        network: NetworkId,
+        results: &BTreeMap<EndpointId, bool>,
+    ) {
+        self.stale.handle_check(network, results);
+        self.record_changes(now);
     }
 
     /// Returns the stale entries for queries.

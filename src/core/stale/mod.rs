@@ -10,11 +10,14 @@
 //! | one endpoint is silent | its container has ended | its names are hidden until it answers |
 //! | none is answered | the host has failed | all entries are released |
 //!
+//! In the networks of other drivers, the driver checks the endpoints instead, if it can (`checked`).
+//!
 //! Only readers of [`EntryScope::WithStale`](crate::watch::EntryScope) see stale entries.
 //!
 //! **Invariant:** a visible entry has priority. It replaces the stale entry with its key, and a stale endpoint with one of its
 //! addresses.
 
+mod checked;
 mod echoes;
 mod groups;
 #[cfg(test)]
@@ -25,12 +28,17 @@ use std::{
     time::Duration,
 };
 
+pub use self::checked::{CHECK_INTERVAL, CheckedTables};
 use self::{
+    checked::CheckedEntries,
     echoes::MemberEchoes,
     groups::{EntryGroups, GroupKey, change_of, read_peer},
 };
 use crate::{
-    model::{Instant, Mac, NetworkId, NodeId, PeerRecord, TableEntry, TableName},
+    model::{
+        EndpointId, EndpointRecord, Instant, Mac, NetworkId, NodeId, PeerRecord, TableEntry,
+        TableName,
+    },
     netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
     tables::{
         ENDPOINTS, NETWORKS, NODES, OVERLAY_PEERS, SERVICES, UNDERLAYS, WIREGUARD,
@@ -100,6 +108,7 @@ pub struct StaleEntries {
     locals: BTreeMap<NetworkId, BTreeMap<Mac, PeerRecord>>,
     members: BTreeMap<NodeId, StaleMember>,
     groups: EntryGroups,
+    checked: CheckedEntries,
     /// Selects the sender of an echo while no sender is known to work.
     turn: usize,
 }
@@ -124,6 +133,7 @@ impl StaleEntries {
             locals: BTreeMap::new(),
             members: BTreeMap::new(),
             groups: EntryGroups::new(own),
+            checked: CheckedEntries::new(own),
             turn: 0,
         }
     }
@@ -140,7 +150,28 @@ impl StaleEntries {
         visible: Vec<EntryView>,
     ) {
         self.limit = limit;
+        // The previous run has kept entries in other tables only for drivers that check endpoints.
+        let mut of_drivers = CheckedTables::new();
+        for (network, _, entry) in &earlier {
+            if *network != NetworkId::CLUSTER && !is_kept(*network, &entry.table) {
+                of_drivers
+                    .entry(*network)
+                    .or_default()
+                    .insert(entry.table.clone());
+            }
+        }
+        for (network, tables) in of_drivers {
+            self.checked.set_tables(network, Some(tables));
+        }
         for (network, owner, entry) in earlier.into_iter().filter(|_| !limit.is_zero()) {
+            if owner != self.own && self.checked.keeps(network, &entry.table) {
+                self.checked
+                    .insert(network, owner, entry, now + AFTER_RESTART, now + limit);
+                continue;
+            }
+            if !is_kept(network, &entry.table) {
+                continue;
+            }
             let member = self.members.entry(owner);
             member.or_insert_with(|| StaleMember::new(MemberEchoes::paused(), now + limit));
             self.insert(network, owner, entry);
@@ -171,10 +202,30 @@ impl StaleEntries {
         if change.value.is_some() && (is_ready || owner == NodeId::CLUSTER) {
             self.handle_return(now, owner);
         }
+        let is_hidden = change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown);
+        self.checked.replace(change);
+        if is_hidden
+            && self.checked.keeps(network, &change.table)
+            && let Some(value) = change.previous.clone()
+        {
+            let entry = TableEntry {
+                table: change.table.clone(),
+                key: change.key.clone(),
+                value,
+            };
+            self.checked.insert(
+                network,
+                owner,
+                entry,
+                now + CHECK_INTERVAL,
+                now + self.limit,
+            );
+            return true;
+        }
         if !is_kept(network, &change.table) {
             return false;
         }
-        if change.kind != EntryChangeKind::Deleted(RemovalReason::OwnerDown) {
+        if !is_hidden {
             self.groups.replace(change);
             self.forget_removed();
             return false;
@@ -199,6 +250,50 @@ impl StaleEntries {
 
     /// Releases all entries of a member, for example because it has left or was removed.
     pub(crate) fn release(&mut self, node: NodeId) {
+        self.checked.release(node);
+        self.release_echoed(node);
+    }
+
+    /// Sets the tables of a network's driver if it checks endpoints; otherwise `None`.
+    pub(crate) fn set_checked_tables(
+        &mut self,
+        network: NetworkId,
+        tables: Option<BTreeSet<TableName>>,
+    ) {
+        self.checked.set_tables(network, tables);
+    }
+
+    /// Returns the tables of the drivers that check endpoints.
+    pub fn checked_tables(&self) -> &CheckedTables {
+        self.checked.tables()
+    }
+
+    /// Returns a number that changes with [`Self::checked_tables`].
+    pub fn checked_tables_version(&self) -> u64 {
+        self.checked.tables_version()
+    }
+
+    /// Returns whether a driver has stale endpoints to check.
+    pub fn needs_checks(&self) -> bool {
+        self.checked.poll_timeout().is_some()
+    }
+
+    /// Returns the stale endpoints that the driver of a network checks, with their owners.
+    pub fn endpoints_to_check(&self, network: NetworkId) -> Vec<(NodeId, EndpointRecord)> {
+        self.checked.endpoints(network)
+    }
+
+    /// Handles the result of a driver's check: for each endpoint, whether it has answered.
+    pub(crate) fn handle_check(
+        &mut self,
+        network: NetworkId,
+        results: &BTreeMap<EndpointId, bool>,
+    ) {
+        self.checked.handle_check(network, results);
+    }
+
+    /// Releases the entries of a member that depend on echoes.
+    fn release_echoed(&mut self, node: NodeId) {
         for key in (self.members.remove(&node).into_iter()).flat_map(|member| member.groups) {
             self.groups.release_group(&key);
         }
@@ -223,7 +318,7 @@ impl StaleEntries {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let members = self.members.values();
         let due = members.flat_map(|member| [member.echoes.poll_timeout(), Some(member.expires)]);
-        due.flatten().min()
+        due.chain([self.checked.poll_timeout()]).flatten().min()
     }
 
     /// Evaluates the replies since the last call, and returns the echoes that are due.
@@ -234,6 +329,7 @@ impl StaleEntries {
         now: Instant,
         rtt: impl Fn(NodeId) -> Duration,
     ) -> Vec<Echo> {
+        self.checked.handle_timeout(now);
         let mut echoes = Vec::new();
         for node in self.members.keys().copied().collect::<Vec<_>>() {
             let Some(member) = self.members.get_mut(&node) else {
@@ -242,7 +338,7 @@ impl StaleEntries {
             let round = member.echoes.poll_round(now, rtt(node));
             let is_needed = !member.has_returned || !member.groups.is_empty();
             let Some(round) = round.filter(|_| is_needed && now < member.expires) else {
-                self.release(node);
+                self.release_echoed(node);
                 continue;
             };
             for key in &round.silent {
@@ -255,12 +351,14 @@ impl StaleEntries {
 
     /// Returns the next change of the stale entries. An entry that becomes stale or visible has none.
     pub(crate) fn poll_change(&mut self) -> Option<EntryChange> {
-        self.groups.poll_change()
+        self.groups
+            .poll_change()
+            .or_else(|| self.checked.poll_change())
     }
 
     /// Returns the stale entries that match a filter.
     pub fn list<'a>(&'a self, filter: &'a WatchFilter) -> impl Iterator<Item = EntryView> + 'a {
-        self.groups.list(filter)
+        self.groups.list(filter).chain(self.checked.list(filter))
     }
 
     /// Returns the other members that have stale entries and have not returned.
@@ -273,7 +371,14 @@ impl StaleEntries {
             endpoints: member.echoes.answering(),
             remaining: member.expires.saturating_duration_since(now),
         });
-        away.collect()
+        let mut all = BTreeMap::<NodeId, AwayMember>::new();
+        for member in away.chain(self.checked.away(now)) {
+            let sum = all
+                .entry(member.node)
+                .and_modify(|sum| sum.endpoints += member.endpoints);
+            sum.or_insert(member);
+        }
+        all.into_values().collect()
     }
 
     /// Returns whether the next run of this node needs its entries: it keeps stale entries, and has had an endpoint.
@@ -305,6 +410,7 @@ impl StaleEntries {
         if owner == self.own {
             return self.release(owner);
         }
+        self.checked.handle_return(now, owner);
         if let Some(member) = self.members.get_mut(&owner).filter(|it| !it.has_returned) {
             (member.expires, member.has_returned) = (now + RETURN_MAX, true);
             member.echoes.continue_at(now + AFTER_RETURN);

@@ -131,6 +131,46 @@ fn entries_of_an_earlier_run_are_checked_once_the_networks_are_known() {
     assert_eq!((node.counts(), node.stale.poll_timeout()), ((0, 0), None));
 }
 
+#[test]
+fn entries_of_a_driver_stay_while_it_confirms_an_endpoint() {
+    let mut node = TestNode::with_checked_member(2);
+
+    node.check(30, |endpoint| endpoint == 1);
+    assert_eq!(node.checked_counts(), (1, 2));
+    node.check(1, |_| true);
+    assert_eq!(node.checked_counts(), (2, 2));
+    node.check(5, |_| false);
+
+    assert_eq!(node.checked_counts(), (0, 0));
+    assert_eq!(node.stale.poll_timeout(), None);
+}
+
+#[test]
+fn driver_that_is_down_keeps_its_entries_but_not_the_names() {
+    let mut node = TestNode::with_checked_member(2);
+
+    node.run(30_000, |_| false);
+    assert_eq!(node.checked_counts(), (0, 2));
+    node.check(1, |_| true);
+
+    assert_eq!(node.checked_counts(), (2, 2));
+}
+
+#[test]
+fn entries_of_a_driver_end_at_the_limit_and_with_its_capability() {
+    let mut expires = TestNode::with_checked_member(1);
+    let mut replaced = TestNode::with_checked_member(1);
+
+    expires.now += HOUR;
+    expires.check(1, |_| true);
+    replaced.stale.set_checked_tables(APP, None);
+
+    assert_eq!(
+        [expires, replaced].map(|node| node.checked_counts()),
+        [(0, 0); 2]
+    );
+}
+
 struct TestNode {
     stale: StaleEntries,
     now: Instant,
@@ -166,6 +206,45 @@ impl TestNode {
             }
             self.now += Duration::from_millis(1);
         }
+    }
+
+    /// Returns a node with a driver that checks endpoints.
+    fn with_checked_member(endpoints: u8) -> Self {
+        let mut node = Self::new(HOUR, Vec::new());
+        let ports = TableName::new("ports").unwrap();
+        node.stale
+            .set_checked_tables(APP, Some([ports.clone()].into()));
+        for endpoint in 1..=endpoints {
+            let [TableEntry { table, key, value }, _] = entries(endpoint, endpoint);
+            for table in [table, ports.clone()] {
+                let change = change_of(
+                    &(APP, key.clone()),
+                    OTHER,
+                    OWN,
+                    &(table, value.clone()),
+                    false,
+                );
+                node.stale.handle_change(node.now, &change);
+            }
+        }
+        node
+    }
+
+    /// Executes rounds of checks of the first two endpoints.
+    fn check(&mut self, rounds: u32, is_alive: impl Fn(u8) -> bool) {
+        for _ in 0..rounds {
+            let results = [1, 2].map(|number| (EndpointId(number.into()), is_alive(number)));
+            self.stale.handle_check(APP, &results.into());
+            self.now += CHECK_INTERVAL;
+            self.stale.poll_echoes(self.now, |_| Duration::ZERO);
+        }
+    }
+
+    /// Returns the number of stale endpoints with names, and with an entry of the driver.
+    fn checked_counts(&self) -> (usize, usize) {
+        let all = self.stale.list(&WatchFilter::default()).count();
+        let (named, _) = self.counts();
+        (named, all - named)
     }
 
     /// Returns the number of stale endpoints with names, and with routes.

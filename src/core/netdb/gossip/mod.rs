@@ -27,17 +27,12 @@ use super::{
     NetDbConfig, PUSHES_MAX, PushScheme, RANDOM_MAX,
     logs::{LogStore, NewEntry, Ring},
     message::{LogId, ProgressReport},
+    settings::DIRECT_UP_TO,
 };
 use crate::model::{Instant, Mutation, NodeId};
 
 /// This many consecutive entries of a log are pushed to the same random nodes: they fill a few datagrams.
 const ENTRIES_PER_SELECTION: u64 = 32;
-/// In a network of at most this many members, the owner pushes to all of them: one hop, and about one copy for each.
-/// A node that receives the log entry from another node forwards it; with packet loss, every node forwards it.
-///
-/// In a larger network the nodes forward log entries to each other, because each datagram costs the owner some
-/// microseconds.
-const OWNER_PUSHES_TO: usize = 256;
 /// In a ring of more nodes than this, a log entry that its owner has pushed to all is announced later, and only to the two
 /// neighbours. Each announcement costs as much as a push, and the owner needs some time to reach all nodes.
 const LARGE_RING: usize = 64;
@@ -54,6 +49,7 @@ const BURST: usize = 16;
 pub(crate) struct Gossip {
     me: NodeId,
     config: Arc<NetDbConfig>,
+    direct_up_to: usize,
     rng: StdRng,
     queues: SendQueues,
     /// Random numbers that select the push targets for one block of log entries.
@@ -76,6 +72,7 @@ impl Gossip {
         Self {
             me,
             config,
+            direct_up_to: DIRECT_UP_TO,
             rng: StdRng::seed_from_u64(seed),
             queues: SendQueues::new(me),
             picks: (None, [0; RANDOM_MAX]),
@@ -99,6 +96,14 @@ impl Gossip {
     #[cfg(test)]
     pub(crate) fn is_reannouncing(&self) -> bool {
         self.recent_writes.is_some()
+    }
+
+    pub(crate) fn direct_up_to(&self) -> usize {
+        self.direct_up_to
+    }
+
+    pub(crate) fn set_direct_up_to(&mut self, members: usize) {
+        self.direct_up_to = members;
     }
 
     pub(crate) fn rng(&mut self) -> &mut StdRng {
@@ -176,7 +181,7 @@ impl Gossip {
         let is_ours = from.is_none();
         let is_from_writer = from == Some(log.owner) || log.owner == NodeId::CLUSTER;
         let is_expected = self.is_overloaded() || (is_from_writer && !self.is_lossy());
-        let goes_to_all = ring.len() <= OWNER_PUSHES_TO && (is_ours || is_expected);
+        let goes_to_all = ring.len() <= self.direct_up_to && (is_ours || is_expected);
         let mut pushed = [None; PUSHES_MAX];
         if !goes_to_all {
             pushed = self.push_to_ring(ring, log, seq, is_due);

@@ -61,7 +61,7 @@ impl Gaps {
         }
     }
 
-    /// Sends the pulls whose delay has passed.
+    /// Sends the pulls whose delay has passed. `on_pull` gets the receiver, the log and the last requested number of each.
     pub(crate) fn send_due_pulls(
         &mut self,
         SyncContext {
@@ -72,6 +72,7 @@ impl Gaps {
         sync: &mut AntiEntropy,
         config: &NetDbConfig,
         now: Instant,
+        mut on_pull: impl FnMut(NodeId, LogId, u64),
     ) {
         let due = self.logs.iter().filter(|(_, gap)| gap.at <= now);
         let due: Vec<LogId> = due.map(|(log, _)| *log).collect();
@@ -119,6 +120,7 @@ impl Gaps {
                 for from in asked {
                     let pull = QueuedMessage::Pull(log, missing.clone());
                     gossip.queues().send_control(from, pull);
+                    on_pull(from, log, up_to);
                 }
             }
         }
