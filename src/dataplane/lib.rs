@@ -5,6 +5,8 @@
 
 use weft_core as core;
 
+#[doc(hidden)]
+pub mod defects;
 mod features;
 mod linux;
 mod memory;

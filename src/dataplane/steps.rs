@@ -160,7 +160,10 @@ fn remove_entries(actual: &DataplaneState, desired: &DataplaneState, steps: &mut
     }
     for &(vni, mac) in actual.fdb.keys() {
         let wanted = desired.fdb.contains_key(&(vni, mac));
-        if !wanted && is_tunnel_kept(vni, actual, desired) {
+        if !wanted
+            && is_tunnel_kept(vni, actual, desired)
+            && !crate::defects::is_active("keep-forwarding-entries")
+        {
             steps.push(Step::RemoveFdb { vni, mac });
         }
     }

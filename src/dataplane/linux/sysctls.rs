@@ -24,5 +24,9 @@ fn path(name: &str) -> String {
 }
 
 fn with_path(name: &str, error: &io::Error) -> io::Error {
-    io::Error::other(format!("{}: {error}", path(name)))
+    let text = format!("{}: {error}", path(name));
+    if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
+        return io::Error::new(error.kind(), text);
+    }
+    io::Error::other(text)
 }

@@ -29,6 +29,8 @@ const INTERFACE: &str = "eth0";
 pub struct VirtualHost {
     path: PathBuf,
     file: File,
+    /// Its port of the bridge, if it has one.
+    port: Option<String>,
 }
 
 impl VirtualHost {
@@ -36,7 +38,11 @@ impl VirtualHost {
     pub async fn create(path: PathBuf) -> Result<Self, DataplaneError> {
         let file = namespace::create(&path).await;
         let file = file.map_err(refused("create a network namespace"))?;
-        let host = Self { path, file };
+        let host = Self {
+            path,
+            file,
+            port: None,
+        };
         set_up(&host.netlink().await?, "lo", None).await?;
         Ok(host)
     }
@@ -44,7 +50,11 @@ impl VirtualHost {
     /// Opens an existing namespace, such as that of a container.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         let file = File::open(&path)?;
-        Ok(Self { path, file })
+        Ok(Self {
+            path,
+            file,
+            port: None,
+        })
     }
 
     /// Creates a host for each address, in a directory, and connects them by a bridge. Fails if the kernel does not support
@@ -72,13 +82,30 @@ impl VirtualHost {
         let bridge = find(&switch, BRIDGE).await?;
         let mut hosts = Vec::new();
         for (number, address) in (1..).zip(addresses) {
-            let host = Self::create(directory.join(format!("host{number}"))).await?;
-            host.connect(&switch, bridge, &format!("port{number}"))
-                .await?;
+            let mut host = Self::create(directory.join(format!("host{number}"))).await?;
+            let port = format!("port{number}");
+            host.connect(&switch, bridge, &port).await?;
+            host.port = Some(port);
             set_up(&host.netlink().await?, INTERFACE, Some(*address)).await?;
             hosts.push(host);
         }
         Ok(hosts)
+    }
+
+    /// Disconnects a host of [`Self::create_connected`] as if its cable were pulled, or connects it again.
+    pub async fn set_connected(&self, is_connected: bool) -> Result<(), DataplaneError> {
+        let switch = Self::open(self.path.with_file_name(BRIDGE));
+        let switch = switch
+            .map_err(refused("open the namespace of the bridge"))?
+            .netlink()
+            .await?;
+        let port = LinkUnspec::new_with_index(
+            find(&switch, self.port.as_deref().unwrap_or_default()).await?,
+        );
+        let port = if is_connected { port.up() } else { port.down() };
+        link::set(&switch, port.build())
+            .await
+            .map_err(refused("change a port of the bridge"))
     }
 
     /// Returns where the namespace is mounted.

@@ -18,12 +18,13 @@ const NFQNL_MSG_VERDICT: u8 = 1;
 const NFQNL_MSG_CONFIG: u8 = 2;
 const NFQA_PACKET_HDR: u16 = 1;
 const NFQA_VERDICT_HDR: u16 = 2;
+const NFQA_PAYLOAD: u16 = 10;
 const NFQA_CFG_CMD: u16 = 1;
 const NFQA_CFG_PARAMS: u16 = 2;
 const NFQA_CFG_QUEUE_MAXLEN: u16 = 3;
-/// `NFQNL_CFG_CMD_BIND`, and `NFQNL_COPY_META` without any bytes of the packet.
+/// `NFQNL_CFG_CMD_BIND`, and `NFQNL_COPY_PACKET` with the first four bytes of the packet, which end with its length.
 const BIND: [u8; 4] = [1, 0, 0, 0];
-const COPY_META: [u8; 5] = [0, 0, 0, 0, 1];
+const COPY_LENGTH: [u8; 5] = [0, 0, 0, 4, 2];
 
 /// Limit of packets in the queue. The kernel drops further ones.
 const PACKETS_MAX: u32 = 16_384;
@@ -46,26 +47,39 @@ impl PacketQueue {
         let queue = Self { socket, number };
         let config = Attributes::default()
             .bytes(NFQA_CFG_CMD, &BIND)
-            .bytes(NFQA_CFG_PARAMS, &COPY_META)
+            .bytes(NFQA_CFG_PARAMS, &COPY_LENGTH)
             .number(NFQA_CFG_QUEUE_MAXLEN, PACKETS_MAX);
         let request = queue.request(NFQNL_MSG_CONFIG, libc::NLM_F_ACK, &config);
         netlink::exchange(&queue.socket, &request).await?;
         Ok(queue)
     }
 
-    /// Waits for packets, and returns their ids.
-    pub(in crate::linux) async fn receive(&self) -> io::Result<Vec<u32>> {
+    /// Waits for packets, and returns the id and the length of each. They must be of IPv4.
+    pub(in crate::linux) async fn receive(&self) -> io::Result<Vec<(u32, usize)>> {
         let (bytes, _kernel) = self.socket.recv_from_full().await?;
-        let ids = netlink::messages(&bytes).filter_map(|message| {
+        let packets = netlink::messages(&bytes).filter_map(|message| {
             let header = netlink::attribute(message.attributes(), NFQA_PACKET_HDR)?;
-            Some(u32::from_be_bytes(*header.first_chunk()?))
+            let start = netlink::attribute(message.attributes(), NFQA_PAYLOAD);
+            let length = start
+                .and_then(<[u8]>::last_chunk)
+                .map_or(0, |length| u16::from_be_bytes(*length));
+            Some((u32::from_be_bytes(*header.first_chunk()?), length.into()))
         });
-        Ok(ids.collect())
+        Ok(packets.collect())
     }
 
     /// Lets a packet continue.
     pub(in crate::linux) async fn accept(&self, id: u32) -> io::Result<()> {
-        let header = [libc::NF_ACCEPT.to_be_bytes(), id.to_be_bytes()].concat();
+        self.decide(id, libc::NF_ACCEPT).await
+    }
+
+    /// Drops a packet.
+    pub(in crate::linux) async fn discard(&self, id: u32) -> io::Result<()> {
+        self.decide(id, libc::NF_DROP).await
+    }
+
+    async fn decide(&self, id: u32, verdict: i32) -> io::Result<()> {
+        let header = [verdict.to_be_bytes(), id.to_be_bytes()].concat();
         let verdict = Attributes::default().bytes(NFQA_VERDICT_HDR, &header);
         let request = self.request(NFQNL_MSG_VERDICT, 0, &verdict);
         self.socket
