@@ -13,6 +13,9 @@ use crate::core::{
     model::{NetworkId, NetworkRecord},
 };
 
+/// Why an option that an allocator may have used is fixed.
+pub(super) const ALLOCATED: &str = "this option cannot change, because the resources of the network are allocated: create another network";
+
 /// Resources that the cluster's allocator (`core::allocator`) assigns to a network together with its id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Allocation {
@@ -64,8 +67,7 @@ pub trait NetworkAllocator: Send + Sync {
             let requests_vnis = [VXLANID_LIST, VXLANID_LIST_DOCKER].contains(&name);
             self.is_asked() || (requests_vnis && self.needs().vxlan)
         };
-        let reason = "this option cannot change, because the resources of the network are allocated: create another network";
-        reject_change(network, options, is_fixed, reason)
+        reject_change(network, options, is_fixed, ALLOCATED)
     }
 
     /// Called for each existing network after a change of the leader or a restart of the allocator.

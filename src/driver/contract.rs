@@ -4,7 +4,7 @@
 //! exist, join or leave again. A restarted node repeats all its calls.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
@@ -323,12 +323,11 @@ pub trait Driver: Send + Sync {
         network: &'a NetworkRecord,
         options: &'a BTreeMap<String, String>,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
-        let reason = "this driver cannot change the options of a network: create another network";
         Box::pin(future::ready(reject_change(
             network,
             options,
             |_| true,
-            reason,
+            NO_UPDATES,
         )))
     }
 
@@ -339,12 +338,7 @@ pub trait Driver: Send + Sync {
         &'a self,
         network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(future::ready(Err(DriverError::Refused {
-            driver: crate::core::model::driver_name::text(&network.driver).into_owned(),
-            reason:
-                "it cannot change the options of a network: upgrade it, or create another network"
-                    .to_owned(),
-        })))
+        Box::pin(future::ready(Err(cannot_update(network))))
     }
 
     /// Deletes a network with all its endpoints.
@@ -458,7 +452,7 @@ pub trait Driver: Send + Sync {
     ) -> BoxFuture<'a, Result<(), DriverError>>;
 
     /// Returns the [tables](crate::core::tables) of the cluster scope whose entries the driver wants to receive, with or without
-    /// networks. Called once at the start of the node, for the drivers that are registered then.
+    /// networks. Called once at the start of the node. A plugin receives them only while it has a network.
     ///
     /// The entries of other nodes and of the leader arrive like those of a network, with the id [`NetworkId::CLUSTER`]: in
     /// [`Self::event_batch`], followed by [`Self::initial_sync_done`].
@@ -534,6 +528,22 @@ pub trait Driver: Send + Sync {
         EntryScope::Visible
     }
 
+    /// Returns whether the driver implements [`Self::check_endpoints`]. The entries of its tables then become
+    /// [stale](crate::core::stale) when their node is down, and its [`Self::entry_scope`] should include them.
+    fn checks_endpoints(&self) -> bool {
+        false
+    }
+
+    /// Returns which of the stale endpoints of a network still answer. Each comes with its node. Called about once a second, while
+    /// there are any.
+    fn check_endpoints<'a>(
+        &'a self,
+        _network: NetworkId,
+        _endpoints: &'a [(NodeId, EndpointRecord)],
+    ) -> BoxFuture<'a, Result<BTreeSet<EndpointId>, DriverError>> {
+        Box::pin(future::ready(Ok(BTreeSet::new())))
+    }
+
     /// Returns whether the driver keeps its state across a restart of this daemon.
     #[expect(deprecated, reason = "a driver may implement the former name")]
     fn outlives_daemon(&self) -> bool {
@@ -605,6 +615,19 @@ pub trait Driver: Send + Sync {
     #[deprecated(note = "renamed to `session`")]
     fn life(&self) -> CancellationToken {
         CancellationToken::new()
+    }
+}
+
+/// Why a driver rejects each change of options.
+pub(super) const NO_UPDATES: &str =
+    "this driver cannot change the options of a network: create another network";
+
+/// Returns the error of such a driver, if that of another node has accepted a change.
+pub(super) fn cannot_update(network: &NetworkRecord) -> DriverError {
+    DriverError::Refused {
+        driver: crate::core::model::driver_name::text(&network.driver).into_owned(),
+        reason: "it cannot change the options of a network: upgrade it, or create another network"
+            .to_owned(),
     }
 }
 

@@ -56,3 +56,5 @@ pub type Kind = RegistryKind;
 /// Former name of [`ReconcileCause`].
 #[deprecated(note = "renamed to `ReconcileCause`")]
 pub type Why = ReconcileCause;
+#[doc(hidden)]
+pub use remote::means_already_exists;

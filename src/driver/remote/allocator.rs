@@ -17,6 +17,8 @@ use super::{
 };
 use crate::{
     Allocation, DriverError, NetworkAllocator, Options,
+    allocator::ALLOCATED,
+    contract::reject_change,
     core::model::{NetworkId, NetworkRecord},
     former_names::former_names,
     plugin::CallError,
@@ -32,6 +34,8 @@ const OPTION_PREFIX: &str = "weft.";
 /// An allocator in another process. Each instance is used until the process ends or restarts.
 pub(super) struct RemoteAllocator {
     link: Arc<PluginSession>,
+    /// Whether the plugin decides itself which options can change.
+    updates_networks: bool,
     /// The response for each network, or `None` for a restored network.
     done: Mutex<BTreeMap<NetworkId, Option<Options>>>,
     /// Serialises the calls, so that a network cannot be freed while it is being allocated.
@@ -39,9 +43,10 @@ pub(super) struct RemoteAllocator {
 }
 
 impl RemoteAllocator {
-    pub(super) fn new(link: Arc<PluginSession>) -> Self {
+    pub(super) fn new(link: Arc<PluginSession>, updates_networks: bool) -> Self {
         Self {
             link,
+            updates_networks,
             done: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
         }
@@ -165,6 +170,10 @@ impl NetworkAllocator for RemoteAllocator {
 
     fn is_asked(&self) -> bool {
         true
+    }
+
+    fn check_update(&self, network: &NetworkRecord, options: &Options) -> Result<(), DriverError> {
+        reject_change(network, options, |_| !self.updates_networks, ALLOCATED)
     }
 
     fn allocate<'a>(

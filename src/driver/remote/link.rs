@@ -289,7 +289,7 @@ impl PluginSession {
 
 /// Returns whether an error message reports that the object already exists. libnetwork has no error code for this, only
 /// such texts.
-pub(super) fn means_already_exists(message: &str) -> bool {
+pub fn means_already_exists(message: &str) -> bool {
     let message = message.to_lowercase();
     let words = ["already exist", "already joined", "already allocated"];
     words.iter().any(|words| message.contains(words))

@@ -138,6 +138,24 @@ impl CreateNetwork {
     }
 }
 
+/// The request of `CheckUpdate` and `UpdateNetwork`, with all options after the change.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct UpdateNetwork<'a> {
+    #[serde(flatten)]
+    network: NetworkCall,
+    options: BTreeMap<&'static str, &'a BTreeMap<String, String>>,
+}
+
+impl<'a> UpdateNetwork<'a> {
+    pub(super) fn of(network: NetworkId, options: &'a BTreeMap<String, String>) -> Self {
+        Self {
+            network: NetworkCall::of(network),
+            options: BTreeMap::from([(GENERIC, options)]),
+        }
+    }
+}
+
 /// Asks whether a network with these options needs gateway addresses.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -207,6 +225,20 @@ pub(super) struct Interface {
 }
 
 impl Interface {
+    pub(super) fn of(endpoint: &EndpointRecord) -> Self {
+        let mut interface = Self {
+            mac_address: endpoint.mac.to_string(),
+            ..Self::default()
+        };
+        for address in endpoint.addresses() {
+            match address.0.addr() {
+                IpAddr::V4(_) => interface.address = address.to_string(),
+                IpAddr::V6(_) => interface.address_ipv6 = address.to_string(),
+            }
+        }
+        interface
+    }
+
     /// Returns the addresses that a plugin assigns to an endpoint. It must not change existing ones.
     pub(super) fn assigned_addresses(
         &self,
@@ -249,19 +281,9 @@ pub(super) struct CreateEndpoint {
 
 impl CreateEndpoint {
     pub(super) fn of(endpoint: &EndpointRecord) -> Self {
-        let mut interface = Interface {
-            mac_address: endpoint.mac.to_string(),
-            ..Interface::default()
-        };
-        for address in endpoint.addresses() {
-            match address.0.addr() {
-                IpAddr::V4(_) => interface.address = address.to_string(),
-                IpAddr::V6(_) => interface.address_ipv6 = address.to_string(),
-            }
-        }
         Self {
             ids: EndpointCall::of(endpoint.network, endpoint.id),
-            interface,
+            interface: Interface::of(endpoint),
             options: BTreeMap::new(),
         }
     }
@@ -352,6 +374,13 @@ pub(super) struct CapabilitiesReply {
     /// Whether the plugin supports `GwAllocCheck`. Older ones do not.
     #[serde(default)]
     pub(super) gw_alloc_checker: bool,
+    /// The optional parts of the table-driver protocol.
+    #[serde(default)]
+    pub(super) stale_entries: bool,
+    #[serde(default)]
+    pub(super) update_network: bool,
+    #[serde(default)]
+    pub(super) cluster_tables: Vec<String>,
 }
 
 #[derive(Deserialize)]

@@ -9,6 +9,7 @@
 //! its state. The registry then creates a new instance.
 
 mod allocator;
+mod cluster_tables;
 mod health;
 mod ipam;
 mod link;
@@ -16,8 +17,10 @@ mod message;
 mod nodes;
 mod plugins;
 mod sandbox;
+mod stale;
 mod steps;
 mod tables;
+mod update;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,11 +34,12 @@ use tokio_util::sync::CancellationToken;
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 pub use ipam::RemoteIpam;
+pub use link::means_already_exists;
 pub use plugins::Plugins;
 
 use self::{
     allocator::RemoteAllocator,
-    link::{PluginSession, means_already_exists},
+    link::PluginSession,
     message::{CapabilitiesReply, DecodeReply, EndpointCall, EventReply, NetworkCall},
     tables::Interests,
 };
@@ -45,9 +49,10 @@ use super::{
 };
 use crate::{
     core::model::{
-        EndpointId, EndpointRecord, Key, Name, NetworkId, NetworkRecord, Prefix, TableEntry,
-        TableName, Value,
+        EndpointId, EndpointRecord, Key, Name, NetworkId, NetworkRecord, NodeId, Prefix,
+        TableEntry, TableName, Value,
     },
+    core::watch::EntryScope,
     dataplane::{Dataplane, Memory},
     former_names::former_names,
     plugin::{CallError, Client},
@@ -65,6 +70,9 @@ struct CreatedObjects {
     joined: BTreeMap<EndpointId, Joined>,
     /// The joined endpoints with external connectivity.
     outside: BTreeSet<EndpointId>,
+    /// The networks and joins that are requested again, because options have changed.
+    updated_networks: BTreeSet<NetworkId>,
+    updated_joins: BTreeSet<EndpointId>,
 }
 
 /// What to do if the plugin reports that the object already exists.
@@ -83,6 +91,10 @@ pub struct Remote {
     has_tables: bool,
     /// Whether the plugin supports `GwAllocCheck`.
     checks_gateways: bool,
+    /// The optional parts of the table-driver protocol.
+    checks_endpoints: bool,
+    updates_networks: bool,
+    cluster_tables: Vec<TableInterest>,
     done: Mutex<CreatedObjects>,
     /// The nodes that were reported to the plugin. Locked during the calls.
     notified: tokio::sync::Mutex<BTreeSet<NodePlace>>,
@@ -112,7 +124,18 @@ impl Remote {
             "" => data_scope,
             other => scope(other)?,
         };
+        let receives_entries = has_tables && connectivity_scope == Scope::Global;
+        let requested = if receives_entries {
+            &response.cluster_tables[..]
+        } else {
+            &[]
+        };
+        let cluster_tables = cluster_tables::read_interests(requested)
+            .map_err(|error| link.protocol_error("GetCapabilities", &error.to_string()))?;
         Ok(Self {
+            checks_endpoints: receives_entries && response.stale_entries,
+            updates_networks: has_tables && response.update_network,
+            cluster_tables,
             capability: Capability {
                 data_scope,
                 connectivity_scope,
@@ -134,7 +157,10 @@ impl Remote {
     /// Returns the driver, and also an allocator if the data scope is global.
     fn found(self) -> SourceLookup {
         let allocator: Option<Arc<dyn NetworkAllocator>> = match self.capability.data_scope {
-            Scope::Global => Some(Arc::new(RemoteAllocator::new(self.link.clone()))),
+            Scope::Global => Some(Arc::new(RemoteAllocator::new(
+                self.link.clone(),
+                self.updates_networks,
+            ))),
             Scope::Local => None,
         };
         SourceLookup {
@@ -192,7 +218,12 @@ impl Remote {
     }
 
     async fn send_batch(&self, batch: EventBatch<'_>) -> Result<Progress, DriverError> {
-        let notice = tables::event_notify_request(&batch);
+        let notice = if batch.network == NetworkId::CLUSTER {
+            let events = &Vec::from_iter(batch.events.iter().map(cluster_tables::as_json));
+            tables::event_notify_request(&EventBatch { events, ..batch })
+        } else {
+            tables::event_notify_request(&batch)
+        };
         let reply: Result<EventReply, _> = self.link.call("EventNotify", &notice).await;
         let progress = reply.and_then(|reply| {
             tables::read_progress(&reply, &batch)
@@ -250,6 +281,21 @@ impl Driver for Remote {
         network: &'a NetworkRecord,
     ) -> BoxFuture<'a, Result<Vec<TableInterest>, DriverError>> {
         Box::pin(self.create_network_now(network))
+    }
+
+    fn check_update<'a>(
+        &'a self,
+        network: &'a NetworkRecord,
+        options: &'a BTreeMap<String, String>,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(self.check_update_now(network, options))
+    }
+
+    fn update_network<'a>(
+        &'a self,
+        network: &'a NetworkRecord,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(self.update_network_now(network))
     }
 
     fn delete_network(&self, network: NetworkId) -> BoxFuture<'_, Result<(), DriverError>> {
@@ -356,6 +402,30 @@ impl Driver for Remote {
 
     fn position(&self, network: NetworkId) -> Option<Position> {
         self.done().networks.get(&network)?.1.position
+    }
+
+    fn cluster_tables(&self) -> Vec<TableInterest> {
+        self.cluster_tables.clone()
+    }
+
+    fn entry_scope(&self) -> EntryScope {
+        if self.checks_endpoints {
+            EntryScope::WithStale
+        } else {
+            EntryScope::Visible
+        }
+    }
+
+    fn checks_endpoints(&self) -> bool {
+        self.checks_endpoints
+    }
+
+    fn check_endpoints<'a>(
+        &'a self,
+        network: NetworkId,
+        endpoints: &'a [(NodeId, EndpointRecord)],
+    ) -> BoxFuture<'a, Result<BTreeSet<EndpointId>, DriverError>> {
+        Box::pin(self.check_endpoints_now(network, endpoints))
     }
 
     fn outlives_daemon(&self) -> bool {

@@ -22,7 +22,8 @@ impl Remote {
         network: &NetworkRecord,
     ) -> Result<Vec<TableInterest>, DriverError> {
         let existing = self.done().networks.get(&network.id).cloned();
-        match existing {
+        let is_updated = self.done().updated_networks.contains(&network.id);
+        match existing.filter(|_| !is_updated) {
             Some((existing, interests)) if existing == *network => return Ok(interests.tables),
             Some(_) => return Err(DriverError::NetworkExists(network.id)),
             None => {}
@@ -53,6 +54,7 @@ impl Remote {
         };
         let done = (network.clone(), interests.clone());
         self.done().networks.insert(network.id, done);
+        self.done().updated_networks.remove(&network.id);
         Ok(interests.tables)
     }
 
@@ -74,6 +76,7 @@ impl Remote {
         }
         let _: EmptyReply = self.link.call("DeleteNetwork", &request).await?;
         self.done().networks.remove(&network);
+        self.done().updated_networks.remove(&network);
         Ok(())
     }
 
@@ -119,7 +122,8 @@ impl Remote {
     }
 
     pub(super) async fn join_now(&self, endpoint: &EndpointRecord) -> Result<Joined, DriverError> {
-        if let Some(joined) = self.done().joined.get(&endpoint.id) {
+        let is_updated = self.done().updated_joins.contains(&endpoint.id);
+        if !is_updated && let Some(joined) = self.done().joined.get(&endpoint.id) {
             return Ok(joined.clone());
         }
         let request = Join::of(endpoint);
@@ -141,6 +145,7 @@ impl Remote {
             }
         };
         self.done().joined.insert(endpoint.id, joined.clone());
+        self.done().updated_joins.remove(&endpoint.id);
         Ok(joined)
     }
 
@@ -195,6 +200,7 @@ impl Remote {
             self.withdraw(network, endpoint).await;
             let _: EmptyReply = self.link.call("Leave", &request).await?;
             self.done().joined.remove(&endpoint);
+            self.done().updated_joins.remove(&endpoint);
         }
         self.links.forget(network, endpoint);
         Ok(())
