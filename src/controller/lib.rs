@@ -60,10 +60,10 @@ use self::{
 #[doc(hidden)]
 pub use self::networks::unused::{DEFINITION_OPTION, EngineContainers, PROJECT_LABEL};
 #[doc(hidden)]
-pub use bench::{BENCH_CAPABILITY, BENCH_MAX};
+pub use bench::{BENCH_CAPABILITY, BENCH_MAX, LEADERLESS_BENCH_CAPABILITY};
 pub use bench::{
-    BENCH_NETWORK, BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries,
-    Benchmarks, SkippedNode,
+    BENCH_NETWORK, BenchDetails, BenchError, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun,
+    BenchSeries, Benchmarks, DetailedBenchRun, SkippedNode,
 };
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use context::faults::Faults;
@@ -87,6 +87,8 @@ pub use members::voters::{
 };
 pub use members::{MemberWatch, MemberWatchEvent, MemberWithHistory, NamedTransition};
 pub use networks::default_pools::PoolInUse;
+#[doc(hidden)]
+pub use networks::update::PLUGIN_UPDATE_CAPABILITY;
 pub use networks::update::{OutdatedNode, UpdateNetwork, UpdatedNetwork};
 pub use networks::usage::{BlockUsage, SubnetUsage};
 #[doc(hidden)]
@@ -258,6 +260,7 @@ impl Controller {
             &networks,
             &endpoints,
             &attachments,
+            &tables,
         );
         let trust = Arc::new(TrustServices::new(&parts, &context));
         let restores = Restores::new(

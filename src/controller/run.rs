@@ -70,6 +70,7 @@ impl Controller {
             self.services.hosts.ports.clone().run().boxed(),
             self.services.clone().follow_labels().boxed(),
             self.bench.clone().supervise_networks().boxed(),
+            self.bench.clone().supervise_leaderless().boxed(),
         ];
         tasks.extend(background);
         let outcome = tokio::select! {

@@ -29,6 +29,8 @@ pub struct NetworkTables {
     removals: Arc<PendingRemovals>,
     /// The tables of interest of each network's driver. Users cannot write them.
     driver_tables: watch::Sender<BTreeMap<NetworkId, Vec<TableName>>>,
+    /// The name and the id of a network without a record, which users can read.
+    unlisted: watch::Sender<Option<(&'static str, NetworkId)>>,
 }
 
 impl NetworkTables {
@@ -45,6 +47,7 @@ impl NetworkTables {
             locks: locks.clone(),
             removals: removals.clone(),
             driver_tables: watch::Sender::default(),
+            unlisted: watch::Sender::default(),
         }
     }
 
@@ -59,11 +62,16 @@ impl NetworkTables {
             .send_modify(|all| drop(all.remove(&network)));
     }
 
+    /// Lets users read the tables of a network that has no record, by a name.
+    pub(super) fn set_unlisted_network(&self, network: Option<(&'static str, NetworkId)>) {
+        self.unlisted.send_replace(network);
+    }
+
     /// Lists the tables of a network that have entries.
     pub async fn list(&self, network: &str) -> Result<Vec<TableSummary>, ControllerError> {
-        let network = self.context.network(network).await?;
+        let network = self.readable_network(network).await?;
         let mut tables: BTreeMap<TableName, u64> = BTreeMap::new();
-        for entry in self.handle.list(network.id, None).await? {
+        for entry in self.handle.list(network, None).await? {
             *tables.entry(entry.table).or_default() += 1;
         }
         let views = tables
@@ -78,8 +86,8 @@ impl NetworkTables {
         network: &str,
         table: TableName,
     ) -> Result<Vec<EntryView>, ControllerError> {
-        let network = self.context.network(network).await?;
-        Ok(self.handle.list(network.id, Some(table)).await?)
+        let network = self.readable_network(network).await?;
+        Ok(self.handle.list(network, Some(table)).await?)
     }
 
     /// Returns one entry.
@@ -89,8 +97,8 @@ impl NetworkTables {
         table: TableName,
         key: Key,
     ) -> Result<EntryView, ControllerError> {
-        let network = self.context.network(network).await?;
-        let found = self.handle.get(network.id, table, key).await?;
+        let network = self.readable_network(network).await?;
+        let found = self.handle.get(network, table, key).await?;
         found.ok_or(ControllerError::NoSuchEntry)
     }
 
@@ -131,13 +139,19 @@ impl NetworkTables {
         prefix: Vec<u8>,
         from: Option<u64>,
     ) -> Result<Watcher, ControllerError> {
-        let network = self.context.network(network).await?.id;
+        let network = self.readable_network(network).await?;
         let filter = WatchFilter {
             network: Some(network),
             table,
             prefix,
         };
         Ok(self.handle.watch(filter, from))
+    }
+
+    async fn readable_network(&self, wanted: &str) -> Result<NetworkId, ControllerError> {
+        let listed = self.context.network(wanted).await.map(|network| network.id);
+        let unlisted = self.unlisted.borrow().filter(|(name, _)| *name == wanted);
+        listed.or_else(|error| unlisted.map(|(_, id)| id).ok_or(error))
     }
 
     async fn put_now(

@@ -135,6 +135,7 @@ impl Daemon {
         listeners: Listeners,
         config: &Config,
         publish_ports: PortRanges,
+        gossip: &netdb::GossipSettings,
         progress: &StartProgress,
     ) -> Result<Self, DaemonError> {
         let tls = Tls::with_version(config.wire_version, &member.credentials);
@@ -171,6 +172,7 @@ impl Daemon {
             &tls,
             &store,
             config,
+            gossip,
             progress,
         )
         .await?;
@@ -189,6 +191,8 @@ impl Daemon {
             ))
         });
         let (handle, _ended) = started?;
+        let direct = handle.set_direct_up_to(gossip.direct_up_to()).await;
+        direct.map_err(anyhow::Error::from)?;
         let tcp = streams_thread.adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));
         let tcp = tcp.map_err(anyhow::Error::from)?;
         known_members::restore(&handle, remembered).await?;
@@ -412,6 +416,9 @@ impl Daemon {
             self.handle.clone(),
             self.overlay.clone(),
         ));
+        self.spawn(super::clock_step::follow(super::clock_step::file(
+            &self.socket,
+        )));
         let journal = EntryJournal::next_to(&self.socket);
         self.spawn(journal.run(self.handle.clone(), self.member.identity.node));
         let guarded = self.controller.drivers.clone();
@@ -602,15 +609,16 @@ async fn node_config(
     tls: &Tls,
     store: &Store,
     config: &Config,
+    gossip: &netdb::GossipSettings,
     progress: &StartProgress,
 ) -> Result<node::NodeConfig, DaemonError> {
     let counted = store.clone();
     let started = disk_space::wait_for(progress, move || counted.start(clock::wall().0 / 1_000));
     let (generation, boot) = started.await?;
-    let netdb = match config.profile {
+    let netdb = gossip.apply(match config.profile {
         Profile::Lan | Profile::Local => netdb::NetDbConfig::lan(),
         Profile::Wan => netdb::NetDbConfig::wan(),
-    };
+    });
     #[cfg(any(debug_assertions, feature = "mutations"))]
     let netdb = netdb::NetDbConfig {
         mutated: super::defects::of_netdb(),

@@ -3,6 +3,7 @@
 //! Only debug builds and builds with the feature `mutations` contain this module.
 
 use weft_core::model::{Mutated, Mutation};
+use weft_dataplane::defects::is_active;
 use weft_store::{Store, StoreError};
 
 /// Activates the defects of the store, at the start of the daemon.
@@ -17,6 +18,9 @@ pub(super) fn damage(store: &Store) -> Result<(), StoreError> {
             store.remove_endpoint(endpoint.record.id)?;
         }
     }
+    if is_active("log-error") {
+        tracing::error!("deliberate defect");
+    }
     if is_active("keep-removed-entries") {
         store.keep_removed_entries();
     }
@@ -29,8 +33,4 @@ pub(super) fn of_netdb() -> Mutated {
         true => Mutated::by(Mutation::IgnoreOrder),
         false => Mutated::default(),
     }
-}
-
-fn is_active(defect: &str) -> bool {
-    std::env::var("WEFT_DEFECTS").is_ok_and(|list| list.split(',').any(|name| name == defect))
 }

@@ -13,7 +13,9 @@ use nix::{
 use tokio_util::sync::CancellationToken;
 use weft_api::http::types::Code;
 use weft_containers::docker::{engine, plugin as docker};
-use weft_controller::{BENCH_CAPABILITY, reads_actions};
+use weft_controller::{
+    BENCH_CAPABILITY, LEADERLESS_BENCH_CAPABILITY, PLUGIN_UPDATE_CAPABILITY, reads_actions,
+};
 use weft_core::{
     model::{Name, NetworkId, NodeId, Vtep},
     overlay::{Underlay, WireguardKeys},
@@ -161,7 +163,15 @@ pub(super) fn capabilities(config: &Config, overlay: &Overlay) -> Vec<Name> {
     let had = optional.into_iter().filter(|(_, has)| *has);
     let wire = format!("wire.{}", config.wire_version);
     had.map(|(word, _)| name(word))
-        .chain([name(&wire), reads_actions(), name(BENCH_CAPABILITY)])
+        .chain([name(&wire), reads_actions()])
+        .chain(
+            [
+                BENCH_CAPABILITY,
+                LEADERLESS_BENCH_CAPABILITY,
+                PLUGIN_UPDATE_CAPABILITY,
+            ]
+            .map(name),
+        )
         .collect()
 }
 

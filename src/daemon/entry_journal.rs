@@ -16,7 +16,7 @@ use std::{
 use tokio::{fs, io::AsyncWriteExt, time::sleep};
 use weft_core::{
     model::{Key, NetworkId, NodeId, TableEntry, TableName, Value},
-    stale::{EarlierEntry, is_kept},
+    stale::{CheckedTables, EarlierEntry, is_kept},
     watch::{EntryScope, WatchFilter},
     wire::codec,
 };
@@ -59,7 +59,7 @@ impl EntryJournal {
         let entries = entries
             .into_iter()
             .filter_map(|((network, table, key), (owner, value))| {
-                let value = value.filter(|_| is_kept(network, &table))?;
+                let value = value?;
                 Some((network, owner, TableEntry { table, key, value }))
             });
         entries.collect()
@@ -90,8 +90,10 @@ impl EntryJournal {
         }
     }
 
-    /// Replaces the file, then appends changes until it must be replaced again.
+    /// Replaces the file, then appends changes until it must be replaced again: it is too large, or other tables can become stale.
     async fn write(&self, handle: &Handle, node: NodeId) -> io::Result<()> {
+        let (checked, version) = handle.checked_tables().await.map_err(io::Error::other)?;
+        let append = |bytes: &mut Vec<u8>, record: &JournalRecord| append(bytes, record, &checked);
         let listed = handle.list_filtered(WatchFilter::default()).await;
         let (entries, revision) = listed.map_err(io::Error::other)?;
         let mut bytes = header(node);
@@ -110,9 +112,14 @@ impl EntryJournal {
 
         let mut space = bytes.len() + GROWTH_MIN;
         let mut reader = ChangeReader::new(handle.clone(), WatchFilter::default(), revision);
-        while space > 0
-            && let Ok(read) = reader.next().await.map_err(io::Error::other)?
-        {
+        while space > 0 {
+            let read = tokio::select! {
+                read = reader.next() => read.map_err(io::Error::other)?,
+                changed = handle.until_checked_tables_changed(version) => return changed.map_err(io::Error::other),
+            };
+            let Ok(read) = read else {
+                break;
+            };
             bytes = Vec::new();
             for it in read.batch.changes.into_iter().map(|revised| revised.change) {
                 append(
@@ -137,8 +144,12 @@ fn header(node: NodeId) -> Vec<u8> {
     codec::encode(&(FORMAT, node))
 }
 
-fn append(bytes: &mut Vec<u8>, record: &JournalRecord) {
-    if is_kept(record.0, &record.1) {
+fn append(bytes: &mut Vec<u8>, record: &JournalRecord, checked: &CheckedTables) {
+    let (network, table, ..) = record;
+    let is_of_driver = checked
+        .get(network)
+        .is_some_and(|tables| tables.contains(table));
+    if is_of_driver || is_kept(*network, table) {
         codec::encode_into(record, bytes);
     }
 }
@@ -167,6 +178,7 @@ mod tests {
             append(
                 &mut bytes,
                 &(NetworkId(1), ENDPOINTS.name(), key, NodeId(2), value),
+                &CheckedTables::new(),
             );
         }
         bytes.pop();

@@ -2,6 +2,8 @@
 
 mod address;
 mod api_tls;
+#[doc(hidden)]
+pub mod clock_step;
 pub mod config;
 mod control;
 mod daemon;
@@ -41,6 +43,7 @@ pub use self::{
 };
 use weft_core::{
     model::{ClusterId, Name, NodeId},
+    netdb::GossipSettings,
     services::ports::PortRanges,
 };
 use weft_store::Store;
@@ -74,6 +77,7 @@ pub struct StartedNode<'a> {
 pub async fn start(
     config: &Config,
     publish_ports: PortRanges,
+    gossip: &GossipSettings,
     may_found: bool,
     is_requested: bool,
 ) -> Result<(Daemon, bool), DaemonError> {
@@ -103,6 +107,7 @@ pub async fn start(
         listeners,
         config,
         publish_ports,
+        gossip,
         &progress,
     )
     .await?;

@@ -10,13 +10,18 @@ use super::{
     uri::{network_uri, with_wait},
 };
 use crate::http::{
-    bench::{BenchPlan, BenchRun},
+    bench::{BenchPlan, BenchRun, DetailedBenchRun},
     types::AppliedOn,
 };
 
 impl Client {
     /// Runs a benchmark. If the future is dropped, the daemon ends the run and removes its network.
     pub async fn bench(&self, plan: &BenchPlan) -> Result<BenchRun, ClientError> {
+        Ok(self.bench_detailed(plan).await?.run)
+    }
+
+    /// As [`Self::bench`], with details.
+    pub async fn bench_detailed(&self, plan: &BenchPlan) -> Result<DetailedBenchRun, ClientError> {
         self.with_longer_deadline(BENCH_MAX + Duration::from_mins(1))
             .send(Method::POST, "/v1/bench", Some(plan))
             .await

@@ -10,7 +10,8 @@ use super::{
 };
 
 pub use weft_controller::{
-    BENCH_NETWORK, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun, BenchSeries, SkippedNode,
+    BENCH_NETWORK, BenchDetails, BenchEvent, BenchKind, BenchNode, BenchPlan, BenchRun,
+    BenchSeries, DetailedBenchRun, SkippedNode,
 };
 
 pub(super) fn routes() -> Routes {
@@ -20,8 +21,8 @@ pub(super) fn routes() -> Routes {
 async fn run(
     State(controller): State<Controller>,
     Body(plan): Body<BenchPlan>,
-) -> Result<Json<BenchRun>, Failure> {
-    let run = Box::pin(controller.bench.run(plan)).await;
+) -> Result<Json<DetailedBenchRun>, Failure> {
+    let run = Box::pin(controller.bench.run_detailed(plan)).await;
     run.map(Json).map_err(|error| match error {
         BenchError::Invalid(message) => Failure::new(Code::Invalid, message),
         BenchError::Busy(message) => Failure::new(Code::Busy, message),

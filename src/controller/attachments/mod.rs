@@ -3,6 +3,7 @@
 mod cluster_tables;
 mod feed;
 mod removed;
+mod stale;
 mod tasks;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -11,10 +12,11 @@ use futures_util::FutureExt;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use weft_core::{
+    diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, Name, NetworkId, NetworkRecord, Prefix},
     netdb::WriteError,
 };
-use weft_driver::{Driver, NodePlace, Registry, RegistryKind, Scope, TableInterest};
+use weft_driver::{Driver, DriverError, NodePlace, Registry, RegistryKind, Scope, TableInterest};
 use weft_store::{NetworkIntent, StoredEndpoint};
 use weft_transport::{Backoff, Handle, PutError, RetryLog, Stopped};
 
@@ -22,7 +24,10 @@ use super::{
     Context, ControllerError, Dependencies, Endpoints, EntryPublisher, IpamDrivers,
     NetworkAllocators, NetworkTables, Networks,
     attachments::feed::{Feed, FeedPositions},
-    context::{local_store::LocalStore, network_locks::NetworkLocks, setup_state::SetupState},
+    context::{
+        faults::FaultReporter, local_store::LocalStore, network_locks::NetworkLocks,
+        setup_state::SetupState,
+    },
     endpoints::sandboxes,
     error::ignore_refusal,
     ipam::{AddressOwner, NetworkIpam, for_driver, journal::ReleaseScope},
@@ -51,6 +56,7 @@ pub struct NetworkAttachments {
     tables: Arc<NetworkTables>,
     /// For each network, the events that its driver has received.
     feed_positions: FeedPositions,
+    cluster_feeds: Arc<cluster_tables::PluginFeeds>,
 }
 
 impl NetworkAttachments {
@@ -78,6 +84,7 @@ impl NetworkAttachments {
             networks: Arc::new(networks.clone()),
             tables: Arc::new(tables.clone()),
             feed_positions: watch::Sender::default(),
+            cluster_feeds: Arc::default(),
         }
     }
 
@@ -132,6 +139,8 @@ impl NetworkAttachments {
         // Steps that end are boxed: otherwise the task of each network keeps their memory.
         Box::pin(self.tear_down_with_retries(&network)).await;
         used.release(&self.registry);
+        // Fails only if the node has stopped.
+        let _ = self.handle.set_checked_tables(id, None).await;
         self.context.remove_setup(id);
         self.feed_positions.send_modify(|feed_positions| {
             feed_positions.remove(&id);
@@ -182,8 +191,10 @@ impl NetworkAttachments {
                         has_changed = true;
                         ready.session.cancel();
                     }
-                    // Ends with the node.
+                    // These end with the node.
                     _stopped = self.send_node_changes(&*ready.driver) => std::future::pending().await,
+                    _stopped = self.check_stale_endpoints(network.id, &ready) => std::future::pending().await,
+                    _stopped = self.feed_plugin(&network.driver, &ready.driver) => std::future::pending().await,
                 }
             };
             let completed = Box::pin(self.complete_setup(&ready, network, all_delivered));
@@ -296,7 +307,9 @@ impl NetworkAttachments {
     async fn restore_with_retries(&self, ready: &ReadyDriver, network: &NetworkRecord) {
         let mut backoff = Backoff::new(RETRY);
         let log = RetryLog::default();
-        let mut all = self.restore_endpoints(&*ready.driver, network, &log).await;
+        let faults = self.context.faults().reporter();
+        let restore = || self.restore_endpoints(&*ready.driver, network, &log, &faults);
+        let mut all = restore().await;
         if !ready.session.is_cancelled() {
             self.context.set_setup(network.id, SetupState::Ready);
             tracing::info!(network = %network.name, "network ready");
@@ -306,7 +319,7 @@ impl NetworkAttachments {
                 () = backoff.wait() => {}
                 () = ready.session.cancelled() => return,
             }
-            all = self.restore_endpoints(&*ready.driver, network, &log).await;
+            all = restore().await;
         }
         self.networks
             .set_applied_options(network.id, Some(&network.options));
@@ -318,6 +331,7 @@ impl NetworkAttachments {
         driver: &dyn Driver,
         network: &NetworkRecord,
         log: &RetryLog,
+        faults: &FaultReporter,
     ) -> bool {
         let _lock = self.locks.lock(network.id).await;
         let endpoints = match self.store.own_endpoints(network.id).await {
@@ -341,15 +355,29 @@ impl NetworkAttachments {
                 false
             }
         };
+        let mut refusal = None;
         for endpoint in endpoints {
             let name = endpoint.record.name.clone();
             if let Err(error) = self.restore_endpoint(driver, endpoint).await {
                 if log.is_new(format_args!("{name}: {error}")) {
                     tracing::warn!(network = %network.name, endpoint = %name, %error, "cannot restore the endpoint, retrying");
                 }
+                if let ControllerError::Driver(
+                    DriverError::Refused { .. } | DriverError::Protocol { .. },
+                ) = error
+                {
+                    let text = format!(
+                        "cannot restore endpoint {name} of network {}: {error}",
+                        network.name
+                    );
+                    refusal.get_or_insert(
+                        FaultCode::PluginFailed.problem(FaultSubject::Network(network.id), text),
+                    );
+                }
                 all = false;
             }
         }
+        faults.report(refusal);
         all
     }
 

@@ -11,7 +11,7 @@ use weft_driver::RegistryError;
 use weft_store::{NetworkIntent, Store};
 use weft_transport::Stopped;
 
-use crate::{ControllerError, NetworkAttachments, error::ignore_refusal};
+use crate::{ControllerError, NetworkAttachments, bench::coordinator_of, error::ignore_refusal};
 
 /// Interval of the check. It is long enough for existing networks to be synced before.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -128,6 +128,10 @@ impl NetworkAttachments {
                 .store
                 .access(move |store| store.bound_network(network))
                 .await?;
+            // A benchmark removes its endpoints this way.
+            if bound.as_ref().and_then(coordinator_of).is_some() {
+                return Ok(());
+            }
             let name = bound.map_or_else(|| network.to_string(), |it| it.name.to_string());
             let message = format!(
                 "network {name} was removed, or was created after the backup from which the cluster was restored; disconnected endpoints of this node: {count}"

@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use weft_core::model::{EndpointId, Name, NetworkId, NodeId};
+use weft_core::{
+    model::{EndpointId, Name, NetworkId, NodeId},
+    netdb::Delivery,
+};
 use weft_transport::MemberView;
 
 use super::{
     BENCH_CAPABILITY, BENCH_MAX, BenchError, BenchJob, BenchKind, BenchPlan, BenchReply,
-    BenchRequest, BenchRun, Benchmarks, SkippedNode, micros,
+    BenchRequest, BenchRun, Benchmarks, DetailedBenchRun, LEADERLESS_BENCH_CAPABILITY, SkippedNode,
+    micros,
     network::DOWN_FOR,
     offsets::{OffsetBounds, RemoteClock},
     recorder::{PAUSE, Recording, start_entry},
@@ -16,7 +20,7 @@ use super::{
 };
 use crate::{
     ControllerError,
-    cluster::{AskError, RequestLoad, ask_all, requests::MemberRequest},
+    cluster::{AskError, RequestLoad, answer_by, ask_all, requests::MemberRequest},
     context::entropy,
 };
 
@@ -34,6 +38,10 @@ const EXCHANGE_PAUSE: Duration = Duration::from_millis(10);
 const COMPARE_FOR: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
 /// An uncertainty above this, in microseconds, suggests that messages were retransmitted.
 const UNCERTAINTY_MAX: f64 = 20_000.0;
+/// The resolution of the wall clocks, in microseconds.
+const WALL_RESOLUTION: f64 = 1_000.0;
+/// How long the coordinator asks the other nodes to detach. They do that later without the request.
+const DETACHED_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum number of writers. Further nodes only record.
 const WRITERS_MAX: usize = 1_000;
 
@@ -48,20 +56,56 @@ struct Participant {
 #[derive(Clone, Copy)]
 struct ComparedClocks {
     monotonic: OffsetBounds,
-    /// Its wall clock minus that of this node, in milliseconds.
-    wall_ahead_ms: i64,
+    wall: OffsetBounds,
+}
+
+/// What a node has recorded, and for each change how it has arrived.
+type Collected = (Recording, Vec<Option<Delivery>>);
+
+/// The nodes for which a step has failed, with the cause.
+type FailedNodes = Vec<(Participant, AskError)>;
+
+impl Participant {
+    fn without_recording(self) -> NodeRecording {
+        NodeRecording {
+            name: self.name,
+            has_dataplane: self.has_dataplane,
+            wall_ahead_ms: 0,
+            clock: None,
+            recording: Recording::default(),
+            deliveries: Vec::new(),
+            has_failed: true,
+        }
+    }
 }
 
 impl Benchmarks {
     /// Runs a benchmark. If the future is dropped, the run ends and its network is removed.
     pub async fn run(&self, plan: BenchPlan) -> Result<BenchRun, BenchError> {
+        Ok(self.run_detailed(plan).await?.run)
+    }
+
+    /// As [`Self::run`], with details.
+    pub async fn run_detailed(&self, plan: BenchPlan) -> Result<DetailedBenchRun, BenchError> {
         let (participants, skipped, alive) = self.participants().await?;
         plan.check(participants.len())?;
         check_enough(participants.len(), &skipped)?;
         let _permit = self.coordinating.try_acquire().map_err(|_taken| {
             BenchError::Busy("this node runs a benchmark: try again when it has ended".to_owned())
         })?;
-        let network = self.create_network(&plan, alive).await?;
+        self.check_no_leaderless().await?;
+        let is_leaderless = plan.kind == BenchKind::Convergence
+            && self
+                .members
+                .check_capability(LEADERLESS_BENCH_CAPABILITY)
+                .await
+                .is_ok();
+        let network = if is_leaderless {
+            self.check_no_network().await?;
+            self.create_leaderless().await?
+        } else {
+            self.create_network(&plan, alive).await?
+        };
         tracing::info!(?plan, "benchmark started");
         let endpoints = match plan.kind {
             BenchKind::Convergence => 0..0,
@@ -73,16 +117,36 @@ impl Benchmarks {
             plan,
             endpoints: endpoints.map(|_| EndpointId::random(&mut rng)).collect(),
         };
+        let nodes: Vec<NodeId> = participants.iter().map(|node| node.member.node).collect();
         let measured = Box::pin(self.measure(&job, participants, skipped, alive));
         let measured = timeout(BENCH_MAX, measured).await;
-        let removed = self.remove_network(network).await;
-        let mut run = measured.map_err(|_elapsed| {
+        let removed = if is_leaderless {
+            self.detach_all(network, nodes).await
+        } else {
+            self.remove_network(network).await
+        };
+        let mut result = measured.map_err(|_elapsed| {
             BenchError::Unavailable(format!("the benchmark did not end within {BENCH_MAX:?}"))
         })??;
-        run.errors.extend(removed.err().map(|error| {
+        result.details.gossip = self.handle.gossip_settings().await.ok();
+        result.details.notes.extend(removed.err().map(|error| {
             format!("the network of the benchmark is not removed yet, which is retried: {error}")
         }));
-        Ok(run)
+        Ok(result)
+    }
+
+    /// Ends a run in a network without a record.
+    async fn detach_all(
+        &self,
+        network: NetworkId,
+        nodes: Vec<NodeId>,
+    ) -> Result<(), ControllerError> {
+        self.detach_leaderless(network).await?;
+        let deadline = Instant::now() + DETACHED_WITHIN;
+        let nodes = nodes.into_iter().map(|node| (node, Some(node)));
+        let detach = |node| answer_by(deadline, self.call(node, BenchRequest::Detach(network)));
+        ask_all(nodes, RequestLoad::Report, detach).await;
+        Ok(())
     }
 
     /// Returns the nodes that can take part, ordered by name; the other members; and the number of live nodes.
@@ -118,8 +182,7 @@ impl Benchmarks {
             name,
             reason: AskError::Down.to_string(),
         }));
-        // So `n9` precedes `n10`.
-        participants.sort_by_key(|it| (it.name.as_str().len(), it.name.clone()));
+        participants.sort_by_key(|node| natural_order(&node.name));
         skipped.sort_by(|one, other| one.name.cmp(&other.name));
         Ok((participants, skipped, alive))
     }
@@ -128,15 +191,32 @@ impl Benchmarks {
         &self,
         job: &BenchJob,
         participants: Vec<Participant>,
-        skipped: Vec<SkippedNode>,
-        alive: u32,
-    ) -> Result<BenchRun, BenchError> {
+        mut skipped: Vec<SkippedNode>,
+        mut alive: u32,
+    ) -> Result<DetailedBenchRun, BenchError> {
         let BenchJob { network, plan, .. } = *job;
-        let mut errors = Vec::new();
-        let nodes = participants.into_iter().map(|it| (it, ())).collect();
-        let nodes = on_each(nodes, &mut errors, |node, ()| self.start(node, job, alive)).await;
+        let mut failed = FailedNodes::new();
+        let mut nodes = participants.into_iter().map(|node| (node, ())).collect();
+        if self.is_in_leaderless(network) {
+            nodes = on_each(nodes, &mut failed, |node, ()| self.attach(node, network)).await;
+            alive = alive.saturating_sub(failed.len() as u32);
+        }
+        let nodes = on_each(nodes, &mut failed, |node, ()| self.start(node, job, alive)).await;
         let compare = |node, ()| self.compare_clocks(node, network);
-        let nodes = on_each(nodes, &mut errors, compare).await;
+        let nodes = on_each(nodes, &mut failed, compare).await;
+        // A member that had failed before the run, and was not detected yet, is like any other one that is down.
+        let down = failed.extract_if(.., |(_, error)| matches!(error, AskError::Down));
+        skipped.extend(down.map(|(node, error)| SkippedNode {
+            name: node.name,
+            reason: error.to_string(),
+        }));
+        let not_measured = failed
+            .drain(..)
+            .map(|(node, error)| format!("node {} is not measured: {error}", node.name));
+        let mut errors: Vec<String> = not_measured.collect();
+        if errors.is_empty() {
+            check_enough(nodes.len(), &skipped)?;
+        }
         check_recording(&nodes, &errors)?;
 
         let writers = nodes.iter().map(|(it, _)| &it.member);
@@ -154,26 +234,50 @@ impl Benchmarks {
         let _is_late = timeout_at(deadline, ended).await.is_err();
         sleep(PAUSE).await;
 
-        let nodes = self.collect_all(job, nodes, deadline, &mut errors).await;
-        let compare = |node, (before, recording)| async move {
+        let nodes = self.collect_all(job, nodes, deadline, &mut failed).await;
+        let compare = |node, (before, collected)| async move {
             let after = self.compare_clocks(node, network).await;
-            Ok((before, after.unwrap_or(before), recording))
+            Ok((before, after.unwrap_or(before), collected))
         };
-        let nodes = on_each(nodes, &mut errors, compare).await;
+        let nodes = on_each(nodes, &mut failed, compare).await;
+        errors.extend(failed.iter().map(|(node, error)| {
+            format!(
+                "node {} has failed during the run, so its changes count as missing: {error}",
+                node.name
+            )
+        }));
         check_recording(&nodes, &errors)?;
 
-        let nodes = nodes.into_iter();
-        let nodes = nodes.map(|(it, (before, after, recording))| NodeRecording {
-            name: it.name,
-            has_dataplane: it.has_dataplane,
-            wall_ahead_ms: before.wall_ahead_ms,
-            clock: (!it.member.ours).then_some(RemoteClock {
-                before: before.monotonic,
-                after: after.monotonic,
-            }),
-            recording,
-        });
-        Ok(combine(plan, started_ms, nodes.collect(), skipped, errors))
+        let recorded = nodes
+            .into_iter()
+            .map(
+                |(node, (before, after, (recording, deliveries)))| NodeRecording {
+                    wall_ahead_ms: (before.wall.measurable_offset(WALL_RESOLUTION) / 1e3).round()
+                        as i64,
+                    clock: (!node.member.ours).then_some(RemoteClock {
+                        before: before.monotonic,
+                        after: after.monotonic,
+                    }),
+                    recording,
+                    deliveries,
+                    has_failed: false,
+                    ..node.without_recording()
+                },
+            );
+        let mut all: Vec<_> = recorded
+            .chain(failed.into_iter().map(|(node, _)| node.without_recording()))
+            .collect();
+        all.sort_by_key(|node| natural_order(&node.name));
+        Ok(combine(plan, started_ms, all, skipped, errors))
+    }
+
+    async fn attach(&self, node: NodeId, network: NetworkId) -> Result<(), AskError> {
+        let coordinator = self.context.node();
+        let request = BenchRequest::Attach {
+            network,
+            coordinator,
+        };
+        self.ask(node, request, ANSWER_WITHIN).await.map(drop)
     }
 
     /// Makes a node record.
@@ -209,9 +313,7 @@ impl Benchmarks {
                 CALL_WITHIN
             };
             if let Ok(Ok(next)) = timeout(limit, exchange).await {
-                if next.monotonic.uncertainty() < 2.0 * compared.monotonic.uncertainty() {
-                    compared.wall_ahead_ms = next.wall_ahead_ms;
-                }
+                compared.wall = compared.wall.refine(next.wall);
                 compared.monotonic = compared.monotonic.refine(next.monotonic);
             }
         }
@@ -224,20 +326,25 @@ impl Benchmarks {
         network: NetworkId,
         patience: Duration,
     ) -> Result<ComparedClocks, AskError> {
+        let wall_micros = || self.context.time().wall.0.saturating_mul(1_000);
+        let sent_wall = wall_micros();
         let sent = micros(&self.context);
         let reply = self
             .ask(node, BenchRequest::Time(network), patience)
             .await?;
-        let (received, wall) = (micros(&self.context), self.context.time().wall);
+        let received = micros(&self.context);
         let BenchReply::Time(theirs, their_wall) = reply else {
             return Err(AskError::Failed(
                 "it did not answer with its time".to_owned(),
             ));
         };
-        let own_wall = wall.0.saturating_sub((received - sent) / 2_000);
         Ok(ComparedClocks {
             monotonic: OffsetBounds::of_exchange(sent, theirs, received),
-            wall_ahead_ms: their_wall.0.wrapping_sub(own_wall).cast_signed(),
+            wall: OffsetBounds::of_exchange(
+                sent_wall,
+                their_wall.0.saturating_mul(1_000),
+                wall_micros(),
+            ),
         })
     }
 
@@ -247,16 +354,16 @@ impl Benchmarks {
         job: &BenchJob,
         nodes: Vec<(Participant, ComparedClocks)>,
         mut deadline: Instant,
-        errors: &mut Vec<String>,
-    ) -> Vec<(Participant, (ComparedClocks, Recording))> {
-        let empty = |(node, clocks)| (node, (clocks, Recording::default()));
+        failed: &mut FailedNodes,
+    ) -> Vec<(Participant, (ComparedClocks, Collected))> {
+        let empty = |(node, clocks)| (node, (clocks, Collected::default()));
         let mut nodes: Vec<_> = nodes.into_iter().map(empty).collect();
         loop {
             let collect = |node, (clocks, _earlier)| async move {
                 Ok((clocks, self.collect(node, job.network, deadline).await?))
             };
-            nodes = on_each(nodes, errors, collect).await;
-            let recordings = || nodes.iter().map(|(_, (_, recording))| recording);
+            nodes = on_each(nodes, failed, collect).await;
+            let recordings = || nodes.iter().map(|(_, (_, (recording, _)))| recording);
             let idle = recordings().filter_map(|recording| recording.idle_us).min();
             let idle = idle.map_or(Duration::MAX, Duration::from_micros);
             let left = job.plan.timeout().saturating_sub(idle);
@@ -273,16 +380,30 @@ impl Benchmarks {
         node: NodeId,
         network: NetworkId,
         deadline: Instant,
-    ) -> Result<Recording, AskError> {
+    ) -> Result<Collected, AskError> {
+        let request = if self.is_in_leaderless(network) {
+            BenchRequest::CollectWithDeliveries(network)
+        } else {
+            BenchRequest::Collect(network)
+        };
         loop {
-            let reply = self.ask(node, BenchRequest::Collect(network), ANSWER_WITHIN);
-            let BenchReply::Recorded(recording) = reply.await? else {
-                return Err(AskError::Failed(
-                    "it did not answer with its recording".to_owned(),
-                ));
-            };
+            let (recording, deliveries) =
+                match self.ask(node, request.clone(), ANSWER_WITHIN).await? {
+                    BenchReply::Recorded(recording) => (recording, Vec::new()),
+                    BenchReply::RecordedWithDeliveries(recording, deliveries) => {
+                        (recording, deliveries)
+                    }
+                    BenchReply::NotYet(_)
+                    | BenchReply::Failed(_)
+                    | BenchReply::Started
+                    | BenchReply::Time(..) => {
+                        return Err(AskError::Failed(
+                            "it did not answer with its recording".to_owned(),
+                        ));
+                    }
+                };
             if recording.is_complete || Instant::now() >= deadline {
-                return Ok(recording);
+                return Ok((recording, deliveries));
             }
         }
     }
@@ -325,10 +446,10 @@ impl Benchmarks {
     }
 }
 
-/// Executes a step for all nodes. Returns those for which it succeeded, in the same order, and adds an error for each other one.
+/// Executes a step for all nodes. Returns those for which it succeeded, in the same order, and adds the others to `failed`.
 async fn on_each<T, U: Send, F: Future<Output = Result<U, AskError>> + Send>(
     nodes: Vec<(Participant, T)>,
-    errors: &mut Vec<String>,
+    failed: &mut FailedNodes,
     step: impl Fn(NodeId, T) -> F,
 ) -> Vec<(Participant, U)> {
     let mut participants = Vec::new();
@@ -344,17 +465,20 @@ async fn on_each<T, U: Send, F: Future<Output = Result<U, AskError>> + Send>(
     .await;
     let mut succeeded = Vec::new();
     for participant in participants {
-        let why = match results.remove(&participant.member.node) {
-            Some(Ok(value)) => {
-                succeeded.push((participant, value));
-                continue;
-            }
-            Some(Err(AskError::Down)) | None => "it went down".to_owned(),
-            Some(Err(error)) => error.to_string(),
-        };
-        errors.push(format!("node {} is not measured: {why}", participant.name));
+        match results
+            .remove(&participant.member.node)
+            .unwrap_or(Err(AskError::Down))
+        {
+            Ok(value) => succeeded.push((participant, value)),
+            Err(error) => failed.push((participant, error)),
+        }
     }
     succeeded
+}
+
+/// Sorts `n9` before `n10`.
+fn natural_order(name: &Name) -> (usize, Name) {
+    (name.as_str().len(), name.clone())
 }
 
 fn check_enough(participants: usize, skipped: &[SkippedNode]) -> Result<(), BenchError> {

@@ -2,15 +2,17 @@
 //!
 //! The node that receives the request is the coordinator of the run:
 //!
-//! 1. It creates the network `weft-bench`. Names are unique, so a cluster has one run at a time.
+//! 1. It creates the network `weft-bench`: without a leader for entries (`leaderless`), through the leader for endpoints or with
+//!    nodes of release 0.3.0 (`network`). A node takes part in one run at a time.
 //! 2. It asks each node to record, and compares its monotonic clock with that of each node.
 //! 3. It writes the list of writers into the network. They write on a schedule; each node records when the changes arrive.
 //! 4. It collects the recordings, compares the clocks again, and removes the network, and with it all entries and endpoints.
 //!
-//! **Invariant:** the network is removed also if the request is cancelled or its coordinator fails. Its record names the
-//! coordinator, and every node supervises it (`network`).
+//! **Invariant:** the network is removed also if the request is cancelled or its coordinator fails. Every node knows the
+//! coordinator, and supervises it.
 
 mod coordinator;
+mod leaderless;
 mod network;
 mod offsets;
 mod plan;
@@ -20,26 +22,37 @@ mod results;
 use std::{sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 
 pub use self::{
     network::BENCH_NETWORK,
     plan::{BenchKind, BenchPlan},
-    results::{BenchEvent, BenchNode, BenchRun, BenchSeries, SkippedNode},
+    results::{
+        BenchDetails, BenchEvent, BenchNode, BenchRun, BenchSeries, DetailedBenchRun, SkippedNode,
+    },
 };
 
-use weft_core::model::{EndpointId, NetworkId, UnixMillis};
+use weft_core::{
+    model::{EndpointId, NetworkId, NodeId, UnixMillis},
+    netdb::Delivery,
+};
 use weft_raft::Raft;
 use weft_transport::{Handle, streams::Dialer};
 
-use self::recorder::{Recorder, Recording};
+pub(crate) use self::network::coordinator_of;
+use self::{
+    leaderless::LeaderlessNetwork,
+    recorder::{Recorder, Recording},
+};
 use super::{
     Context, ControllerError, Dependencies, Endpoints, MemberDirectory, NetworkAttachments,
-    Networks, cluster::ClusterClient,
+    NetworkTables, Networks, cluster::ClusterClient,
 };
 
 /// The capability of nodes that take part in benchmarks.
 pub const BENCH_CAPABILITY: &str = "bench";
+/// The capability of nodes that can do that without a leader, and report how entries arrive.
+pub const LEADERLESS_BENCH_CAPABILITY: &str = "bench.leaderless";
 /// Time limit of a run with all its steps. Then it fails, and its network is removed.
 pub const BENCH_MAX: Duration = Duration::from_mins(10);
 
@@ -69,6 +82,15 @@ pub(crate) enum BenchRequest {
     Time(NetworkId),
     /// Requests the recording. The node waits a moment for it to become complete.
     Collect(NetworkId),
+    /// Attaches to a network without a record. Release 0.3.0 rejects this and the following requests.
+    Attach {
+        network: NetworkId,
+        coordinator: NodeId,
+    },
+    /// Detaches from such a network.
+    Detach(NetworkId),
+    /// As `Collect`, with the mechanism by which each entry has arrived.
+    CollectWithDeliveries(NetworkId),
 }
 
 /// Answer to a [`BenchRequest`].
@@ -78,12 +100,14 @@ pub(crate) enum BenchReply {
     NotYet(String),
     /// The node cannot take part, for this reason.
     Failed(String),
-    /// The node records.
+    /// The request was executed.
     Started,
     /// The monotonic clock in microseconds, and the wall clock.
     Time(u64, UnixMillis),
     /// The recording so far.
     Recorded(Recording),
+    /// The same, and for each change how it has arrived.
+    RecordedWithDeliveries(Recording, Vec<Option<Delivery>>),
 }
 
 /// What each node knows about a run.
@@ -107,6 +131,8 @@ pub struct Benchmarks {
     networks: Arc<Networks>,
     endpoints: Arc<Endpoints>,
     attachments: Arc<NetworkAttachments>,
+    tables: Arc<NetworkTables>,
+    leaderless: watch::Sender<Option<LeaderlessNetwork>>,
     /// Its only permit is taken while this node coordinates a run.
     coordinating: Arc<Semaphore>,
     recorder: Arc<Mutex<Option<Recorder>>>,
@@ -120,6 +146,7 @@ impl Benchmarks {
         networks: &Networks,
         endpoints: &Endpoints,
         attachments: &NetworkAttachments,
+        tables: &NetworkTables,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -131,6 +158,8 @@ impl Benchmarks {
             networks: Arc::new(networks.clone()),
             endpoints: Arc::new(endpoints.clone()),
             attachments: Arc::new(attachments.clone()),
+            tables: Arc::new(tables.clone()),
+            leaderless: watch::Sender::default(),
             coordinating: Arc::new(Semaphore::new(1)),
             recorder: Arc::default(),
         }
@@ -144,7 +173,25 @@ impl Benchmarks {
                 .recording(network)
                 .await
                 .map(|_| BenchReply::Time(micros(&self.context), self.context.time().wall)),
-            BenchRequest::Collect(network) => self.collect_own(network).await,
+            BenchRequest::Collect(network) => {
+                self.collect_own(network).await.map(BenchReply::Recorded)
+            }
+            BenchRequest::Attach {
+                network: id,
+                coordinator,
+            } => {
+                self.attach_leaderless(LeaderlessNetwork { id, coordinator })
+                    .await
+            }
+            BenchRequest::Detach(network) => {
+                let detached = self.detach_leaderless(network).await;
+                detached
+                    .map(|()| BenchReply::Started)
+                    .map_err(BenchError::from)
+            }
+            BenchRequest::CollectWithDeliveries(network) => {
+                self.collect_with_deliveries(network).await
+            }
         };
         answered.unwrap_or_else(|error| BenchReply::Failed(error.to_string()))
     }

@@ -24,7 +24,7 @@ const CREATE_WITHIN: Duration = Duration::from_secs(40);
 /// How long this node waits until it has removed the network itself.
 const REMOVED_WITHIN: Duration = Duration::from_secs(5);
 /// Interval of the retries, and of the checks of an existing network.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long a node may be down. Then the run continues without it, or its network is removed if it is the coordinator.
 pub(super) const DOWN_FOR: Duration = Duration::from_secs(5);
 /// Addresses to plan for each node, which leases a whole block.
@@ -33,7 +33,7 @@ const ADDRESSES_PER_NODE: u32 = 16;
 const DEFAULT_SUBNET: u32 = 256;
 
 /// Returns the coordinator, if this is the network of a benchmark.
-pub(super) fn coordinator_of(network: &NetworkRecord) -> Option<NodeId> {
+pub(crate) fn coordinator_of(network: &NetworkRecord) -> Option<NodeId> {
     let option = network.options.get(COORDINATOR_OPTION);
     let option = option.filter(|_| network.name.as_str() == BENCH_NETWORK);
     option?.parse().ok()
@@ -86,20 +86,39 @@ impl Benchmarks {
         let Ok(network) = self.context.network(BENCH_NETWORK).await else {
             return Ok(None);
         };
-        let message = match coordinator_of(&network) {
-            Some(node) if node == self.context.node() => {
-                return Ok(Some(network));
-            }
-            Some(node) => {
-                let name = self.context.admitted_names().await?.remove(&node);
-                let name = name.map_or_else(|| node.to_string(), |name| name.to_string());
-                format!("node {name} runs a benchmark: try again when it has ended")
-            }
-            None => format!(
+        match coordinator_of(&network) {
+            Some(node) if node == self.context.node() => Ok(Some(network)),
+            Some(node) => Err(self.busy_with(node).await?),
+            None => Err(BenchError::Busy(format!(
                 "a benchmark needs the name of the network {BENCH_NETWORK}: remove that network first"
-            ),
-        };
-        Err(BenchError::Busy(message))
+            ))),
+        }
+    }
+
+    /// Returns an error if a live node other than this one coordinates a run in such a network.
+    pub(super) async fn check_no_network(&self) -> Result<(), BenchError> {
+        let network = self.context.network(BENCH_NETWORK).await.ok();
+        let other = network
+            .as_ref()
+            .and_then(coordinator_of)
+            .filter(|node| *node != self.context.node());
+        match other {
+            Some(node) if self.is_alive(node).await == Ok(true) => {
+                Err(self.busy_with(node).await?)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) async fn busy_with(
+        &self,
+        coordinator: NodeId,
+    ) -> Result<BenchError, ControllerError> {
+        let name = self.context.admitted_names().await?.remove(&coordinator);
+        let name = name.map_or_else(|| coordinator.to_string(), |name| name.to_string());
+        Ok(BenchError::Busy(format!(
+            "node {name} runs a benchmark: try again when it has ended"
+        )))
     }
 
     /// Removes the network even if it has endpoints: each node then removes its own.

@@ -36,6 +36,16 @@ impl OffsetBounds {
         (self.high - self.low).abs() / 2.0
     }
 
+    /// Returns the middle of the interval; zero if the clocks may be equal, or differ by less than their `resolution`.
+    pub(super) fn measurable_offset(self, resolution: f64) -> f64 {
+        let middle = f64::midpoint(self.low, self.high);
+        if middle.abs() <= self.uncertainty() + resolution {
+            0.0
+        } else {
+            middle
+        }
+    }
+
     fn intersect(self, other: Self, at: f64) -> Self {
         let drift = |bounds: Self| (at - bounds.at).abs() * DRIFT;
         Self {
@@ -65,6 +75,14 @@ impl RemoteClock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_exchange_shows_no_offset_between_equal_clocks() {
+        let slow_response = |theirs| OffsetBounds::of_exchange(1_000, theirs, 425_000);
+
+        assert_eq!(slow_response(2_000).measurable_offset(1_000.0), 0.0);
+        assert_eq!(slow_response(5_213_000).measurable_offset(1_000.0), 5e6);
+    }
 
     const AHEAD: u64 = 7_000_000;
 

@@ -48,7 +48,8 @@ pub struct BenchPlan {
 
 impl BenchPlan {
     /// Returns an error if the plan exceeds a limit in a cluster of this size.
-    pub(super) fn check(&self, nodes: usize) -> Result<(), BenchError> {
+    #[doc(hidden)]
+    pub fn check(&self, nodes: usize) -> Result<(), BenchError> {
         let (count_max, rate_max) = match self.kind {
             BenchKind::Convergence => (10_000, 1_000),
             BenchKind::Endpoints => (200, 50),

@@ -125,6 +125,11 @@ impl Benchmarks {
             self.create_endpoint(network, &name, None).await?;
             self.endpoints.join(super::BENCH_NETWORK, &name).await?;
         }
+        if job.plan.kind == BenchKind::Convergence {
+            let table = TableName::new(ENTRIES_TABLE).map_err(ControllerError::from)?;
+            let recorded = self.handle.record_deliveries(network, table).await;
+            recorded.map_err(ControllerError::from)?;
+        }
         let (sender, recording) = watch::channel(Recording {
             arrivals: vec![None; job.plan.arrivals()],
             usage: [self.usage().await?; 2],
@@ -161,10 +166,14 @@ impl Benchmarks {
     ) -> Result<Option<String>, ControllerError> {
         let record = self.context.network_by_id(network).await.ok();
         let sync = self.handle.synced().borrow().get(&network).copied();
-        let reason = match self.context.setup(network) {
-            _ if record.as_ref().and_then(coordinator_of).is_none() => {
-                "it does not know the network"
-            }
+        let setup = if self.is_in_leaderless(network) {
+            Setup::Ready
+        } else if record.as_ref().and_then(coordinator_of).is_some() {
+            self.context.setup(network)
+        } else {
+            return Ok(Some("it does not know the network".to_owned()));
+        };
+        let reason = match setup {
             Setup::Pending { reason: Some(why) } => return Ok(Some(why)),
             Setup::Pending { reason: None } | Setup::Removing => "it has not set up the network",
             Setup::Ready if sync.is_none_or(|sync| sync == SyncState::Syncing) => {
@@ -213,7 +222,7 @@ impl Benchmarks {
     }
 
     /// Returns the recording of this node, when it is complete or after a moment.
-    pub(super) async fn collect_own(&self, network: NetworkId) -> Result<BenchReply, BenchError> {
+    pub(super) async fn collect_own(&self, network: NetworkId) -> Result<Recording, BenchError> {
         let mut recording = self.recording(network).await?;
         let completed = recording.wait_for(|recording| recording.is_complete);
         let _is_late = timeout(COLLECT_WAIT, completed).await.is_err();
@@ -226,7 +235,26 @@ impl Benchmarks {
             true => Some(0),
             false => recording.writes.last().map(idle),
         };
-        Ok(BenchReply::Recorded(recording))
+        Ok(recording)
+    }
+
+    /// As [`Self::collect_own`], with the mechanism by which each entry has arrived.
+    pub(super) async fn collect_with_deliveries(
+        &self,
+        network: NetworkId,
+    ) -> Result<BenchReply, BenchError> {
+        let recording = self.collect_own(network).await?;
+        let recorded = self
+            .handle
+            .deliveries()
+            .await
+            .map_err(ControllerError::from)?;
+        let delivery = |number: usize| {
+            let key = Key::new(number.to_string().into_bytes()).ok()?;
+            recorded.as_ref()?.get(&key).copied()
+        };
+        let deliveries = (0..recording.arrivals.len()).map(delivery).collect();
+        Ok(BenchReply::RecordedWithDeliveries(recording, deliveries))
     }
 
     async fn usage(&self) -> Result<DaemonUsage, ControllerError> {

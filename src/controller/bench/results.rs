@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_core::model::Name;
+use weft_core::{model::Name, netdb::Delivery};
 
 use super::{BenchPlan, offsets::RemoteClock, recorder::Recording};
 use crate::status::VERSION;
@@ -26,6 +26,40 @@ pub struct BenchRun {
     pub series: Vec<BenchSeries>,
 }
 
+/// The result of `POST /v1/bench`, with the fields since release 0.4.0.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct DetailedBenchRun {
+    /// The measurements.
+    #[serde(flatten)]
+    pub run: BenchRun,
+    /// How they came about.
+    #[serde(flatten)]
+    pub details: BenchDetails,
+}
+
+impl From<BenchRun> for DetailedBenchRun {
+    fn from(run: BenchRun) -> Self {
+        let details = BenchDetails::default();
+        Self { run, details }
+    }
+}
+
+/// Details of a run. A node of release 0.3.0 reports none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BenchDetails {
+    /// The settings of the gossip on the node that ran it.
+    pub gossip: Option<String>,
+    /// The indices of the nodes that failed during the run. All their changes count as missing, and their costs are unknown.
+    pub failed: Vec<usize>,
+    /// For each event of the series `entry` and each node: how the entry arrived, or `null`. Empty if any member is too old.
+    pub deliveries: Vec<Vec<Option<Delivery>>>,
+    /// Events that do not affect the measurements.
+    pub notes: Vec<String>,
+}
+
 /// A measured node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BenchNode {
@@ -33,7 +67,8 @@ pub struct BenchNode {
     pub name: Name,
     /// Whether it writes routes to the kernel.
     pub has_dataplane: bool,
-    /// Its wall clock minus that of the node that ran the benchmark. The delays do not depend on it.
+    /// Its wall clock minus that of the node that ran the benchmark; zero if no difference is measurable. The delays do not depend
+    /// on it.
     pub clock_ahead_ms: i64,
     /// The largest possible error of its times, relative to the node that ran the benchmark.
     pub uncertainty_us: u32,
@@ -80,6 +115,10 @@ pub(super) struct NodeRecording {
     /// `None` for the coordinator.
     pub(super) clock: Option<RemoteClock>,
     pub(super) recording: Recording,
+    /// For each change, how it has arrived. Empty if that was not requested.
+    pub(super) deliveries: Vec<Option<Delivery>>,
+    /// Whether the node has failed, and its recording is lost.
+    pub(super) has_failed: bool,
 }
 
 impl NodeRecording {
@@ -111,7 +150,7 @@ pub(super) fn combine(
     nodes: Vec<NodeRecording>,
     skipped: Vec<SkippedNode>,
     mut errors: Vec<String>,
-) -> BenchRun {
+) -> DetailedBenchRun {
     let count = plan.count as usize;
     // Each with its time, number and writer.
     let mut writes: Vec<(f64, usize, usize)> = Vec::new();
@@ -151,7 +190,7 @@ pub(super) fn combine(
             events: of_phase.map(event).collect(),
         }
     });
-    BenchRun {
+    let run = BenchRun {
         plan,
         version: VERSION.to_owned(),
         started_ms,
@@ -159,7 +198,23 @@ pub(super) fn combine(
         nodes: nodes.iter().map(NodeRecording::describe).collect(),
         skipped,
         errors,
-    }
+    };
+    let has_deliveries = nodes.iter().any(|node| !node.deliveries.is_empty());
+    let deliveries = writes
+        .iter()
+        .filter(|_| has_deliveries)
+        .map(|(_, number, _)| {
+            let of_nodes = nodes.iter().map(|node| *node.deliveries.get(*number)?);
+            of_nodes.collect()
+        });
+    let details = BenchDetails {
+        failed: (0..nodes.len())
+            .filter(|node| nodes[*node].has_failed)
+            .collect(),
+        deliveries: deliveries.collect(),
+        ..BenchDetails::default()
+    };
+    DetailedBenchRun { run, details }
 }
 
 #[cfg(test)]
@@ -183,7 +238,7 @@ mod tests {
             node(60_000_000, (3, 0), [None, Some(2_500), None]),
         ];
 
-        let run = combine(plan, 0, nodes, Vec::new(), Vec::new());
+        let run = combine(plan, 0, nodes, Vec::new(), Vec::new()).run;
 
         let events = run.series[0].events.iter();
         let delays: Vec<_> = events.map(|event| &event.delays_us[..]).collect();
@@ -202,6 +257,8 @@ mod tests {
             name: Name::new("n").unwrap(),
             has_dataplane: false,
             wall_ahead_ms: 0,
+            deliveries: Vec::new(),
+            has_failed: false,
             clock: (ahead > 0).then_some(RemoteClock { before, after }),
             recording: Recording {
                 writes: writes.into_iter().collect(),

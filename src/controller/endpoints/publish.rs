@@ -13,6 +13,7 @@ use weft_core::{
     model::{EndpointId, EndpointRecord, TableEntry},
     tables::{ENDPOINTS, READINESS, describes_endpoints, has_reserved_prefix},
 };
+use weft_dataplane::defects;
 use weft_dns::SandboxDns;
 use weft_store::StoredEndpoint;
 use weft_transport::{Backoff, Handle, Stopped};
@@ -208,7 +209,9 @@ impl EntryPublisher {
 
     /// Removes the entries of an endpoint from the database. Failed removals are retried in the background.
     pub(super) async fn retract(&self, endpoint: &StoredEndpoint) {
-        self.remove_all(entry_keys(endpoint)).await;
+        if !defects::is_active("keep-left-entries") {
+            self.remove_all(entry_keys(endpoint)).await;
+        }
     }
 
     /// Removes each of these entries. A failure does not affect the others.

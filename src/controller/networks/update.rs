@@ -22,6 +22,9 @@ use crate::{
     ipam::{check_options, for_driver},
 };
 
+/// The capability of nodes that pass changed options to plugins. On other nodes, the setup of the network would fail.
+pub const PLUGIN_UPDATE_CAPABILITY: &str = "plugin-update";
+
 /// How long this node waits for the committed state of the network.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// Number of attempts while other requests change the same network. Then the update fails.
@@ -162,6 +165,11 @@ impl Networks {
             .get(&network.driver, self.context.now())
             .await?;
         driver.check_update(&network, &options).await?;
+        if driver.address().is_some() {
+            self.members
+                .check_capability(PLUGIN_UPDATE_CAPABILITY)
+                .await?;
+        }
         self.check_host_options(&network.driver, &options).await?;
         let allocator = self
             .registry
@@ -258,7 +266,7 @@ impl Networks {
                 reason: Some(reason),
             } => Err(reason),
             Setup::Pending { reason: None } | Setup::Ready | Setup::Removing => Err(format!(
-                "it has not applied these options within {APPLY_WITHIN:?}: see its log; another update may have replaced them"
+                "it has not applied these options within {APPLY_WITHIN:?}: see `weft status` there, and its log; another update may have replaced them"
             )),
         }
     }

@@ -490,6 +490,8 @@ impl Balancers {
             // The data plane replaces the kernel's error if a user namespace is its cause.
             features: if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() {
                 "no such restriction, or a daemon in a privileged container or a virtual machine"
+            } else if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
+                "a writable /proc/sys (in a container: --privileged)"
             } else {
                 "nftables NAT (nft_nat, nft_chain_nat), nft_numgen, nft_hash, nft_ct, nft_dup, nf_conntrack_netlink and the family bridge"
             },

@@ -10,12 +10,15 @@ use serde::{
     de::{self, IgnoredAny},
 };
 use toml::de::{DeTable, Deserializer};
-use weft_core::services::ports::PortRanges;
+use weft_core::{
+    netdb::{GossipSetting, GossipSettings},
+    services::ports::PortRanges,
+};
 
 use super::{ConfigError, Layer, read_text, setting::RawSetting};
 
-/// The key of [`Settings::publish_ports`] in a file.
-const PUBLISH_PORTS: &str = "publish-ports";
+/// The keys of [`NewerSettings`] in a file.
+const NEWER_KEYS: [&str; 2] = ["publish-ports", "gossip"];
 
 /// Settings from one source. `None` leaves a setting to the next source.
 #[derive(Debug, Default)]
@@ -24,6 +27,8 @@ pub struct Settings {
     pub layer: Layer,
     /// The only ports that the node publishes.
     pub publish_ports: Option<PortRanges>,
+    /// Settings of the gossip of entries that replace those of the profile.
+    pub gossip: GossipSettings,
 }
 
 /// The part of a file that is not in a [`Layer`].
@@ -32,6 +37,8 @@ pub struct Settings {
 struct NewerSettings {
     #[serde(default, deserialize_with = "port_ranges")]
     publish_ports: Option<PortRanges>,
+    #[serde(default, deserialize_with = "gossip_settings")]
+    gossip: GossipSettings,
 }
 
 impl Settings {
@@ -50,14 +57,18 @@ impl Settings {
         Ok(settings)
     }
 
-    pub(super) fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
+    /// Reads the text of a TOML file. Errors name `path`.
+    pub fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
         let read = || {
             let mut table = DeTable::parse(text)?;
             let newer = NewerSettings::deserialize(Deserializer::from(table.clone()))?;
-            table.get_mut().remove(PUBLISH_PORTS);
+            for key in NEWER_KEYS {
+                table.get_mut().remove(key);
+            }
             Ok(Self {
                 layer: Layer::deserialize(Deserializer::from(table))?.with_advertised_address(),
                 publish_ports: newer.publish_ports,
+                gossip: newer.gossip,
             })
         };
         read().map_err(|error| malformed(path, text, &error))
@@ -68,6 +79,7 @@ impl Settings {
         Self {
             layer: self.layer.over(lower.layer),
             publish_ports: self.publish_ports.or(lower.publish_ports),
+            gossip: self.gossip.over(lower.gossip),
         }
     }
 }
@@ -86,6 +98,14 @@ fn port_ranges<'de, D: de::Deserializer<'de>>(value: D) -> Result<Option<PortRan
     };
     let items: Vec<String> = items.into_iter().map(RawSetting::text).collect();
     items.join(",").parse().map(Some).map_err(de::Error::custom)
+}
+
+/// Reads the table `[gossip]`.
+fn gossip_settings<'de, D: de::Deserializer<'de>>(table: D) -> Result<GossipSettings, D::Error> {
+    let settings = BTreeMap::<String, RawSetting>::deserialize(table)?.into_iter();
+    let read =
+        settings.map(|(name, value)| format!("{name}={}", value.text()).parse::<GossipSetting>());
+    read.collect::<Result<_, _>>().map_err(de::Error::custom)
 }
 
 fn malformed(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {

@@ -73,6 +73,7 @@ impl Node {
             listeners,
             &config,
             PortRanges::default(),
+            &weft_core::netdb::GossipSettings::default(),
             &progress,
         )
         .await?;

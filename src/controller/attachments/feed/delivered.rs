@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::{
     model::{Key, NetworkId, NodeId, TableName, Value},
-    netdb::{EntryChange, EntryView},
+    netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
 };
+use weft_dataplane::defects;
 use weft_driver::TableEvent;
 
 type Place = (TableName, Key);
@@ -53,7 +54,7 @@ impl DeliveredEntries {
 
     /// Handles a change of the visible entries.
     pub(super) fn handle_change(&mut self, change: EntryChange) -> Option<TableEvent> {
-        if !self.tables.contains(&change.table) {
+        if !self.tables.contains(&change.table) || is_lost_by_defect(&change) {
             return None;
         }
         // If an own entry hides another node's entry, the driver gets an event for its removal.
@@ -83,6 +84,16 @@ impl DeliveredEntries {
             owner,
         })
     }
+}
+
+fn is_lost_by_defect(change: &EntryChange) -> bool {
+    let is_hidden = change.kind == EntryChangeKind::Deleted(RemovalReason::OwnerDown);
+    change.value.is_none()
+        && defects::is_active(if is_hidden {
+            "skip-failures"
+        } else {
+            "skip-deletions"
+        })
 }
 
 #[cfg(test)]
