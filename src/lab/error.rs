@@ -19,7 +19,24 @@ pub enum LabError {
     /// Any other error.
     #[error("{0:#}")]
     Failed(#[from] anyhow::Error),
+    /// The tool itself has failed, so the absence of a violation proves less than was requested.
+    #[error("{0:#}")]
+    Incomplete(anyhow::Error),
     /// A check of the experiment has failed, and the output already shows it.
     #[error("a check failed")]
     Reported,
+}
+
+impl LabError {
+    /// Marks an error without an exit code of its own as a failure of the tool.
+    pub(crate) fn into_incomplete(self) -> Self {
+        match self {
+            Self::Failed(error) => Self::Incomplete(error),
+            Self::Client(error) => Self::Incomplete(error.into()),
+            Self::Output(error) => {
+                Self::Incomplete(anyhow::Error::from(error).context("cannot write the output"))
+            }
+            Self::Usage(_) | Self::Incomplete(_) | Self::Reported => self,
+        }
+    }
 }

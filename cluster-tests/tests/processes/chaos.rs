@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, fs, process::Stdio};
 
-use anyhow::{Context, ensure};
-use cluster_tests::cluster::CommandOutput;
+use anyhow::Context;
+use cluster_tests::cluster::{Observation, Release, inside, until};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -15,10 +15,10 @@ use tokio::{
     process::Command,
 };
 
-use crate::WEFT;
-
-/// Starts a program as an ordinary user of a user namespace, without any capability.
-const WITHOUT_ROOT: [&str; 3] = ["--user", "--map-user=1000", "--map-group=1000"];
+use crate::{
+    WEFT,
+    lab::{list, processes_in, run, weft, weft_as_root},
+};
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
@@ -39,6 +39,8 @@ async fn cluster_stays_correct_under_random_faults() -> anyhow::Result<()> {
     assert!(report["calls"]["create network"]["ok"].as_u64() > Some(5));
     assert!(report["calls"]["create endpoint"]["ok"].as_u64() > Some(50));
     assert!(report["writes"].as_u64() > Some(50));
+    assert!(report["driver_events"].as_u64() > Some(10));
+    assert!(!list(&report["latency"]).is_empty());
     assert_eq!(fs::read_dir(&place)?.count(), 0);
     Ok(())
 }
@@ -61,10 +63,7 @@ async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {
 
     assert_eq!(ran.code, Some(1), "{ran:?}");
     let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
-    let failed: BTreeSet<_> = list(&report["violations"])
-        .iter()
-        .filter_map(|found| found["check"].as_str())
-        .collect();
+    let failed = failed_checks(&report);
     for check in ["deletions", "writes", "allocations"] {
         assert!(failed.contains(check), "{check}: {}", report["violations"]);
     }
@@ -73,6 +72,249 @@ async fn defects_of_the_store_violate_their_checks() -> anyhow::Result<()> {
         "weft chaos --nodes 3 --seed 1 --scenario s.toml --converge-within 3s"
     );
     assert!(fs::read_to_string(place.path().join("r.html"))?.contains("checks failed"));
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn each_defect_of_endpoints_violates_its_check() -> anyhow::Result<()> {
+    let cases = [
+        ("keep-left-entries", "0s", &["endpoints", "names"][..]),
+        (
+            "skip-deletions,keep-forwarding-entries",
+            "3s",
+            &["kernels", "subscribers"],
+        ),
+        ("skip-failures,log-error", "20s", &["failures", "logs"]),
+    ];
+    for (defects, length, checks) in cases {
+        let place = with_scenario(&format!(
+            "[[fault]]\ntype = 'kill'\nnodes = 3\nfor = '{length}'"
+        ))?;
+        let mut chaos = chaos(
+            &place,
+            "--nodes 3 --seed 1 --scenario s.toml --converge-within 5s",
+        );
+        chaos.env("WEFT_DEFECTS", defects);
+
+        let ran = run(chaos).await?;
+
+        assert_eq!(ran.code, Some(1), "{defects}: {ran:?}");
+        let report: Value = serde_json::from_str(&ran.stdout).context(ran.stderr)?;
+        let failed = failed_checks(&report);
+        assert!(
+            checks.iter().all(|check| failed.contains(check)),
+            "{defects}: {}",
+            report["violations"]
+        );
+    }
+    Ok(())
+}
+
+/// The two nodes are no neighbours in the ring of the continuous pings.
+#[tokio::test]
+#[ignore = "needs root and nft"]
+async fn firewall_between_two_nodes_violates_the_checks_of_traffic() -> anyhow::Result<()> {
+    let place = with_scenario("[[fault]]\ntype = 'pause'\nnodes = 4\nfor = '0s'")?;
+    let chaos = weft_as_root(
+        &place,
+        "--json chaos --nodes 4 --scenario s.toml --converge-within 10s",
+    );
+    let block = async {
+        let (_, words) = daemon(&place, "n3").await?;
+        let host = words
+            .iter()
+            .find_map(|word| word.strip_suffix(":9338"))
+            .context("no address")?;
+        let rules = format!(
+            "table ip test {{ chain in {{ type filter hook input priority 0; ip saddr {host} udp dport 4789 drop; }}; }}"
+        );
+        let namespace = format!("/proc/{}/ns/net", daemon(&place, "n1").await?.0);
+        inside(namespace.as_ref(), &["nft", &rules])
+    };
+
+    let (ran, blocked) = tokio::join!(run(chaos), block);
+
+    blocked?;
+    let report: Value = serde_json::from_str(&ran?.stdout)?;
+    assert_eq!(
+        failed_checks(&report),
+        ["service", "traffic"].into(),
+        "{}",
+        report["violations"]
+    );
+    assert!(
+        report["violations"]
+            .to_string()
+            .contains("the endpoint of n1 does not reach that of n3")
+    );
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn daemon_that_ends_violates_the_recovery() -> anyhow::Result<()> {
+    let place = with_scenario("[[fault]]\ntype = 'pause'\nnodes = 3\nfor = '0s'")?;
+    let mut chaos = chaos(&place, "--nodes 3 --scenario s.toml -- sh -c");
+    chaos.arg("touch begun; until [ -e killed ]; do sleep 0.1; done");
+    let end_daemon = async {
+        let has_begun = async || {
+            Ok(Observation::when(
+                place.path().join("begun").exists(),
+                String::new,
+            ))
+        };
+        until("the fault has begun", has_begun).await?;
+        kill(daemon(&place, "n2").await?.0, Signal::SIGKILL)?;
+        anyhow::Ok(fs::write(place.path().join("killed"), "")?)
+    };
+
+    let (ran, _) = tokio::try_join!(run(chaos), end_daemon)?;
+
+    assert_eq!(ran.code, Some(1), "{ran:?}");
+    assert_eq!(
+        failed_checks(&serde_json::from_str(&ran.stdout)?),
+        ["recovery"].into()
+    );
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn benchmark_shows_the_effect_of_each_fault_of_packets_and_clocks() -> anyhow::Result<()> {
+    let faults = [
+        "'duplicate'\nduplicate = '90%'",
+        "'link'\nnodes = [1, 2]",
+        "'bandwidth'\nbandwidth = '400kbit'",
+        "'reorder'\nreorder = '70%'\ndelay = '100ms'",
+        "'clock'\nnodes = 2\nstep = '-30s'",
+    ];
+    let place = with_scenario(
+        &faults
+            .map(|fault| format!("[[fault]]\nfor = '0s'\ntype = {fault}\n"))
+            .concat(),
+    )?;
+    let mut chaos = chaos(&place, "--nodes 3 --scenario s.toml -- sh -c");
+    chaos.arg("weft --json bench convergence --all-nodes --count 21 --rate 10 --size 1000 --timeout 60s >> runs && weft --json status >> states");
+
+    run(chaos).await?.done()?;
+
+    let [_, link, bandwidth, reorder, clock] = &json_values(&place, "runs")?[..] else {
+        anyhow::bail!("expected five results");
+    };
+    let counters = &json_values(&place, "states")?[0]["counters"];
+    assert!(
+        counters["datagrams_rejected_total.replayed"].as_u64() > Some(0),
+        "{counters}"
+    );
+    for (event, deliveries) in list(&link["run"]["series"][0]["events"])
+        .iter()
+        .zip(list(&link["run"]["deliveries"]))
+    {
+        assert!(
+            event["writer"] != 1 || deliveries[0] != "direct",
+            "{event} {deliveries}"
+        );
+    }
+    assert_eq!(list(&link["run"]["deliveries"]).len(), 21);
+    let longest = |result: &Value| {
+        Some(result["series"][0]["each_ms"]["max"].as_f64()? + result["uncertainty_ms"].as_f64()?)
+    };
+    assert!(longest(bandwidth) >= Some(20.0), "{}", bandwidth["series"]);
+    assert!(longest(reorder) >= Some(100.0), "{}", reorder["series"]);
+    let ahead = list(&clock["run"]["nodes"])
+        .iter()
+        .map(|node| node["clock_ahead_ms"].as_f64());
+    let steps: Vec<_> = ahead.map(|ahead| Some((ahead? / 30e3).round())).collect();
+    assert_eq!(steps, [Some(0.0), Some(-1.0), Some(0.0)]);
+    assert_eq!(link["run"]["nodes"][1]["clock_ahead_ms"], 0);
+    assert_eq!(clock["conditions"]["faults"], "clock -30 s");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root and the program of the previous release"]
+async fn cluster_stays_correct_during_upgrade_and_rollback() -> anyhow::Result<()> {
+    let round = |kind, node| format!("[[fault]]\ntype = '{kind}'\nnodes = {node}\nfor = '1s'\n");
+    let place = with_scenario(
+        &[
+            round("upgrade", 1),
+            round("rollback", 1),
+            round("upgrade", 2),
+        ]
+        .concat(),
+    )?;
+    let previous = Release::PREVIOUS.program()?;
+
+    let report: Value = run(weft_as_root(
+        &place,
+        &format!("--json chaos --nodes 3 --scenario s.toml --program {previous}"),
+    ))
+    .await?
+    .json()?;
+
+    assert_eq!(report["program"]["version"], Release::PREVIOUS.0);
+    let programs = Vec::from_iter(
+        list(&report["faults"])
+            .iter()
+            .map(|fault| &fault["program"]),
+    );
+    assert_eq!(programs, [WEFT, &previous, WEFT]);
+    assert!(report["driver_events"].as_u64() > Some(0));
+    assert_eq!(report["service_skipped"], Value::Null);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces and the program of the previous release"]
+async fn run_without_any_fault_is_incomplete() -> anyhow::Result<()> {
+    let place = with_scenario("[[fault]]\ntype = 'clock'\nnodes = 1\nstep = '1s'\nfor = '0s'")?;
+    let line = format!(
+        "--nodes 3 --scenario s.toml --program {} -- true",
+        Release::PREVIOUS.program()?
+    );
+
+    let ran = run(chaos(&place, &line)).await?;
+
+    assert_eq!(ran.code, Some(7), "{ran:?}");
+    assert!(ran.stderr.contains("all faults were skipped"), "{ran:?}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn benchmark_runs_during_each_fault_of_the_leader() -> anyhow::Result<()> {
+    let place = tempfile::tempdir()?;
+    let line = "--nodes 4 --scenario leader -- weft bench convergence --count 5 --timeout 60s";
+
+    let report: Value = run(chaos(&place, line)).await?.json()?;
+
+    assert_eq!(report["rounds"], 4);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn failure_of_the_tool_has_its_own_exit_code_and_a_report() -> anyhow::Result<()> {
+    let place = tempfile::tempdir()?;
+
+    let ran = run(chaos(
+        &place,
+        "--program /bin/true --report r.html --history h.jsonl",
+    ))
+    .await?;
+
+    assert_eq!(ran.code, Some(7), "{ran:?}");
+    let report: Value = serde_json::from_str(&ran.stdout)?;
+    assert!(
+        report["ended_early"].is_string() && failed_checks(&report).is_empty(),
+        "{report}"
+    );
+    assert!(
+        ["r.html", "h.jsonl"]
+            .iter()
+            .all(|name| place.path().join(name).exists())
+    );
     Ok(())
 }
 
@@ -143,11 +385,7 @@ async fn interrupted_run_leaves_nothing_behind() -> anyhow::Result<()> {
 
     assert_eq!(chaos.wait().await?.code(), Some(1));
     assert_eq!(fs::read_dir(&place)?.count(), 1);
-    let name = place.path().to_string_lossy();
-    for process in fs::read_dir("/proc")? {
-        let line = fs::read_to_string(process?.path().join("cmdline")).unwrap_or_default();
-        ensure!(!line.contains(&*name), "{line} is still running");
-    }
+    assert_eq!(processes_in(&place)?, []);
     Ok(())
 }
 
@@ -222,37 +460,36 @@ fn chaos(place: &TempDir, arguments: &str) -> Command {
     weft(place, &format!("--json chaos {arguments}"))
 }
 
-/// Returns a `weft` command that runs in a directory and has its temporary files there.
-fn weft(place: &TempDir, arguments: &str) -> Command {
-    let mut command = Command::new("unshare");
-    command
-        .args(WITHOUT_ROOT)
-        .arg(WEFT)
-        .args(arguments.split(' '));
-    command
-        .current_dir(place)
-        .env("TMPDIR", place.path())
-        .kill_on_drop(true);
-    command
-}
-
-/// Waits without a time limit: the command has its own, and SIGKILL would leave its nodes running.
-async fn run(mut chaos: Command) -> anyhow::Result<CommandOutput> {
-    let output = chaos.output().await?;
-    Ok(CommandOutput {
-        line: "weft chaos".to_owned(),
-        code: output.status.code(),
-        stdout: String::from_utf8(output.stdout)?,
-        stderr: String::from_utf8(output.stderr)?,
-    })
-}
-
 fn with_scenario(text: &str) -> anyhow::Result<TempDir> {
     let place = tempfile::tempdir()?;
     fs::write(place.path().join("s.toml"), text)?;
     Ok(place)
 }
 
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
+fn failed_checks(report: &Value) -> BTreeSet<&str> {
+    list(&report["violations"])
+        .iter()
+        .filter_map(|found| found["check"].as_str())
+        .collect()
+}
+
+fn json_values(place: &TempDir, name: &str) -> anyhow::Result<Vec<Value>> {
+    let text = fs::read_to_string(place.path().join(name))?;
+    Ok(serde_json::Deserializer::from_str(&text)
+        .into_iter()
+        .collect::<Result<_, _>>()?)
+}
+
+/// Waits for the daemon of a node, and returns it with its arguments.
+async fn daemon(place: &TempDir, name: &str) -> anyhow::Result<(Pid, Vec<String>)> {
+    until("the daemon runs", async || {
+        let mut processes = processes_in(place)?.into_iter();
+        let found =
+            processes.find(|(_, words)| words.windows(2).any(|pair| pair == ["--name", name]));
+        Ok(found.map_or_else(
+            || Observation::NotYet(String::new()),
+            Observation::Satisfied,
+        ))
+    })
+    .await
 }

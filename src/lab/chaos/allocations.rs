@@ -15,12 +15,11 @@ use weft_api::http::types::Network;
 
 use super::{
     clients::{self, ClientState, Worker},
-    cluster::NodeSlot,
     history::{Call, CallResult, LockViolation, Record, Recorder, check_all},
     linear, networks,
-    recovery::until,
     report::{ChaosCheck, ChaosReport, ChaosViolation},
 };
+use crate::{cluster::NodeSlot, cluster::recovery::until};
 
 /// Number of clients per node.
 const CLIENTS: usize = 2;

@@ -20,10 +20,10 @@ use weft_api::{
 use weft_core::model::{Name, NetworkId, Prefix, Vni};
 
 use super::{
-    cluster::NodeSlot,
     history::{Call, CallResult, CreatedNetwork, Lock, Recorder},
     networks::REQUEST,
 };
+use crate::cluster::NodeSlot;
 
 /// The names of endpoints begin with this.
 const ENDPOINT: &str = "chaos-e";

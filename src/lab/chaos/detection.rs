@@ -13,13 +13,12 @@ use weft_api::http::{
     transitions::{MemberEvent, MemberEventKind},
 };
 use weft_core::model::NodeId;
-use weft_transport::clock;
 
 use super::{
-    cluster::NodeSlot,
     history::Recorder,
     report::{FalseDetection, FaultReport},
 };
+use crate::cluster::NodeSlot;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -163,6 +162,25 @@ impl MemberViews {
         counts
     }
 
+    /// Returns for each node how many others it regarded as down: the time and the new number of each change.
+    pub(super) fn own_counts(&self) -> Vec<Vec<(u64, usize)>> {
+        let mut subjects = vec![BTreeSet::new(); self.count];
+        let mut counts = vec![Vec::new(); self.count];
+        for change in self.sorted(0) {
+            let down = &mut subjects[change.observer];
+            let before = down.len();
+            match self.subject(&change) {
+                Some(node) if change.is_down => drop(down.insert(node)),
+                Some(node) => drop(down.remove(&node)),
+                None if change.subject.is_none() => down.clear(),
+                None => {}
+            }
+            counts[change.observer]
+                .extend((down.len() != before).then_some((change.at_ms, down.len())));
+        }
+        counts
+    }
+
     fn subject(&self, change: &ViewChange) -> Option<usize> {
         self.indices
             .get(&change.subject?)
@@ -192,13 +210,11 @@ fn separates(fault: &FaultReport, observer: usize, node: usize) -> bool {
 }
 
 async fn follow(slot: NodeSlot, recorder: Recorder, changes: Arc<Mutex<Vec<ViewChange>>>) {
-    // All nodes run on this machine, so their times are of the same clock.
-    let began = clock::wall().0.saturating_sub(recorder.now() / 1_000);
     let is_down = |state| matches!(state, MemberState::Down | MemberState::Left);
-    let keep = |at_ms: Option<u64>, subject, is_down, declared| {
-        let at_ms = at_ms.map_or(recorder.now() / 1_000, |at| at.saturating_sub(began));
+    let keep = |subject, is_down, declared| {
         let change = ViewChange {
-            at_ms,
+            // Not the time in the event: the clock of the node may be stepped.
+            at_ms: recorder.now() / 1_000,
             observer: slot.node,
             subject,
             is_down,
@@ -215,23 +231,22 @@ async fn follow(slot: NodeSlot, recorder: Recorder, changes: Arc<Mutex<Vec<ViewC
                 match event {
                     // A node that has left may have been replaced by one with the same index.
                     MemberEvent::Member(member) if member.state == MemberState::Down => {
-                        keep(None, Some(member.node), true, None);
+                        keep(Some(member.node), true, None);
                     }
                     MemberEvent::Transition(change) => {
                         let declared = (change.what == MemberEventKind::Down)
                             .then_some((change.boot, change.rejoin));
                         keep(
-                            Some(change.at_ms),
                             Some(change.node),
                             change.state.is_some_and(is_down),
                             declared,
                         );
                     }
-                    MemberEvent::Lagged => keep(None, None, false, None),
+                    MemberEvent::Lagged => keep(None, false, None),
                     MemberEvent::Member(_) | MemberEvent::Synced { .. } => {}
                 }
             }
-            keep(None, None, false, None);
+            keep(None, false, None);
         }
         sleep(RECONNECT_INTERVAL).await;
     }
@@ -240,7 +255,7 @@ async fn follow(slot: NodeSlot, recorder: Recorder, changes: Arc<Mutex<Vec<ViewC
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::fault::{FaultKind, PartitionDirection};
+    use crate::faults::{FaultKind, PartitionDirection};
 
     #[test]
     fn fault_is_detected_when_the_last_observer_declares_the_node_down() {

@@ -22,10 +22,10 @@ use tokio::{
 use weft_api::{client::ClientError, http::types::Blob};
 
 use super::{
-    cluster::NodeSlot,
     networks::MAIN,
     report::{ChaosCheck, ChaosViolation},
 };
+use crate::cluster::NodeSlot;
 
 const TABLE: &str = "chaos";
 /// Time between two writes in the whole cluster.

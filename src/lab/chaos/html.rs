@@ -1,21 +1,25 @@
 //! The report as an HTML page: a time line with one row per node, one with a row per fault, and the results of the checks.
 
-use crate::report::{Axis, Colour, Figure, Page};
-
-use super::{
-    fault::FaultKind,
-    report::{COLUMNS, ChaosReport, FaultReport, NodeReport},
+use crate::{
+    delays::{self, show_delay},
+    report::{Axis, Colour, Figure, Page},
 };
 
+use super::report::{COLUMNS, ChaosReport, FaultReport};
+use crate::faults::FaultKind;
+
 /// The colours of faults, in the order in which they are drawn. Those of loss and delay are pale, because they overlap others.
-const LOSS: (Colour, &str) = (Colour(0xfb_ee_c8), "loss");
-const DELAY: (Colour, &str) = (Colour(0xd5_ea_f7), "delay");
-const PARTITION: (Colour, &str) = (Colour::SKY, "partition");
+const LOSS: (Colour, &str) = (Colour(0xfb_ee_c8), "loss or duplicates");
+const DELAY: (Colour, &str) = (Colour(0xd5_ea_f7), "delay, reordering or bandwidth");
+const PARTITION: (Colour, &str) = (Colour::SKY, "partition or broken link");
 const DISK: (Colour, &str) = (Colour::PURPLE, "full or lost disk");
 const PAUSE: (Colour, &str) = (Colour::ORANGE, "pause");
-const STOP: (Colour, &str) = (Colour::RED, "kill or restart");
-const STYLES: [(Colour, &str); 6] = [DELAY, LOSS, PARTITION, DISK, PAUSE, STOP];
-/// Both time lines have names of this length, so that their axes are aligned.
+const STOP: (Colour, &str) = (Colour::RED, "kill, restart or upgrade");
+const CLOCK: (Colour, &str) = (Colour(0x8c_6d_31), "clock");
+const STYLES: [(Colour, &str); 7] = [DELAY, LOSS, PARTITION, CLOCK, DISK, PAUSE, STOP];
+/// The colour of nodes that are regarded as down.
+const DOWN: Colour = Colour(0x6b_70_78);
+/// All time lines have names of this length, so that their axes are aligned.
 const NAME_WIDTH: usize = 22;
 /// The share of observers is drawn in this many steps, which limits the size of the page.
 const STEPS: usize = 8;
@@ -33,17 +37,28 @@ pub(super) fn render(report: &ChaosReport) -> String {
     }
     let checks = report.checks();
     match checks.iter().filter(|(_, found)| !found.is_empty()).count() {
+        0 if checks.is_empty() => {}
         0 => page.verdict(true, &format!("All {} checks passed.", checks.len())),
         failed => page.verdict(
             false,
             &format!("{failed} of {} checks failed.", checks.len()),
         ),
     }
+    if let Some(notice) = report.skipped_notice() {
+        page.paragraph(&notice);
+    }
     page.figure(
         &of_nodes(report),
         "Faults and their effects on each node. The height of the grey area is the share of the other nodes that regard the node as \
          down. Each node sends pings through an overlay network to the next one.",
     );
+    page.figure(
+        &of_views(report),
+        "Each node's view of the members. The height of the grey area is the share of the other nodes that it regards as down. The bands are the faults.",
+    );
+    if !report.latency.is_empty() {
+        page.figure(&of_latency(report), "Latency of the calls that create and remove networks and endpoints, by the time of their start, with retries.");
+    }
     page.figure(
         &of_faults(report),
         "Detection and recovery. A fault is detected when all nodes without a fault regard its nodes as down. The cluster has \
@@ -76,10 +91,21 @@ pub(super) fn render(report: &ChaosReport) -> String {
         }));
     }
     page.heading("Parameters");
-    page.facts([
-        ("command", report.repeat.clone()),
-        ("version", env!("CARGO_PKG_VERSION").to_owned()),
-    ]);
+    let facts = [
+        ("command", Some(report.repeat.clone())),
+        ("version", Some(env!("CARGO_PKG_VERSION").to_owned())),
+        (
+            "program of the nodes",
+            report.program.as_ref().map(ToString::to_string),
+        ),
+        ("settings", report.settings.clone()),
+        ("machine", report.load.map(|load| load.to_string())),
+    ];
+    page.facts(
+        facts
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
     page.finish()
 }
 
@@ -115,14 +141,14 @@ fn of_nodes(report: &ChaosReport) -> Figure {
         }
     }
     for (row, node) in report.nodes.iter().enumerate() {
-        for (span, share) in down_spans(node, report) {
-            figure.strip(row, span, (0.0, 0.6 * share), Colour(0x6b_70_78), "");
+        for (span, share) in down_spans(&node.down_for, report) {
+            figure.strip(row, span, (0.0, 0.6 * share), DOWN, "");
         }
         for at in node.pings.lost_at_ms.iter().copied().map(seconds) {
             figure.strip(row, (at, at), (0.7, 1.0), Colour::BLACK, "");
         }
     }
-    figure.legend(Colour(0x6b_70_78), "regarded as down");
+    figure.legend(DOWN, "regarded as down");
     if report.has_clients {
         figure.legend(Colour::BLACK, "lost ping");
     }
@@ -139,6 +165,78 @@ fn of_nodes(report: &ChaosReport) -> Figure {
         figure.legend(Colour::BLUE, "false detection");
     }
     figure
+}
+
+fn of_views(report: &ChaosReport) -> Figure {
+    let mut figure = timeline(report, report.nodes.iter().map(|node| node.name.clone()));
+    add_bands(&mut figure, report);
+    for (row, node) in report.nodes.iter().enumerate() {
+        for (span, share) in down_spans(&node.sees_down, report) {
+            figure.strip(row, span, (0.0, share), DOWN, "");
+        }
+    }
+    figure.legend(DOWN, "members that are down");
+    figure
+}
+
+fn of_latency(report: &ChaosReport) -> Figure {
+    let (least, most) = delays::range(
+        report
+            .latency
+            .iter()
+            .flat_map(|interval| interval.latency_ms.iter()),
+    );
+    let mut figure = Figure::new(
+        time_axis(report),
+        Axis::logarithmic("latency (ms, logarithmic)", least, most),
+    );
+    figure.align_with_names(NAME_WIDTH);
+    add_bands(&mut figure, report);
+    for (share, colour, name) in [
+        (1.0, Colour::BLACK, "slowest call"),
+        (0.5, Colour::GREEN, "median"),
+    ] {
+        for interval in report
+            .latency
+            .iter()
+            .filter(|interval| interval.at_ms >= first_shown(report))
+        {
+            if let Some(latency) = interval.latency_ms.quantile(share) {
+                figure.dot(
+                    seconds(interval.at_ms),
+                    latency,
+                    colour,
+                    &show_delay(Some(latency)),
+                );
+            }
+        }
+        figure.legend(colour, name);
+    }
+    figure
+}
+
+/// Shades the time of each fault. The pale colours would be invisible, so their faults get stronger ones.
+fn add_bands(figure: &mut Figure, report: &ChaosReport) {
+    for of_faults in STYLES {
+        let colour = match of_faults {
+            LOSS => Colour(0xf0_e4_42),
+            DELAY => Colour::BLUE,
+            (colour, _) => colour,
+        };
+        for fault in report
+            .faults
+            .iter()
+            .filter(|fault| style(fault) == of_faults)
+        {
+            let cells = fault.cells(&report.nodes);
+            figure.shade(
+                seconds(fault.start_ms),
+                seconds(fault.end_ms),
+                colour,
+                &format!("{}: {}", cells[1], cells[2]),
+            );
+        }
+    }
 }
 
 fn of_faults(report: &ChaosReport) -> Figure {
@@ -186,20 +284,31 @@ fn of_faults(report: &ChaosReport) -> Figure {
 }
 
 fn timeline(report: &ChaosReport, names: impl Iterator<Item = String>) -> Figure {
-    // The setup of the clients is left out.
-    let first = report
-        .faults
-        .first()
-        .map_or(0, |fault| fault.start_ms.saturating_sub(1_000));
-    let axis = Axis::linear("time (s)", seconds(first), seconds(report.duration_ms));
-    Figure::timeline(axis, names.map(|name| format!("{name:>NAME_WIDTH$}")))
+    Figure::timeline(
+        time_axis(report),
+        names.map(|name| format!("{name:>NAME_WIDTH$}")),
+    )
 }
 
-/// Returns the intervals in which other nodes regarded a node as down, each with their share.
-fn down_spans(node: &NodeReport, report: &ChaosReport) -> Vec<((f64, f64), f64)> {
+fn time_axis(report: &ChaosReport) -> Axis {
+    Axis::linear(
+        "time (s)",
+        seconds(first_shown(report)),
+        seconds(report.duration_ms),
+    )
+}
+
+/// The setup of the clients is left out.
+fn first_shown(report: &ChaosReport) -> u64 {
+    let first = report.faults.first();
+    first.map_or(0, |fault| fault.start_ms.saturating_sub(1_000))
+}
+
+/// Converts changes of a number of other nodes to intervals, each with the share of these nodes.
+fn down_spans(counts: &[(u64, usize)], report: &ChaosReport) -> Vec<((f64, f64), f64)> {
     let others = report.nodes.len() - 1;
     let step = |(at, count): &(u64, usize)| (seconds(*at), (count * STEPS).div_ceil(others));
-    let mut steps = Vec::from_iter(node.down_for.iter().map(step));
+    let mut steps = Vec::from_iter(counts.iter().map(step));
     steps.dedup_by_key(|(_, step)| *step);
     steps.push((seconds(report.duration_ms), 0));
     let spans = steps.windows(2).filter(|pair| pair[0].1 > 0);
@@ -215,12 +324,13 @@ fn has_delay(report: &ChaosReport, fault: &FaultReport) -> bool {
 
 fn style(fault: &FaultReport) -> (Colour, &'static str) {
     match fault.kind {
-        FaultKind::Kill | FaultKind::Restart => STOP,
+        FaultKind::Kill | FaultKind::Restart | FaultKind::Upgrade | FaultKind::Rollback => STOP,
+        FaultKind::Clock { .. } => CLOCK,
         FaultKind::Pause => PAUSE,
         FaultKind::FullDisk | FaultKind::LoseDisk => DISK,
-        FaultKind::Partition { .. } => PARTITION,
-        FaultKind::Loss { .. } => LOSS,
-        FaultKind::Delay { .. } => DELAY,
+        FaultKind::Partition { .. } | FaultKind::Link => PARTITION,
+        FaultKind::Loss { .. } | FaultKind::Duplicate { .. } => LOSS,
+        FaultKind::Delay { .. } | FaultKind::Reorder { .. } | FaultKind::Bandwidth { .. } => DELAY,
     }
 }
 
@@ -231,9 +341,9 @@ fn seconds(millis: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::{
-        fault::PartitionDirection,
-        report::{ChaosCheck, ChaosViolation},
+    use crate::{
+        chaos::report::{ChaosCheck, ChaosViolation, NodeReport},
+        faults::PartitionDirection,
     };
 
     #[test]
@@ -241,7 +351,7 @@ mod tests {
         let page = render(&split_in_halves(200));
 
         assert_eq!(page.matches("<title>partition</title>").count(), 100);
-        assert!(page.contains("All 7 checks passed."));
+        assert!(page.contains("All 12 checks passed."));
         assert!(page.len() < 500_000, "{} bytes", page.len());
     }
 
@@ -254,7 +364,7 @@ mod tests {
 
         let page = render(&report);
 
-        assert!(page.contains("1 of 7 checks failed."));
+        assert!(page.contains("1 of 12 checks failed."));
         assert!(page.contains("&lt;b&gt;ERROR"));
     }
 
@@ -305,6 +415,7 @@ mod tests {
         ChaosReport {
             duration_ms: 40_000,
             has_clients: true,
+            has_logs: true,
             allocations_checked: 40,
             nodes: (0..count).map(node).collect(),
             faults: vec![

@@ -1,59 +1,62 @@
 //! `weft chaos`: injects faults into real daemons from outside, and checks what their clients observe.
 //!
-//! A seed (`fault`) or a file (`scenario`) gives rounds of faults. `nemesis` applies each round to the `cluster`, while
-//! `entries`, `allocations` and `traffic` use it. After each round, `run` waits for the `recovery` and checks.
+//! `nemesis` applies each round of faults to the cluster, while `entries`, `endpoints`, `allocations` and `traffic` use it, and
+//! `subscriber` is a table driver of each node. `failures` checks during the faults; `run` waits for the recovery after each round, and
+//! checks then.
 //!
-//! **Invariant:** every fault is undone, and the networks and local nodes are removed, also after an error or a signal. Once a
-//! round has begun, the report is written in these cases too.
+//! **Invariant:** every fault is undone, the networks and local nodes are removed, and the report is written, also after an error or a
+//! signal.
 
 mod allocations;
 mod clients;
-mod cluster;
 mod detection;
+mod endpoints;
 mod entries;
-mod fault;
+mod failures;
 mod history;
 mod html;
+mod latency;
 mod linear;
 mod nemesis;
 mod networks;
-mod recovery;
 mod report;
 mod run;
-mod scenario;
+mod subscriber;
 mod traffic;
 mod user_command;
 
 use std::{
     ffi::OsString,
-    fs,
-    io::{self, Write},
+    io::Write,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::{Context, anyhow};
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    task::JoinSet,
-    time::Instant,
-};
+use anyhow::anyhow;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-pub use scenario::parse_time;
-
 use weft_output::{self as output, Output};
 use weft_transport::clock;
 
+pub(crate) use self::user_command::FAULTS_VARIABLE;
 use self::{
-    cluster::ChaosCluster,
-    fault::Round,
     history::Recorder,
+    nemesis::RunPrograms,
     report::{ChaosCheck, ChaosReport, ChaosViolation, NodeReport},
     run::ChaosRun,
+    subscriber::Subscribers,
     user_command::UserCommand,
 };
-use crate::{LabError, local::quote};
+use crate::{
+    LabError,
+    cluster::{LabCluster, NodeSlot},
+    compose,
+    conditions::{LoadMeter, ProgramBuild},
+    faults::{FaultLimits, Round, random::random_rounds, scenario},
+    files::{self, TomlFile},
+    local::{quote, settings::NodeSettings},
+    signals::cancel_on_signals,
+};
 
 /// Log texts that always indicate a defect.
 const NEVER_LOGGED: [&str; 2] = ["panicked at", "ERROR"];
@@ -65,6 +68,10 @@ pub struct ChaosOptions {
     pub nodes: u8,
     /// Use a running Compose cluster instead, optionally with the name of its project.
     pub compose: Option<Option<String>>,
+    /// The program with which the nodes start, instead of this one.
+    pub program: Option<PathBuf>,
+    /// The configuration file of all nodes.
+    pub config: Option<PathBuf>,
     /// The faults: a TOML file, or one of the examples loss, leader and wan.
     pub scenario: Option<PathBuf>,
     /// Seed of the faults and of the clients.
@@ -95,127 +102,200 @@ pub async fn run(
     isolated: Result<(), String>,
 ) -> Result<(), LabError> {
     let stop = CancellationToken::new();
-    let _signals = cancel_on_signals(&stop)?;
-    // Before the run, which may take hours.
-    for path in args.report.iter().chain(&args.history) {
-        let opened = match fs::File::create_new(path) {
-            Ok(_new) => fs::remove_file(path),
-            Err(_) => fs::File::options().append(true).open(path).map(drop),
-        };
-        opened.map_err(|error| {
-            LabError::Usage(format!("cannot write {}: {error}", path.display()))
-        })?;
-    }
-    let mut cluster = match &args.compose {
-        Some(project) => {
-            let project = project
-                .clone()
-                .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok());
-            ChaosCluster::compose(project.as_deref().filter(|name| !name.is_empty())).await?
-        }
-        None => {
-            isolated.map_err(|reason| anyhow!("the nodes need namespaces: {reason}"))?;
-            ChaosCluster::local(program.clone(), args.nodes.into()).await?
-        }
+    let _signals = cancel_on_signals(&stop, "undoing the faults")?;
+    files::check_outputs(
+        args.report.iter().chain(&args.history),
+        args.scenario.iter().chain(&args.config),
+    )?;
+    let programs = RunPrograms {
+        first: args
+            .program
+            .as_deref()
+            .map_or(Ok(program.clone()), files::find_program)?,
+        this: program,
     };
-    let node = |slot: &cluster::NodeSlot| NodeReport {
-        name: slot.name.clone(),
-        ..NodeReport::default()
-    };
+    let settings = args.config.as_deref().map(read_settings).transpose()?;
     let mut report = ChaosReport {
         seed: args
             .seed
             .unwrap_or_else(|| rand::RngExt::random_range(&mut clock::entropy(), 0..1_000_000)),
         has_clients: args.command.is_empty(),
-        nodes: cluster.slots.iter().map(node).collect(),
+        settings: settings.as_ref().map(ToString::to_string),
         ..ChaosReport::default()
     };
-    let rounds = rounds(&args, &cluster, report.seed)?;
+    let mut recorder = Recorder::begin();
+    let meter = LoadMeter::start();
+
+    let mut project = args.compose.clone().flatten();
+    let result = match open_cluster(
+        &args,
+        &programs.first,
+        settings.as_ref(),
+        isolated,
+        &mut report,
+    )
+    .await
+    {
+        Ok(mut cluster) => {
+            project = cluster.project().map(str::to_owned);
+            let tested = test(
+                &args,
+                &programs,
+                &mut cluster,
+                &mut report,
+                &mut recorder,
+                output,
+                &stop,
+            )
+            .await;
+            cluster.end().await;
+            tested.and(
+                check_logs(&cluster, &mut report, stop.is_cancelled())
+                    .await
+                    .map_err(LabError::from),
+            )
+        }
+        Err(error) => Err(error.into()),
+    };
+    if let Err(error @ LabError::Usage(_)) = result {
+        return Err(error);
+    }
+
+    let is_empty = report.rounds > 0 && report.faults.is_empty() && !stop.is_cancelled();
+    let injected = if is_empty {
+        Err(anyhow!("all faults were skipped").into())
+    } else {
+        Ok(())
+    };
+    let result = result.and(injected).map_err(LabError::into_incomplete);
+    let reason = result.as_ref().err().map(ToString::to_string);
+    let interrupted = stop.is_cancelled().then(|| "interrupted".to_owned());
+    report.ended_early = interrupted.or(report.ended_early.take()).or(reason);
+    report.load = meter.finish();
+    report.repeat = repeat(&args, project.as_deref(), &report);
+    let written = write_files(&args, &report, &recorder).map_err(LabError::from);
+    let printed = output
+        .answer(&report, ChaosReport::summary)
+        .map_err(LabError::from);
+    let result = result
+        .and(written)
+        .and(printed)
+        .map_err(LabError::into_incomplete);
+    conclude(&report, result, stop.is_cancelled())
+}
+
+/// Returns the result of the command. A violation has priority over a failure of the tool.
+fn conclude(
+    report: &ChaosReport,
+    result: Result<(), LabError>,
+    was_interrupted: bool,
+) -> Result<(), LabError> {
+    if !report.violations.is_empty() {
+        if let Err(error) = result {
+            output::print_error(&format!("weft: {error}"));
+        }
+        return Err(LabError::Reported);
+    }
+    result?;
+    match &report.ended_early {
+        Some(_) if was_interrupted => Err(anyhow!("interrupted; all faults are undone").into()),
+        Some(reason) => Err(anyhow!("{reason}").into()),
+        None => Ok(()),
+    }
+}
+
+fn read_settings(path: &Path) -> Result<NodeSettings, LabError> {
+    let file = TomlFile::read(path, "configuration", &[])?;
+    let table = toml::from_str(&file.text).map_err(|error| file.error(&error.into()))?;
+    NodeSettings::new(NodeSettings::flatten(table))
+        .map_err(|error| LabError::Usage(format!("{}: {error}", path.display())))
+}
+
+async fn open_cluster(
+    args: &ChaosOptions,
+    program: &Path,
+    settings: Option<&NodeSettings>,
+    isolated: Result<(), String>,
+    report: &mut ChaosReport,
+) -> anyhow::Result<LabCluster> {
+    if let Some(project) = &args.compose {
+        let project = project
+            .clone()
+            .filter(|name| !name.is_empty())
+            .or_else(compose::chosen_name);
+        return LabCluster::compose(project.as_deref()).await;
+    }
+    isolated.map_err(|reason| anyhow!("the nodes need namespaces: {reason}"))?;
+    report.program = Some(ProgramBuild::of(program).await?);
+    LabCluster::local(program.to_owned(), args.nodes.into(), settings).await
+}
+
+/// Executes the rounds, and removes the networks from a cluster that continues to run.
+async fn test(
+    args: &ChaosOptions,
+    programs: &RunPrograms,
+    cluster: &mut LabCluster,
+    report: &mut ChaosReport,
+    recorder: &mut Recorder,
+    output: Output,
+    stop: &CancellationToken,
+) -> Result<(), LabError> {
+    let node = |slot: &NodeSlot| NodeReport {
+        name: slot.name.clone(),
+        ..NodeReport::default()
+    };
+    report.nodes = cluster.slots.iter().map(node).collect();
+    let limits = FaultLimits {
+        nodes: cluster.slots.len(),
+        is_local: cluster.project().is_none(),
+        has_two_programs: programs.first != programs.this,
+    };
+    let rounds = rounds(args, limits, report.seed)?;
     output.print_line(&format!(
         "{} nodes, seed {}",
         report.nodes.len(),
         report.seed
     ))?;
 
-    let mut recorder = Recorder::begin();
+    // It must outlive its network, and is also needed to remove that of an earlier run.
+    let mut subscribers = Subscribers::listen(cluster)?;
     let start = ChaosRun::start(
-        &mut cluster,
-        &mut report,
-        &mut recorder,
+        cluster,
+        report,
+        recorder,
+        &mut subscribers,
         args.converge_within,
     );
-    let command = UserCommand::new(&args.command, &program, output.is_json());
-    let result = match stop.run_until_cancelled(start).await {
-        Some(Ok(run)) => run.run(rounds, args.calls, command, output, &stop).await,
+    let command = UserCommand::new(&args.command, &programs.this, output.is_json());
+    let result = match stop.run_until_cancelled(Box::pin(start)).await {
+        Some(Ok(run)) => {
+            Box::pin(run.run(rounds, programs, args.calls, command, output, stop)).await
+        }
         Some(Err(error)) => Err(error.into()),
         None => Ok(()),
     };
-    let was_interrupted = stop.is_cancelled();
-    if cluster.project().is_some()
-        && report.has_clients
-        && let Err(error) = networks::remove_all(&cluster.slots).await
-    {
-        report.violations.push(ChaosViolation::new(
-            ChaosCheck::Recovery,
-            format!("{error:#}"),
-        ));
+    if cluster.project().is_some() && report.has_clients {
+        subscribers.follow_restarts(cluster)?;
+        if let Err(error) = networks::remove_all(&cluster.slots).await {
+            report.violations.push(ChaosViolation::new(
+                ChaosCheck::Recovery,
+                format!("{error:#}"),
+            ));
+        }
     }
-    cluster.end().await;
-    let result = if was_interrupted && report.violations.is_empty() {
-        Err(anyhow!("interrupted; all faults are undone").into())
-    } else {
-        result
-    };
-    if report.rounds == 0 && report.violations.is_empty() && result.is_err() {
-        return result;
-    }
-    report.ended_early = if was_interrupted {
-        Some("interrupted".to_owned())
-    } else {
-        result.as_ref().err().map(ToString::to_string)
-    };
-    check_logs(&cluster, &mut report).await?;
-    report.repeat = repeat(&args, &cluster, &report);
-    write_files(&args, &report, &recorder)?;
-    let printed = output.answer(&report, ChaosReport::summary);
-    if report.violations.is_empty() {
-        result?;
-        return Ok(printed?);
-    }
-    if let Err(error) = result {
-        output::print_error(&format!("weft: {error}"));
-    }
-    printed?;
-    Err(LabError::Reported)
-}
-
-fn cancel_on_signals(stop: &CancellationToken) -> io::Result<JoinSet<()>> {
-    let mut tasks = JoinSet::new();
-    for kind in [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-    ] {
-        let (mut signal, stop) = (signal(kind)?, stop.clone());
-        tasks.spawn(async move {
-            signal.recv().await;
-            stop.cancel();
-            output::print_error("undoing the faults");
-        });
-    }
-    Ok(tasks)
+    result
 }
 
 fn rounds(
     args: &ChaosOptions,
-    cluster: &ChaosCluster,
+    limits: FaultLimits,
     seed: u64,
 ) -> Result<Box<dyn Iterator<Item = Round>>, LabError> {
     if let Some(path) = &args.scenario {
-        let rounds = scenario::load(path, cluster.limits()).map_err(LabError::Usage)?;
+        let rounds = scenario::load(path, limits)?;
         return Ok(Box::new(rounds.into_iter()));
     }
-    let random = fault::random_rounds(seed, cluster.limits(), args.longest);
+    let random = random_rounds(seed, limits, args.longest);
     let Some(duration) = args.duration else {
         return Ok(Box::new(random.take(args.rounds as usize)));
     };
@@ -224,8 +304,12 @@ fn rounds(
     Ok(Box::new(random.take_while(is_early)))
 }
 
-/// Searches the logs for errors, and keeps them if there is any violation.
-async fn check_logs(cluster: &ChaosCluster, report: &mut ChaosReport) -> anyhow::Result<()> {
+/// Searches the logs for errors, and keeps them if there is any violation, or if the nodes have not started.
+async fn check_logs(
+    cluster: &LabCluster,
+    report: &mut ChaosReport,
+    was_interrupted: bool,
+) -> anyhow::Result<()> {
     let mut logs = Vec::new();
     for slot in &cluster.slots {
         let log = cluster.log(slot.node).await;
@@ -241,10 +325,16 @@ async fn check_logs(cluster: &ChaosCluster, report: &mut ChaosReport) -> anyhow:
         }
         logs.push((&slot.name, log));
     }
-    if !report.violations.is_empty() {
+    report.has_logs = logs.iter().any(|(_, log)| !log.is_empty());
+    if !report.violations.is_empty()
+        || (report.has_logs
+            && !report.has_started
+            && !was_interrupted
+            && cluster.project().is_none())
+    {
         let directory = tempfile::TempDir::with_prefix("weft-chaos-logs-")?.keep();
         for (name, log) in logs {
-            write(&directory.join(format!("{name}.log")), log.as_bytes())?;
+            files::write(&directory.join(format!("{name}.log")), log.as_bytes())?;
         }
         report.logs = Some(directory);
     }
@@ -252,11 +342,18 @@ async fn check_logs(cluster: &ChaosCluster, report: &mut ChaosReport) -> anyhow:
 }
 
 /// Returns the command that repeats the faults up to the last round.
-fn repeat(args: &ChaosOptions, cluster: &ChaosCluster, report: &ChaosReport) -> String {
-    let mut line = match cluster.project() {
+fn repeat(args: &ChaosOptions, project: Option<&str>, report: &ChaosReport) -> String {
+    let mut line = match project {
         Some(project) => format!("weft chaos --compose {}", quote(project)),
+        None if args.compose.is_some() => "weft chaos --compose".to_owned(),
         None => format!("weft chaos --nodes {}", args.nodes),
     };
+    for (option, path) in [("program", &args.program), ("config", &args.config)] {
+        line.extend(
+            path.iter()
+                .map(|path| format!(" --{option} {}", quote(&path.to_string_lossy()))),
+        );
+    }
     line += &format!(" --seed {}", report.seed);
     line += &match &args.scenario {
         Some(path) => format!(" --scenario {}", quote(&path.to_string_lossy())),
@@ -282,19 +379,16 @@ fn write_files(
     report: &ChaosReport,
     recorder: &Recorder,
 ) -> anyhow::Result<()> {
-    if let Some(path) = &args.report {
-        write(path, html::render(report).as_bytes())?;
-    }
+    let page = args
+        .report
+        .as_ref()
+        .map_or(Ok(()), |path| files::write(path, html::render(report)));
     if let Some(path) = &args.history {
         let mut lines = Vec::new();
         for record in recorder.records() {
             writeln!(lines, "{}", serde_json::to_string(&record)?)?;
         }
-        write(path, &lines)?;
+        files::write(path, &lines)?;
     }
-    Ok(())
-}
-
-fn write(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))
+    page
 }

@@ -1,52 +1,61 @@
-//! Begins and ends the faults of one round.
+//! Schedules the faults of one round.
 //!
 //! **Invariant:** [`Nemesis::run`] ends every fault that it has begun, also after an error or an interruption.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf};
 
-use anyhow::Context;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use weft_dataplane::{LinkEffect, LinkFault};
 
 use super::{
-    cluster::ChaosCluster,
     entries,
-    fault::{FaultKind, Round, Victims},
     history::{Call, CallResult, Recorder},
-    recovery::RecoveredCluster,
     report::FaultReport,
     user_command::UserCommand,
 };
+use crate::{
+    cluster::{LabCluster, recovery::RecoveredCluster},
+    faults::{Fault, FaultKind, Round, Victims, injector::FaultInjector},
+};
+
+/// The programs between which an upgrade changes, unless it names one.
+pub(super) struct RunPrograms {
+    /// The program with which the nodes start.
+    pub(super) first: PathBuf,
+    pub(super) this: PathBuf,
+}
 
 pub(super) struct Nemesis<'a> {
-    cluster: &'a mut ChaosCluster,
+    cluster: &'a mut LabCluster,
     /// The state at the start of the round.
     before: &'a RecoveredCluster,
     recorder: &'a Recorder,
+    programs: &'a RunPrograms,
+    injector: FaultInjector,
     /// The faults that have begun and not ended, by their position in the round.
-    active: BTreeMap<usize, ActiveFault>,
+    active: BTreeMap<usize, BegunFault>,
     ended: Vec<FaultReport>,
 }
 
-struct ActiveFault {
+struct BegunFault {
     report: FaultReport,
     /// The start, in the time of the recorder.
     called: u64,
-    links: Vec<LinkFault>,
 }
 
 impl<'a> Nemesis<'a> {
     pub(super) fn new(
-        cluster: &'a mut ChaosCluster,
+        cluster: &'a mut LabCluster,
         before: &'a RecoveredCluster,
         recorder: &'a Recorder,
+        programs: &'a RunPrograms,
     ) -> Self {
         Self {
             cluster,
             before,
             recorder,
+            programs,
+            injector: FaultInjector::default(),
             active: BTreeMap::new(),
             ended: Vec::new(),
         }
@@ -87,23 +96,25 @@ impl<'a> Nemesis<'a> {
             }
             if self.active.contains_key(&slot) {
                 self.end(slot).await?;
-            } else if self
-                .begin(slot, round[slot].kind, &round[slot].victims)
-                .await?
-                && command.is_none()
-            {
+            } else if self.begin(slot, &round[slot]).await? && command.is_none() {
                 due.push((Instant::now() + round[slot].length, slot));
                 stop.run_until_cancelled(self.write_conflict(slot)).await;
             }
         }
         if let Some(command) = command {
-            let node = self
-                .cluster
-                .slots
-                .iter()
-                .find(|slot| !self.has(slot.node, FaultKind::stops_nodes));
-            let node = node.unwrap_or(&self.cluster.slots[0]);
-            command.run(node.client.socket(), stop).await;
+            let side = self.injector.largest_side(self.cluster.slots.len());
+            let node = &self.cluster.slots[side.first().copied().unwrap_or_default()];
+            let faults = self
+                .active
+                .values()
+                .map(|fault| fault.report.kind.to_string());
+            command
+                .run(
+                    node.client.socket(),
+                    &Vec::from_iter(faults).join(", "),
+                    stop,
+                )
+                .await;
         }
         Ok(())
     }
@@ -119,79 +130,72 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Returns `false` if no victim remains: a node has at most one fault besides those of links.
-    async fn begin(
-        &mut self,
-        slot: usize,
-        kind: FaultKind,
-        victims: &Victims,
-    ) -> anyhow::Result<bool> {
-        let mut nodes = match victims {
+    async fn begin(&mut self, slot: usize, fault: &Fault) -> anyhow::Result<bool> {
+        let mut nodes = match &fault.victims {
             Victims::Leader => vec![self.before.leader],
             Victims::Nodes(nodes) => nodes.clone(),
         };
-        nodes.retain(|node| kind.is_of_links() || !self.has(*node, |other| !other.is_of_links()));
+        nodes.retain(|node| {
+            fault.kind.is_of_links() || !self.injector.has(*node, |other| !other.is_of_links())
+        });
+        if matches!(fault.kind, FaultKind::Clock { .. }) {
+            for node in nodes.extract_if(.., |node| !self.cluster.can_step_clock(*node)) {
+                let name = &self.cluster.slots[node].name;
+                weft_output::print_notice(&format!(
+                    "the clock of {name} is not stepped: its daemon is starting, or older than 0.4.0"
+                ));
+            }
+        }
         if nodes.is_empty() {
             return Ok(false);
         }
         let called = self.recorder.now();
-        let fault = ActiveFault {
-            report: FaultReport::begin(
-                kind,
-                nodes.clone(),
-                nodes == [self.before.leader],
-                called / 1_000,
-            ),
-            called,
-            links: Vec::new(),
-        };
-        // Before the action, which may fail for only some of the nodes.
-        self.active.insert(slot, fault);
-        let begun = match kind {
-            FaultKind::Kill | FaultKind::LoseDisk => self.cluster.kill(&nodes).await,
-            FaultKind::Restart => self.cluster.stop(&nodes).await,
-            FaultKind::Pause => self.cluster.set_paused(&nodes, true).await,
-            FaultKind::FullDisk => self.cluster.set_disks_full(&nodes, true),
-            FaultKind::Partition { .. } | FaultKind::Loss { .. } | FaultKind::Delay { .. } => {
-                self.change_links(slot).await
-            }
-        };
-        begun.with_context(|| format!("cannot begin the fault \"{kind}\""))?;
+        let mut report = FaultReport::begin(
+            fault.kind,
+            nodes.clone(),
+            nodes == [self.before.leader],
+            called / 1_000,
+        );
+        if matches!(fault.kind, FaultKind::Upgrade | FaultKind::Rollback) {
+            self.change_program(fault, &mut report)?;
+        }
+        let kind = report.kind;
+        self.active.insert(slot, BegunFault { report, called });
+        self.injector
+            .begin(self.cluster, slot, kind, &nodes)
+            .await?;
         Ok(true)
     }
 
+    /// Selects the program with which the victims start again.
+    fn change_program(&mut self, fault: &Fault, report: &mut FaultReport) -> anyhow::Result<()> {
+        let local = self.cluster.as_local()?;
+        let RunPrograms { first, this } = self.programs;
+        let (kind, program) = match &fault.program {
+            Some(program) => (fault.kind, program),
+            None if local.program(report.nodes[0]) == this => (FaultKind::Rollback, first),
+            None => (FaultKind::Upgrade, this),
+        };
+        for node in &report.nodes {
+            local.set_program(*node, program);
+        }
+        report.kind = kind;
+        report.program = Some(program.display().to_string());
+        Ok(())
+    }
+
     async fn end(&mut self, slot: usize) -> anyhow::Result<()> {
-        let Some(ActiveFault {
-            mut report,
-            called,
-            links,
-        }) = self.active.remove(&slot)
-        else {
+        let Some(BegunFault { mut report, called }) = self.active.remove(&slot) else {
             return Ok(());
         };
         report.end_ms = self.recorder.now() / 1_000;
-        let (kind, nodes) = (report.kind, report.nodes.clone());
+        let lost = (report.kind == FaultKind::LoseDisk).then_some(report.nodes[0]);
         self.ended.push(report);
-        let ended = match kind {
-            FaultKind::Kill | FaultKind::Restart => self.start(&nodes).await,
-            FaultKind::LoseDisk => self.replace(nodes[0], called).await,
-            FaultKind::Pause => self.cluster.set_paused(&nodes, false).await,
-            FaultKind::FullDisk => self.cluster.set_disks_full(&nodes, false),
-            FaultKind::Partition { .. } | FaultKind::Loss { .. } | FaultKind::Delay { .. } => {
-                remove(links).await
-            }
-        };
-        ended.with_context(|| format!("cannot end the fault \"{kind}\""))
-    }
-
-    async fn start(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
-        self.cluster.start(nodes).await?;
-        // A container starts with a new network namespace, and possibly with another address.
-        if self.cluster.project().is_some() {
-            for slot in Vec::from_iter(self.active.keys().copied()) {
-                self.change_links(slot).await?;
-            }
+        self.injector.end(self.cluster, slot).await?;
+        match lost {
+            Some(node) => self.replace(node, called).await,
+            None => Ok(()),
         }
-        Ok(())
     }
 
     async fn replace(&mut self, node: usize, lost_at: u64) -> anyhow::Result<()> {
@@ -200,69 +204,11 @@ impl<'a> Nemesis<'a> {
         *life += 1;
         self.recorder
             .keep(node, (Call::LoseNode, lost_at), CallResult::Done);
-        self.cluster.replace(node, self.before.ids[node]).await
+        let through = (node + 1) % self.cluster.slots.len();
+        let join = self
+            .cluster
+            .remove(node, self.before.ids[node], through)
+            .await?;
+        self.cluster.join(node, &join).await
     }
-
-    /// Applies a fault of links, or replaces its rules. The receiver of a packet drops or delays it.
-    async fn change_links(&mut self, slot: usize) -> anyhow::Result<()> {
-        let has_ended = |kind| matches!(kind, FaultKind::Kill | FaultKind::Restart);
-        let exists = |node: &usize| self.cluster.project().is_none() || !self.has(*node, has_ended);
-        let hosts: Vec<usize> = (0..self.cluster.slots.len()).filter(exists).collect();
-        let Some(fault) = self.active.get_mut(&slot) else {
-            return Ok(());
-        };
-        remove(std::mem::take(&mut fault.links)).await?;
-        let FaultReport { kind, nodes, .. } = &fault.report;
-        for receiver in &hosts {
-            let is_affected = |sender: &&usize| {
-                *sender != receiver
-                    && kind.affects(nodes.contains(sender), nodes.contains(receiver))
-            };
-            let senders = hosts.iter().filter(is_affected);
-            let senders: Vec<_> = senders
-                .map(|sender| self.cluster.address(*sender))
-                .collect();
-            if !senders.is_empty() {
-                let host = self.cluster.host(*receiver)?;
-                let effect = effect(*kind, *receiver as u64);
-                fault
-                    .links
-                    .push(LinkFault::begin(&host, slot, senders, effect).await?);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether a node is the victim of an active fault of such a kind.
-    fn has(&self, node: usize, is_such: impl Fn(FaultKind) -> bool) -> bool {
-        let mut faults = self.active.values().map(|fault| &fault.report);
-        faults.any(|fault| is_such(fault.kind) && fault.nodes.contains(&node))
-    }
-}
-
-fn effect(kind: FaultKind, seed: u64) -> LinkEffect {
-    if let FaultKind::Delay {
-        delay_ms,
-        jitter_ms,
-    } = kind
-    {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let micros = (delay_ms - jitter_ms) * 1_000..=(delay_ms + jitter_ms) * 1_000;
-        return LinkEffect::Delay(Box::new(move || {
-            Duration::from_micros(rng.random_range(micros.clone()))
-        }));
-    }
-    if let FaultKind::Loss { permille } = kind {
-        return LinkEffect::Loss(permille);
-    }
-    LinkEffect::Loss(1_000)
-}
-
-/// Ends faults of links in parallel: the kernel blocks for some milliseconds for each.
-async fn remove(links: Vec<LinkFault>) -> anyhow::Result<()> {
-    let removals = links
-        .into_iter()
-        .map(|link| tokio::task::spawn_blocking(move || drop(link)));
-    futures_util::future::try_join_all(removals).await?;
-    Ok(())
 }

@@ -1,29 +1,37 @@
 //! The networks of a run. All have an option by which a later run finds them, if this one is killed.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
 use anyhow::{Context, ensure};
 use weft_api::{
     client::ClientError,
     http::{
         Exit,
+        services::CreateService,
         types::{Code, CreateNetwork, CreateSubnet, Network},
     },
 };
 use weft_core::model::{Name, Prefix};
 
-use super::{
+use super::subscriber::DRIVER;
+use crate::{
     cluster::NodeSlot,
-    recovery::{RECOVERED_WITHIN, until},
+    cluster::recovery::{RECOVERED_WITHIN, until},
 };
 
 /// The option with the number of the request that created a network; not a number for a permanent network.
 pub(super) const REQUEST: &str = "chaos.request";
-/// The network of entries and pings.
+/// The network of entries, names and traffic.
 pub(super) const MAIN: &str = "chaos";
+/// The network of the table driver.
+pub(super) const OF_DRIVER: &str = "chaos-driver";
+/// The service in [`MAIN`].
+pub(super) const SERVICE: &str = "chaos-service";
+pub(super) const SERVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 31, 250);
 /// The permanent networks, in addresses that are reserved for tests (RFC 2544). Nodes compete for the addresses of the last one.
-const PERMANENT: [(&str, &str); 3] = [
+const PERMANENT: [(&str, &str); 4] = [
     (MAIN, "198.19.0.0/19"),
+    (OF_DRIVER, "198.19.96.0/19"),
     ("chaos-wide", "198.19.32.0/19"),
     ("chaos-narrow", "198.19.64.0/27"),
 ];
@@ -38,6 +46,7 @@ pub(super) async fn create(slots: &[NodeSlot]) -> anyhow::Result<Vec<Network>> {
             ..CreateSubnet::default()
         };
         let requested = CreateNetwork {
+            driver: Name::new(if name == OF_DRIVER { DRIVER } else { "overlay" })?,
             subnets: vec![subnet],
             options: BTreeMap::from([(REQUEST.to_owned(), "permanent".to_owned())]),
             ..CreateNetwork::overlay(Name::new(name)?)
@@ -80,7 +89,38 @@ pub(super) async fn create(slots: &[NodeSlot]) -> anyhow::Result<Vec<Network>> {
                 .with_context(|| format!("{} lacks the network {name}", slot.name))?;
         }
     }
-    Ok(networks.split_off(1))
+    Ok(networks.split_off(2))
+}
+
+/// Creates the service, when each node has an endpoint. Returns the reason if their kernel or their containers do not allow services.
+pub(super) async fn create_service(slot: &NodeSlot) -> anyhow::Result<Option<String>> {
+    let requested = CreateService {
+        name: Name::new(SERVICE)?,
+        addresses: vec![SERVICE_ADDRESS.into()],
+        ports: Default::default(),
+        publish: Default::default(),
+        on: Default::default(),
+        sticky: false,
+    };
+    until(RECOVERED_WITHIN, async || {
+        match slot.client.service_create(MAIN, &requested).await {
+            Ok(_) => Ok(Ok(None)),
+            Err(ClientError::Refused(failure))
+                if failure.message.contains("this needs a kernel") =>
+            {
+                // The daemon may have reverted the creation.
+                let _ = slot.client.service_remove(MAIN, SERVICE).await;
+                Ok(Ok(Some(failure.message)))
+            }
+            // An earlier attempt may have succeeded.
+            Err(_) if slot.client.service(MAIN, SERVICE).await.is_ok() => Ok(Ok(None)),
+            Err(ClientError::Refused(failure)) if failure.code.exit() != Exit::Unavailable => {
+                Err(failure.into())
+            }
+            Err(error) => Ok(Err(error.into())),
+        }
+    })
+    .await
 }
 
 /// Returns the networks, if all nodes list the same.
@@ -109,6 +149,12 @@ async fn try_to_remove(slots: &[NodeSlot]) -> anyhow::Result<()> {
     networks.retain(|network| network.options.contains_key(REQUEST));
     for network in &networks {
         let id = network.id.to_string();
+        for service in slots[0].client.services(Some(&id)).await? {
+            slots[0]
+                .client
+                .service_remove(&id, service.name.as_str())
+                .await?;
+        }
         for slot in slots {
             let node = slot.client.status().await?.node;
             let endpoints = slot.client.endpoints(Some(&id)).await?;

@@ -4,8 +4,13 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::{Serialize, Serializer};
 
-use super::fault::FaultKind;
 use weft_output::Tone;
+
+use super::latency::CallLatency;
+use crate::{
+    conditions::{MachineLoad, ProgramBuild},
+    faults::FaultKind,
+};
 
 /// The columns of [`FaultReport::cells`].
 pub(super) const COLUMNS: [&str; 7] = [
@@ -25,6 +30,16 @@ pub(super) struct ChaosReport {
     pub(super) seed: u64,
     /// The command that repeats the run.
     pub(super) repeat: String,
+    /// The program with which local nodes have started.
+    pub(super) program: Option<ProgramBuild>,
+    /// The settings of `--config`.
+    pub(super) settings: Option<String>,
+    pub(super) load: Option<MachineLoad>,
+    /// Whether the cluster was healthy before the first fault, and whether any node has a log.
+    #[serde(skip)]
+    pub(super) has_started: bool,
+    #[serde(skip)]
+    pub(super) has_logs: bool,
     pub(super) duration_ms: u64,
     pub(super) rounds: u32,
     /// Why the run did not reach its end. The checks then cover only the complete rounds.
@@ -37,10 +52,17 @@ pub(super) struct ChaosReport {
     pub(super) false_detections: Vec<FalseDetection>,
     /// Number of acknowledged writes and deletions of entries.
     pub(super) writes: u64,
+    /// Number of events that the table drivers have received.
+    pub(super) driver_events: u64,
+    /// How often a node was seen to have dropped the entries of a member that it regarded as down.
+    pub(super) failures_checked: u64,
+    pub(super) latency: Vec<CallLatency>,
     /// Number of calls about networks and endpoints, by type and result.
     pub(super) calls: BTreeMap<&'static str, BTreeMap<String, u64>>,
     /// Number of names, VNIs, subnets and addresses; zero after a violation or an interruption.
     pub(super) allocations_checked: usize,
+    /// Why the nodes cannot have a service, so that none was checked.
+    pub(super) service_skipped: Option<String>,
     pub(super) violations: Vec<ChaosViolation>,
     /// Directory with the logs of the nodes, if there are violations.
     pub(super) logs: Option<PathBuf>,
@@ -51,6 +73,8 @@ pub(super) struct NodeReport {
     pub(super) name: String,
     /// How many other nodes regarded it as down: the time and the new number of each change.
     pub(super) down_for: Vec<(u64, usize)>,
+    /// How many other nodes it regarded as down, in the same form.
+    pub(super) sees_down: Vec<(u64, usize)>,
     pub(super) pings: PingReport,
 }
 
@@ -69,6 +93,9 @@ pub(super) struct FaultReport {
     #[serde(serialize_with = "as_numbers")]
     pub(super) nodes: Vec<usize>,
     pub(super) is_leader: bool,
+    /// The program after an upgrade or a rollback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) program: Option<String>,
     /// Number of its round, from 1.
     pub(super) round: u32,
     pub(super) start_ms: u64,
@@ -97,7 +124,13 @@ pub(super) enum ChaosCheck {
     Deletions,
     Writes,
     Allocations,
+    Endpoints,
+    Failures,
+    Subscribers,
     Traffic,
+    Names,
+    Service,
+    Kernels,
     Logs,
 }
 
@@ -124,6 +157,7 @@ impl FaultReport {
             kind,
             nodes,
             is_leader,
+            program: None,
             round: 0,
             start_ms,
             end_ms: start_ms,
@@ -185,10 +219,37 @@ impl ChaosReport {
                 format!("no address, subnet, VNI or name is used twice{locks}"),
             ),
             (
+                ChaosCheck::Endpoints,
+                "all nodes have the entries of joined endpoints, and none after Leave".to_owned(),
+            ),
+            (
+                ChaosCheck::Failures,
+                format!(
+                    "the entries of a node that is down vanish (seen {} times)",
+                    self.failures_checked
+                ),
+            ),
+            (
+                ChaosCheck::Subscribers,
+                format!(
+                    "the events of each table driver, replayed, equal the table ({} events)",
+                    self.driver_events
+                ),
+            ),
+            (
                 ChaosCheck::Traffic,
                 format!(
-                    "endpoints reach each other after each round ({lost} of {sent} pings lost meanwhile)"
+                    "all pairs of endpoints reach each other after each round ({lost} of {sent} pings lost meanwhile)"
                 ),
+            ),
+            (
+                ChaosCheck::Names,
+                "all nodes resolve joined endpoints, and no others".to_owned(),
+            ),
+            (ChaosCheck::Service, "all nodes reach a service".to_owned()),
+            (
+                ChaosCheck::Kernels,
+                "the kernels and all tables have the desired state".to_owned(),
             ),
             (ChaosCheck::Logs, "no node logs an error".to_owned()),
         ];
@@ -202,12 +263,19 @@ impl ChaosReport {
             let violations = self.violations.iter().filter(|found| found.check == check);
             let messages = Vec::from_iter(violations.map(|found| found.message.as_str()));
             let has_run = match check {
-                ChaosCheck::Logs => true,
+                ChaosCheck::Logs => self.has_logs,
+                ChaosCheck::Failures => self.failures_checked > 0,
                 ChaosCheck::Recovery => self.ended_early.is_none() || has_checked_round,
                 ChaosCheck::Allocations => self.allocations_checked > 0,
-                ChaosCheck::Convergence
+                ChaosCheck::Service if self.service_skipped.is_some() => false,
+                ChaosCheck::Service
+                | ChaosCheck::Convergence
                 | ChaosCheck::Deletions
                 | ChaosCheck::Writes
+                | ChaosCheck::Endpoints
+                | ChaosCheck::Subscribers
+                | ChaosCheck::Names
+                | ChaosCheck::Kernels
                 | ChaosCheck::Traffic => self.has_clients && has_checked_round,
             };
             (has_run || !messages.is_empty()).then_some((statement, messages))
@@ -221,6 +289,14 @@ impl ChaosReport {
         Some(format!(
             "The run ended early ({reason}). The checks cover only its complete rounds."
         ))
+    }
+
+    pub(super) fn skipped_notice(&self) -> Option<String> {
+        let reason = self
+            .service_skipped
+            .as_ref()?
+            .replace(char::is_control, " ");
+        Some(format!("No service was checked: {reason}"))
     }
 
     /// Returns the text after the table of faults.
@@ -237,7 +313,10 @@ impl ChaosReport {
                     .map(|message| format!("          {}", message.replace(char::is_control, " "))),
             );
         }
-        if let Some(notice) = self.early_end_notice() {
+        for notice in [self.skipped_notice(), self.early_end_notice()]
+            .into_iter()
+            .flatten()
+        {
             lines.push(format!("\n{}", Tone::Warning.paint(&notice)));
         }
         lines.push(format!("\nrepeat with: {}", self.repeat));
@@ -254,7 +333,7 @@ impl ChaosReport {
 pub(super) fn row(cells: &[String; 7]) -> String {
     let [start, fault, nodes, length, detection, recovery, wrong] = cells;
     format!(
-        "{start:>9}  {fault:<19}  {nodes:<21}  {length:>8}  {detection:>9}  {recovery:>8}  {wrong:>16}"
+        "{start:>9}  {fault:<20}  {nodes:<21}  {length:>8}  {detection:>9}  {recovery:>8}  {wrong:>16}"
     )
 }
 

@@ -2,54 +2,75 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
+use futures_util::future::OptionFuture;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use weft_output::Output;
 
 use super::{
     allocations::{self, AllocationClients},
-    cluster::ChaosCluster,
     detection::MemberViews,
+    endpoints::EndpointClients,
     entries::EntryClients,
-    fault::Round,
+    failures::FailureMonitor,
     history::Recorder,
-    nemesis::Nemesis,
+    latency,
+    nemesis::{Nemesis, RunPrograms},
     networks,
-    recovery::{RECOVERED_WITHIN, RecoveredCluster, until_recovered},
     report::{self, ChaosCheck, ChaosReport, ChaosViolation, FaultReport},
+    subscriber::{Subscriber, Subscribers},
     traffic::PingTraffic,
     user_command::UserCommand,
 };
-use crate::LabError;
+use crate::{
+    LabError,
+    cluster::{NodeFailure, NodeSlot, recovery::until},
+};
+use crate::{
+    cluster::LabCluster,
+    cluster::recovery::{RECOVERED_WITHIN, RecoveredCluster, until_recovered},
+    faults::Round,
+};
 
 /// Time without faults before each round.
 const REST: Duration = Duration::from_secs(2);
 
 /// A cluster with its clients.
 pub(super) struct ChaosRun<'a> {
-    cluster: &'a mut ChaosCluster,
+    cluster: &'a mut LabCluster,
     report: &'a mut ChaosReport,
     recorder: &'a Recorder,
     converge_within: Duration,
     state: RecoveredCluster,
     views: MemberViews,
     traffic: PingTraffic,
-    clients: Option<(EntryClients, AllocationClients)>,
+    subscribers: &'a mut Subscribers,
+    /// `None` with a command of the user.
+    clients: Option<ChaosClients>,
+}
+
+struct ChaosClients {
+    entries: EntryClients,
+    endpoints: EndpointClients,
+    allocations: AllocationClients,
+    failures: FailureMonitor,
 }
 
 impl<'a> ChaosRun<'a> {
     /// Waits for the cluster, and starts the clients.
     pub(super) async fn start(
-        cluster: &'a mut ChaosCluster,
+        cluster: &'a mut LabCluster,
         report: &'a mut ChaosReport,
         recorder: &'a mut Recorder,
+        subscribers: &'a mut Subscribers,
         converge_within: Duration,
     ) -> anyhow::Result<Self> {
         cluster.start_all().await?;
         let state = until_recovered(cluster)
             .await
             .context("the cluster is not healthy before the first fault")?;
+        report.has_started = true;
         networks::remove_all(&cluster.slots).await?;
         *recorder = Recorder::begin();
         let mut views = MemberViews::watch(&cluster.slots, recorder);
@@ -59,10 +80,19 @@ impl<'a> ChaosRun<'a> {
         if report.has_clients {
             let permanent = networks::create(&cluster.slots).await?;
             traffic.renew(cluster, recorder, RECOVERED_WITHIN).await?;
+            let created = networks::create_service(&cluster.slots[0]).await;
+            report.service_skipped = created.context("cannot create the service")?;
+            let endpoints =
+                EndpointClients::start(&cluster.slots, report.seed, RECOVERED_WITHIN).await?;
             let entries = EntryClients::start(&cluster.slots, report.seed).await;
             let allocations =
                 AllocationClients::start(&cluster.slots, permanent, recorder, report.seed).await;
-            clients = Some((entries, allocations));
+            clients = Some(ChaosClients {
+                entries,
+                endpoints,
+                allocations,
+                failures: FailureMonitor::start(&cluster.slots, &subscribers.of_nodes),
+            });
         }
         Ok(Self {
             cluster,
@@ -72,6 +102,7 @@ impl<'a> ChaosRun<'a> {
             state,
             views,
             traffic,
+            subscribers,
             clients,
         })
     }
@@ -81,12 +112,15 @@ impl<'a> ChaosRun<'a> {
     pub(super) async fn run(
         mut self,
         rounds: impl Iterator<Item = Round>,
+        programs: &RunPrograms,
         calls: u64,
         command: Option<UserCommand>,
         output: Output,
         stop: &CancellationToken,
     ) -> Result<(), LabError> {
-        let result = self.run_rounds(rounds, command, output, stop).await;
+        let result = self
+            .run_rounds(rounds, programs, command, output, stop)
+            .await;
         if result.is_ok() {
             stop.run_until_cancelled(self.finish_clients(calls)).await;
         }
@@ -97,6 +131,7 @@ impl<'a> ChaosRun<'a> {
     async fn run_rounds(
         &mut self,
         rounds: impl Iterator<Item = Round>,
+        programs: &RunPrograms,
         mut command: Option<UserCommand>,
         output: Output,
         stop: &CancellationToken,
@@ -105,7 +140,7 @@ impl<'a> ChaosRun<'a> {
             if stop.run_until_cancelled(sleep(REST)).await.is_none() {
                 break;
             }
-            let nemesis = Nemesis::new(self.cluster, &self.state, self.recorder);
+            let nemesis = Nemesis::new(self.cluster, &self.state, self.recorder, programs);
             let (faults, injected) = nemesis.run(&round, command.as_mut(), stop).await;
             let first = self.report.faults.len();
             self.report.rounds += 1;
@@ -117,12 +152,17 @@ impl<'a> ChaosRun<'a> {
             );
             let finished = match &mut command {
                 Some(command) => command.finish().await,
-                None => Ok(()),
+                None => Ok(None),
             };
-            if let Err(error) = injected {
+            if let Err(error) =
+                injected.and_then(|()| self.subscribers.follow_restarts(self.cluster))
+            {
+                if !error.is::<NodeFailure>() {
+                    return Err(error.into());
+                }
                 self.violate(ChaosCheck::Recovery, &error);
             } else if stop
-                .run_until_cancelled(self.check_round(first))
+                .run_until_cancelled(Box::pin(self.check_round(first)))
                 .await
                 .is_none()
             {
@@ -138,8 +178,8 @@ impl<'a> ChaosRun<'a> {
             for fault in &self.report.faults[first..] {
                 output.print_line(&report::row(&fault.cells(&self.report.nodes)))?;
             }
-            finished.context("the command failed")?;
-            if !self.report.violations.is_empty() {
+            self.report.ended_early = finished?;
+            if !self.report.violations.is_empty() || self.report.ended_early.is_some() {
                 break;
             }
         }
@@ -163,26 +203,58 @@ impl<'a> ChaosRun<'a> {
             fault.recovered_ms = Some(recovered_ms - ended_ms);
         }
         self.views.learn(&self.state.ids);
-        if let Some((entries, _)) = &self.clients {
-            let (violations, writes) = entries.check(self.converge_within).await;
-            self.report.violations.extend(violations);
-            self.report.writes = writes;
-            if let Err(error) = self
-                .traffic
-                .renew(self.cluster, self.recorder, self.converge_within)
-                .await
-            {
-                self.violate(ChaosCheck::Traffic, &error);
-            }
-        }
+        self.check_clients().await;
         let wrong = self.views.evaluate(&mut self.report.faults[first..]);
         self.report.false_detections.extend(wrong);
     }
 
+    async fn check_clients(&mut self) {
+        let Some(clients) = &self.clients else {
+            return;
+        };
+        let limit = self.converge_within;
+        let (violations, writes) = clients.entries.check(limit).await;
+        self.report.violations.extend(violations);
+        self.report.writes = writes;
+        let failures = clients.failures.findings();
+        self.report.failures_checked = failures.confirmed;
+        let of_failures = failures
+            .violation
+            .map(|message| ChaosViolation::new(ChaosCheck::Failures, message));
+        self.report.violations.extend(of_failures);
+
+        let renewed = self.traffic.renew(self.cluster, self.recorder, limit).await;
+        let cluster = &*self.cluster;
+        let subscribers = &self.subscribers.of_nodes;
+        let pairs = async {
+            renewed?;
+            self.traffic.check_pairs(cluster, limit).await
+        };
+        let has_service = self.report.service_skipped.is_none();
+        let service =
+            OptionFuture::from(has_service.then(|| PingTraffic::check_service(cluster, limit)));
+        let (of_endpoints, pairs, service, kernels) = tokio::join!(
+            clients.endpoints.check(cluster, subscribers, limit),
+            pairs,
+            service,
+            until(limit, async || Ok(verify(&cluster.slots[0]).await)),
+        );
+        self.report.driver_events = subscribers.iter().map(Subscriber::events).sum();
+        let others = [
+            (ChaosCheck::Traffic, pairs),
+            (ChaosCheck::Service, service.unwrap_or(Ok(()))),
+            (ChaosCheck::Kernels, kernels),
+        ];
+        for (check, result) in of_endpoints.into_iter().chain(others) {
+            if let Err(error) = result {
+                self.violate(check, &error);
+            }
+        }
+    }
+
     /// Ends the clients, and checks their history. An interrupted history lacks the calls in progress, so it cannot be checked.
     async fn finish_clients(&mut self, calls: u64) {
-        if let Some((entries, mut allocations)) = self.clients.take() {
-            drop(entries);
+        if let Some(mut allocations) = self.clients.take().map(|clients| clients.allocations) {
             if self.report.violations.is_empty() {
                 allocations.until_calls(calls).await;
             }
@@ -198,6 +270,10 @@ impl<'a> ChaosRun<'a> {
     fn complete_report(self) {
         self.report.calls = allocations::count(&self.recorder.records());
         self.report.duration_ms = self.recorder.now() / 1_000;
+        self.report.latency = latency::over_time(&self.recorder.records(), self.report.duration_ms);
+        for (node, sees_down) in self.report.nodes.iter_mut().zip(self.views.own_counts()) {
+            node.sees_down = sees_down;
+        }
         let observed = self.views.down_counts().into_iter().zip(self.traffic.end());
         for (node, (down_for, pings)) in self.report.nodes.iter_mut().zip(observed) {
             (node.down_for, node.pings) = (down_for, pings);
@@ -209,4 +285,30 @@ impl<'a> ChaosRun<'a> {
             .violations
             .push(ChaosViolation::new(check, format!("{error:#}")));
     }
+}
+
+/// Compares the replicas and the kernels of all nodes, as `weft debug verify` does.
+async fn verify(through: &NodeSlot) -> anyhow::Result<()> {
+    let verified = through.client.verify().await?;
+    if let Some(difference) = verified.differences.first() {
+        let network = difference
+            .network
+            .as_ref()
+            .map_or("the cluster scope".to_owned(), |name| {
+                format!("network {name}")
+            });
+        let table = difference
+            .table
+            .as_ref()
+            .map_or("the kernel".to_owned(), |name| format!("the table {name}"));
+        bail!(
+            "{table} of {} differs in {network}: {}",
+            difference.node,
+            difference.text
+        );
+    }
+    if let Some(silent) = verified.silent.first() {
+        bail!("{} was not compared: {}", silent.name, silent.reason);
+    }
+    Ok(())
 }

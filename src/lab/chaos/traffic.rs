@@ -1,4 +1,5 @@
-//! Traffic in an overlay network. The namespace of each node is an endpoint, and sends pings to that of the next node.
+//! Traffic in an overlay network. The namespace of each node is an endpoint, and a backend of a service. It sends pings to the next
+//! node all the time; the checks try all pairs and the service.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -8,41 +9,55 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use futures_util::future::try_join_all;
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    net::{TcpListener, TcpSocket},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 use tracing_mutex::stdsync::Mutex;
 use weft_api::http::types::{CreateEndpoint, EndpointState, JoinQuery};
 use weft_core::model::Name;
+use weft_dataplane::VirtualHost;
 
 use super::{
-    cluster::{ChaosCluster, NodeSlot},
     history::Recorder,
-    networks::MAIN,
-    recovery::until,
+    networks::{MAIN, SERVICE, SERVICE_ADDRESS},
     report::PingReport,
 };
-use crate::demo::traffic::Pinger;
+use crate::{
+    cluster::{LabCluster, NodeSlot, recovery::until},
+    demo::traffic::{Pinger, resolve},
+};
 
+/// The port of the service.
+const PORT: u16 = 19_338;
+/// Number of consecutive connections that must succeed on each node, and the time limit of one.
+const CONNECTIONS: usize = 8;
+const CONNECTED_WITHIN: Duration = Duration::from_secs(2);
 /// Pause between two pings of a node.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct PingTraffic {
     reports: Vec<Arc<Mutex<PingReport>>>,
-    pingers: JoinSet<()>,
+    /// The address of each node's endpoint.
+    addresses: Vec<Ipv4Addr>,
+    /// The pings and the servers.
+    tasks: JoinSet<()>,
 }
 
 impl PingTraffic {
     pub(super) fn new(nodes: usize) -> Self {
         Self {
             reports: (0..nodes).map(|_| Arc::default()).collect(),
-            pingers: JoinSet::new(),
+            addresses: Vec::new(),
+            tasks: JoinSet::new(),
         }
     }
 
-    /// Checks that each node reaches the next one, and sends pings from then on. A restarted container or a replaced node needs a
-    /// new endpoint and a new socket for that.
+    /// Starts the pings and the servers. A restarted container or a replaced node needs a new endpoint and new sockets for that.
     pub(super) async fn renew(
         &mut self,
-        cluster: &ChaosCluster,
+        cluster: &LabCluster,
         recorder: &Recorder,
         limit: Duration,
     ) -> anyhow::Result<()> {
@@ -55,29 +70,71 @@ impl PingTraffic {
             let joined = until(limit, async || Ok(join(slot, &netns).await)).await;
             joined.with_context(|| format!("{} cannot join an endpoint", slot.name))
         });
-        let addresses = try_join_all(joins).await?;
-        let pingers = slots.iter().map(async |slot| {
-            let next = (slot.node + 1) % slots.len();
-            let mut pinger = Pinger::open(&cluster.host(slot.node)?, addresses[next]).await?;
-            let answered = until(limit, async || {
-                Ok(pinger.ping().await.map_err(anyhow::Error::from))
+        self.addresses = try_join_all(joins).await?;
+        self.tasks.shutdown().await;
+        for (slot, report) in slots.iter().zip(&self.reports) {
+            let host = cluster.host(slot.node)?;
+            let next = self.addresses[(slot.node + 1) % slots.len()];
+            let pinger = until(limit, async || {
+                Ok(Pinger::open(&host, next).await.map_err(Into::into))
             })
             .await;
-            answered.with_context(|| {
-                format!(
-                    "the endpoint of {} does not reach that of {}",
-                    slot.name, slots[next].name
-                )
-            })?;
-            anyhow::Ok(pinger)
-        });
-        let pingers = try_join_all(pingers).await?;
-        self.pingers = JoinSet::new();
-        for (pinger, report) in pingers.into_iter().zip(&self.reports) {
-            self.pingers
+            let pinger = pinger.with_context(|| format!("{} cannot send pings", slot.name))?;
+            self.tasks
                 .spawn(send(pinger, report.clone(), recorder.clone()));
+            let socket = host.run(TcpSocket::new_v4).await?;
+            socket.set_reuseaddr(true)?;
+            socket.bind((self.addresses[slot.node], PORT).into())?;
+            self.tasks.spawn(serve(socket.listen(128)?));
         }
         Ok(())
+    }
+
+    /// Waits until the endpoint of each node has reached that of each other one.
+    pub(super) async fn check_pairs(
+        &self,
+        cluster: &LabCluster,
+        limit: Duration,
+    ) -> anyhow::Result<()> {
+        let ping_all = async |from: &NodeSlot| {
+            let host = cluster.host(from.node)?;
+            for (to, address) in cluster
+                .slots
+                .iter()
+                .zip(&self.addresses)
+                .filter(|(to, _)| to.node != from.node)
+            {
+                let ping = async || anyhow::Ok(Pinger::open(&host, *address).await?.ping().await?);
+                let answered = until(limit, async || Ok(ping().await)).await;
+                answered.with_context(|| {
+                    format!(
+                        "the endpoint of {} does not reach that of {}",
+                        from.name, to.name
+                    )
+                })?;
+            }
+            anyhow::Ok(())
+        };
+        try_join_all(cluster.slots.iter().map(ping_all))
+            .await
+            .map(drop)
+    }
+
+    /// Waits until the endpoint of each node connects to the service by its name.
+    pub(super) async fn check_service(cluster: &LabCluster, limit: Duration) -> anyhow::Result<()> {
+        let connect = async |from: &NodeSlot| {
+            let host = cluster.host(from.node)?;
+            let connected = until(limit, async || Ok(connect_to_service(&host).await)).await;
+            connected.with_context(|| {
+                format!(
+                    "the endpoint of {} does not reach the service {SERVICE}",
+                    from.name
+                )
+            })
+        };
+        try_join_all(cluster.slots.iter().map(connect))
+            .await
+            .map(drop)
     }
 
     /// Ends the traffic, and returns the result of each node.
@@ -101,7 +158,13 @@ async fn join(slot: &NodeSlot, netns: &str) -> anyhow::Result<Ipv4Addr> {
         Ok(found) => found.endpoint,
         Err(_missing) => {
             client
-                .endpoint_create(MAIN, &CreateEndpoint::new(Name::new(&name)?))
+                .endpoint_create(
+                    MAIN,
+                    &CreateEndpoint {
+                        aliases: vec![SERVICE.parse()?],
+                        ..CreateEndpoint::new(Name::new(&name)?)
+                    },
+                )
                 .await?
         }
     };
@@ -121,6 +184,25 @@ async fn join(slot: &NodeSlot, netns: &str) -> anyhow::Result<Ipv4Addr> {
         Some(IpAddr::V4(address)) => Ok(address),
         Some(IpAddr::V6(_)) | None => bail!("{name} has no IPv4 address"),
     }
+}
+
+/// Accepts connections and closes them.
+async fn serve(listener: TcpListener) {
+    while listener.accept().await.is_ok() {}
+}
+
+async fn connect_to_service(host: &VirtualHost) -> anyhow::Result<()> {
+    let address = SERVICE_ADDRESS;
+    let resolved = resolve(host, &format!("{SERVICE}.{MAIN}")).await?;
+    ensure!(
+        resolved == Some(address),
+        "its name does not have its address {address}"
+    );
+    for _ in 0..CONNECTIONS {
+        let socket = host.run(TcpSocket::new_v4).await?;
+        timeout(CONNECTED_WITHIN, socket.connect((address, PORT).into())).await??;
+    }
+    Ok(())
 }
 
 async fn send(mut pinger: Pinger, report: Arc<Mutex<PingReport>>, recorder: Recorder) {

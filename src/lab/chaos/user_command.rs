@@ -5,10 +5,11 @@ use std::{
     ffi::OsString,
     io,
     path::{Path, PathBuf},
+    process::ExitStatus,
     time::Duration,
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -22,6 +23,9 @@ use tokio_util::sync::CancellationToken;
 /// Time that an interrupted command has to clean up, after the end of the faults. Then it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The variable with which the command gets the faults.
+pub(crate) const FAULTS_VARIABLE: &str = "WEFT_CHAOS_FAULTS";
+
 pub(super) struct UserCommand {
     words: Vec<OsString>,
     /// This program, which the name `weft` stands for.
@@ -29,7 +33,8 @@ pub(super) struct UserCommand {
     /// Whether standard output is reserved for the result of the chaos test.
     is_json: bool,
     interrupted: Option<Child>,
-    failure: Option<anyhow::Error>,
+    /// The result of the last run, unless it was interrupted.
+    ended: Option<anyhow::Result<ExitStatus>>,
 }
 
 impl UserCommand {
@@ -40,19 +45,24 @@ impl UserCommand {
             program: program.to_owned(),
             is_json,
             interrupted: None,
-            failure: None,
+            ended: None,
         })
     }
 
     /// Runs the command until it ends or the test is interrupted.
-    pub(super) async fn run(&mut self, socket: &Path, stop: &CancellationToken) {
-        let result = self.try_run(socket, stop).await;
-        self.failure = result
-            .with_context(|| self.words[0].display().to_string())
-            .err();
+    pub(super) async fn run(&mut self, socket: &Path, faults: &str, stop: &CancellationToken) {
+        let result = self.try_run(socket, faults, stop).await;
+        self.ended = result
+            .with_context(|| format!("cannot run {}", self.words[0].display()))
+            .transpose();
     }
 
-    async fn try_run(&mut self, socket: &Path, stop: &CancellationToken) -> anyhow::Result<()> {
+    async fn try_run(
+        &mut self,
+        socket: &Path,
+        faults: &str,
+        stop: &CancellationToken,
+    ) -> anyhow::Result<Option<ExitStatus>> {
         let mut command = match self.words[0] == "weft" {
             true => Command::new(&self.program),
             false => Command::new(&self.words[0]),
@@ -66,20 +76,19 @@ impl UserCommand {
         command
             .args(&self.words[1..])
             .env("WEFT_SOCKET", socket)
+            .env(FAULTS_VARIABLE, faults)
             .kill_on_drop(true);
         if self.is_json {
             command.stdout(io::stderr());
         }
         let mut child = command.spawn()?;
-        match stop.run_until_cancelled(child.wait()).await.transpose()? {
-            Some(status) => ensure!(status.success(), "{status}"),
-            None => self.interrupted = Some(child),
-        }
-        Ok(())
+        let status = stop.run_until_cancelled(child.wait()).await.transpose()?;
+        self.interrupted = status.is_none().then_some(child);
+        Ok(status)
     }
 
-    /// Ends an interrupted command, and returns the error of one that has failed.
-    pub(super) async fn finish(&mut self) -> anyhow::Result<()> {
+    /// Ends an interrupted command. Describes the failure of one that has run, and returns an error if it could not start.
+    pub(super) async fn finish(&mut self) -> anyhow::Result<Option<String>> {
         if let Some(mut child) = self.interrupted.take()
             // Ctrl-C has reached the command, too. A signal for only this process has not.
             && timeout(Duration::from_secs(2), child.wait()).await.is_err()
@@ -88,6 +97,12 @@ impl UserCommand {
             let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM);
             let _ = timeout(STOP_TIMEOUT, child.wait()).await;
         }
-        self.failure.take().map_or(Ok(()), Err)
+        let failed = self
+            .ended
+            .take()
+            .transpose()?
+            .filter(|status| !status.success());
+        Ok(failed
+            .map(|status| format!("the command failed: {}: {status}", self.words[0].display())))
     }
 }

@@ -42,7 +42,7 @@ impl Pinger {
 }
 
 /// Asks the DNS server of a node for the IPv4 address of a name. Returns `None` if the name does not exist.
-pub(super) async fn resolve(node: &VirtualHost, name: &str) -> io::Result<Option<Ipv4Addr>> {
+pub(crate) async fn resolve(node: &VirtualHost, name: &str) -> io::Result<Option<Ipv4Addr>> {
     let socket = node.run(|| query::connect(DNS)).await?;
     let response = query::query(&socket, name, Family::V4);
     let addresses = within_limit("response of the DNS server", response).await?;

@@ -4,6 +4,7 @@
 mod disks;
 mod isolation;
 pub mod launcher;
+pub(crate) mod settings;
 
 use std::{
     fs::File,
@@ -28,9 +29,13 @@ pub(crate) use weft_core::diagnosis::quote;
 
 use weft_api::client::Client;
 use weft_core::model::Prefix;
+use weft_daemon::config::DataplaneMode;
 use weft_dataplane::{DataplaneError, VirtualHost};
 
-use self::launcher::{NodeFiles, NodeProcess, UpArguments};
+use self::{
+    launcher::{NodeFiles, NodeProcess, UpArguments},
+    settings::NodeSettings,
+};
 
 /// Where each node answers DNS queries, in its own network namespace.
 pub(crate) const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 53);
@@ -92,7 +97,9 @@ pub struct LocalNode {
     pub name: String,
     /// Client of its control API.
     pub client: Client,
-    files: NodeFiles,
+    pub(crate) files: NodeFiles,
+    /// The program of its next start.
+    program: PathBuf,
     child: Option<NodeProcess>,
 }
 
@@ -101,9 +108,11 @@ pub struct LocalCluster {
     nodes: Vec<LocalNode>,
     temporary: Option<TempDir>,
     directory: PathBuf,
-    program: PathBuf,
     /// The value of `--profile`.
     profile: String,
+    /// The configuration file of all nodes.
+    config: Option<PathBuf>,
+    has_dataplane: bool,
     keep: bool,
     /// The network namespace of each node; empty if the nodes run in that of this process.
     hosts: Vec<VirtualHost>,
@@ -117,12 +126,13 @@ impl LocalCluster {
         let node = |number: usize| {
             let name = format!("n{number}");
             let files = NodeFiles::new(directory.join(&name));
-            std::fs::create_dir(files.directory())?;
+            std::fs::create_dir_all(files.plugins())?;
             let client = Client::new(files.socket()).with_deadline(Duration::from_secs(10));
             Ok(LocalNode {
                 name,
                 client,
                 files,
+                program: program.clone(),
                 child: None,
             })
         };
@@ -130,7 +140,8 @@ impl LocalCluster {
             nodes: (1..=count).map(node).collect::<io::Result<_>>()?,
             temporary: Some(temporary),
             directory: directory.clone(),
-            program,
+            config: None,
+            has_dataplane: true,
             profile: profile.to_owned(),
             keep,
             hosts: Vec::new(),
@@ -149,6 +160,30 @@ impl LocalCluster {
         let directory = self.directory.join(NAMESPACES);
         self.hosts = VirtualHost::create_connected(&directory, &addresses).await?;
         Ok(())
+    }
+
+    /// Sets the settings with which the nodes start.
+    pub(crate) fn configure(&mut self, settings: &NodeSettings) -> io::Result<()> {
+        let file = self.directory.join("weft.toml");
+        std::fs::write(&file, settings.to_toml())?;
+        self.config = Some(file);
+        settings
+            .config
+            .profile
+            .as_str()
+            .clone_into(&mut self.profile);
+        self.has_dataplane = settings.config.dataplane != Some(DataplaneMode::None);
+        Ok(())
+    }
+
+    /// Returns the program of a node.
+    pub(crate) fn program(&self, index: usize) -> &Path {
+        &self.nodes[index].program
+    }
+
+    /// Sets the program with which a node starts from now on.
+    pub(crate) fn set_program(&mut self, index: usize, program: &Path) {
+        program.clone_into(&mut self.nodes[index].program);
     }
 
     /// Returns the network namespace of a node; `None` if containers have no traffic.
@@ -181,7 +216,8 @@ impl LocalCluster {
     pub async fn start(&mut self, index: usize, start: &StartMode) -> Result<(), LocalError> {
         let host = self.hosts.get(index);
         let (network, port, dataplane) = match host {
-            Some(_) => (UNDERLAY, 9338, "kernel"),
+            Some(_) if self.has_dataplane => (UNDERLAY, 9338, "kernel"),
+            Some(_) => (UNDERLAY, 9338, "none"),
             None => (LOOPBACK, 0, "none"),
         };
         let node = &mut self.nodes[index];
@@ -189,7 +225,7 @@ impl LocalCluster {
             operation: format!("cannot start {}", node.name),
             source,
         };
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&node.program);
         launcher::remove_inherited_settings(&mut command, &["WEFT_LOG", "WEFT_DEFECTS"]);
         launcher::log_to(&mut command, &node.files.log()).map_err(failed)?;
         let arguments = UpArguments {
@@ -202,6 +238,10 @@ impl LocalCluster {
         arguments.add_to(&mut command);
         command.args(["--docker", "off"]);
         command.arg("--socket").arg(node.client.socket());
+        command.arg("--plugin-dir").arg(node.files.plugins());
+        if let Some(file) = &self.config {
+            command.arg("--config").arg(file);
+        }
         start.add_to(&mut command);
         // Ctrl-C in the terminal reaches only this process, which then stops the nodes.
         command.process_group(0);

@@ -60,6 +60,20 @@ impl Axis {
         }
     }
 
+    /// Creates an axis with equal space for each name. The value of a mark is the index of its name.
+    pub fn named(label: &str, names: Vec<String>) -> Self {
+        Self {
+            label: label.to_owned(),
+            is_logarithmic: false,
+            range: (-0.5, names.len().max(1) as f64 - 0.5),
+            ticks: names
+                .into_iter()
+                .enumerate()
+                .map(|(at, name)| (at as f64, name))
+                .collect(),
+        }
+    }
+
     /// Creates an axis with one row for each name, the first at the top. Only every `every`th name is shown.
     pub(super) fn rows(names: Vec<String>, every: usize) -> Self {
         let range = (names.len().max(1) as f64 - 0.5, -0.5);

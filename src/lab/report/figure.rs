@@ -94,7 +94,7 @@ impl Figure {
         }
     }
 
-    /// Draws a line, and adds it to the legend.
+    /// Draws a line, and adds it to the legend unless `name` is empty.
     pub fn line(&mut self, points: &[(f64, f64)], colour: Colour, stroke: Stroke, name: &str) {
         let point = |&(x, y): &(f64, f64)| format!("{:.1},{:.1}", self.x_of(x), self.y_of(y));
         let mut points: Vec<String> = points.iter().map(point).collect();
@@ -108,7 +108,25 @@ impl Figure {
             colour.css()
         );
         self.marks += &format!(r#"<polyline points="{}" {style}/>"#, points.join(" "));
-        self.add_legend(26, &format!(r#"<path d="M0 6H26" {style}/>"#), name);
+        if !name.is_empty() {
+            self.add_legend(26, &format!(r#"<path d="M0 6H26" {style}/>"#), name);
+        }
+    }
+
+    /// Draws an error bar from `low` to `high`.
+    pub fn error_bar(&mut self, x: f64, low: f64, high: f64, colour: Colour) {
+        let left = self.x_of(x) - 4.0;
+        let [low, high] = [low, high].map(|y| self.y_of(y));
+        let path = format!("M{left:.1} {low:.1}h8m-4 0V{high:.1}m-4 0h8");
+        self.marks += &format!(
+            r#"<path d="{path}" fill="none" stroke="{}"/>"#,
+            colour.css()
+        );
+    }
+
+    /// Sets the width of the space for the labels of the vertical axis to that of a time line with names of this length.
+    pub fn align_with_names(&mut self, characters: usize) {
+        self.left = characters as f64 * CHARACTER_WIDTH + 16.0;
     }
 
     /// Draws a dot. `tooltip` may be empty.
@@ -158,13 +176,19 @@ impl Figure {
 
     /// Shades an interval over the whole height, with a short label above it.
     pub fn band(&mut self, from: f64, to: f64, colour: Colour, label: &str) {
+        self.shade(from, to, colour, label);
+        let middle = f64::midpoint(self.x_of(from), self.x_of(to));
+        self.marks += &text(middle, TOP - 7.0, "middle", label);
+    }
+
+    /// As [`Self::band`], with a tooltip instead of the label.
+    pub fn shade(&mut self, from: f64, to: f64, colour: Colour, tooltip: &str) {
         let (x, height, fill) = (self.x_of(from), self.height, colour.css());
         let width = (self.x_of(to) - x).max(1.0);
         let attributes = format!(
             r#"x="{x:.1}" y="{TOP}" width="{width:.1}" height="{height:.1}" fill="{fill}" opacity="0.15""#
         );
-        self.add_mark("rect", &attributes, label);
-        self.marks += &text(x + width / 2.0, TOP - 7.0, "middle", label);
+        self.add_mark("rect", &attributes, tooltip);
     }
 
     /// Adds a colour to the legend.

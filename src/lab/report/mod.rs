@@ -1,4 +1,4 @@
-//! Reports of `weft bench` and `weft chaos`: one HTML file with tables and SVG figures, without scripts or other files.
+//! Reports of `weft bench`, `weft chaos` and `weft experiment`: one HTML file with tables and SVG figures, without scripts or other files.
 //!
 //! Every text argument is escaped, so names and messages stay text.
 //!

@@ -1,5 +1,8 @@
 //! The cluster under test: daemons that this process has started, or the containers of a Compose project.
 
+mod clock_step;
+pub(crate) mod recovery;
+
 use std::{
     fs,
     net::Ipv4Addr,
@@ -21,10 +24,10 @@ use weft_core::model::NodeId;
 use weft_dataplane::VirtualHost;
 use weft_transport::clock;
 
-use super::{fault::FaultLimits, recovery::until};
+use self::recovery::until;
 use crate::{
     compose::containers::{NodeContainer, docker, log_since},
-    local::{LocalCluster, StartMode, check_neighbour_limit},
+    local::{LocalCluster, StartMode, check_neighbour_limit, settings::NodeSettings},
 };
 
 /// Time limit for a daemon to start, to stop, or to be removed.
@@ -34,19 +37,24 @@ const FROZEN_WITHIN: Duration = Duration::from_secs(15);
 /// Time limit of a call: longer than a node searches for a leader.
 const CALL_MAX: Duration = Duration::from_secs(13);
 
+/// Marks an error that a node has caused, and not the tool.
+#[derive(Debug, thiserror::Error)]
+#[error("a node has failed")]
+pub(crate) struct NodeFailure;
+
 /// A node as its clients see it.
 #[derive(Clone, Debug)]
-pub(super) struct NodeSlot {
+pub(crate) struct NodeSlot {
     /// Index of the node.
-    pub(super) node: usize,
-    pub(super) name: String,
-    pub(super) client: Client,
+    pub(crate) node: usize,
+    pub(crate) name: String,
+    pub(crate) client: Client,
     /// Number of times that the node was lost with its disk. While the lock is held for writing, no call is in progress.
-    pub(super) life: Arc<RwLock<u64>>,
+    pub(crate) life: Arc<RwLock<u64>>,
 }
 
-pub(super) struct ChaosCluster {
-    pub(super) slots: Vec<NodeSlot>,
+pub(crate) struct LabCluster {
+    pub(crate) slots: Vec<NodeSlot>,
     backend: ClusterBackend,
 }
 
@@ -63,12 +71,21 @@ struct ComposeNodes {
     since: u64,
 }
 
-impl ChaosCluster {
+impl LabCluster {
     /// Creates the namespaces and disks of a cluster. [`Self::start_all`] starts its nodes.
-    pub(super) async fn local(program: PathBuf, count: usize) -> anyhow::Result<Self> {
+    pub(crate) async fn local(
+        program: PathBuf,
+        count: usize,
+        settings: Option<&NodeSettings>,
+    ) -> anyhow::Result<Self> {
         check_neighbour_limit(count)?;
         let local = LocalCluster::new(program, count, "lan", false);
         let mut local = local.context("cannot create a temporary directory")?;
+        if let Some(settings) = settings {
+            local
+                .configure(settings)
+                .context("cannot write the settings")?;
+        }
         local.connect().await?;
         local
             .mount_disks()
@@ -82,7 +99,7 @@ impl ChaosCluster {
     }
 
     /// Finds the nodes of a running Compose cluster.
-    pub(super) async fn compose(project: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) async fn compose(project: Option<&str>) -> anyhow::Result<Self> {
         ensure!(
             geteuid().is_root(),
             "--compose needs root to enter the namespaces of the containers: use sudo, or --nodes"
@@ -122,7 +139,7 @@ impl ChaosCluster {
     }
 
     /// Starts the nodes of a new local cluster.
-    pub(super) async fn start_all(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn start_all(&mut self) -> anyhow::Result<()> {
         let ClusterBackend::Local(local) = &mut self.backend else {
             return Ok(());
         };
@@ -138,15 +155,8 @@ impl ChaosCluster {
         Ok(())
     }
 
-    pub(super) fn limits(&self) -> FaultLimits {
-        FaultLimits {
-            nodes: self.slots.len(),
-            has_disks: self.project().is_none(),
-        }
-    }
-
     /// Returns the name of the Compose project.
-    pub(super) fn project(&self) -> Option<&str> {
+    pub(crate) fn project(&self) -> Option<&str> {
         match &self.backend {
             ClusterBackend::Local(_) => None,
             ClusterBackend::Compose(compose) => Some(&compose.containers[0].project),
@@ -154,7 +164,7 @@ impl ChaosCluster {
     }
 
     /// Opens the network namespace of a node. A container gets a new one with each start.
-    pub(super) fn host(&self, node: usize) -> anyhow::Result<VirtualHost> {
+    pub(crate) fn host(&self, node: usize) -> anyhow::Result<VirtualHost> {
         let path = match &self.backend {
             ClusterBackend::Local(local) => {
                 local.host(node).context("no namespace")?.path().to_owned()
@@ -169,14 +179,14 @@ impl ChaosCluster {
         })
     }
 
-    pub(super) fn address(&self, node: usize) -> Ipv4Addr {
+    pub(crate) fn address(&self, node: usize) -> Ipv4Addr {
         match &self.backend {
             ClusterBackend::Local(_) => LocalCluster::host_address(node),
             ClusterBackend::Compose(compose) => compose.containers[node].address,
         }
     }
 
-    pub(super) async fn kill(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+    pub(crate) async fn kill(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         match &mut self.backend {
             ClusterBackend::Local(local) => {
                 for node in nodes {
@@ -196,14 +206,17 @@ impl ChaosCluster {
     }
 
     /// Stops nodes in order. They remain members.
-    pub(super) async fn stop(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+    pub(crate) async fn stop(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         match &mut self.backend {
             ClusterBackend::Local(local) => {
                 nodes
                     .iter()
                     .for_each(|node| local.signal(*node, Signal::SIGTERM));
                 for node in nodes {
-                    local.until_stopped(*node, CHANGE_WITHIN).await?;
+                    local
+                        .until_stopped(*node, CHANGE_WITHIN)
+                        .await
+                        .context(NodeFailure)?;
                 }
             }
             ClusterBackend::Compose(compose) => {
@@ -211,11 +224,12 @@ impl ChaosCluster {
                 compose.docker(&["kill", "--signal=INT"], nodes).await?;
                 let codes = compose.wait(nodes).await?;
                 for (node, code) in nodes.iter().zip(codes.lines()) {
-                    ensure!(
-                        code == "0",
-                        "{} stopped with exit code {code}",
-                        self.slots[*node].name
-                    );
+                    if code != "0" {
+                        let name = &self.slots[*node].name;
+                        return Err(
+                            anyhow!("{name} stopped with exit code {code}").context(NodeFailure)
+                        );
+                    }
                 }
             }
         }
@@ -223,7 +237,7 @@ impl ChaosCluster {
     }
 
     /// Starts those of the nodes that do not run.
-    pub(super) async fn start(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+    pub(crate) async fn start(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         match &mut self.backend {
             ClusterBackend::Local(local) => {
                 let running = local.running();
@@ -243,7 +257,7 @@ impl ChaosCluster {
         Ok(())
     }
 
-    pub(super) async fn set_paused(&self, nodes: &[usize], is_paused: bool) -> anyhow::Result<()> {
+    pub(crate) async fn set_paused(&self, nodes: &[usize], is_paused: bool) -> anyhow::Result<()> {
         let (signal, command) = match is_paused {
             true => (Signal::SIGSTOP, "pause"),
             false => (Signal::SIGCONT, "unpause"),
@@ -263,8 +277,8 @@ impl ChaosCluster {
         Ok(())
     }
 
-    pub(super) fn set_disks_full(&mut self, nodes: &[usize], is_full: bool) -> anyhow::Result<()> {
-        let local = self.with_disks()?;
+    pub(crate) fn set_disks_full(&mut self, nodes: &[usize], is_full: bool) -> anyhow::Result<()> {
+        let local = self.as_local()?;
         for node in nodes {
             match is_full {
                 true => local.fill_disk(*node).context("cannot fill a disk")?,
@@ -274,10 +288,15 @@ impl ChaosCluster {
         Ok(())
     }
 
-    /// Deletes the data of a killed node, removes the node from the cluster, and starts a new one with its name.
-    pub(super) async fn replace(&mut self, node: usize, id: NodeId) -> anyhow::Result<()> {
-        let client = self.slots[(node + 1) % self.slots.len()].client.clone();
-        let local = self.with_disks()?;
+    /// Deletes the data of a killed node, and removes the node from the cluster through another one. Returns how a new node joins.
+    pub(crate) async fn remove(
+        &mut self,
+        node: usize,
+        id: NodeId,
+        through: usize,
+    ) -> anyhow::Result<StartMode> {
+        let client = self.slots[through].client.clone();
+        let local = self.as_local()?;
         local.erase_disk(node).context("cannot erase a disk")?;
         let removed = until(CHANGE_WITHIN, async || {
             Ok(match client.member_remove(&id.to_string(), false).await {
@@ -289,19 +308,57 @@ impl ChaosCluster {
                 Err(error) => Err(error.into()),
             })
         });
-        let join = removed.await.context("cannot remove the lost node")?;
-        Ok(local.start(node, &join).await?)
+        removed
+            .await
+            .context("cannot remove the lost node")
+            .context(NodeFailure)
     }
 
-    fn with_disks(&mut self) -> anyhow::Result<&mut LocalCluster> {
+    /// Starts a new node in the place of a removed one.
+    pub(crate) async fn join(&mut self, node: usize, join: &StartMode) -> anyhow::Result<()> {
+        Ok(self.as_local()?.start(node, join).await?)
+    }
+
+    /// Returns the nodes if they are processes, each with its own disk and program.
+    pub(crate) fn as_local(&mut self) -> anyhow::Result<&mut LocalCluster> {
         match &mut self.backend {
             ClusterBackend::Local(local) => Ok(local),
-            ClusterBackend::Compose(_) => bail!("the containers have no disks of their own"),
+            ClusterBackend::Compose(_) => {
+                bail!("the containers have no disks and programs of their own")
+            }
+        }
+    }
+
+    /// Returns the process id of a node's daemon. For a container that has ended, it is outdated.
+    pub(crate) fn pid(&self, node: usize) -> anyhow::Result<u32> {
+        match &self.backend {
+            ClusterBackend::Local(local) => local
+                .pid(node)
+                .with_context(|| format!("{} does not run", self.slots[node].name)),
+            ClusterBackend::Compose(compose) => Ok(compose.containers[node].pid),
+        }
+    }
+
+    /// Returns the directory in which a node looks for plugins. That of a container changes with each start.
+    pub(crate) fn plugin_directory(&self, node: usize) -> PathBuf {
+        match &self.backend {
+            ClusterBackend::Local(local) => local.get(node).files.plugins(),
+            ClusterBackend::Compose(compose) => {
+                compose.process(node).join("root/run/docker/plugins")
+            }
+        }
+    }
+
+    /// Returns the control socket of a node, in its own directory.
+    fn socket(&self, node: usize) -> PathBuf {
+        match &self.backend {
+            ClusterBackend::Local(local) => local.get(node).files.socket(),
+            ClusterBackend::Compose(compose) => compose.socket(node),
         }
     }
 
     /// Returns an error if a daemon has exited. All nodes must have been started.
-    pub(super) fn check_running(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn check_running(&mut self) -> anyhow::Result<()> {
         match &mut self.backend {
             ClusterBackend::Local(local) => Ok(local.check()?),
             ClusterBackend::Compose(compose) => {
@@ -317,7 +374,7 @@ impl ChaosCluster {
     }
 
     /// Returns what a node has logged during the run.
-    pub(super) async fn log(&self, node: usize) -> anyhow::Result<String> {
+    pub(crate) async fn log(&self, node: usize) -> anyhow::Result<String> {
         match &self.backend {
             // A node that was never started has no log.
             ClusterBackend::Local(local) => {
@@ -330,7 +387,7 @@ impl ChaosCluster {
     }
 
     /// Stops the nodes of a local cluster.
-    pub(super) async fn end(&mut self) {
+    pub(crate) async fn end(&mut self) {
         if let ClusterBackend::Local(local) = &mut self.backend {
             local.stop().await;
         }
@@ -342,11 +399,15 @@ impl ComposeNodes {
         format!("/proc/{}", self.containers[node].pid).into()
     }
 
+    fn socket(&self, node: usize) -> PathBuf {
+        self.process(node).join("root/run/weft/weft.sock")
+    }
+
     /// Points the link of a node to its current socket, and returns the link.
     fn link(&self, node: usize) -> anyhow::Result<PathBuf> {
         let [link, new] =
             [node.to_string(), "new".to_owned()].map(|name| self.links.path().join(name));
-        symlink(self.process(node).join("root/run/weft/weft.sock"), &new)?;
+        symlink(self.socket(node), &new)?;
         fs::rename(new, &link)?;
         Ok(link)
     }

@@ -7,23 +7,23 @@ use tokio::time::{Instant, sleep};
 use weft_api::http::{cluster::WaitCondition, types::Status};
 use weft_core::model::NodeId;
 
-use super::cluster::{ChaosCluster, NodeSlot};
+use super::{LabCluster, NodeSlot};
 
 /// Time limit of a recovery.
-pub(super) const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const VOTERS: usize = 3;
 
 /// A recovered cluster.
 #[derive(Debug)]
-pub(super) struct RecoveredCluster {
+pub(crate) struct RecoveredCluster {
     /// Index of the leader.
-    pub(super) leader: usize,
-    pub(super) ids: Vec<NodeId>,
+    pub(crate) leader: usize,
+    pub(crate) ids: Vec<NodeId>,
 }
 
 /// Repeats an attempt until it succeeds. Its inner error is returned after the time limit, its outer one at once.
-pub(super) async fn until<T>(
+pub(crate) async fn until<T>(
     limit: Duration,
     mut attempt: impl AsyncFnMut() -> anyhow::Result<anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
@@ -36,9 +36,7 @@ pub(super) async fn until<T>(
     }
 }
 
-pub(super) async fn until_recovered(
-    cluster: &mut ChaosCluster,
-) -> anyhow::Result<RecoveredCluster> {
+pub(crate) async fn until_recovered(cluster: &mut LabCluster) -> anyhow::Result<RecoveredCluster> {
     let mut seen = None;
     until(RECOVERED_WITHIN, async || {
         cluster.check_running()?;

@@ -1,0 +1,225 @@
+//! The faults of chaos tests and experiments. A seed (`random`) or a file (`scenario`) selects them, and `injector` applies them.
+
+pub(crate) mod injector;
+pub(crate) mod random;
+pub(crate) mod scenario;
+
+use std::{fmt, path::PathBuf, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+/// Faults that may overlap. The cluster must recover after each round.
+pub(crate) type Round = Vec<Fault>;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Fault {
+    pub(crate) kind: FaultKind,
+    pub(crate) victims: Victims,
+    /// Time since the start of the round.
+    pub(crate) start: Duration,
+    pub(crate) length: Duration,
+    /// The program of an upgrade or a rollback; `None` for the other one of the run's two programs.
+    pub(crate) program: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub(crate) enum FaultKind {
+    /// SIGKILL, and a start at the end.
+    Kill,
+    /// An orderly stop, and a start at the end.
+    Restart,
+    /// The process is frozen.
+    Pause,
+    FullDisk,
+    /// SIGKILL and the loss of all data. At the end the node is removed, and a new one joins in its place.
+    LoseDisk,
+    /// No packets pass between the victims and the other nodes.
+    Partition {
+        direction: PartitionDirection,
+    },
+    /// Packets from and to the victims are lost.
+    Loss {
+        permille: u16,
+    },
+    /// Packets from and to the victims are delayed by a uniformly distributed time.
+    Delay {
+        delay_ms: u64,
+        jitter_ms: u64,
+    },
+    /// No packets pass between the two victims.
+    Link,
+    /// The packets from and to the victims share a link to each receiver.
+    Bandwidth {
+        kbit_per_second: u32,
+    },
+    /// Packets from and to the victims arrive twice.
+    Duplicate {
+        permille: u16,
+    },
+    /// Some packets from and to the victims are delayed, so that later ones overtake them.
+    Reorder {
+        permille: u16,
+        delay_ms: u64,
+    },
+    /// The wall clock jumps, and jumps back at the end.
+    Clock {
+        step_ms: i32,
+    },
+    /// An orderly stop, and a start of another program at the end.
+    Upgrade,
+    /// The same; only the name differs.
+    Rollback,
+}
+
+/// The packets that a partition drops, as its victims see them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum PartitionDirection {
+    Both,
+    In,
+    Out,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Victims {
+    /// The leader at the start of the round.
+    Leader,
+    /// Indices of nodes.
+    Nodes(Vec<usize>),
+}
+
+impl FaultKind {
+    /// Returns whether the fault changes the packets between nodes, and not a node.
+    pub(crate) fn is_of_links(self) -> bool {
+        matches!(
+            self,
+            Self::Partition { .. }
+                | Self::Link
+                | Self::Loss { .. }
+                | Self::Delay { .. }
+                | Self::Bandwidth { .. }
+                | Self::Duplicate { .. }
+                | Self::Reorder { .. }
+        )
+    }
+
+    /// Returns whether the victims do not run during the fault.
+    pub(crate) fn stops_nodes(self) -> bool {
+        matches!(
+            self,
+            Self::Kill
+                | Self::Restart
+                | Self::Pause
+                | Self::LoseDisk
+                | Self::Upgrade
+                | Self::Rollback
+        )
+    }
+
+    /// Returns whether other nodes should declare the victims down.
+    pub(crate) fn is_detectable(self) -> bool {
+        self.stops_nodes() || matches!(self, Self::Partition { .. })
+    }
+
+    /// Returns whether the fault affects a packet, given whether its sender and its receiver are victims.
+    pub(crate) fn affects(self, sender: bool, receiver: bool) -> bool {
+        match self {
+            Self::Partition { direction } => match direction {
+                PartitionDirection::Both => sender != receiver,
+                PartitionDirection::In => receiver && !sender,
+                PartitionDirection::Out => sender && !receiver,
+            },
+            Self::Link => sender && receiver,
+            Self::Loss { .. }
+            | Self::Delay { .. }
+            | Self::Bandwidth { .. }
+            | Self::Duplicate { .. }
+            | Self::Reorder { .. } => sender || receiver,
+            Self::Kill
+            | Self::Restart
+            | Self::Pause
+            | Self::FullDisk
+            | Self::LoseDisk
+            | Self::Clock { .. }
+            | Self::Upgrade
+            | Self::Rollback => false,
+        }
+    }
+}
+
+impl fmt::Display for FaultKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Kill => f.write_str("kill"),
+            Self::Restart => f.write_str("restart"),
+            Self::Pause => f.write_str("pause"),
+            Self::FullDisk => f.write_str("full disk"),
+            Self::LoseDisk => f.write_str("lost disk"),
+            Self::Partition { direction } => f.write_str(match direction {
+                PartitionDirection::Both => "partition",
+                PartitionDirection::In => "partition, incoming",
+                PartitionDirection::Out => "partition, outgoing",
+            }),
+            Self::Loss { permille } => write!(f, "loss {} %", f64::from(*permille) / 10.0),
+            Self::Delay {
+                delay_ms,
+                jitter_ms: 0,
+            } => write!(f, "delay {delay_ms} ms"),
+            Self::Delay {
+                delay_ms,
+                jitter_ms,
+            } => write!(f, "delay {delay_ms} ± {jitter_ms} ms"),
+            Self::Link => f.write_str("broken link"),
+            Self::Bandwidth { kbit_per_second } => {
+                write!(f, "{} Mbit/s", f64::from(*kbit_per_second) / 1e3)
+            }
+            Self::Duplicate { permille } => {
+                write!(f, "duplicates {} %", f64::from(*permille) / 10.0)
+            }
+            Self::Reorder { permille, delay_ms } => write!(
+                f,
+                "reorder {} %, {delay_ms} ms",
+                f64::from(*permille) / 10.0
+            ),
+            Self::Clock { step_ms } => write!(f, "clock {:+} s", f64::from(*step_ms) / 1e3),
+            Self::Upgrade => f.write_str("upgrade"),
+            Self::Rollback => f.write_str("rollback"),
+        }
+    }
+}
+
+/// What a cluster allows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FaultLimits {
+    pub(crate) nodes: usize,
+    /// Whether the nodes are processes, each with its own disk and program.
+    pub(crate) is_local: bool,
+    /// Whether the nodes have started with another program than this one.
+    pub(crate) has_two_programs: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partition_drops_only_packets_that_cross_it_in_its_direction() {
+        let dropped = |direction| {
+            let pairs = [(false, false), (false, true), (true, false), (true, true)];
+            pairs.map(|(sender, receiver)| {
+                FaultKind::Partition { direction }.affects(sender, receiver)
+            })
+        };
+
+        assert_eq!(
+            dropped(PartitionDirection::Both),
+            [false, true, true, false]
+        );
+        assert_eq!(dropped(PartitionDirection::In), [false, true, false, false]);
+        assert_eq!(
+            dropped(PartitionDirection::Out),
+            [false, false, true, false]
+        );
+    }
+}

@@ -1,0 +1,83 @@
+//! Numbers with units, as users write them in files and options.
+
+use std::time::Duration;
+
+/// Limit of every time.
+const TIME_MAX: Duration = Duration::from_hours(24);
+
+/// A text is not a value of the expected kind.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("expected {0}")]
+pub struct UnitError(&'static str);
+
+/// Parses a number with the unit ms, s, m or h.
+pub fn parse_time(text: &str) -> Result<Duration, UnitError> {
+    let (number, unit) = split_unit(text);
+    let unit = match unit {
+        "ms" => Some(0.001),
+        "s" => Some(1.0),
+        "m" => Some(60.0),
+        "h" => Some(3_600.0),
+        _ => None,
+    };
+    let time = number
+        .zip(unit)
+        .and_then(|(number, unit)| Duration::try_from_secs_f64(number * unit).ok());
+    time.filter(|time| *time <= TIME_MAX).ok_or(UnitError(
+        "a time of at most 24 hours with the unit ms, s, m or h, such as \"5s\"",
+    ))
+}
+
+/// Parses a time with an optional sign, and returns milliseconds.
+pub(crate) fn parse_step(text: &str) -> Result<i32, UnitError> {
+    let text = text.trim();
+    let millis = parse_time(text.strip_prefix(['+', '-']).unwrap_or(text))?.as_millis() as i32;
+    Ok(if text.starts_with('-') {
+        -millis
+    } else {
+        millis
+    })
+}
+
+pub(crate) fn parse_permille(text: &str) -> Result<u16, UnitError> {
+    match split_unit(text) {
+        (Some(percent), "%") if (0.1..=99.9).contains(&percent) => {
+            Ok((percent * 10.0).round() as u16)
+        }
+        _ => Err(UnitError("a percentage from \"0.1%\" to \"99.9%\"")),
+    }
+}
+
+/// Parses a bandwidth, and returns kbit/s.
+pub(crate) fn parse_bandwidth(text: &str) -> Result<u32, UnitError> {
+    let (number, unit) = split_unit(text);
+    let unit = match unit.to_ascii_lowercase().trim_end_matches("/s") {
+        "kbit" => Some(1.0),
+        "mbit" => Some(1e3),
+        "gbit" => Some(1e6),
+        _ => None,
+    };
+    let rate = number
+        .zip(unit)
+        .map(|(number, unit)| (number * unit).round());
+    let rate = rate.filter(|rate| (8.0..=1e6).contains(rate));
+    rate.map(|rate| rate as u32).ok_or(UnitError(
+        "a bandwidth from \"8kbit\" to \"1Gbit\", such as \"2Mbit\"",
+    ))
+}
+
+/// Returns whether a text means the absence of a fault: `none`, or a percentage or a time of zero.
+pub(crate) fn is_none(text: &str) -> bool {
+    let is_zero =
+        split_unit(text) == (Some(0.0), "%") || parse_time(text).is_ok_and(|time| time.is_zero());
+    is_zero || text.trim().eq_ignore_ascii_case("none")
+}
+
+fn split_unit(text: &str) -> (Option<f64>, &str) {
+    let text = text.trim();
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    (
+        text[..text.len() - unit.len()].parse().ok(),
+        unit.trim_start(),
+    )
+}
