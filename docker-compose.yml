@@ -1,4 +1,5 @@
-# A cluster of three or more nodes. `cargo run -- compose up --nodes 20` builds the image and starts it. With the image:
+# A cluster of three or more nodes. `weft compose up --nodes 20` builds the image and starts it; `weft compose down` removes both.
+# With the image:
 #
 #   docker-compose up --detach
 #   docker-compose exec node1 weft members
@@ -25,6 +26,8 @@ x-node: &node
   # For container traffic: create interfaces and network namespaces, and mount the latter. Without them the health check fails.
   cap_add: [NET_ADMIN, SYS_ADMIN]
   security_opt: ["apparmor:unconfined"]
+  # Services need a writable /proc/sys, which only a privileged container has.
+  privileged: ${WEFT_PRIVILEGED:-false}
   # For encrypted networks, if the kernel has no WireGuard.
   devices: [/dev/net/tun]
   # Their interface has IPv6 addresses, and a node cannot change this setting in a container.

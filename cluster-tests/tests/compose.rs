@@ -44,41 +44,71 @@ async fn cluster_of_containers_survives_docker_operations() -> anyhow::Result<()
     Ok(())
 }
 
-/// Runs the first commands of `docs/experiments.md` with four nodes, and with the program under test instead of Cargo.
+/// Runs the commands of `docs/experiments.md` with four nodes, outside of the repository.
 #[tokio::test]
 #[ignore = "needs Docker and Compose"]
-async fn five_commands_give_a_report_of_convergence_under_loss() -> anyhow::Result<()> {
+async fn installed_program_starts_measures_and_removes_a_cluster() -> anyhow::Result<()> {
     let page = include_str!("../../docs/experiments.md");
-    let block = page
-        .split("```sh\n")
-        .nth(1)
-        .and_then(|rest| rest.split("```").next());
-    let lines: Vec<&str> = block.context("no commands")?.lines().collect();
-    let [_clone, up, measure, _open, down] = lines[..] else {
-        anyhow::bail!("expected five commands: {lines:?}");
+    let section = page.split("## Compose cluster").nth(1);
+    let block = section.and_then(|text| text.split("```").nth(1)?.strip_prefix("sh\n"));
+    let commands = block
+        .context("no commands")?
+        .replace("sudo ", "")
+        .replace("--nodes 20", "--nodes 4");
+    let [up, measure, down] = commands.lines().collect::<Vec<_>>()[..] else {
+        anyhow::bail!("expected three commands: {commands}");
     };
     let name = format!("weft-page-{}", std::process::id());
     let place = tempfile::tempdir()?;
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker-compose.yml");
     let shell = async |line: &str| {
         let mut shell = Command::new("sh");
-        shell.args(["-c", line]).current_dir(&place);
-        shell.env("WEFT", WEFT).env("COMPOSE_FILE", file);
         shell
+            .args(["-c", &format!("weft() {{ \"$WEFT\" \"$@\"; }}; {line}")])
+            .current_dir(&place);
+        shell
+            .env("WEFT", WEFT)
             .env("COMPOSE_PROJECT_NAME", &name)
             .env("WEFT_IMAGE", &name);
-        run(shell, b"").await?.done().map(drop)
+        run(shell, b"").await?.done().map(str::to_owned)
     };
-    let up = up
-        .replace("cargo run --", "\"$WEFT\"")
-        .replace("--nodes 20", "--nodes 4");
-    let measure = measure.replace("sudo target/debug/weft", "\"$WEFT\"");
 
     let measured = shell(&format!("{up} && {measure}")).await;
-    let removed = shell(&format!("{down} && docker rmi {name}")).await;
+    let removed = shell(down).await;
 
     measured.and(removed)?;
     assert!(std::fs::read_to_string(place.path().join("loss.html"))?.contains("<svg"));
+    let project = format!("--quiet --filter label=com.docker.compose.project={name}");
+    let list = format!(
+        "docker ps --all {project}; docker volume ls {project}; docker network ls {project}; docker images --quiet {name}"
+    );
+    assert_eq!(shell(&list).await?, "");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root, Docker and Compose"]
+async fn experiment_has_its_settings_and_faults_in_containers() -> anyhow::Result<()> {
+    let file = "repetitions = 1\n[cluster]\nnodes = 4\nsettings.gossip = { direct-up-to = 0, fan-out = 0, ring-neighbours = 0 }\n\
+        [workload]\ncount = 4\ntimeout = '60s'\n[[fault]]\ntype = 'kill'\nnodes = 2";
+    let mut experiment = Command::new(WEFT);
+    experiment.args([
+        "--json",
+        "experiment",
+        "run",
+        "/dev/stdin",
+        "--target=compose",
+    ]);
+
+    let result: Value = run(experiment, file.as_bytes()).await?.json()?;
+
+    let deliveries = result["cells"][0]["analysis"]["deliveries"]
+        .as_object()
+        .context("no deliveries")?;
+    assert_eq!(
+        deliveries.values().filter_map(Value::as_u64).sum::<u64>(),
+        4 * 2
+    );
+    assert!(!deliveries.contains_key("direct"), "{deliveries:?}");
     Ok(())
 }
 
@@ -144,6 +174,7 @@ async fn chaos_removes_its_faults_and_networks(cluster: &Compose) -> anyhow::Res
         "type = 'delay'\ndelay = '5ms'\nfor = '4s'",
         "type = 'kill'\nnodes = 1\noverlap-after = '0s'\nfor = '1s'",
         "type = 'pause'\nnodes = 2\noverlap-after = '0s'\nfor = '1s'",
+        "type = 'clock'\nstep = '1m'\nnodes = 3\noverlap-after = '0s'\nfor = '1s'",
         "type = 'restart'\nnodes = 4\noverlap-after = '0s'\nfor = '1s'",
     ];
     let scenario = faults.map(|fault| format!("[[fault]]\n{fault}\n")).concat();
@@ -158,7 +189,14 @@ async fn chaos_removes_its_faults_and_networks(cluster: &Compose) -> anyhow::Res
 
     let report: Value = run(chaos, scenario.as_bytes()).await?.json()?;
 
-    assert_eq!(report["faults"].as_array().map(Vec::len), Some(4));
+    assert_eq!(report["faults"].as_array().map(Vec::len), Some(5));
+    assert!(
+        report["service_skipped"]
+            .to_string()
+            .contains("--privileged"),
+        "{}",
+        report["service_skipped"]
+    );
     assert_eq!(
         cluster.ask::<Vec<Network>>(N1, &["network", "ls"]).await?,
         before

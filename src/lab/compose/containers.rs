@@ -8,7 +8,7 @@ use tokio::{process::Command, time::timeout};
 /// Time limit of a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// Selects the containers that have the label of `docker-compose.yml`.
-const FILTER: &str = "--filter=label=weft.compose-node";
+pub(super) const FILTER: &str = "--filter=label=weft.compose-node";
 /// The fields of [`NodeContainer`].
 const FORMAT: &str = r#"--format={{.Id}} {{index .Config.Labels "com.docker.compose.project"}} {{index .Config.Labels "com.docker.compose.service"}} {{index .Config.Labels "com.docker.compose.container-number"}} {{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}"#;
 
@@ -97,7 +97,7 @@ fn docker_command(arguments: &[&str]) -> Command {
 }
 
 /// Runs a command, and returns its standard output.
-pub(super) async fn printed(command: Command) -> anyhow::Result<String> {
+pub(crate) async fn printed(command: Command) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&finish(command).await?.stdout).into_owned())
 }
 

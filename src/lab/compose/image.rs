@@ -9,6 +9,9 @@ use super::containers::{docker, printed};
 
 const DOCKERFILE: &str = include_str!("../../../Dockerfile");
 
+/// Marks the images that [`build`] has built.
+const LABEL: &str = "weft.compose-image";
+
 /// Builds the image `tag`.
 pub async fn build(program: &Path, tag: &str) -> anyhow::Result<()> {
     let context = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -26,8 +29,46 @@ pub async fn build(program: &Path, tag: &str) -> anyhow::Result<()> {
     }
     fs::write(context.path().join("Dockerfile"), recipe())?;
     let context = context.path().to_string_lossy();
-    docker(&["build", "--quiet", "--tag", tag, &context]).await?;
+    docker(&["build", "--quiet", "--label", LABEL, "--tag", tag, &context]).await?;
     Ok(())
+}
+
+/// Removes the image `tag` if [`build`] has built it, and no container uses it.
+pub(crate) async fn remove(tag: &str) -> anyhow::Result<()> {
+    let built = docker(&[
+        "images",
+        "--quiet",
+        &format!("--filter=label={LABEL}"),
+        &with_version(tag),
+    ])
+    .await?;
+    if built.is_empty() {
+        return Ok(());
+    }
+    // Docker removes the name also if containers use the same image by another one.
+    let removed = docker(&["rmi", tag]).await;
+    let users = format!("--filter=ancestor={tag}");
+    if removed.is_err()
+        && !docker(&["ps", "--all", "--quiet", &users])
+            .await?
+            .is_empty()
+    {
+        return Ok(());
+    }
+    removed.map(drop)
+}
+
+/// Without a version, `docker images` lists all versions.
+fn with_version(tag: &str) -> String {
+    let has_version = tag
+        .rsplit('/')
+        .next()
+        .is_some_and(|name| name.contains(':'));
+    if has_version {
+        tag.to_owned()
+    } else {
+        format!("{tag}:latest")
+    }
 }
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {

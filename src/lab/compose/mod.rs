@@ -2,42 +2,69 @@
 
 pub(crate) mod containers;
 pub mod image;
+mod project;
 
-use std::{io, path::Path, process::Stdio, time::Duration};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use anyhow::{Context, bail, ensure};
-use tokio::{
-    process::Command,
-    time::{Instant, sleep},
-};
+use anyhow::{Context, ensure};
+use tokio::time::{Instant, sleep};
 use weft_api::http::types::Status;
 
 use self::containers::docker;
+pub(crate) use self::project::{ComposeProject, chosen_name};
 use crate::local::check_neighbour_limit;
 
 /// The services `node1` to `node3`.
-const FIXED_NODES: u8 = 3;
+const FIXED_NODES: usize = 3;
 /// Time limit for all nodes to join, after their containers have started.
 const READY_WITHIN: Duration = Duration::from_secs(180);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Prints the name of each volume of a container.
+const VOLUMES: &str = "--format={{range .Mounts}}{{.Name}} {{end}}";
 
-/// Builds the image `tag`, starts the cluster, and waits until all nodes see each other.
-pub async fn up(program: &Path, nodes: u8, tag: &str) -> anyhow::Result<()> {
+/// Builds the image `tag`, starts the cluster, and waits until all nodes see each other. Returns the name of the first container.
+pub async fn up(program: &Path, nodes: u8, tag: &str) -> anyhow::Result<String> {
     check_neighbour_limit(nodes.into())?;
-    let compose = ComposeProgram::find(tag).await?;
-    let services = compose.read(&["config", "--services"]).await;
-    ensure!(
-        services.is_ok_and(|services| services.lines().any(|name| name == "node1")),
-        "`docker-compose config` finds no service node1: run this command in the directory with Weft's docker-compose.yml"
-    );
+    let project = ComposeProject::of_user(tag).await?;
     image::build(program, tag).await?;
-    let scale = format!("node={}", nodes - FIXED_NODES);
-    let mut up = compose.command(&["up", "--detach", "--no-build", "--scale", &scale]);
-    let status = up.stdout(io::stderr()).status().await?;
-    ensure!(status.success(), "`docker-compose up` failed: {status}");
+    // Compose keeps the anonymous volume of a container that it scales away.
+    let before = volumes(&project).await?;
+    project.up(nodes.into()).await?;
+    for volume in before.difference(&volumes(&project).await?) {
+        docker(&["volume", "rm", "--force", volume]).await?;
+    }
+    until_ready(&project, nodes.into()).await?;
+    let first = project.read(&["ps", "--quiet", "node1"]).await?;
+    let name = docker(&["inspect", "--format={{.Name}}", first.trim()]).await?;
+    Ok(name.trim().trim_start_matches('/').to_owned())
+}
 
+/// Removes the cluster with its network and volumes, and the image `tag` if this program has built it. Returns the number of containers.
+pub async fn down(tag: &str) -> anyhow::Result<usize> {
+    let project = ComposeProject::of_user(tag).await?;
+    let count = project.containers().await?.len();
+    if count == 0 {
+        let format = r#"--format={{.Label "com.docker.compose.project"}}"#;
+        let others = docker(&["ps", "--all", containers::FILTER, format]).await?;
+        if let Some(other) = others
+            .lines()
+            .find(|name| !name.is_empty())
+            .filter(|_| chosen_name().is_none())
+        {
+            anyhow::bail!(
+                "this directory has no cluster, but the project {other} has one: run `COMPOSE_PROJECT_NAME={other} weft compose down`"
+            );
+        }
+    }
+    project.down().await?;
+    image::remove(tag).await?;
+    Ok(count)
+}
+
+/// Waits until all nodes of a project see each other.
+pub(crate) async fn until_ready(project: &ComposeProject, nodes: usize) -> anyhow::Result<()> {
     let deadline = Instant::now() + READY_WITHIN;
-    for id in compose.read(&["ps", "--quiet"]).await?.lines() {
+    for id in project.read(&["ps", "--quiet"]).await?.lines() {
         while let Err(error) = check_ready(id, nodes).await {
             ensure!(
                 Instant::now() < deadline,
@@ -50,42 +77,24 @@ pub async fn up(program: &Path, nodes: u8, tag: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn check_ready(container: &str, nodes: u8) -> anyhow::Result<()> {
+async fn check_ready(container: &str, nodes: usize) -> anyhow::Result<()> {
     let status = docker(&["exec", container, "weft", "--json", "status", "--check"]).await?;
-    let alive = serde_json::from_str::<Status>(&status)?.members.alive;
-    ensure!(
-        alive == u64::from(nodes),
-        "it sees {alive} of {nodes} nodes"
-    );
+    let alive = serde_json::from_str::<Status>(&status)
+        .context("invalid status")?
+        .members
+        .alive;
+    ensure!(alive == nodes as u64, "it sees {alive} of {nodes} nodes");
     Ok(())
 }
 
-/// The installed form of Compose.
-struct ComposeProgram<'a> {
-    words: &'static [&'static str],
-    image: &'a str,
-}
-
-impl<'a> ComposeProgram<'a> {
-    async fn find(image: &'a str) -> anyhow::Result<Self> {
-        for words in [&["docker-compose"][..], &["docker", "compose"]] {
-            let compose = Self { words, image };
-            if compose.read(&["version"]).await.is_ok() {
-                return Ok(compose);
-            }
-        }
-        bail!("neither `docker-compose` nor `docker compose` works: install one of them")
+async fn volumes(project: &ComposeProject) -> anyhow::Result<BTreeSet<String>> {
+    let containers = project.containers().await?;
+    if containers.is_empty() {
+        return Ok(BTreeSet::new());
     }
-
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(self.words[0]);
-        command.args(&self.words[1..]).args(arguments);
-        command.env("WEFT_IMAGE", self.image).stdin(Stdio::null());
-        command
-    }
-
-    async fn read(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let printed = containers::printed(self.command(arguments)).await;
-        printed.with_context(|| format!("`docker-compose {}` failed", arguments.join(" ")))
-    }
+    let arguments = ["inspect", VOLUMES]
+        .into_iter()
+        .chain(containers.iter().map(String::as_str));
+    let names = docker(&Vec::from_iter(arguments)).await?;
+    Ok(names.split_whitespace().map(str::to_owned).collect())
 }
