@@ -35,17 +35,39 @@ impl Plugin {
         name: &str,
         more: &[PathBuf],
     ) -> anyhow::Result<Self> {
-        let socket = node.plugin_dir().join(format!("{name}.sock"));
-        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("plugins");
-        let mut command = node.on_host(python);
-        command.arg(scripts.join(format!("{name}.py"))).arg(&socket);
-        let child = command.args(more).stdin(Stdio::null()).spawn()?;
-        let plugin = Self { child, socket };
+        let plugin = Self::spawn(python, node, "../docs/examples/drivers", name, more)?;
         let pid = plugin.child.id();
         plugin
             .until("the plugin responds", |state| state["pid"] == pid)
             .await?;
         Ok(plugin)
+    }
+
+    /// Starts a plugin from `cluster-tests/plugins`. It has no [`Self::state`].
+    pub async fn start_of_tests(python: &Path, node: &Node, name: &str) -> anyhow::Result<Self> {
+        let plugin = Self::spawn(python, node, "plugins", name, &[])?;
+        let listens =
+            async || Ok(UnixStream::connect(&plugin.socket).map(|_| Observation::Satisfied(()))?);
+        until("the plugin listens", listens).await?;
+        Ok(plugin)
+    }
+
+    fn spawn(
+        python: &Path,
+        node: &Node,
+        directory: &str,
+        name: &str,
+        more: &[PathBuf],
+    ) -> anyhow::Result<Self> {
+        let socket = node.plugin_dir().join(format!("{name}.sock"));
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
+        let mut command = node.on_host(python);
+        command
+            .arg("-B")
+            .arg(scripts.join(format!("{name}.py")))
+            .arg(&socket);
+        let child = command.args(more).stdin(Stdio::null()).spawn()?;
+        Ok(Self { child, socket })
     }
 
     /// Returns its process id.

@@ -17,6 +17,7 @@ mod port_process;
 mod published;
 mod servers;
 mod services;
+mod table_drivers;
 mod tunnel_guard;
 mod underlays;
 mod update;

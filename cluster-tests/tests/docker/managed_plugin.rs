@@ -25,7 +25,10 @@ async fn managed_plugin_with_vendor_and_tag_serves_two_hosts() -> anyhow::Result
         let variables = [
             ("DOCKER_HOST", &*host.engine_socket()),
             ("CONFIG", &config.to_string()),
-            ("DRIVER", include_str!("../../plugins/wire.py")),
+            (
+                "DRIVER",
+                include_str!("../../../docs/examples/drivers/wire.py"),
+            ),
             ("NAME", NAME),
         ];
         host.shell(script, &variables).await?;

@@ -54,8 +54,9 @@ class Lan:
         if [data["AddressSpace"] for data in request["IPv4Data"]] != ["null"] or request["IPv6Data"]:
             raise Refused("this driver gives the addresses: create the network with --ipam-driver null")
         bridge = "lan" + network[:8]
-        ip("link", "add", bridge, "type", "bridge")
-        ip("address", "add", SUBNET.format(1), "dev", bridge)
+        if not is_there(bridge):  # It outlives a restart of the plugin.
+            ip("link", "add", bridge, "type", "bridge")
+        ip("address", "replace", SUBNET.format(1), "dev", bridge)
         ip("link", "set", bridge, "up")
         self.networks[network] = {}
         return {}
@@ -78,7 +79,8 @@ class Lan:
         address = wanted or next(
             SUBNET.format(n) for n in range(2, 255) if SUBNET.format(n) not in addresses.values()
         )
-        ip("link", "add", link(endpoint), "type", "veth", "peer", "name", port(endpoint))
+        if not is_there(port(endpoint)):
+            ip("link", "add", link(endpoint), "type", "veth", "peer", "name", port(endpoint))
         ip("link", "set", port(endpoint), "master", "lan" + network[:8], "up")
         addresses[endpoint] = address
         return {} if wanted else {"Interface": {"Address": address}}

@@ -90,10 +90,7 @@ class Driver:
             raise Refused(f"endpoint {endpoint} does not exist")
         network.endpoints[endpoint]["joined"] = True
         where = f"{os.uname().nodename}/{os.getpid()}"
-        return {
-            "InterfaceName": {"SrcName": "wire" + endpoint[:8], "DstPrefix": "eth"},
-            "TableEntries": [{"TableName": TABLE, "Key": encoded(endpoint), "Value": encoded(where)}],
-        }
+        return {"TableEntries": [{"TableName": TABLE, "Key": encoded(endpoint), "Value": encoded(where)}]}
 
     def leave(self, request):
         endpoint = self.network(request).endpoints.get(request["EndpointID"])

@@ -1,0 +1,97 @@
+//! `weft driver check` accepts the example plugins, and names the mistakes of a wrong one.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::lab::{list, processes_in, run, weft};
+
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/drivers");
+const PLUGINS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/plugins");
+
+#[tokio::test]
+#[ignore = "needs user namespaces, ip and python3"]
+async fn driver_of_the_tutorial_keeps_all_rules_but_that_of_updates() -> anyhow::Result<()> {
+    let report = check(&format!("{EXAMPLES}/routed.py"), 0).await?;
+
+    assert_eq!(rules(&report, "skipped"), ["update"].into());
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces, ip and python3"]
+async fn other_examples_keep_the_rules_that_apply_to_them() -> anyhow::Result<()> {
+    let examples = [
+        ("lan", " --ipam-driver null", "traffic"),
+        ("lanes", "", "new-leader"),
+        ("pools", "", "restart"),
+        ("wire", "", "failed-node"),
+    ];
+    for (name, options, rule) in examples {
+        let report = check(
+            &format!("{name}{options} -- python3 {EXAMPLES}/{name}.py {{socket}}"),
+            0,
+        )
+        .await?;
+
+        assert!(rules(&report, "ok").contains(rule), "{report}");
+    }
+    let scripts = std::fs::read_dir(EXAMPLES)?
+        .flatten()
+        .filter(|file| file.path().is_file());
+    assert_eq!(
+        scripts.count(),
+        examples.len() + 1,
+        "an example is not checked"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces, ip and python3"]
+async fn each_mistake_breaks_its_rule() -> anyhow::Result<()> {
+    let report = check(
+        &format!("wrong --timeout 6s -- python3 -B {PLUGINS}/mistakes.py {{socket}}"),
+        1,
+    )
+    .await?;
+
+    let broken = [
+        "daemon-away",
+        "failed-node",
+        "leave",
+        "new-leader",
+        "removal",
+        "repeated-calls",
+        "restart",
+        "second-network",
+        "update",
+    ];
+    assert_eq!(rules(&report, "broken"), broken.into(), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn plugin_that_does_not_start_breaks_only_the_first_rule() -> anyhow::Result<()> {
+    let report = check("none -- false", 1).await?;
+
+    assert_eq!(rules(&report, "broken"), ["activation"].into());
+    assert!(rules(&report, "ok").is_empty());
+    Ok(())
+}
+
+async fn check(arguments: &str, code: i32) -> anyhow::Result<Value> {
+    let place = tempfile::tempdir()?;
+    let ran = run(weft(&place, &format!("--json driver check {arguments}"))).await?;
+    anyhow::ensure!(ran.code == Some(code), "{ran:?}");
+    assert_eq!(processes_in(&place)?, []);
+    Ok(serde_json::from_str(&ran.stdout)?)
+}
+
+fn rules<'a>(report: &'a Value, result: &str) -> BTreeSet<&'a str> {
+    let matching = list(&report["rules"])
+        .iter()
+        .filter(|rule| rule["result"] == result);
+    matching.filter_map(|rule| rule["rule"].as_str()).collect()
+}
