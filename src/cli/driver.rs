@@ -1,4 +1,4 @@
-//! `weft driver`.
+//! `weft driver ls` and `weft driver inspect`.
 
 use weft_api::{
     client::Client,
@@ -7,27 +7,18 @@ use weft_api::{
 use weft_core::model::{Name, driver_name};
 
 use super::{
-    args::DriverCommand,
     error::CliError,
     output::{Listing, Output, Tone},
 };
 
-pub(super) async fn run(
-    client: &Client,
-    output: Output,
-    command: DriverCommand,
-) -> Result<(), CliError> {
-    match command {
-        DriverCommand::Ls => {
-            let drivers = client.drivers().await?;
-            output.answer(&drivers, |drivers| show(drivers))?;
-        }
-        DriverCommand::Inspect { driver } => {
-            let drivers = client.driver(&driver).await?;
-            output.answer(&drivers, |drivers| show_detail(drivers))?;
-        }
-    }
-    Ok(())
+pub(super) async fn list(client: &Client, output: Output) -> Result<(), CliError> {
+    Ok(output.answer(&client.drivers().await?, |drivers| show(drivers))?)
+}
+
+pub(super) async fn inspect(client: &Client, output: Output, driver: &str) -> Result<(), CliError> {
+    Ok(output.answer(&client.driver(driver).await?, |drivers| {
+        show_detail(drivers)
+    })?)
 }
 
 fn show(drivers: &[Driver]) -> String {

@@ -17,6 +17,9 @@ use weft_store::StoreError;
 /// `EX_CONFIG` (sysexits(3)); systemd shows it as `CONFIG`.
 const CONFIG: u8 = 78;
 
+/// The exit code of a test or an experiment that has failed itself. [`Exit`] is released, and has no such value.
+const INCOMPLETE: u8 = 7;
+
 /// Error of a command.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CliError {
@@ -38,13 +41,25 @@ pub(super) enum CliError {
     /// Any other error.
     #[error("{}", with_causes(.0))]
     Failed(#[from] anyhow::Error),
+    /// A test or an experiment has failed itself.
+    #[error("{}", with_causes(.0))]
+    Incomplete(anyhow::Error),
     /// The command has already printed the error.
     #[error("the command failed")]
     Reported(Exit),
 }
 
 impl CliError {
-    /// Returns the exit code.
+    /// Returns the exit code of the process.
+    pub(super) fn exit_code(&self) -> u8 {
+        if matches!(self, Self::Incomplete(_)) {
+            INCOMPLETE
+        } else {
+            self.exit() as u8
+        }
+    }
+
+    /// Returns the kind of the exit.
     pub(super) fn exit(&self) -> Exit {
         match self {
             Self::Client(error) => match error {
@@ -57,7 +72,7 @@ impl CliError {
             },
             Self::Config(_) | Self::Usage(_) => Exit::Usage,
             Self::Refused(failure) => failure.code.exit(),
-            Self::Output(_) | Self::Failed(_) => Exit::Failed,
+            Self::Output(_) | Self::Failed(_) | Self::Incomplete(_) => Exit::Failed,
             Self::Reported(exit) => *exit,
         }
     }
@@ -86,7 +101,7 @@ impl CliError {
             Self::Usage(_) => "usage",
             Self::Refused(failure) => failure.code.as_str(),
             Self::Output(_) => "output",
-            Self::Failed(_) | Self::Reported(_) => Code::Failed.as_str(),
+            Self::Failed(_) | Self::Incomplete(_) | Self::Reported(_) => Code::Failed.as_str(),
         }
     }
 
@@ -100,6 +115,7 @@ impl CliError {
             | Self::Config(_)
             | Self::Usage(_)
             | Self::Refused(_)
+            | Self::Incomplete(_)
             | Self::Failed(_) => false,
         };
         (!is_reported).then(|| match self.refusal() {
@@ -138,6 +154,7 @@ impl From<LabError> for CliError {
             LabError::Usage(message) => Self::Usage(message),
             LabError::Output(error) => Self::Output(error),
             LabError::Failed(error) => Self::Failed(error),
+            LabError::Incomplete(error) => Self::Incomplete(error),
             LabError::Reported => Self::Reported(Exit::Failed),
         }
     }

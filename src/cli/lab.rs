@@ -13,12 +13,18 @@ use weft_api::{
 use weft_lab::{
     bench::{self, BenchOptions},
     chaos::ChaosOptions,
-    compose, demo,
+    compose,
+    conformance::CheckOptions,
+    demo,
+    experiment::{self, ResultOptions, Target},
     sim::SimOptions,
 };
 
 use super::{
-    args::{BenchCommand, BenchReportArgs, ChaosArgs, ComposeCommand, SimArgs, WebArgs},
+    args::{
+        BenchCommand, BenchReportArgs, ChaosArgs, CheckArgs, ComposeCommand, ExperimentCommand,
+        ResultArgs, SimArgs, TargetArg, WebArgs,
+    },
     error::CliError,
     output::Output,
     web,
@@ -33,6 +39,7 @@ pub(super) async fn bench(
         report: args.report,
         compare: args.compare,
         simulate,
+        require: args.require,
     };
     let millis = |timeout: Duration| u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let done = match command {
@@ -91,13 +98,44 @@ pub(super) async fn compose(
             Ok(output.answer(&built, |_| format!("built the image {}", image.tag))?)
         }
         ComposeCommand::Up { nodes, image } => {
-            compose::up(program, nodes, &image.tag).await?;
-            let started = json!({ "image": image.tag, "nodes": nodes });
+            let first = compose::up(program, nodes, &image.tag).await?;
+            let started = json!({ "image": image.tag, "nodes": nodes, "container": first });
             Ok(output.answer(&started, |_| {
-                format!("{nodes} nodes are up; next: docker-compose exec node1 weft members")
+                format!("{nodes} nodes are up; next: docker exec {first} weft members")
+            })?)
+        }
+        ComposeCommand::Down(image) => {
+            let containers = compose::down(&image.tag).await?;
+            Ok(output.answer(&json!({ "containers": containers }), |_| {
+                format!("removed {containers} containers")
             })?)
         }
     }
+}
+
+pub(super) async fn experiment(
+    output: Output,
+    command: ExperimentCommand,
+    program: PathBuf,
+    isolated: Result<(), String>,
+) -> Result<(), CliError> {
+    let done = match command {
+        ExperimentCommand::Run {
+            file,
+            target,
+            result,
+        } => {
+            let target = match target {
+                TargetArg::Local => Target::Local,
+                TargetArg::Compose => Target::Compose,
+                TargetArg::Sim => Target::Sim,
+            };
+            experiment::run(output, &file, target, result.into(), program, isolated).await
+        }
+        ExperimentCommand::Show { file, result } => experiment::show(output, &file, &result.into()),
+        ExperimentCommand::Example { name } => experiment::example(output, name.as_deref()),
+    };
+    Ok(done?)
 }
 
 /// Runs the demo. With `has_page`, it then serves the page of the cluster until a signal.
@@ -128,6 +166,8 @@ impl From<ChaosArgs> for ChaosOptions {
         Self {
             nodes: args.nodes,
             compose: args.compose,
+            program: args.program,
+            config: args.config,
             scenario: args.scenario,
             seed: args.seed,
             rounds: args.rounds,
@@ -138,6 +178,31 @@ impl From<ChaosArgs> for ChaosOptions {
             report: args.report,
             history: args.history,
             command: args.command,
+        }
+    }
+}
+
+impl From<ResultArgs> for ResultOptions {
+    fn from(args: ResultArgs) -> Self {
+        Self {
+            report: args.report,
+            csv: args.csv,
+            compare: args.compare,
+            require: args.require,
+        }
+    }
+}
+
+impl From<CheckArgs> for CheckOptions {
+    fn from(args: CheckArgs) -> Self {
+        Self {
+            name: args.name,
+            command: args.command,
+            options: args.option.into_iter().collect(),
+            update: args.update,
+            ipam_driver: args.ipam_driver,
+            skip: args.skip,
+            timeout: args.timeout,
         }
     }
 }

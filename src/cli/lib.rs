@@ -1,5 +1,5 @@
 //! Command line: one file for each group of commands. All commands except `init`, `up`, `cluster recover`, `doctor`, `docker`, `demo`,
-//! `compose`, `chaos`, `sim`, `version`, `man` and `completion` are clients of the control API.
+//! `compose`, `chaos`, `experiment`, `driver check`, `sim`, `version`, `man` and `completion` are clients of the control API.
 
 mod args;
 mod bundle;
@@ -40,11 +40,11 @@ use weft_api::client::Client;
 use weft_containers::podman_health as podman;
 use weft_daemon::config::HostDefaults;
 use weft_dns as dns;
-use weft_lab::{chaos, local, sim};
+use weft_lab::{chaos, conformance, local, sim};
 use weft_output as output;
 
 use self::{
-    args::{Args, Command},
+    args::{Args, Command, DriverCommand, ExperimentCommand, TargetArg},
     daemon_process::Supervisor,
     error::CliError,
     output::Output,
@@ -83,8 +83,15 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
         Err(code) => return code,
     };
     let json = args.global.json;
-    let starts_nodes = matches!(args.command, Command::Demo { .. })
-        || matches!(&args.command, Command::Chaos(chaos) if chaos.compose.is_none());
+    let starts_nodes = matches!(
+        args.command,
+        Command::Demo { .. }
+            | Command::Driver(DriverCommand::Check(_))
+            | Command::Experiment(ExperimentCommand::Run {
+                target: TargetArg::Local,
+                ..
+            })
+    ) || matches!(&args.command, Command::Chaos(chaos) if chaos.compose.is_none());
     let is_service =
         matches!(args.command, Command::Up(_)) && Supervisor::find() == Some(Supervisor::Systemd);
     // Before the demo leaves its mount namespace: if that ends, the kernel reports the path without its mount point.
@@ -110,7 +117,7 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
             }
             ExitCode::from(match is_service {
                 true => error.service_exit(),
-                false => error.exit() as u8,
+                false => error.exit_code(),
             })
         }
     }
@@ -149,7 +156,13 @@ async fn dispatch(
         Command::Endpoint(command) => endpoint::run(&client(), output, command).await,
         Command::Service(command) => service::run(&client(), output, command).await,
         Command::Host(command) => service::host(&client(), output, command).await,
-        Command::Driver(command) => driver::run(&client(), output, command).await,
+        Command::Driver(DriverCommand::Ls) => driver::list(&client(), output).await,
+        Command::Driver(DriverCommand::Inspect { driver }) => {
+            driver::inspect(&client(), output, &driver).await
+        }
+        Command::Driver(DriverCommand::Check(args)) => {
+            Ok(Box::pin(conformance::run(output, args.into(), program?, isolated)).await?)
+        }
         Command::Plugin(command) => plugin::run(&client(), output, command).await,
         Command::Cni(command) => cni::run(&client(), output, command).await,
         Command::Ipam(command) => ipam::run(&client(), output, command).await,
@@ -168,10 +181,20 @@ async fn dispatch(
             lab::demo(output, nodes, keep, web, program?, isolated).await
         }
         Command::Compose(command) => lab::compose(output, command, &program?).await,
-        Command::Chaos(args) => Ok(chaos::run(output, args.into(), program?, isolated).await?),
+        Command::Chaos(args) => {
+            Ok(Box::pin(chaos::run(output, args.into(), program?, isolated)).await?)
+        }
+        Command::Experiment(command) => {
+            Box::pin(lab::experiment(output, command, program?, isolated)).await
+        }
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
-            let value = serde_json::json!({ "version": version, "commit": commit });
+            let build = if cfg!(debug_assertions) {
+                "debug"
+            } else {
+                "release"
+            };
+            let value = serde_json::json!({ "version": version, "commit": commit, "build": build });
             Ok(output.answer(&value, |_| match commit {
                 Some(commit) => format!("weft {version} ({commit:.7})"),
                 None => format!("weft {version}"),

@@ -3,7 +3,9 @@
 use std::{fs, process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{Cluster, FakeClock, Observation, Profile, Release, Underlay, until};
+use cluster_tests::cluster::{
+    Cluster, FakeClock, Node, Observation, Profile, Release, Underlay, until,
+};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::{
@@ -49,7 +51,20 @@ async fn benchmarks_measure_all_nodes_and_leave_no_network() -> anyhow::Result<(
         assert!(compared.done()?.contains(part), "{}", compared.stdout);
         assert!(report.contains(part), "{part}");
     }
+    assert!(
+        compared
+            .stdout
+            .contains("--all-nodes was true, and is false"),
+        "{}",
+        compared.stdout
+    );
+    let line = format!("bench show {place}/old.json --require bytes<1");
+    assert_eq!(cluster[0].run(&words(&line)).await?.code, Some(1));
     until_no_network(&cluster, &[0, 1, 2]).await?;
+    for at in 0..3 {
+        let status = cluster[at].run(&["status"]).await?;
+        assert!(!status.stdout.contains("weft-bench"), "{}", status.stdout);
+    }
     let line = format!("bench endpoints --compare {place}/old.json");
     let mismatch = cluster[0].run(&words(&line)).await?;
     mismatch.refused(2, &["old.json", "weft bench convergence"])?;
@@ -77,6 +92,54 @@ async fn network_is_removed_after_a_crash_of_the_command_or_the_daemon() -> anyh
     let without = json_of(&cluster, 0, &format!("convergence {SHORT}")).await?;
     let down = json!([{ "name": "n3", "reason": "it is down" }]);
     assert_eq!(without["run"]["skipped"], down);
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn killed_node_counts_as_missing() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 3).await?;
+    until_versions(&cluster).await?;
+    let command = spawn(
+        &cluster,
+        0,
+        "--json bench convergence --count 40 --rate 10 --timeout 5s",
+    )?;
+    until_entries(&cluster, 2).await?;
+
+    cluster[2].kill().await?;
+
+    let output = command.wait_with_output().await?;
+    let result: Value = serde_json::from_slice(&output.stdout)?;
+    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(result["nodes"][0]["name"], "n3", "{result}");
+    assert_eq!(result["nodes"][0]["missing"], 40);
+    assert_eq!(result["run"]["failed"], json!([2]));
+    cluster.end().await
+}
+
+#[tokio::test]
+async fn convergence_is_measured_without_a_leader() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(WEFT, 4).await?;
+    until_versions(&cluster).await?;
+    cluster.until_leader().await?;
+    for at in [0, 1] {
+        cluster[at].kill().await?;
+    }
+    cluster.until_members(2).await?;
+    let has_no_leader = async |node: &Node| {
+        Ok(Observation::when(
+            node.client().status().await?.leader.is_none(),
+            String::new,
+        ))
+    };
+    cluster
+        .until_on(&[2, 3], "there is no leader", has_no_leader)
+        .await?;
+
+    let result = json_of(&cluster, 2, &format!("convergence {SHORT} --all-nodes")).await?;
+
+    assert_eq!(count_delays(&result), 6);
+    assert_eq!(result["run"]["errors"], json!([]));
     cluster.end().await
 }
 
@@ -299,9 +362,12 @@ async fn until_entries(cluster: &Cluster, at: usize) -> anyhow::Result<()> {
 async fn until_no_network(cluster: &Cluster, nodes: &[usize]) -> anyhow::Result<()> {
     let removed = cluster.until_on(nodes, "no network exists", async |node| {
         let networks = node.client().networks().await?;
-        Ok(Observation::when(networks.is_empty(), || {
-            format!("{networks:?}")
-        }))
+        // The network of `convergence` is not listed.
+        let has_tables = node.client().entries("weft-bench", "bench").await.is_ok();
+        Ok(Observation::when(
+            networks.is_empty() && !has_tables,
+            || format!("{networks:?}"),
+        ))
     });
     tokio::time::timeout(Duration::from_secs(45), removed).await?
 }

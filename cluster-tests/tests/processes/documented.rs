@@ -49,3 +49,15 @@ async fn deprecated_docker_setup_works_and_warns_except_with_json() -> anyhow::R
     }
     Ok(())
 }
+
+#[test]
+fn tutorial_quotes_the_example_driver() {
+    let page = include_str!("../../../docs/driver-tutorial.md");
+    let driver = include_str!("../../../docs/examples/drivers/routed.py");
+    let unindented = driver.replace("\n    ", "\n");
+
+    for rest in page.split("```python\n").skip(1) {
+        let block = rest.split("```").next().unwrap_or_default();
+        assert!(unindented.contains(block), "routed.py lacks:\n{block}");
+    }
+}

@@ -52,6 +52,7 @@ async fn invalid_configuration_file_is_reported_with_its_line() -> anyhow::Resul
         ("name = \"n1\"\nlisten = 7\n", ":2:"),
         ("lisen = \"0.0.0.0:1\"\n", "lisen"),
         ("name = \"\"\n", ":1:"),
+        ("[gossip]\nfan-out = 9\n", "expected 0 to 4"),
     ];
 
     for (text, reported) in refusals {

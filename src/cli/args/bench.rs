@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
+use weft_lab::Threshold;
 
 use super::{sim::percent, wait::span};
 
@@ -10,7 +11,7 @@ use super::{sim::percent, wait::span};
 pub(crate) enum BenchCommand {
     /// Measure the time from the write of an entry until the other nodes have it
     #[command(after_help = "\
-The run uses a network of its own, weft-bench, and removes it, also after ctrl-C or a crash. Each node records when the \
+The run needs no leader. It uses a network of its own, weft-bench, and removes it, also after ctrl-C or a crash. Each node records when the \
 entries arrive. The differences between the clocks are measured and corrected. Exits 1 if an entry did not arrive, or a node \
 stopped answering.
 
@@ -90,6 +91,9 @@ pub(crate) struct BenchReportArgs {
     /// Compare with a result that was saved with --json
     #[arg(long, value_name = "FILE")]
     pub(crate) compare: Option<PathBuf>,
+    /// Exit 1 unless the result meets this threshold, for example 'p99 < 50ms' (repeatable)
+    #[arg(long, value_name = "THRESHOLD")]
+    pub(crate) require: Vec<Threshold>,
 }
 
 /// The option for a prediction.

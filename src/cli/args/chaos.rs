@@ -2,12 +2,13 @@
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use weft_lab::chaos::parse_time;
+use weft_lab::parse_time;
 
 pub(super) const EXAMPLES: &str = "\
 Clients write entries, create networks and endpoints, and send pings. After each round of faults the cluster must recover, all \
-replicas must be equal, deleted entries must stay deleted, no acknowledged write may be lost, and no address may be used twice. \
-Exits 1 on a violation. All faults are undone at the end, also after ctrl-C.
+replicas and kernels must be correct, no acknowledged change may be lost, no address may be used twice, and all endpoints must reach \
+each other, by name and through a service. Exits 1 on a violation, and 7 if the test itself fails. All faults are undone and the \
+report is written, also after ctrl-C.
 
 Examples:
   weft chaos --nodes 10                         random faults; needs no root
@@ -24,6 +25,12 @@ pub(crate) struct ChaosArgs {
     /// Use the running Compose cluster instead; needs root [default: $COMPOSE_PROJECT_NAME, or the only one]
     #[arg(long, value_name = "PROJECT", conflicts_with = "nodes")]
     pub(crate) compose: Option<Option<String>>,
+    /// Start the nodes with this program, for example an earlier release. Upgrades and rollbacks change between it and this one
+    #[arg(long, value_name = "FILE", conflicts_with = "compose")]
+    pub(crate) program: Option<PathBuf>,
+    /// Configuration file of all nodes, with any setting that they can share
+    #[arg(long, value_name = "FILE", conflicts_with = "compose")]
+    pub(crate) config: Option<PathBuf>,
     /// The faults: a TOML file, or one of the examples loss, leader and wan [default: random faults]
     #[arg(long, value_name = "FILE", conflicts_with_all = ["rounds", "duration", "longest"])]
     pub(crate) scenario: Option<PathBuf>,

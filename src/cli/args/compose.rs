@@ -12,8 +12,8 @@ Examples:
     Image(ImageArgs),
     /// Build the image, start the cluster of docker-compose.yml, and wait until all nodes see each other
     #[command(after_help = "\
-Run it in the directory with Weft's docker-compose.yml. Run it again to change the number of nodes. \
-`docker-compose down --volumes` removes the cluster.
+In a directory with Weft's docker-compose.yml it uses that file, and otherwise its own copy. Run it again to change the number of \
+nodes. `weft compose down` removes the cluster.
 
 Examples:
   weft compose up
@@ -25,6 +25,13 @@ Examples:
         #[command(flatten)]
         image: ImageArgs,
     },
+    /// Remove that cluster: its containers, network, volumes and image
+    #[command(after_help = "\
+Run it in the same directory as `weft compose up`. An image that Weft has not built, or that other containers use, remains.
+
+Examples:
+  weft compose down")]
+    Down(ImageArgs),
 }
 
 #[derive(Debug, clap::Args)]

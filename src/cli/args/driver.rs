@@ -1,6 +1,12 @@
 //! Arguments of `weft driver` and `weft plugin`.
 
+use std::{ffi::OsString, time::Duration};
+
 use clap::Subcommand;
+use weft_core::model::Name;
+use weft_lab::{conformance::DriverRule, parse_time};
+
+use super::network::pair;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DriverCommand {
@@ -19,6 +25,41 @@ Examples:
         /// Name of the driver
         driver: String,
     },
+    /// Test a plugin against the contract of drivers, in a local cluster of its own
+    #[command(after_help = "\
+Needs no root and no daemon. Each of three nodes gets its own process of the plugin, in its own network namespace. It must listen at \
+{socket}, or at /run/docker/plugins/NAME.sock, which is private. {address} is the address of its node. Exits 1 if a rule is broken, \
+and 7 if the check itself fails.
+
+Examples:
+  weft driver check ./routed.py                 runs ./routed.py {socket}
+  weft driver check wire -- python3 wire.py {socket}
+  weft driver check lan --ipam-driver null -- ./lan.py {socket}")]
+    Check(CheckArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct CheckArgs {
+    /// Name of the driver; without a command, the path of a program that takes its socket as argument
+    pub(crate) name: String,
+    /// Option of each network (repeatable)
+    #[arg(long, short, value_name = "NAME=VALUE", value_parser = pair)]
+    pub(crate) option: Vec<(String, String)>,
+    /// The option that the rule `update` sets [default: com.example.check=1]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = pair)]
+    pub(crate) update: Option<(String, String)>,
+    /// IPAM driver of each network, such as null [default: a subnet that Weft manages]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) ipam_driver: Option<Name>,
+    /// Do not check this rule, for example traffic (repeatable)
+    #[arg(long, value_name = "RULE", value_delimiter = ',')]
+    pub(crate) skip: Vec<DriverRule>,
+    /// Time that the plugin has for each step
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_time)]
+    pub(crate) timeout: Duration,
+    /// The command that starts the plugin
+    #[arg(last = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
 }
 
 #[derive(Debug, Subcommand)]

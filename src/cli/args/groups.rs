@@ -31,7 +31,7 @@ const GROUPS: [CommandGroup; 6] = [
     },
     CommandGroup {
         heading: "Experiments",
-        commands: &["demo", "compose", "chaos", "bench", "sim"],
+        commands: &["demo", "compose", "chaos", "experiment", "bench", "sim"],
     },
     CommandGroup {
         heading: "This program",

@@ -9,6 +9,7 @@ mod debug;
 mod diagnosis;
 mod docker;
 mod driver;
+mod experiment;
 mod groups;
 mod network;
 mod service;
@@ -36,7 +37,8 @@ pub(super) use compose::ComposeCommand;
 pub(super) use debug::DebugCommand;
 pub(super) use diagnosis::{TraceArgs, WebArgs};
 pub(super) use docker::DockerCommand;
-pub(super) use driver::{DriverCommand, PluginCommand};
+pub(super) use driver::{CheckArgs, DriverCommand, PluginCommand};
+pub(super) use experiment::{ExperimentCommand, ResultArgs, TargetArg};
 pub(super) use network::{
     EndpointCommand, EndpointName, EndpointNames, IpamCommand, NetworkCommand, SandboxArgs,
 };
@@ -50,6 +52,7 @@ use weft_api::http::pools::DefaultPool;
 use weft_core::{
     membership::TunableOverride,
     model::{Label, Name},
+    netdb::GossipSetting,
     services::ports::PortRanges,
 };
 use weft_daemon::config::{
@@ -390,6 +393,12 @@ Examples:
     /// Inject faults into a cluster on this machine, and check that it stays correct
     #[command(after_help = chaos::EXAMPLES)]
     Chaos(ChaosArgs),
+    /// Measure clusters with different sizes, settings and faults, as one file describes them
+    #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+Examples:
+  weft experiment run loss --report loss.html")]
+    Experiment(ExperimentCommand),
 }
 
 /// Options that `weft init` and `weft up` share.
@@ -590,6 +599,10 @@ pub(super) struct UpArgs {
     /// (repeatable). `weft debug membership` shows all, with their limits
     #[arg(long, env = "WEFT_MEMBERSHIP", hide_env_values = true, value_name = "NAME=VALUE", value_delimiter = ',', action = ArgAction::Append, value_parser = trimmed::<TunableOverride>)]
     pub(super) membership: Vec<TunableOverride>,
+    /// Settings of the gossip of entries, for experiments: direct-up-to, fan-out, ring-neighbours and anti-entropy-every, for
+    /// example direct-up-to=0,fan-out=3 (repeatable)
+    #[arg(long, env = "WEFT_GOSSIP", hide_env_values = true, value_name = "NAME=VALUE", value_delimiter = ',', action = ArgAction::Append, value_parser = trimmed::<GossipSetting>)]
+    pub(super) gossip: Vec<GossipSetting>,
     /// Address at which Prometheus can scrape /metrics, without authentication [default: off]
     #[arg(long, env = "WEFT_METRICS", hide_env_values = true, value_name = "IP:PORT", value_parser = trimmed::<HttpListen>)]
     pub(super) metrics: Option<HttpListen>,
@@ -665,6 +678,7 @@ impl UpArgs {
     pub(super) fn settings(mut self, global: &GlobalArgs) -> Settings {
         Settings {
             publish_ports: self.publish_ports.take(),
+            gossip: self.gossip.drain(..).collect(),
             layer: self.layer(global),
         }
     }

@@ -359,7 +359,7 @@ fn auxiliary(text: &str) -> Result<IpAddr, String> {
     parsed.map_err(|error| format!("{error}: expected an address, for example router=10.7.0.9"))
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
+pub(super) fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
         None if text == "json" => Err("expected NAME=VALUE; to print JSON: --json".to_owned()),

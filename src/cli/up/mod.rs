@@ -56,7 +56,13 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let notify = SystemdNotifier::from_environment();
     let watchdog = Watchdog::start()?;
 
-    let start = daemon::start(&config, publish_ports, may_found, is_requested);
+    let start = daemon::start(
+        &config,
+        publish_ports,
+        &settings.gossip,
+        may_found,
+        is_requested,
+    );
     let (mut daemon, is_new) = tokio::select! {
         started = start => started?,
         why = &mut stopped => {

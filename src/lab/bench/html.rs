@@ -1,12 +1,15 @@
 //! A result as an HTML report.
 
-use crate::report::{Axis, Colour, Figure, Page, Stroke};
+use crate::{
+    delays::{Delays, range, show_delay},
+    report::{Axis, Colour, Figure, Page, Stroke},
+};
 use weft_api::http::bench::{BenchEvent, BenchKind, BenchRun};
 
 use super::{
     BenchOutput, command_name,
-    statistics::{Delays, delay},
-    terminal::{self, DELAY_COLUMNS, DELAY_MIN, NODE_COLUMNS, show_delay},
+    statistics::delay,
+    terminal::{self, DELAY_COLUMNS, NODE_COLUMNS},
 };
 
 /// Number of the slowest nodes that are listed.
@@ -27,7 +30,8 @@ struct Column<'a> {
 }
 
 pub(super) fn render(result: &BenchOutput<'_>) -> String {
-    let BenchOutput { now, run, .. } = *result;
+    let now = result.now;
+    let run = &result.run.run;
     let (title, subject) = match run.plan.kind {
         BenchKind::Convergence => ("Convergence of a Weft cluster", "an entry"),
         BenchKind::Endpoints => ("Endpoints in a Weft cluster", "the name of a new endpoint"),
@@ -113,18 +117,7 @@ fn distribution(result: &BenchOutput<'_>) -> Figure {
     let x = Axis::logarithmic(DELAY_LABEL, least, most);
     let mut figure = Figure::new(x, Axis::linear("share of the changes (%)", 0.0, 100.0));
     for (name, delays, colour, stroke) in lines {
-        let finite = delays.finite();
-        let (mut points, mut count) = (vec![(0.0, 0.0)], 0);
-        let percent = |count: usize| 100.0 * count as f64 / delays.len().max(1) as f64;
-        for step in finite.chunks(finite.len().div_ceil(POINTS_MAX).max(1)) {
-            let delay = step[step.len() - 1];
-            points.extend([
-                (delay, percent(count)),
-                (delay, percent(count + step.len())),
-            ]);
-            count += step.len();
-        }
-        points.push((f64::INFINITY, percent(count)));
+        let points = delays.cumulative(delays.len(), POINTS_MAX);
         figure.line(&points, colour, stroke, &name);
     }
     figure
@@ -226,14 +219,6 @@ fn time_axis(columns: &[Column<'_>]) -> Axis {
         .last()
         .map_or(0.0, |last| f64::midpoint(last.from, last.to));
     Axis::linear(TIME_LABEL, 0.0, end)
-}
-
-/// Returns the smallest and the largest finite delay, for a logarithmic axis.
-fn range(delays: impl Iterator<Item = f64>) -> (f64, f64) {
-    let finite = delays.filter(|delay| delay.is_finite());
-    let both = finite.map(|delay| (delay.max(DELAY_MIN), delay.max(DELAY_MIN)));
-    let range = both.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)));
-    range.unwrap_or((1.0, 10.0))
 }
 
 /// Returns the command that repeats a run.

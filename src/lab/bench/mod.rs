@@ -1,14 +1,14 @@
 //! `weft bench`: asks the daemon to run a benchmark, and presents the result.
 
+mod conditions;
 mod html;
-mod statistics;
+pub(crate) mod statistics;
 mod terminal;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    fs::{self, File},
-    io::Read,
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -19,17 +19,20 @@ use serde::{Deserialize, Serialize};
 use weft_api::{
     client::Client,
     http::{
-        bench::{BENCH_NETWORK, BenchKind, BenchPlan, BenchRun},
+        bench::{BENCH_NETWORK, BenchKind, BenchPlan, DetailedBenchRun},
         types::{Encoding, WatchEvent, WatchQuery},
     },
 };
 use weft_output::Output;
 
-use self::statistics::{Analysis, Prediction};
-use crate::LabError;
+use self::{
+    conditions::BenchConditions,
+    statistics::{Analysis, Prediction},
+};
+use crate::{LabError, Threshold, conditions::LoadMeter, files, threshold::ThresholdResult};
 
-/// Size limit of a saved result. The largest run needs about half of it.
-const FILE_MAX: u64 = 64 << 20;
+/// Size limit of a saved result in MiB. The largest run needs less than half of it.
+const FILE_MAX: u64 = 128;
 /// Limits of a saved result: a simulation of more would take very long.
 const NODES_MAX: usize = 10_000;
 const COUNT_MAX: u32 = 10_000;
@@ -45,13 +48,21 @@ struct BenchOutput<'a> {
     earlier: Option<&'a Analysis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     simulated: Option<&'a Prediction>,
-    run: &'a BenchRun,
+    /// The parameters in which the earlier run differs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    differences: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    thresholds: Vec<ThresholdResult>,
+    conditions: &'a BenchConditions,
+    run: &'a DetailedBenchRun,
 }
 
 /// The part of that output from which all others are computed.
 #[derive(Deserialize)]
 struct SavedResult {
-    run: BenchRun,
+    run: DetailedBenchRun,
+    #[serde(default)]
+    conditions: BenchConditions,
 }
 
 /// What is printed and written besides the figures of a run.
@@ -63,13 +74,15 @@ pub struct BenchOptions {
     pub compare: Option<PathBuf>,
     /// The packet loss in percent with which the simulator predicts the result.
     pub simulate: Option<f64>,
+    /// Limits for the figures.
+    pub require: Vec<Threshold>,
 }
 
 /// Presents a result that was saved with `--json`.
 pub fn show(output: Output, file: &Path, options: &BenchOptions) -> Result<(), LabError> {
-    let run = read_result(file)?;
-    let earlier = check_files(options, run.plan.kind)?;
-    present(output, &run, earlier, options)
+    let saved = read_result(file)?;
+    let earlier = check_files(options, saved.run.run.plan.kind)?;
+    present(output, &saved, earlier, options)
 }
 
 /// Runs a benchmark, and presents its result.
@@ -82,16 +95,19 @@ pub async fn run(
     let earlier = check_files(options, plan.kind)?;
     // indicatif draws only if standard error is a terminal.
     let progress = ProgressBar::new(u64::from(plan.count) * u64::from(plan.phases()));
+    let meter = LoadMeter::start();
     let run = tokio::select! {
-        run = client.bench(&plan) => run,
+        run = client.bench_detailed(&plan) => run,
         never = show_progress(client, plan.kind, &progress) => match never {},
     };
     progress.finish_and_clear();
-    present(output, &run?, earlier, options)
+    let run = run?;
+    let conditions = BenchConditions::find(client, meter.finish()).await;
+    present(output, &SavedResult { run, conditions }, earlier, options)
 }
 
 /// Checks the named files before the run, and returns the result to compare with.
-fn check_files(args: &BenchOptions, kind: BenchKind) -> Result<Option<BenchRun>, LabError> {
+fn check_files(args: &BenchOptions, kind: BenchKind) -> Result<Option<SavedResult>, LabError> {
     let directory = args.report.as_deref().and_then(Path::parent);
     if let Some(missing) = directory.filter(|it| !it.as_os_str().is_empty() && !it.is_dir()) {
         let message = format!("cannot write the report: {missing:?} is no directory");
@@ -101,29 +117,25 @@ fn check_files(args: &BenchOptions, kind: BenchKind) -> Result<Option<BenchRun>,
         return Ok(None);
     };
     let earlier = read_result(path)?;
-    if earlier.plan.kind != kind {
-        let (theirs, ours) = (command_name(earlier.plan.kind), command_name(kind));
+    if earlier.run.run.plan.kind != kind {
+        let theirs = command_name(earlier.run.run.plan.kind);
+        let ours = command_name(kind);
         let message = format!("{path:?} is a result of `{theirs}`, not of `{ours}`");
         return Err(LabError::Usage(message));
     }
     Ok(Some(earlier))
 }
 
-fn read_result(path: &Path) -> Result<BenchRun, LabError> {
+fn read_result(path: &Path) -> Result<SavedResult, LabError> {
     let invalid = |why: String| {
         LabError::Usage(format!(
             "cannot read a result of `weft bench --json` from {path:?}: {why}"
         ))
     };
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| invalid(error.to_string()))? as u64 > FILE_MAX {
-        return Err(invalid(format!("it exceeds {} MiB", FILE_MAX >> 20)));
-    }
-    // A byte-order mark selects UTF-16, as PowerShell writes it.
-    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
-    let saved = serde_json::from_str(&text);
-    let SavedResult { run } = saved.map_err(|error| invalid(error.to_string()))?;
+    let text = files::read_text(path, FILE_MAX).map_err(|error| invalid(error.to_string()))?;
+    let saved: SavedResult =
+        serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+    let run = &saved.run.run;
     let nodes = run.nodes.len();
     let mut events = run.series.iter().flat_map(|series| &series.events);
     let is_valid = (2..=NODES_MAX).contains(&nodes)
@@ -132,7 +144,7 @@ fn read_result(path: &Path) -> Result<BenchRun, LabError> {
         && !run.series.is_empty()
         && events.all(|event| event.writer < nodes && event.delays_us.len() == nodes);
     match is_valid {
-        true => Ok(run),
+        true => Ok(saved),
         false => Err(invalid(
             "its plan, nodes and series do not match".to_owned(),
         )),
@@ -191,21 +203,35 @@ async fn show_progress(
 
 fn present(
     output: Output,
-    run: &BenchRun,
-    earlier: Option<BenchRun>,
+    saved: &SavedResult,
+    earlier: Option<SavedResult>,
     args: &BenchOptions,
 ) -> Result<(), LabError> {
+    let run = &saved.run.run;
     if args.simulate.is_some() && run.plan.kind != BenchKind::Convergence {
         let message = "--simulate predicts only results of `weft bench convergence`";
         return Err(LabError::Usage(message.to_owned()));
     }
-    let (now, earlier) = (Analysis::of(run), earlier.as_ref().map(Analysis::of));
+    let now = Analysis::of(run);
+    let differences = earlier
+        .iter()
+        .flat_map(|earlier| conditions::differences(saved, earlier))
+        .collect();
+    let earlier = earlier.map(|earlier| Analysis::of(&earlier.run.run));
+    let figures = now.key_figures(run, &saved.run.details.failed);
     let simulated = args.simulate.map(|loss| Prediction::of(run, loss));
     let result = BenchOutput {
         now: &now,
         earlier: earlier.as_ref(),
         simulated: simulated.as_ref(),
-        run,
+        differences,
+        thresholds: args
+            .require
+            .iter()
+            .map(|threshold| threshold.check(&figures))
+            .collect(),
+        conditions: &saved.conditions,
+        run: &saved.run,
     };
     // The report is written also if the reader of the output has ended.
     let printed = output.answer(&result, terminal::show);
@@ -215,9 +241,13 @@ fn present(
         output.print_line(&format!("report written to {}", path.display()))?;
     }
     printed?;
-    match now.missing == 0 && run.errors.is_empty() {
-        true => Ok(()),
-        false => Err(LabError::Reported),
+    let is_good = terminal::verdicts(&result)
+        .iter()
+        .all(|(is_good, _)| *is_good);
+    if is_good {
+        Ok(())
+    } else {
+        Err(LabError::Reported)
     }
 }
 

@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use weft_api::http::bench::{BenchEvent, BenchRun, BenchSeries};
 use weft_sim::{DelayHistogram, LoadSimulation, SimulationSettings};
 
-/// Sorted delays.
-#[derive(Clone, Debug)]
-pub(super) struct Delays(Vec<f64>);
+use crate::{delays::Delays, threshold::KeyFigures};
 
 /// The figures of a run.
 #[derive(Debug, Serialize)]
@@ -60,16 +58,6 @@ pub(super) struct Prediction {
 }
 
 impl Delays {
-    /// The quantiles in tables and in JSON.
-    pub(super) const QUANTILES: [(&str, f64); 4] =
-        [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)];
-
-    pub(super) fn new(delays: impl IntoIterator<Item = f64>) -> Self {
-        let mut delays: Vec<f64> = delays.into_iter().collect();
-        delays.sort_by(f64::total_cmp);
-        Self(delays)
-    }
-
     /// Returns the delays of an event to the other nodes.
     pub(super) fn of_event(event: &BenchEvent) -> Self {
         Self::new((0..event.delays_us.len()).filter_map(|node| delay(event, node)))
@@ -80,28 +68,7 @@ impl Delays {
         for (count, delay) in histogram.shares() {
             delays.resize(count as usize, delay.as_micros() as f64 / 1e3);
         }
-        Self(delays)
-    }
-
-    /// Returns the smallest delay that this share of all does not exceed; `None` if there are none.
-    pub(super) fn quantile(&self, share: f64) -> Option<f64> {
-        let rank = (share * self.0.len() as f64).ceil() as usize;
-        self.0.get(rank.max(1) - 1).copied()
-    }
-
-    /// Returns the delays of the changes that arrived.
-    pub(super) fn finite(&self) -> &[f64] {
-        &self.0[..self.0.partition_point(|delay| delay.is_finite())]
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
-    }
-}
-
-impl Serialize for Delays {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(Self::QUANTILES.map(|(name, share)| (name, self.quantile(share))))
+        Self::new(delays)
     }
 }
 
@@ -113,8 +80,7 @@ pub(super) fn delay(event: &BenchEvent, node: usize) -> Option<f64> {
 
 impl Analysis {
     pub(super) fn of(run: &BenchRun) -> Self {
-        let main = run.series.iter().position(|it| it.name == "join: name");
-        let main = main.unwrap_or(0);
+        let main = main_series(run);
         let events = || run.series.iter().flat_map(|series| &series.events);
         let node = |(index, name): (usize, String)| {
             let of_main = run.series.get(main).into_iter().flat_map(|it| &it.events);
@@ -133,19 +99,57 @@ impl Analysis {
             let missing = other.missing.cmp(&one.missing);
             missing.then(slowness(other).total_cmp(&slowness(one)))
         });
-        let uncertainty = |node: usize| run.nodes.get(node).map_or(0, |it| it.uncertainty_us);
-        let of_writers = events().map(|event| uncertainty(event.writer)).max();
-        let of_all = (0..run.nodes.len()).map(uncertainty).max();
-        let [of_writers, of_all] = [of_writers, of_all].map(|it| f64::from(it.unwrap_or(0)));
         Self {
             title: title(run),
             series: run.series.iter().map(SeriesAnalysis::of).collect(),
             missing: nodes.iter().map(|node| node.missing).sum(),
             nodes,
-            uncertainty_ms: (of_writers + of_all) / 1e3,
+            uncertainty_ms: uncertainty_ms(run),
             main,
         }
     }
+
+    /// Returns the figures of the main series, for thresholds. The costs of the `failed` nodes are unknown.
+    pub(super) fn key_figures(&self, run: &BenchRun, failed: &[usize]) -> KeyFigures {
+        let (bytes, processor_ms) = costs(run, failed);
+        KeyFigures {
+            all_ms: self
+                .series
+                .get(self.main)
+                .map(|main| main.all_ms.clone())
+                .unwrap_or_default(),
+            missing: self.missing,
+            bytes: Some(bytes),
+            processor_ms: Some(processor_ms),
+        }
+    }
+}
+
+/// Returns the index of the series that users wait for: entries, or the names of new endpoints.
+pub(crate) fn main_series(run: &BenchRun) -> usize {
+    let names = run
+        .series
+        .iter()
+        .position(|series| series.name == "join: name");
+    names.unwrap_or(0)
+}
+
+/// Returns the largest possible error of a delay.
+pub(crate) fn uncertainty_ms(run: &BenchRun) -> f64 {
+    let uncertainty = |node: usize| run.nodes.get(node).map_or(0, |node| node.uncertainty_us);
+    let events = run.series.iter().flat_map(|series| &series.events);
+    let of_writers = events.map(|event| uncertainty(event.writer)).max();
+    let of_all = (0..run.nodes.len()).map(uncertainty).max();
+    (f64::from(of_writers.unwrap_or(0)) + f64::from(of_all.unwrap_or(0))) / 1e3
+}
+
+/// Returns the sent bytes and the milliseconds of processor time, for each node and change.
+pub(crate) fn costs(run: &BenchRun, failed: &[usize]) -> (f64, f64) {
+    let nodes = run.nodes.len().saturating_sub(failed.len()).max(1) as f64;
+    let shares = nodes * f64::from(run.plan.count * run.plan.phases());
+    let bytes: f64 = run.nodes.iter().map(|node| node.sent_bytes as f64).sum();
+    let micros: f64 = run.nodes.iter().map(|node| node.processor_us as f64).sum();
+    (bytes / shares, micros / 1e3 / shares)
 }
 
 impl SeriesAnalysis {
@@ -157,7 +161,7 @@ impl SeriesAnalysis {
             half_ms: until(0.5),
             most_ms: until(0.99),
             all_ms: until(1.0),
-            each_ms: Delays::new(events.iter().flat_map(|event| event.0.iter().copied())),
+            each_ms: Delays::new(events.iter().flat_map(|event| event.iter())),
         }
     }
 }

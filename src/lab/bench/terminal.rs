@@ -1,11 +1,11 @@
 //! A result as text, and the tables and sentences that the report has too.
 
-use weft_api::http::bench::BenchNode;
+use std::collections::BTreeMap;
 
-use super::{
-    BenchOutput,
-    statistics::{Delays, NodeAnalysis},
-};
+use weft_api::http::bench::{BenchDetails, BenchNode, DetailedBenchRun};
+
+use super::{BenchOutput, statistics::NodeAnalysis};
+use crate::delays::{DELAY_MIN, Delays, show_delay};
 use weft_output::{Listing, Tone};
 
 /// Number of the slowest nodes that are listed.
@@ -13,8 +13,6 @@ const SLOWEST: usize = 5;
 /// Number of bars of the histogram, and the width of the longest.
 const BARS: usize = 8;
 const BAR_WIDTH: usize = 40;
-/// Shorter delays are drawn as this one on logarithmic scales, in milliseconds.
-pub(super) const DELAY_MIN: f64 = 0.1;
 /// Number of names in a sentence. Further ones are counted.
 const NAMES_MAX: usize = 10;
 
@@ -100,19 +98,30 @@ pub(super) fn node_row(result: &BenchOutput<'_>, node: &NodeAnalysis) -> Vec<Str
     let mut row = vec![node.name.clone()];
     row.extend([0.5, 0.9, 1.0].map(|share| show_delay(node.delays_ms.quantile(share))));
     row.push(node.missing.to_string());
-    if let Some(measured) = result.run.nodes.get(node.index) {
+    if result.run.details.failed.contains(&node.index) {
+        row.extend(["-"; 3].map(str::to_owned));
+    } else if let Some(measured) = result.run.run.nodes.get(node.index) {
         row.push(show_bytes(measured.sent_bytes));
         row.push(show_micros(measured.processor_us));
-        row.push(format!("{:+.3} s", measured.clock_ahead_ms as f64 / 1e3));
+        row.push(match measured.clock_ahead_ms {
+            0 => "-".to_owned(),
+            ahead => format!("{:+.3} s", ahead as f64 / 1e3),
+        });
     }
     row
 }
 
 /// Returns the cost and the precision of the run.
 pub(super) fn facts(result: &BenchOutput<'_>) -> Vec<(&'static str, String)> {
-    let nodes = &result.run.nodes;
+    let DetailedBenchRun { run, details, .. } = result.run;
+    let nodes = run
+        .nodes
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| !details.failed.contains(index));
+    let nodes: Vec<&BenchNode> = nodes.map(|(_, node)| node).collect();
     let per_node = |value: fn(&BenchNode) -> u64, show: fn(u64) -> String| {
-        let mut sorted: Vec<&BenchNode> = nodes.iter().collect();
+        let mut sorted = nodes.clone();
         sorted.sort_by_key(|node| value(node));
         let Some((median, most)) = sorted.get(sorted.len() / 2).zip(sorted.last()) else {
             return String::new();
@@ -123,18 +132,27 @@ pub(super) fn facts(result: &BenchOutput<'_>) -> Vec<(&'static str, String)> {
     let clocks = || nodes.iter().map(|node| node.clock_ahead_ms);
     let spread = clocks().max().zip(clocks().min());
     let spread = spread.map_or(0, |(most, least)| most.abs_diff(least));
+    let offsets = match spread {
+        0 => "no measurable difference".to_owned(),
+        _ => format!(
+            "differ by up to {:.3} s, which is corrected",
+            spread as f64 / 1e3
+        ),
+    };
     let mut facts = vec![
         ("sent", per_node(|node| node.sent_bytes, show_bytes)),
         ("processor", per_node(|node| node.processor_us, show_micros)),
         (
             "clocks",
             format!(
-                "differ by up to {:.3} s, which is corrected; uncertainty of each time: at most ±{}",
-                spread as f64 / 1e3,
+                "{offsets}; uncertainty of each time: at most ±{}",
                 show_delay(Some(result.now.uncertainty_ms))
             ),
         ),
     ];
+    facts.extend(deliveries(details).map(|shares| ("arrived", shares)));
+    facts.extend(details.gossip.clone().map(|settings| ("gossip", settings)));
+    facts.extend(result.conditions.facts());
     facts.extend(result.earlier.map(|it| ("earlier run", it.title.clone())));
     facts.extend(result.simulated.map(|it| ("simulated", it.command.clone())));
     facts
@@ -142,7 +160,7 @@ pub(super) fn facts(result: &BenchOutput<'_>) -> Vec<(&'static str, String)> {
 
 /// Returns what the result does not cover.
 pub(super) fn notes(result: &BenchOutput<'_>) -> Vec<String> {
-    let run = result.run;
+    let run = &result.run.run;
     let mut reasons: Vec<&str> = run.skipped.iter().map(|it| it.reason.as_str()).collect();
     reasons.sort_unstable();
     reasons.dedup();
@@ -160,19 +178,43 @@ pub(super) fn notes(result: &BenchOutput<'_>) -> Vec<String> {
             "no data plane, so routes are not written to the kernel: {names}"
         ));
     }
+    notes.extend(result.run.details.notes.iter().cloned());
+    notes.extend(
+        result
+            .differences
+            .iter()
+            .map(|difference| format!("the earlier run is not comparable: {difference}")),
+    );
     notes
+}
+
+/// Returns the share of each mechanism by which entries have arrived; `None` if that is unknown.
+fn deliveries(details: &BenchDetails) -> Option<String> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for delivery in details.deliveries.iter().flatten().flatten() {
+        *counts.entry(*delivery).or_default() += 1;
+    }
+    let total: usize = counts.values().sum();
+    let shares = counts.iter().map(|(delivery, count)| {
+        format!(
+            "{:.1} % {}",
+            100.0 * *count as f64 / total as f64,
+            delivery.as_str()
+        )
+    });
+    (total > 0).then(|| Vec::from_iter(shares).join(", "))
 }
 
 /// Returns the conclusions, each with whether it is good.
 pub(super) fn verdicts(result: &BenchOutput<'_>) -> Vec<(bool, String)> {
-    let errors = result.run.errors.iter();
+    let errors = result.run.run.errors.iter();
     let mut verdicts: Vec<_> = errors.map(|error| (false, error.clone())).collect();
     let lacking = result.now.nodes.iter().filter(|node| node.missing > 0);
     let lacking: Vec<String> = lacking
         .map(|it| format!("{} ({})", it.name, it.missing))
         .collect();
     if !lacking.is_empty() {
-        let seconds = f64::from(result.run.plan.timeout_ms) / 1e3;
+        let seconds = f64::from(result.run.run.plan.timeout_ms) / 1e3;
         let names = list(lacking);
         verdicts.push((
             false,
@@ -180,12 +222,18 @@ pub(super) fn verdicts(result: &BenchOutput<'_>) -> Vec<(bool, String)> {
         ));
     }
     if verdicts.is_empty() {
-        let nodes = result.run.nodes.len();
+        let nodes = result.run.run.nodes.len();
         verdicts.push((
             true,
             format!("all changes reached all {nodes} measured nodes"),
         ));
     }
+    verdicts.extend(
+        result
+            .thresholds
+            .iter()
+            .map(|checked| (checked.is_met, checked.to_string())),
+    );
     verdicts
 }
 
@@ -231,17 +279,6 @@ fn table(columns: &[&str], rows: Vec<Vec<String>>) -> String {
         listing.row(Tone::Plain, row);
     }
     listing.render()
-}
-
-/// Formats a delay with about three digits.
-pub(super) fn show_delay(millis: Option<f64>) -> String {
-    match millis {
-        None => "-".to_owned(),
-        Some(millis @ ..10.0) => format!("{millis:.2} ms"),
-        Some(millis @ ..100.0) => format!("{millis:.1} ms"),
-        Some(millis) if millis.is_finite() => format!("{millis:.0} ms"),
-        Some(_) => "never".to_owned(),
-    }
 }
 
 fn show_micros(micros: u64) -> String {

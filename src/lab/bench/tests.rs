@@ -1,6 +1,6 @@
 //! Tests of the figures and of their presentation.
 
-use weft_api::http::bench::{BenchEvent, BenchNode, BenchSeries, SkippedNode};
+use weft_api::http::bench::{BenchEvent, BenchNode, BenchRun, BenchSeries, SkippedNode};
 use weft_core::model::Name;
 
 use super::*;
@@ -26,10 +26,13 @@ fn text_names_slow_lacking_and_skipped_nodes_and_compares() {
     let earlier = Analysis::of(&run(3, |_, _| Some(8_000)));
 
     let text = terminal::show(&BenchOutput {
+        differences: Vec::new(),
+        thresholds: Vec::new(),
+        conditions: &BenchConditions::default(),
         now: &Analysis::of(&now),
         earlier: Some(&earlier),
         simulated: None,
-        run: &now,
+        run: &now.clone().into(),
     });
 
     let text = anstream::adapter::strip_str(&text).to_string();
@@ -63,7 +66,10 @@ fn report_is_drawn_for_any_delays() {
             now: &Analysis::of(run),
             earlier: None,
             simulated: None,
-            run,
+            differences: Vec::new(),
+            thresholds: Vec::new(),
+            conditions: &BenchConditions::default(),
+            run: &run.clone().into(),
         };
         let (page, text) = (html::render(&result), terminal::show(&result));
 
@@ -81,7 +87,7 @@ fn saved_result_is_read_again_unless_it_is_inconsistent() {
         let text = format!("\u{feff}{}", serde_json::json!({ "run": run }));
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         fs::write(file.path(), utf16).unwrap();
-        read_result(file.path())
+        read_result(file.path()).map(|saved| saved.run.run)
     };
     let valid = run(3, |_, _| Some(1));
     let mut invalid = valid.clone();

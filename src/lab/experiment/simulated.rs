@@ -1,0 +1,483 @@
+//! Runs a cell in the simulator, with the same steps as [`workloads`](super::workloads).
+//!
+//! It has membership and the network database, but no Raft, no TLS, no data plane and no processor time.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context, ensure};
+use tokio_util::sync::CancellationToken;
+use weft_core::{
+    membership::{MemberStatus, MembershipEvent, Profile},
+    model::{Instant, Key, NetworkId, NodeId, TableName, Value},
+    netdb::SyncState,
+    node::Node,
+    watch::WatchFilter,
+};
+use weft_sim::{Links, Observer, Simulation, SimulationSettings, SyncedCluster, TrafficCounters};
+
+use super::{
+    daemons::WARM_UP,
+    description::Description,
+    plan::{Cell, Workload, WorkloadKind},
+    result::{Arrival, Sample},
+    workloads::{REST, catch_up_writers, halves},
+};
+use crate::{
+    cluster::recovery::RECOVERED_WITHIN,
+    faults::{FaultKind, PartitionDirection, Victims, injector::largest_side},
+    files::TomlError,
+};
+
+const NETWORK: NetworkId = NetworkId(1);
+const TABLE: &str = "experiment";
+/// Virtual time between two checks of a condition.
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+/// Longer than every experiment.
+const FOR_EVER: Duration = Duration::from_hours(24 * 365);
+
+/// Returns an error for the first key that the simulator cannot execute.
+pub(super) fn check(description: &Description, cell: &Cell) -> Result<(), TomlError> {
+    let refuse = |span, key: &str, reason: &str| {
+        Err(TomlError::new(
+            span,
+            format!("the simulator cannot execute `{key}`: {reason}"),
+        ))
+    };
+    if let Some(kind) = description
+        .workload
+        .kind
+        .as_ref()
+        .filter(|_| cell.workload.kind == WorkloadKind::Endpoints)
+    {
+        return refuse(kind.span(), "workload.type", "it has no endpoints");
+    }
+    if let Some(program) = &description.cluster.program {
+        return refuse(
+            program.span(),
+            "program",
+            "it runs the code of this program",
+        );
+    }
+    for (key, value) in &description.cluster.settings {
+        if !matches!(
+            key.split('.').next(),
+            Some("profile" | "membership" | "gossip")
+        ) {
+            return refuse(
+                value.span(),
+                key,
+                "it has only the settings profile, membership and gossip",
+            );
+        }
+    }
+    for (table, (kind, victims)) in description.fault.iter().zip(&cell.faults) {
+        let nodes = table
+            .nodes
+            .as_ref()
+            .map_or(table.kind.span(), toml::Spanned::span);
+        let is_of_all_links = matches!(
+            kind,
+            FaultKind::Loss { .. }
+                | FaultKind::Delay { .. }
+                | FaultKind::Bandwidth { .. }
+                | FaultKind::Duplicate { .. }
+        );
+        match victims {
+            _ if matches!(kind, FaultKind::Reorder { .. } | FaultKind::FullDisk) => {
+                return refuse(
+                    table.kind.span(),
+                    "fault.type",
+                    &format!("it has no fault {}", table.name()),
+                );
+            }
+            Victims::Leader => return refuse(nodes, "fault.nodes", "it has no leader"),
+            Victims::Nodes(some) if is_of_all_links && some.len() < cell.nodes => {
+                return refuse(
+                    nodes,
+                    "fault.nodes",
+                    "all its links have the same properties",
+                );
+            }
+            Victims::Nodes(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Passes the sample of each repetition to `keep`. The number of a repetition is its seed.
+pub(super) async fn run(
+    cell: &Cell,
+    repetitions: usize,
+    keep: &mut impl FnMut(Sample),
+    stop: &CancellationToken,
+) -> anyhow::Result<()> {
+    for seed in 0..repetitions as u64 {
+        let sample =
+            tokio::task::block_in_place(|| SimulatedCell::start(cell, seed, stop)?.measure());
+        if stop.is_cancelled() {
+            break;
+        }
+        keep(sample?);
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
+/// Records when each node first has an entry, and its changes of the members.
+#[derive(Default)]
+struct FirstSightings {
+    /// The revision up to which the history of each node was read.
+    read: BTreeMap<usize, u64>,
+    entries: BTreeMap<(Key, usize), Instant>,
+    /// The first time since the last `clear` that a node saw a member come up (`true`) or go down.
+    members: BTreeMap<(NodeId, bool, usize), Instant>,
+}
+
+impl Observer for FirstSightings {
+    fn member(&mut self, at: usize, now: Instant, event: &MembershipEvent) {
+        if let MembershipEvent::Up(node) | MembershipEvent::Down(node) = event {
+            let is_up = matches!(event, MembershipEvent::Up(_));
+            self.members.entry((*node, is_up, at)).or_insert(now);
+        }
+    }
+
+    fn changed(&mut self, at: usize, now: Instant, node: &Node) {
+        let read = self
+            .read
+            .insert(at, node.history().revision())
+            .unwrap_or_default();
+        let filter = WatchFilter {
+            network: Some(NETWORK),
+            ..WatchFilter::default()
+        };
+        let keys = match node.history().since(read, &filter, usize::MAX) {
+            Ok(batch) => {
+                Vec::from_iter(batch.changes.into_iter().map(|revised| revised.change.key))
+            }
+            Err(_lagged) => node
+                .list(&filter)
+                .0
+                .into_iter()
+                .map(|entry| entry.key)
+                .collect(),
+        };
+        for key in keys {
+            self.entries.entry((key, at)).or_insert(now);
+        }
+    }
+}
+
+struct SimulatedCell<'a> {
+    world: Simulation<FirstSightings>,
+    faults: Vec<(FaultKind, Vec<usize>)>,
+    workload: Workload,
+    /// The nodes that take part.
+    nodes: Vec<usize>,
+    /// The bytes that were sent while changes were measured.
+    bytes: u64,
+    stop: &'a CancellationToken,
+}
+
+impl<'a> SimulatedCell<'a> {
+    fn start(cell: &Cell, seed: u64, stop: &'a CancellationToken) -> anyhow::Result<Self> {
+        let mut settings = match cell.settings.config.profile {
+            Profile::Lan | Profile::Local => SimulationSettings::lan(),
+            Profile::Wan => SimulationSettings::wan(),
+        };
+        settings.membership = cell.settings.config.membership.clone();
+        settings.netdb = cell.settings.gossip.apply(settings.netdb);
+        let cluster = SyncedCluster {
+            settings,
+            ..SyncedCluster::new(cell.nodes, NETWORK)
+        };
+        let mut world = cluster.world(seed, FirstSightings::default());
+        world.set_direct_up_to(cell.settings.gossip.direct_up_to());
+        let faults = cell.faults_with_leader(0);
+        for (kind, nodes) in &faults {
+            begin(&mut world, *kind, nodes);
+        }
+        let nodes = largest_side(cell.nodes, &faults);
+        ensure!(
+            nodes.len() >= 2,
+            "the faults leave no two nodes that reach each other"
+        );
+        world.run_for(WARM_UP);
+        Ok(Self {
+            world,
+            faults,
+            workload: cell.workload,
+            nodes,
+            bytes: 0,
+            stop,
+        })
+    }
+
+    fn measure(mut self) -> anyhow::Result<Sample> {
+        let mut changes = Vec::new();
+        while changes.len() < self.workload.count as usize {
+            self.until_connected(&self.nodes.clone())?;
+            self.world.run_for(REST);
+            match self.workload.kind {
+                WorkloadKind::Convergence => changes = self.convergence()?,
+                WorkloadKind::CatchUp => changes = self.catch_up()?,
+                WorkloadKind::Join => changes.push(self.join()?),
+                WorkloadKind::Detection => changes.push(self.detection()),
+                WorkloadKind::Endpoints => anyhow::bail!("the simulator has no endpoints"),
+            }
+        }
+        let measured =
+            self.nodes.len() - usize::from(self.workload.kind == WorkloadKind::Detection);
+        Ok(Sample {
+            bytes: self.bytes as f64 / (measured * changes.len()) as f64,
+            changes,
+            ..Sample::default()
+        })
+    }
+
+    fn convergence(&mut self) -> anyhow::Result<Vec<Vec<Arrival>>> {
+        let table = TableName::new(TABLE)?;
+        for node in &self.nodes {
+            self.world.with(*node, |node, _| {
+                node.record_deliveries(NETWORK, table.clone());
+            });
+        }
+        let before = self.sent();
+        let writers = if self.workload.all_write {
+            self.nodes.len()
+        } else {
+            1
+        };
+        let mut writes = Vec::new();
+        for number in 0..self.workload.count as usize {
+            ensure!(!self.stop.is_cancelled(), "interrupted");
+            self.world
+                .run_for(Duration::from_secs(1) / self.workload.rate);
+            let writer = self.nodes[number % writers];
+            writes.push((self.write(writer, number)?, writer, self.world.now()));
+        }
+        self.until_entries(writes.len());
+        self.bytes += self.sent() - before;
+        let changes = writes.iter().map(|(key, writer, at)| {
+            let others = self.nodes.iter().filter(|node| *node != writer);
+            others
+                .map(|node| self.entry_arrival(key, *node, *at))
+                .collect()
+        });
+        Ok(changes.collect())
+    }
+
+    fn catch_up(&mut self) -> anyhow::Result<Vec<Vec<Arrival>>> {
+        let nodes = self.nodes.clone();
+        let (first, second) = halves(&nodes);
+        let partition = FaultKind::Partition {
+            direction: PartitionDirection::Both,
+        };
+        begin(&mut self.world, partition, second);
+        self.until_connected(first)?;
+        self.until_connected(second)?;
+        let writers = catch_up_writers(&nodes, self.workload.count);
+        let keys = writers
+            .iter()
+            .enumerate()
+            .map(|(number, writer)| self.write(*writer, number));
+        let keys: Vec<Key> = keys.collect::<anyhow::Result<_>>()?;
+        self.world.run_for(REST);
+
+        self.world.links.heal();
+        for (kind, victims) in self
+            .faults
+            .iter()
+            .filter(|(kind, _)| matches!(kind, FaultKind::Partition { .. } | FaultKind::Link))
+        {
+            begin(&mut self.world, *kind, victims);
+        }
+        let began = self.world.now();
+        let before = self.sent();
+        self.until_entries(keys.len());
+        self.bytes += self.sent() - before;
+        let changes = keys.iter().zip(&writers).map(|(key, writer)| {
+            let other_side = nodes
+                .iter()
+                .filter(|node| first.contains(node) != first.contains(writer));
+            other_side
+                .map(|node| self.entry_arrival(key, *node, began))
+                .collect()
+        });
+        Ok(changes.collect())
+    }
+
+    fn detection(&mut self) -> Vec<Arrival> {
+        let victim = self.nodes[self.nodes.len() - 1];
+        self.world.crash(victim);
+        let (arrivals, _) = self.until_seen(victim, false);
+        self.world.start(victim);
+        arrivals
+    }
+
+    fn join(&mut self) -> anyhow::Result<Vec<Arrival>> {
+        let mut others = self.nodes.clone();
+        let new = others.pop().context("no nodes")?;
+        let former = self.world.machines[new].id;
+        self.world.lose_disk(new);
+        for node in &others {
+            self.world
+                .with(*node, |node, now| node.remove_member(now, former));
+        }
+        self.until_connected(&others)?;
+        self.world.run_for(REST);
+        self.world.join(new, others[0]);
+        let (mut arrivals, ready) = self.until_seen(new, true);
+        arrivals.push(Arrival::new(new, ready));
+        Ok(arrivals)
+    }
+
+    /// Waits until the other nodes have seen the last one come up or go down. For one that comes up, also returns when it was ready.
+    fn until_seen(&mut self, last: usize, is_up: bool) -> (Vec<Arrival>, Option<Duration>) {
+        let id = self.world.machines[last].id;
+        let others = self.nodes[..self.nodes.len() - 1].to_vec();
+        let began = self.world.now();
+        let before = self.sent();
+        self.world.observer.members.clear();
+        let mut ready = None;
+        self.run_until(self.workload.timeout, |world| {
+            if is_up && ready.is_none() && is_ready(world, last, others.len() + 1) {
+                ready = Some(world.now().saturating_duration_since(began));
+            }
+            let seen = world
+                .observer
+                .members
+                .range((id, is_up, 0)..=(id, is_up, usize::MAX));
+            ready.is_some() == is_up
+                && seen
+                    .filter(|((.., node), _)| others.binary_search(node).is_ok())
+                    .count()
+                    == others.len()
+        });
+        self.bytes += self.sent() - before;
+        let seen = |node: usize| self.world.observer.members.get(&(id, is_up, node));
+        let arrivals = others.iter().map(|node| {
+            Arrival::new(
+                *node,
+                seen(*node).map(|at| at.saturating_duration_since(began)),
+            )
+        });
+        (arrivals.collect(), ready)
+    }
+
+    fn write(&mut self, writer: usize, number: usize) -> anyhow::Result<Key> {
+        let key = Key::new(number.to_string().into_bytes())?;
+        let value = Value::new(vec![b'x'; self.workload.size as usize])?;
+        let written = self.world.put(
+            writer,
+            (NETWORK, TableName::new(TABLE)?, key.clone()),
+            value,
+        );
+        written.context("a simulated node has refused a write")?;
+        Ok(key)
+    }
+
+    fn until_entries(&mut self, count: usize) {
+        let expected = count * self.nodes.len();
+        self.run_until(self.workload.timeout, |world| {
+            world.observer.entries.len() >= expected
+        });
+    }
+
+    fn entry_arrival(&self, key: &Key, node: usize, began: Instant) -> Arrival {
+        let seen = self.world.observer.entries.get(&(key.clone(), node));
+        let program = self.world.machines[node].node.as_ref();
+        Arrival {
+            delivery: program.and_then(|program| program.netdb().deliveries()?.get(key).copied()),
+            ..Arrival::new(node, seen.map(|at| at.saturating_duration_since(began)))
+        }
+    }
+
+    fn until_connected(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        for node in nodes {
+            let is_connected = self.run_until(RECOVERED_WITHIN, |world| {
+                is_ready(world, *node, nodes.len())
+            });
+            ensure!(
+                is_connected,
+                "simulated node {} is not ready for the measurement",
+                node + 1
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether the condition became true in time. A signal ends the wait.
+    fn run_until(
+        &mut self,
+        limit: Duration,
+        mut is_done: impl FnMut(&Simulation<FirstSightings>) -> bool,
+    ) -> bool {
+        let ended = self.world.run_until(CHECK_INTERVAL, limit, |world| {
+            self.stop.is_cancelled() || is_done(world)
+        });
+        ended.is_some() && !self.stop.is_cancelled()
+    }
+
+    fn sent(&self) -> u64 {
+        TrafficCounters::of(&self.world).bytes
+    }
+}
+
+fn is_ready(world: &Simulation<FirstSightings>, node: usize, members: usize) -> bool {
+    world.machines[node].node.as_ref().is_some_and(|node| {
+        let live =
+            node.membership().list().into_iter().filter(|member| {
+                matches!(member.state, MemberStatus::Alive | MemberStatus::Suspect)
+            });
+        live.count() == members
+            && node
+                .netdb()
+                .networks()
+                .all(|(_, state)| state != SyncState::Syncing)
+    })
+}
+
+/// Begins a fault that [`check`] has accepted.
+fn begin(world: &mut Simulation<FirstSightings>, kind: FaultKind, victims: &[usize]) {
+    let links: &mut Links = &mut world.links;
+    let combine =
+        |share: f64, permille: u16| 1.0 - (1.0 - share) * (1.0 - f64::from(permille) / 1e3);
+    match kind {
+        FaultKind::Loss { permille } => links.loss = combine(links.loss, permille),
+        FaultKind::Duplicate { permille } => links.duplicates = combine(links.duplicates, permille),
+        FaultKind::Delay {
+            delay_ms,
+            jitter_ms,
+        } => {
+            links.delay.start += Duration::from_millis(delay_ms - jitter_ms);
+            links.delay.end += Duration::from_millis(delay_ms + jitter_ms);
+        }
+        FaultKind::Bandwidth { kbit_per_second } => {
+            links.bytes_per_second = links.bytes_per_second.min(kbit_per_second * 125);
+            // Half a second, as with real daemons.
+            links.receive_buffer = links.bytes_per_second / 2;
+        }
+        FaultKind::Partition { .. } | FaultKind::Link => {
+            let is_victim: Vec<bool> = (0..world.machines.len())
+                .map(|node| victims.contains(&node))
+                .collect();
+            for (from, to) in
+                (0..is_victim.len()).flat_map(|from| (0..is_victim.len()).map(move |to| (from, to)))
+            {
+                if kind.affects(is_victim[from], is_victim[to]) {
+                    links.cut(from, to);
+                }
+            }
+        }
+        FaultKind::Kill | FaultKind::Restart => victims.iter().for_each(|node| world.crash(*node)),
+        FaultKind::Pause => victims.iter().for_each(|node| world.pause(*node, FOR_EVER)),
+        FaultKind::Clock { step_ms } => victims
+            .iter()
+            .for_each(|node| world.step_clock(*node, step_ms.into())),
+        FaultKind::Reorder { .. }
+        | FaultKind::FullDisk
+        | FaultKind::LoseDisk
+        | FaultKind::Upgrade
+        | FaultKind::Rollback => {}
+    }
+}

@@ -1,0 +1,270 @@
+//! A result as text, and the table and the sentences that the report has too.
+
+use std::collections::BTreeMap;
+
+use weft_output::{Listing, Tone};
+
+use super::{
+    Target,
+    result::{CellResult, ExperimentResult},
+};
+use crate::{conditions::ProgramBuild, delays::show_delay, threshold::KeyFigures};
+
+pub(super) fn show(result: &ExperimentResult) -> String {
+    let (columns, rows) = table(result);
+    let columns: Vec<String> = columns
+        .iter()
+        .map(|name| plain(name).to_uppercase())
+        .collect();
+    let mut listing = Listing::new(&Vec::from_iter(columns.iter().map(String::as_str)));
+    for row in rows {
+        listing.row(Tone::Plain, row);
+    }
+    let mut text = format!(
+        "{}\n{}\n\n{}\n",
+        plain(&result.title),
+        subtitle(result),
+        listing.render()
+    );
+    for (name, value) in common_conditions(result) {
+        text += &format!("{name:<9} {}\n", plain(&value));
+    }
+    for warning in warnings(result) {
+        text += &format!("{}\n", Tone::Warning.paint(&plain(&warning)));
+    }
+    for (is_good, verdict) in verdicts(result) {
+        let tone = if is_good { Tone::Good } else { Tone::Bad };
+        text += &format!("{}\n", tone.paint(&plain(&verdict)));
+    }
+    text
+}
+
+pub(super) fn subtitle(result: &ExperimentResult) -> String {
+    format!(
+        "Time {}, measured with {}. Bytes and processor time are for each node and change.",
+        result.workload.meaning(),
+        result.target.as_str()
+    )
+}
+
+/// Returns the columns, and one row for each cell.
+pub(super) fn table(result: &ExperimentResult) -> (Vec<String>, Vec<Vec<String>>) {
+    type Column = (&'static str, fn(&CellResult) -> Option<String>);
+    fn quantile(figures: &KeyFigures, share: f64) -> Option<String> {
+        figures
+            .all_ms
+            .quantile(share)
+            .map(|delay| show_delay(Some(delay)))
+    }
+    let all: [Column; 10] = [
+        ("median", |cell| quantile(&cell.analysis.measured, 0.5)),
+        ("of repetitions", |cell| {
+            let medians = cell.medians();
+            (medians.len() > 1).then(|| {
+                format!(
+                    "{} to {}",
+                    show_delay(medians.quantile(0.0)),
+                    show_delay(medians.quantile(1.0))
+                )
+            })
+        }),
+        ("p99", |cell| quantile(&cell.analysis.measured, 0.99)),
+        ("missing", |cell| {
+            Some(cell.analysis.measured.missing)
+                .filter(|count| *count > 0)
+                .map(|count| count.to_string())
+        }),
+        ("bytes", |cell| {
+            cell.analysis
+                .measured
+                .bytes
+                .map(|bytes| format!("{bytes:.0}"))
+        }),
+        ("processor", |cell| {
+            cell.analysis
+                .measured
+                .processor_ms
+                .map(|time| show_delay(Some(time)))
+        }),
+        ("simulated", |cell| {
+            quantile(cell.analysis.simulated.as_ref()?, 0.5)
+        }),
+        ("earlier", |cell| {
+            quantile(cell.analysis.earlier.as_ref()?, 0.5)
+        }),
+        ("change", change),
+        ("busy", |cell| {
+            cell.load()
+                .map(|load| format!("{:.0} %", load.busy * 100.0))
+        }),
+    ];
+    let shown: Vec<Column> = all
+        .into_iter()
+        .filter(|(_, value)| result.cells.iter().any(|cell| value(cell).is_some()))
+        .collect();
+    let columns = result
+        .swept
+        .iter()
+        .cloned()
+        .chain(shown.iter().map(|(name, _)| (*name).to_owned()));
+    let row = |cell: &CellResult| {
+        let values = shown
+            .iter()
+            .map(|(_, value)| value(cell).unwrap_or_else(|| "-".to_owned()));
+        cell.values.iter().cloned().chain(values).collect()
+    };
+    (columns.collect(), result.cells.iter().map(row).collect())
+}
+
+/// Returns the change of the median. It is marked if the conditions differ.
+fn change(cell: &CellResult) -> Option<String> {
+    let analysis = &cell.analysis;
+    let ratio = analysis.measured.all_ms.quantile(0.5)?
+        / analysis.earlier.as_ref()?.all_ms.quantile(0.5)?;
+    let mark = if analysis.differences.is_empty() {
+        ""
+    } else {
+        " (!)"
+    };
+    (ratio.is_finite() && ratio > 0.0).then(|| format!("{:+.0} %{mark}", (ratio - 1.0) * 100.0))
+}
+
+/// Returns the conditions of a cell, without the load.
+pub(super) fn conditions(cell: &CellResult) -> [(&'static str, String); 5] {
+    [
+        ("nodes", cell.nodes.to_string()),
+        ("workload", cell.workload.clone()),
+        ("faults", cell.faults.clone()),
+        ("settings", cell.settings.clone()),
+        (
+            "program",
+            cell.program
+                .as_ref()
+                .map_or("unknown".to_owned(), ToString::to_string),
+        ),
+    ]
+}
+
+/// Returns the different values of each condition, and the load of the machine.
+fn common_conditions(result: &ExperimentResult) -> Vec<(&'static str, String)> {
+    let all: Vec<_> = result.cells.iter().map(conditions).collect();
+    let of_cells = all
+        .first()
+        .into_iter()
+        .flatten()
+        .enumerate()
+        .map(|(at, (name, _))| {
+            let values = all.iter().map(|conditions| conditions[at].1.as_str());
+            // Each value of a setting is listed once, not each combination.
+            let parts = if *name == "settings" { usize::MAX } else { 1 };
+            let values = distinct(
+                values
+                    .flat_map(|value| value.splitn(parts, ", "))
+                    .map(str::to_owned),
+            );
+            (*name, values.join("; "))
+        });
+    let loads = result.cells.iter().filter_map(CellResult::load);
+    let busiest = loads.max_by(|one, other| one.busy.total_cmp(&other.busy));
+    of_cells
+        .chain(busiest.map(|load| ("machine", format!("at most {load}"))))
+        .collect()
+}
+
+/// Returns what limits the meaning of the figures. A text that all cells have is not repeated.
+pub(super) fn warnings(result: &ExperimentResult) -> Vec<String> {
+    let mut cells = BTreeMap::<String, Vec<String>>::new();
+    for cell in &result.cells {
+        let is_debug = result.target != Target::Sim
+            && cell.program.as_ref().is_some_and(ProgramBuild::is_debug);
+        let debug = is_debug
+            .then(|| "a debug build is several times slower than a release build".to_owned());
+        let unpredicted = cell
+            .not_simulated
+            .iter()
+            .map(|reason| format!("no prediction: {reason}"));
+        let different = cell
+            .analysis
+            .differences
+            .iter()
+            .map(|difference| format!("the earlier result is not comparable: {difference}"));
+        for text in cell
+            .analysis
+            .warnings
+            .iter()
+            .cloned()
+            .chain(debug)
+            .chain(unpredicted)
+            .chain(different)
+        {
+            cells
+                .entry(text)
+                .or_default()
+                .push(cell.label(&result.swept));
+        }
+    }
+    let describe = |(text, labels): (String, Vec<String>)| {
+        if labels.len() == result.cells.len() {
+            text
+        } else {
+            format!("{}: {text}", labels.join("; "))
+        }
+    };
+    let mut warnings: Vec<String> = cells.into_iter().map(describe).collect();
+    warnings.sort();
+    warnings
+}
+
+/// Returns the conclusions, each with whether it is good.
+pub(super) fn verdicts(result: &ExperimentResult) -> Vec<(bool, String)> {
+    let mut verdicts = Vec::new();
+    for cell in &result.cells {
+        let label = cell.label(&result.swept);
+        verdicts.extend(cell.error.iter().map(|error| {
+            (
+                false,
+                format!(
+                    "{label}: failed after {} repetitions: {error}",
+                    cell.repetitions.len()
+                ),
+            )
+        }));
+        let missed = cell
+            .analysis
+            .thresholds
+            .iter()
+            .filter(|threshold| !threshold.is_met);
+        verdicts.extend(missed.map(|threshold| (false, format!("{label}: {threshold}"))));
+    }
+    verdicts.extend(
+        result
+            .ended_early
+            .iter()
+            .map(|reason| (false, format!("the experiment ended early: {reason}"))),
+    );
+    if verdicts.is_empty()
+        && result
+            .cells
+            .iter()
+            .any(|cell| !cell.analysis.thresholds.is_empty())
+    {
+        verdicts.push((true, "all cells meet all thresholds".to_owned()));
+    }
+    verdicts
+}
+
+/// Replaces control characters: the text may be from a file.
+fn plain(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// Returns each text once, in the order of its first occurrence.
+pub(super) fn distinct(texts: impl Iterator<Item = String>) -> Vec<String> {
+    let mut distinct = Vec::new();
+    for text in texts {
+        if !distinct.contains(&text) {
+            distinct.push(text);
+        }
+    }
+    distinct
+}

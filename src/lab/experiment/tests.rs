@@ -1,0 +1,274 @@
+//! Tests of descriptions, and of experiments in the simulator.
+
+use weft_core::netdb::Delivery;
+
+use super::*;
+
+#[test]
+fn examples_run_on_each_target_that_has_their_workload() {
+    for (name, text) in EXAMPLES {
+        for target in [Target::Local, Target::Compose, Target::Sim] {
+            let is_refused = name == "join" && target == Target::Compose;
+            assert_eq!(plan(text, target).is_err(), is_refused, "{name} {target:?}");
+        }
+    }
+}
+
+#[test]
+fn sweep_replaces_values_in_the_order_of_the_file() {
+    let text = "[cluster.settings.gossip]\nfan-out = 3\n[[fault]]\ntype = 'delay'\ndelay = '9ms'\njitter = '1ms'\n\
+                [sweep]\ngossip.fan-out = [4, 0]\n'gossip.direct-up-to' = [7]\ndelay = ['0ms', '5ms']\nloss = ['1%']";
+
+    let plan = plan(text, Target::Local).unwrap();
+
+    assert_eq!(
+        plan.swept,
+        ["gossip.fan-out", "gossip.direct-up-to", "delay", "loss"]
+    );
+    let cells = Vec::from_iter(
+        plan.cells
+            .iter()
+            .map(|cell| format!("{}; {}", cell.settings, cell.describe_faults())),
+    );
+    assert_eq!(cells.len(), 4);
+    assert_eq!(
+        cells[0],
+        "gossip.direct-up-to=7, gossip.fan-out=4; loss 1 %"
+    );
+    assert_eq!(
+        cells[3],
+        "gossip.direct-up-to=7, gossip.fan-out=0; delay 5 ± 1 ms, loss 1 %"
+    );
+}
+
+#[test]
+fn error_names_the_line_and_the_key() {
+    let cases = [
+        (
+            Target::Local,
+            "[cluster]\nnodes = [3, 4]",
+            "`nodes` must be a number from 3 to 200; a list belongs into [sweep]",
+        ),
+        (Target::Local, "[sweep]\nnodes = 3", "`nodes` needs a list"),
+        (
+            Target::Local,
+            "[sweep]\nnodes = [3, 3]",
+            "`nodes` has a value twice",
+        ),
+        (
+            Target::Local,
+            "[sweep]\nnode = [3]",
+            "invalid setting `node`",
+        ),
+        (
+            Target::Local,
+            "[sweep]\ngossip.fan-out = [1, 9]",
+            "invalid setting `gossip.fan-out`",
+        ),
+        (
+            Target::Local,
+            "[sweep]\nloss = [10]",
+            "expected a percentage",
+        ),
+        (
+            Target::Local,
+            "[cluster.settings]\nname = 'a'",
+            "the setting `name` cannot be changed",
+        ),
+        (
+            Target::Local,
+            "[workload]\ntype = 'flood'",
+            "unknown variant `flood`",
+        ),
+        (
+            Target::Local,
+            "[workload]\nrate = 5\ntype = 'join'",
+            "the workload join has no `rate`",
+        ),
+        (
+            Target::Local,
+            "[workload]\ncount = 10000",
+            "invalid workload",
+        ),
+        (
+            Target::Local,
+            "[[fault]]\nfor = '1s'\ntype = 'loss'",
+            "an experiment has no `for`",
+        ),
+        (
+            Target::Local,
+            "\nrequire = ['p99 > 1s']",
+            "expected a threshold",
+        ),
+        (
+            Target::Compose,
+            "[workload]\ntype = 'join'",
+            "the Compose cluster cannot execute `workload.type`",
+        ),
+        (
+            Target::Compose,
+            "[[fault]]\ntype = 'full-disk'\nnodes = 1",
+            "`full-disk` is not possible",
+        ),
+        (
+            Target::Sim,
+            "[workload]\ntype = 'endpoints'",
+            "the simulator cannot execute `workload.type`",
+        ),
+        (
+            Target::Sim,
+            "[cluster.settings]\nkey-rotation = '1m'",
+            "the simulator cannot execute `key-rotation`",
+        ),
+        (
+            Target::Sim,
+            "[[fault]]\nnodes = 'leader'\ntype = 'kill'",
+            "the simulator cannot execute `fault.nodes`",
+        ),
+    ];
+
+    for (target, text, expected) in cases {
+        let error = plan(text, target).err().unwrap().with_line(text);
+        assert!(
+            error.starts_with(&format!("line 2: {expected}")),
+            "{text}: {error}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_of_the_gossip_change_how_entries_arrive() {
+    let text = "repetitions = 1\n[cluster]\nnodes = 30\n[workload]\ncount = 10\n[cluster.settings]\ngossip.ring-neighbours = 0\n\
+                [sweep]\ngossip.direct-up-to = [0, 30]\ngossip.fan-out = [0, 4]";
+
+    let result = simulate(text).await;
+
+    let share = |cell: usize, delivery| {
+        result.cells[cell]
+            .analysis
+            .deliveries
+            .get(&delivery)
+            .map_or(0.0, |count| *count as f64 / 290.0)
+    };
+    assert!(share(0, Delivery::Pulled) > 0.9);
+    assert!(share(1, Delivery::Forwarded) > 0.6);
+    assert_eq!(share(2, Delivery::Direct), 1.0);
+    let [without, with] =
+        [0, 1].map(|cell| result.cells[cell].analysis.measured.all_ms.quantile(0.5));
+    assert!(with < without);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_response_to_a_pull_is_not_taken_for_a_push() {
+    let text = "repetitions = 1\n[cluster.settings.gossip]\ndirect-up-to = 0\nfan-out = 0\nring-neighbours = 0\n\
+        [workload]\ncount = 20\n[[fault]]\ntype = 'delay'\ndelay = '150ms'\njitter = '100ms'";
+
+    let result = simulate(text).await;
+
+    let deliveries = &result.cells[0].analysis.deliveries;
+    assert_eq!(
+        deliveries.keys().min(),
+        Some(&Delivery::Pulled),
+        "{deliveries:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_workload_measures_the_nodes_that_its_faults_leave() {
+    for (workload, arrivals) in [
+        ("convergence", 2 * 5),
+        ("detection", 2 * 5),
+        ("join", 2 * 6),
+        ("catch-up", 2 * 3),
+    ] {
+        let text = format!(
+            "repetitions = 1\n[cluster]\nnodes = 9\n[workload]\ntype = '{workload}'\ncount = 2\n\
+             [[fault]]\ntype = 'partition'\nnodes = [1, 2]\n[[fault]]\ntype = 'kill'\nnodes = 9"
+        );
+
+        let result = simulate(&text).await;
+
+        let cell = &result.cells[0];
+        assert_eq!(cell.error, None, "{workload}");
+        assert_eq!(
+            (cell.arrivals().count(), cell.analysis.measured.missing),
+            (arrivals, 0),
+            "{workload}"
+        );
+        assert!(
+            cell.arrivals()
+                .all(|arrival| (3..=8).contains(&arrival.node) && arrival.delay() > 0.0),
+            "{workload}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn comparison_marks_other_conditions_and_repetitions_that_differ() {
+    let text = "repetitions = 2\n[workload]\ncount = 3\n[sweep]\nnodes = [3]";
+    let earlier = simulate(text).await;
+    let mut result = simulate(&format!(
+        "[cluster.settings]\nprofile = 'wan'\n[workload]{}",
+        text.split_once("[workload]").unwrap().1
+    ))
+    .await;
+    result.cells[0].repetitions[0]
+        .changes
+        .iter_mut()
+        .flatten()
+        .for_each(|arrival| arrival.delay_ms = Some(500.0));
+
+    result.analyse(&[], Some(&earlier));
+
+    let printed = terminal::show(&result);
+    for part in [
+        "(!)",
+        "the setting was \"defaults\", and is \"profile=wan\"",
+        "the repetitions differ widely",
+    ] {
+        assert!(printed.contains(part), "{printed}");
+    }
+    assert!(
+        result
+            .incomparable(&simulate("[workload]\ncount = 1").await)
+            .is_some()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn comparison_ignores_the_order_of_the_swept_keys() {
+    let earlier = simulate("repetitions = 1\n[sweep]\ncount = [2]\nnodes = [3]").await;
+    let mut result = simulate("repetitions = 1\n[sweep]\nnodes = [3]\ncount = [2]").await;
+
+    result.analyse(&[], Some(&earlier));
+
+    assert_eq!(result.incomparable(&earlier), None);
+    assert!(result.cells[0].analysis.earlier.is_some());
+}
+
+fn plan(text: &str, target: Target) -> Result<ExperimentPlan, files::TomlError> {
+    let file = TomlFile {
+        path: "e.toml".into(),
+        text: text.to_owned(),
+    };
+    ExperimentPlan::read(&file, target)
+}
+
+async fn simulate(text: &str) -> ExperimentResult {
+    let plan = plan(text, Target::Sim).unwrap();
+    let mut result = ExperimentResult::new(&plan, Target::Sim, 0);
+    for cell in &plan.cells {
+        let mut samples = CellResult::new(cell);
+        let ran = simulated::run(
+            cell,
+            plan.repetitions,
+            &mut |sample| samples.repetitions.push(sample),
+            &CancellationToken::new(),
+        )
+        .await;
+        samples.error = ran.err().map(|error| error.to_string());
+        result.cells.push(samples);
+    }
+    result.analyse(&[], None);
+    result
+}
