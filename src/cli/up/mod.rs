@@ -7,11 +7,12 @@ mod log_writer;
 mod notify;
 mod watchdog;
 
-use std::{os::unix::process::CommandExt, process::Command};
+use std::{os::unix::process::CommandExt, process::Command, time::Duration};
 
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     task::JoinSet,
+    time::timeout,
 };
 use weft_api::client::Client;
 use weft_daemon::{
@@ -27,6 +28,9 @@ use super::{
     output::Output,
     secret_file::check_token_file,
 };
+
+/// Time in which a node that must leave can finish its start. It is a member, and reports that it is ready, shortly before the end.
+const FINISH_START_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
     let (file, host) = (args.place.config.clone(), HostDefaults::here());
@@ -56,18 +60,31 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
     let notify = SystemdNotifier::from_environment();
     let watchdog = Watchdog::start()?;
 
-    let start = daemon::start(
+    let mut start = Box::pin(daemon::start(
         &config,
         publish_ports,
         &settings.gossip,
         may_found,
         is_requested,
-    );
+    ));
+    let mut early_signal = None;
     let (mut daemon, is_new) = tokio::select! {
-        started = start => started?,
+        started = &mut start => started?,
         why = &mut stopped => {
-            tracing::info!(signal = why, "stopped before the node was up");
-            return Ok(());
+            let limit = if leaves && why == "SIGTERM" { FINISH_START_WITHIN } else { Duration::ZERO };
+            let Ok(started) = timeout(limit, &mut start).await else {
+                tracing::info!(signal = why, "stopped before the node was up");
+                return Ok(());
+            };
+            early_signal = Some(why);
+            started?
+        }
+    };
+    drop(start);
+    let stopped = async {
+        match early_signal {
+            Some(why) => why,
+            None => stopped.await,
         }
     };
     print_up(output, &daemon.up());
@@ -83,7 +100,7 @@ pub(super) async fn run(args: UpArgs, global: &GlobalArgs, output: Output) -> Re
 
     let ended = tokio::select! {
         ended = daemon.until_ended() => ended,
-        why = &mut stopped => {
+        why = stopped => {
             tracing::info!(signal = why, "stopping");
             match leaves && why == "SIGTERM" {
                 true => leave::leave(&mut daemon, &Client::new(config.socket.clone())).await,
