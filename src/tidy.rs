@@ -99,8 +99,10 @@ fn source_files_that_the_documentation_names_exist() {
     let mut count = 0;
     for page in fs::read_dir(root().join("docs")).unwrap() {
         let page = page.unwrap().path();
-        let text = fs::read(&page).unwrap();
-        let text = String::from_utf8_lossy(&text);
+        if page.extension().is_none_or(|extension| extension != "md") {
+            continue;
+        }
+        let text = fs::read_to_string(&page).unwrap();
         let named = text.split('`').filter(|name| name.ends_with(".rs"));
         for name in named {
             count += 1;
