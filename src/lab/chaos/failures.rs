@@ -35,9 +35,6 @@ pub(super) struct FailureMonitor {
     _tasks: JoinSet<()>,
 }
 
-/// A member, and the time since which it is down.
-type Outage = (NodeId, u64);
-
 impl FailureMonitor {
     pub(super) fn start(slots: &[NodeSlot], subscribers: &[Subscriber]) -> Self {
         let findings = Arc::<Mutex<_>>::default();
@@ -71,16 +68,15 @@ async fn watch(
     interval: Duration,
     findings: Arc<Mutex<FailureFindings>>,
 ) {
-    // For each outage, the consecutive looks that found an entry; `None` once there was none.
-    let mut looks = BTreeMap::<Outage, Option<u32>>::new();
+    // For each member that is down, the consecutive looks that found an entry; `None` once there was none.
+    let mut looks = BTreeMap::<NodeId, Option<u32>>::new();
     loop {
         sleep(interval).await;
         let remaining = look(&slot, &subscriber).await.unwrap_or_default();
         let earlier = std::mem::take(&mut looks);
         let mut findings = findings.lock().unwrap_or_else(PoisonError::into_inner);
         for (member, place) in remaining {
-            let outage = (member.node, member.since_ms);
-            let before = earlier.get(&outage).copied().unwrap_or(Some(0));
+            let before = earlier.get(&member.node).copied().unwrap_or(Some(0));
             let count = place.as_ref().map(|_| before.unwrap_or(0) + 1);
             findings.confirmed += u64::from(count.is_none() && before.is_some());
             if let Some(place) = place.filter(|_| count >= Some(LOOKS_MAX)) {
@@ -93,7 +89,7 @@ async fn watch(
                 );
                 findings.violation.get_or_insert(message);
             }
-            looks.insert(outage, count);
+            looks.insert(member.node, count);
         }
     }
 }
