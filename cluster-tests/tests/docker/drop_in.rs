@@ -468,8 +468,10 @@ async fn changed_definition_is_applied_or_explained(
         let link = create(options, false).await?;
         ensure!(link.contains(&format!("mtu {mtu} ")), "{link}");
     }
-    // No host uses the network, so it is created again.
     host.weft(&["network", "encrypt", "shop"]).await?.done()?;
+    // Right after a change, the daemon restores a deleted copy, and old engines accept two creations of one name at the same time.
+    docker(host, &format!("run --rm --network shop {IMAGE} ip link")).await?;
+    // No host uses the network, so it is created again.
     let links = create(json!({}), true).await?;
     ensure!(!links.contains("eth1"), "{links}");
     let network = host.client().network("shop").await?.network;
