@@ -143,10 +143,17 @@ async fn firewall_between_two_nodes_violates_the_checks_of_traffic() -> anyhow::
         "{}",
         report["violations"]
     );
-    assert!(
-        report["violations"]
-            .to_string()
-            .contains("the endpoint of n1 does not reach that of n3")
+    let violations = report["violations"].to_string();
+    for part in [
+        "the endpoint of n1 does not reach that of n3",
+        "the endpoint of n1 does not reach the service",
+    ] {
+        assert!(violations.contains(part), "{violations}");
+    }
+    assert_eq!(
+        violations.matches("also fails on n3").count(),
+        2,
+        "{violations}"
     );
     Ok(())
 }

@@ -2,14 +2,16 @@
 //! node all the time; the checks try all pairs and the service.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
     sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpSocket},
     task::JoinSet,
     time::{sleep, timeout},
@@ -31,8 +33,9 @@ use crate::{
 
 /// The port of the service.
 const PORT: u16 = 19_338;
-/// Number of consecutive connections that must succeed on each node, and the time limit of one.
-const CONNECTIONS: usize = 8;
+/// Maximum number of connections for each backend. A random choice misses a given backend in fewer than one of 10^8 attempts.
+const CONNECTIONS_PER_BACKEND: usize = 20;
+/// Time limit of a connection with its answer.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(2);
 /// Pause between two pings of a node.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
@@ -85,7 +88,7 @@ impl PingTraffic {
             let socket = host.run(TcpSocket::new_v4).await?;
             socket.set_reuseaddr(true)?;
             socket.bind((self.addresses[slot.node], PORT).into())?;
-            self.tasks.spawn(serve(socket.listen(128)?));
+            self.tasks.spawn(serve(socket.listen(128)?, slot.node));
         }
         Ok(())
     }
@@ -115,16 +118,17 @@ impl PingTraffic {
             }
             anyhow::Ok(())
         };
-        try_join_all(cluster.slots.iter().map(ping_all))
-            .await
-            .map(drop)
+        check_each(&cluster.slots, ping_all).await
     }
 
-    /// Waits until the endpoint of each node connects to the service by its name.
+    /// Waits until the endpoint of each node has reached each backend through the service, by its name.
     pub(super) async fn check_service(cluster: &LabCluster, limit: Duration) -> anyhow::Result<()> {
         let connect = async |from: &NodeSlot| {
             let host = cluster.host(from.node)?;
-            let connected = until(limit, async || Ok(connect_to_service(&host).await)).await;
+            let connected = until(limit, async || {
+                Ok(reach_backends(&host, &cluster.slots).await)
+            })
+            .await;
             connected.with_context(|| {
                 format!(
                     "the endpoint of {} does not reach the service {SERVICE}",
@@ -132,9 +136,7 @@ impl PingTraffic {
                 )
             })
         };
-        try_join_all(cluster.slots.iter().map(connect))
-            .await
-            .map(drop)
+        check_each(&cluster.slots, connect).await
     }
 
     /// Ends the traffic, and returns the result of each node.
@@ -149,6 +151,28 @@ impl PingTraffic {
             })
             .collect()
     }
+}
+
+/// Runs a check on all nodes at the same time. Returns the error of the first node that fails, with the names of the others.
+async fn check_each(
+    slots: &[NodeSlot],
+    check: impl AsyncFn(&NodeSlot) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let results = join_all(slots.iter().map(|slot| check(slot))).await;
+    let mut failed = slots
+        .iter()
+        .zip(results)
+        .filter_map(|(slot, result)| Some((slot.name.as_str(), result.err()?)));
+    let Some((_, first)) = failed.next() else {
+        return Ok(());
+    };
+    let others: Vec<&str> = failed.map(|(name, _)| name).collect();
+    ensure!(
+        others.is_empty(),
+        "{first:#}; the check also fails on {}",
+        others.join(", ")
+    );
+    Err(first)
 }
 
 /// Joins the namespace of a node, unless it is joined, and returns its address.
@@ -186,21 +210,43 @@ async fn join(slot: &NodeSlot, netns: &str) -> anyhow::Result<Ipv4Addr> {
     }
 }
 
-/// Accepts connections and closes them.
-async fn serve(listener: TcpListener) {
-    while listener.accept().await.is_ok() {}
+/// Answers each connection with the index of the node.
+async fn serve(listener: TcpListener, node: usize) {
+    while let Ok((mut connection, _)) = listener.accept().await {
+        // The client reports a missing answer.
+        let _ = connection.write_u64(node as u64).await;
+    }
 }
 
-async fn connect_to_service(host: &VirtualHost) -> anyhow::Result<()> {
+/// Connects to the service until the endpoint of each node has answered. A fixed number of connections could miss a broken backend.
+async fn reach_backends(host: &VirtualHost, backends: &[NodeSlot]) -> anyhow::Result<()> {
     let address = SERVICE_ADDRESS;
     let resolved = resolve(host, &format!("{SERVICE}.{MAIN}")).await?;
     ensure!(
         resolved == Some(address),
         "its name does not have its address {address}"
     );
-    for _ in 0..CONNECTIONS {
+    let mut answered = BTreeSet::new();
+    let mut connections = 0;
+    while let Some(missing) = backends
+        .iter()
+        .find(|backend| !answered.contains(&(backend.node as u64)))
+    {
+        ensure!(
+            connections < CONNECTIONS_PER_BACKEND * backends.len(),
+            "none of {connections} connections led to the endpoint of {}",
+            missing.name
+        );
         let socket = host.run(TcpSocket::new_v4).await?;
-        timeout(CONNECTED_WITHIN, socket.connect((address, PORT).into())).await??;
+        let ask = async {
+            socket
+                .connect((address, PORT).into())
+                .await?
+                .read_u64()
+                .await
+        };
+        answered.insert(timeout(CONNECTED_WITHIN, ask).await??);
+        connections += 1;
     }
     Ok(())
 }
