@@ -202,7 +202,7 @@ async fn benchmark_shows_the_effect_of_each_fault_of_packets_and_clocks() -> any
             .concat(),
     )?;
     let mut chaos = chaos(&place, "--nodes 3 --scenario s.toml -- sh -c");
-    chaos.arg("weft --json bench convergence --all-nodes --count 21 --rate 10 --size 1000 --timeout 60s >> runs && weft --json status >> states");
+    chaos.arg(r#""$WEFT" --json bench convergence --all-nodes --count 21 --rate 10 --size 1000 --timeout 60s >> runs && "$WEFT" --json status >> states"#);
 
     run(chaos).await?.done()?;
 
@@ -302,6 +302,29 @@ async fn benchmark_runs_during_each_fault_of_the_leader() -> anyhow::Result<()> 
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
+async fn both_sides_of_a_partition_run_a_benchmark_at_the_same_time() -> anyhow::Result<()> {
+    let place = with_scenario("[[fault]]\ntype = 'partition'\nnodes = [3, 4]\nfor = '0s'")?;
+    let script = r#"for node in n1 n3; do (
+        export WEFT_SOCKET=${WEFT_SOCKET%/*/*}/$node/sock
+        until [ "$("$WEFT" members | grep -c ' down')" = 2 ]; do sleep 0.2; done
+        "$WEFT" --json bench convergence --all-nodes --count 6 --rate 3 --timeout 60s >$node
+    ) & done; wait"#;
+    let mut chaos = chaos(&place, "--nodes 4 --scenario s.toml -- timeout 120 sh -c");
+    chaos.arg(script);
+
+    run(chaos).await?.done()?;
+
+    for (node, side) in [("n1", ["n1", "n2"]), ("n3", ["n3", "n4"])] {
+        let result: Value = serde_json::from_slice(&fs::read(place.path().join(node))?)?;
+        let measured = list(&result["run"]["nodes"]).iter();
+        assert_eq!(Vec::from_iter(measured.map(|node| &node["name"])), side);
+        assert_eq!(result["missing"], 0, "{result}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
 async fn failure_of_the_tool_has_its_own_exit_code_and_a_report() -> anyhow::Result<()> {
     let place = tempfile::tempdir()?;
 
@@ -362,7 +385,7 @@ async fn command_runs_while_packets_are_delayed_and_a_partition_is_detected() ->
     let script = r#"until "$WEFT" --json debug member n2 | grep -Eq '"rtt_us": ([6-9][0-9]{4}|[0-9]{6,})' \
         && "$WEFT" members | grep -Eq '^n3 .* down'; do sleep 0.2; done; sleep 3"#;
     let mut chaos = chaos(&place, "--nodes 3 --scenario s.toml -- timeout 120 sh -c");
-    chaos.arg(script).env("WEFT", WEFT);
+    chaos.arg(script);
 
     let report: Value = run(chaos).await?.json()?;
 
@@ -462,9 +485,11 @@ async fn wrong_scenario_is_refused_with_its_line() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `weft chaos --json`.
+/// Returns `weft chaos --json`. Its command finds the program in `WEFT`.
 fn chaos(place: &TempDir, arguments: &str) -> Command {
-    weft(place, &format!("--json chaos {arguments}"))
+    let mut command = weft(place, &format!("--json chaos {arguments}"));
+    command.env("WEFT", WEFT);
+    command
 }
 
 fn with_scenario(text: &str) -> anyhow::Result<TempDir> {

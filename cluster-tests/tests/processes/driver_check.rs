@@ -81,6 +81,22 @@ async fn plugin_that_does_not_start_breaks_only_the_first_rule() -> anyhow::Resu
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "needs user namespaces, ip and python3"]
+async fn given_update_is_applied_or_breaks_its_rule() -> anyhow::Result<()> {
+    let skipped = "--skip restart,daemon-away,failed-node,new-leader";
+    for (colour, code, result) in [("blue", 0, "ok"), ("pink", 1, "broken")] {
+        let arguments = format!(
+            "capable --update colour={colour} {skipped} -- python3 -B {PLUGINS}/capable.py {{socket}}"
+        );
+
+        let report = check(&arguments, code).await?;
+
+        assert!(rules(&report, result).contains("update"), "{report}");
+    }
+    Ok(())
+}
+
 async fn check(arguments: &str, code: i32) -> anyhow::Result<Value> {
     let place = tempfile::tempdir()?;
     let ran = run(weft(&place, &format!("--json driver check {arguments}"))).await?;
