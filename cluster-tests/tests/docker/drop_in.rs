@@ -4,6 +4,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
+    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -19,8 +20,11 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::json;
-use tokio::net::UdpSocket;
-use weft::core::overlay::is_encrypted;
+use tokio::{
+    net::UdpSocket,
+    time::{Instant, sleep},
+};
+use weft::{api::http::types::CreateNetwork, core::overlay::is_encrypted};
 
 use super::{WEFT, created::docker, instructions::until_status, step, until_driver};
 
@@ -75,6 +79,7 @@ async fn network_of_compose_follows_its_file() -> anyhow::Result<()> {
 
     step(unused_network_does_not_block_its_subnet(one, two)).await?;
     step(changed_definition_is_applied_or_explained(one, two)).await?;
+    step(busy_daemon_leaves_time_to_replace_a_network(one)).await?;
     engines.end()
 }
 
@@ -468,10 +473,8 @@ async fn changed_definition_is_applied_or_explained(
         let link = create(options, false).await?;
         ensure!(link.contains(&format!("mtu {mtu} ")), "{link}");
     }
-    host.weft(&["network", "encrypt", "shop"]).await?.done()?;
-    // Right after a change, the daemon restores a deleted copy, and old engines accept two creations of one name at the same time.
-    docker(host, &format!("run --rm --network shop {IMAGE} ip link")).await?;
     // No host uses the network, so it is created again.
+    host.weft(&["network", "encrypt", "shop"]).await?.done()?;
     let links = create(json!({}), true).await?;
     ensure!(!links.contains("eth1"), "{links}");
     let network = host.client().network("shop").await?.network;
@@ -489,6 +492,40 @@ async fn changed_definition_is_applied_or_explained(
             .context("the change was ignored")?;
         let commands = "`docker compose down` on every host, then `weft network rm shop`";
         ensure!(refused.to_string().contains(commands), "{refused}");
+    }
+    Ok(())
+}
+
+/// Another network appears at different moments of the removal. A slow machine can only lengthen the measured time.
+async fn busy_daemon_leaves_time_to_replace_a_network(host: &EngineHost) -> anyhow::Result<()> {
+    const RESTORE_DELAY: Duration = Duration::from_millis(50);
+    let engine = host.engine_api();
+    let client = host.client();
+    let has_copy = async || {
+        let copy = engine.get::<serde_json::Value>("/networks/shop").await;
+        copy.is_ok()
+    };
+    for round in 0..15 {
+        let other = CreateNetwork::overlay(format!("other{round}").parse()?);
+        let remove = async {
+            sleep(Duration::from_millis(4 * round)).await;
+            let began = Instant::now();
+            engine.delete("/networks/shop").await?;
+            while !has_copy().await {
+                ensure!(began.elapsed() < DEADLINE, "the copy does not return");
+                sleep(Duration::from_millis(2)).await;
+            }
+            Ok(began.elapsed())
+        };
+
+        let (created, missing_for) = tokio::join!(client.network_create(&other), remove);
+
+        created?;
+        ensure!(
+            missing_for? >= RESTORE_DELAY,
+            "round {round}: the copy returned too early"
+        );
+        until_driver(host, other.name.as_str(), "weft").await?;
     }
     Ok(())
 }

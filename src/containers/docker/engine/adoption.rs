@@ -256,7 +256,7 @@ impl EngineFollower {
 
     /// Removes a network of the engine that no container has used. The copy of the cluster's network takes its place.
     async fn replace(
-        &self,
+        &mut self,
         network: &EngineNetwork,
         record: &NetworkRecord,
     ) -> Result<(), AdoptionError> {

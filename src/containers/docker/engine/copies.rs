@@ -64,8 +64,10 @@ impl EngineFollower {
                         other.driver
                     ))
                 }
-                // Compose may be creating this network, and would fail.
-                None if definition.is_some() && self.creations.is_busy() => {
+                // Compose may be creating or replacing this network, and would fail.
+                None if definition.is_some()
+                    && (self.creations.is_busy() || self.removals.is_pending()) =>
+                {
                     all = false;
                     None
                 }
@@ -89,7 +91,7 @@ impl EngineFollower {
 
     /// Creates a network in the engine for a network of the cluster.
     pub(super) async fn create_copy(
-        &self,
+        &mut self,
         record: &NetworkRecord,
         name: &str,
         definition: NetworkDefinition,
@@ -115,6 +117,7 @@ impl EngineFollower {
         };
         let created: CreatedNetwork = self.client.post("/networks/create", &request).await?;
         if let Some(id) = created.id {
+            self.removals.handle_creation(&id);
             self.controller.engine.put_network(&id, record.id).await?;
             let subnets: Vec<Prefix> = record.subnets.iter().map(|subnet| subnet.prefix).collect();
             self.creations.accept(&id, &subnets);

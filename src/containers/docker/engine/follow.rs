@@ -26,6 +26,7 @@ use super::{
     new_endpoints::NewEndpoints,
     process::EngineProcess,
     readiness::ContainerReadiness,
+    removals::NetworkRemovals,
     unused_addresses::UnusedAddresses,
     uplinks::{ContainerUplinks, UplinkRequests},
 };
@@ -54,6 +55,7 @@ pub(super) struct EngineFollower {
     pub(super) has_dns_listener: bool,
     pub(super) version: EngineVersion,
     pub(super) networks: KnownNetworks,
+    pub(super) removals: NetworkRemovals,
     pub(super) uplinks: ContainerUplinks,
     pub(super) uplink_requests: UplinkRequests,
     /// The restricting options that these networks have in addition to their Weft networks.
@@ -352,6 +354,7 @@ impl EngineFollower {
                 if event.action == "destroy"
                     && event.actor.attributes.get("type") == Some(&self.driver)
                 {
+                    self.removals.handle_event(&event.actor.id);
                     sleep(RESTORE_DELAY).await;
                 }
                 ReconcileScope::All

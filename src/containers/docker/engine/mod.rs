@@ -32,6 +32,7 @@ mod new_endpoints;
 mod process;
 mod readiness;
 mod reconcile;
+mod removals;
 mod starting;
 mod stopped_containers;
 mod unused_addresses;
@@ -161,6 +162,7 @@ pub async fn run(
         has_dns_listener: dns.is_some(),
         version: Default::default(),
         networks: Default::default(),
+        removals: Default::default(),
         uplinks: Default::default(),
         uplink_requests: changes.uplinks,
         unapplied_options: BTreeMap::new(),

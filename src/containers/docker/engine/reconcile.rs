@@ -114,6 +114,9 @@ impl EngineFollower {
         self.seen
             .extend(wanted.iter().map(|state| state.network.id));
         self.reconnected.retain(|id| ids.contains(id));
+        let of_driver = listed.iter().filter(|network| network.is_of(&self.driver));
+        let of_driver = of_driver.map(|network| network.id.clone()).collect();
+        self.removals.handle_list(of_driver, Instant::now());
         self.networks.replace(&listed, &ours);
         Ok(NetworkLists {
             listed,
