@@ -78,6 +78,9 @@ pub fn run_with_commit(commit: Option<&str>) -> ExitCode {
     if std::env::args_os().skip(1).eq([podman::ARGUMENT]) {
         return podman::follow().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    if std::env::args_os().skip(1).eq([local::watchdog::ARGUMENT]) {
+        return local::watchdog::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     let args = match args::usage::parse() {
         Ok(args) => args,
         Err(code) => return code,

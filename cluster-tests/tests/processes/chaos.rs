@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     WEFT,
-    lab::{list, processes_in, run, weft, weft_as_root},
+    lab::{list, processes_in, run, until_clean, weft, weft_as_root},
 };
 
 #[tokio::test]
@@ -417,6 +417,23 @@ async fn interrupted_run_leaves_nothing_behind() -> anyhow::Result<()> {
     assert_eq!(fs::read_dir(&place)?.count(), 1);
     assert_eq!(processes_in(&place)?, []);
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn killed_run_leaves_no_frozen_node_behind() -> anyhow::Result<()> {
+    let place = with_scenario("[[fault]]\ntype = 'pause'\nnodes = 2\nfor = '1h'")?;
+    let mut chaos = chaos(&place, "--nodes 3 --scenario s.toml").spawn()?;
+    let (frozen, _) = daemon(&place, "n2").await?;
+    until("the node is frozen", async || {
+        let status = fs::read_to_string(format!("/proc/{frozen}/status"))?;
+        Ok(Observation::when(status.contains("(stopped)"), || status))
+    })
+    .await?;
+
+    chaos.kill().await?;
+
+    until_clean(&place).await
 }
 
 #[tokio::test]

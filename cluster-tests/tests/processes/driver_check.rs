@@ -1,10 +1,12 @@
 //! `weft driver check` accepts the example plugins, and names the mistakes of a wrong one.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, process::Stdio};
 
+use anyhow::Context;
 use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::lab::{list, processes_in, run, weft};
+use crate::lab::{list, processes_in, run, until_clean, weft};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/drivers");
 const PLUGINS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/plugins");
@@ -95,6 +97,21 @@ async fn given_update_is_applied_or_breaks_its_rule() -> anyhow::Result<()> {
         assert!(rules(&report, result).contains("update"), "{report}");
     }
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces, ip and python3"]
+async fn killed_check_leaves_no_plugin_behind() -> anyhow::Result<()> {
+    let place = tempfile::tempdir()?;
+    let mut command = weft(&place, &format!("driver check {EXAMPLES}/routed.py"));
+    let mut child = command.stdout(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(child.stdout.take().context("no standard output")?).lines();
+    let first = lines.next_line().await?.context("no rule")?;
+    assert!(first.starts_with("ok"), "{first}");
+
+    child.kill().await?;
+
+    until_clean(&place).await
 }
 
 async fn check(arguments: &str, code: i32) -> anyhow::Result<Value> {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cluster_tests::cluster::CommandOutput;
+use cluster_tests::cluster::{CommandOutput, Observation, until};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ fn in_place(mut command: Command, place: &TempDir, arguments: &str) -> Command {
     command
 }
 
-/// Waits without a time limit: the command has its own, and SIGKILL would leave its nodes running.
+/// Waits without a time limit: the command has its own.
 pub(super) async fn run(mut command: Command) -> anyhow::Result<CommandOutput> {
     let output = command.output().await?;
     Ok(CommandOutput {
@@ -58,6 +58,21 @@ pub(super) fn processes_in(place: &TempDir) -> anyhow::Result<Vec<(Pid, Vec<Stri
         }
     }
     Ok(found)
+}
+
+/// Waits until a command that was killed has left no process and no temporary directory.
+pub(super) async fn until_clean(place: &TempDir) -> anyhow::Result<()> {
+    until("the nodes are removed", async || {
+        let processes = processes_in(place)?;
+        let has_directory = fs::read_dir(place)?
+            .flatten()
+            .any(|entry| entry.path().is_dir());
+        Ok(Observation::when(
+            processes.is_empty() && !has_directory,
+            || format!("{processes:?}"),
+        ))
+    })
+    .await
 }
 
 pub(super) fn list(value: &Value) -> &[Value] {

@@ -127,36 +127,29 @@ pub async fn run(
     let meter = LoadMeter::start();
 
     let mut project = args.compose.clone().flatten();
-    let result = match open_cluster(
-        &args,
-        &programs.first,
-        settings.as_ref(),
-        isolated,
-        &mut report,
-    )
-    .await
-    {
-        Ok(mut cluster) => {
-            project = cluster.project().map(str::to_owned);
-            let tested = test(
-                &args,
-                &programs,
-                &mut cluster,
-                &mut report,
-                &mut recorder,
-                output,
-                &stop,
-            )
-            .await;
-            cluster.end().await;
-            tested.and(
-                check_logs(&cluster, &mut report, stop.is_cancelled())
-                    .await
-                    .map_err(LabError::from),
-            )
-        }
-        Err(error) => Err(error.into()),
-    };
+    let result =
+        match open_cluster(&args, &programs, settings.as_ref(), isolated, &mut report).await {
+            Ok(mut cluster) => {
+                project = cluster.project().map(str::to_owned);
+                let tested = test(
+                    &args,
+                    &programs,
+                    &mut cluster,
+                    &mut report,
+                    &mut recorder,
+                    output,
+                    &stop,
+                )
+                .await;
+                cluster.end().await;
+                tested.and(
+                    check_logs(&cluster, &mut report, stop.is_cancelled())
+                        .await
+                        .map_err(LabError::from),
+                )
+            }
+            Err(error) => Err(error.into()),
+        };
     if let Err(error @ LabError::Usage(_)) = result {
         return Err(error);
     }
@@ -213,7 +206,7 @@ fn read_settings(path: &Path) -> Result<NodeSettings, LabError> {
 
 async fn open_cluster(
     args: &ChaosOptions,
-    program: &Path,
+    programs: &RunPrograms,
     settings: Option<&NodeSettings>,
     isolated: Result<(), String>,
     report: &mut ChaosReport,
@@ -226,8 +219,14 @@ async fn open_cluster(
         return LabCluster::compose(project.as_deref()).await;
     }
     isolated.map_err(|reason| anyhow!("the nodes need namespaces: {reason}"))?;
-    report.program = Some(ProgramBuild::of(program).await?);
-    LabCluster::local(program.to_owned(), args.nodes.into(), settings).await
+    report.program = Some(ProgramBuild::of(&programs.first).await?);
+    LabCluster::local(
+        &programs.this,
+        programs.first.clone(),
+        args.nodes.into(),
+        settings,
+    )
+    .await
 }
 
 /// Executes the rounds, and removes the networks from a cluster that continues to run.

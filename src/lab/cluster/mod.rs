@@ -72,8 +72,9 @@ struct ComposeNodes {
 }
 
 impl LabCluster {
-    /// Creates the namespaces and disks of a cluster. [`Self::start_all`] starts its nodes.
+    /// Creates the namespaces and disks of a cluster. [`Self::start_all`] starts its nodes with `program`. `this` is the program of this process.
     pub(crate) async fn local(
+        this: &Path,
         program: PathBuf,
         count: usize,
         settings: Option<&NodeSettings>,
@@ -87,6 +88,7 @@ impl LabCluster {
                 .context("cannot write the settings")?;
         }
         local.connect().await?;
+        local.start_watchdog(this)?;
         local
             .mount_disks()
             .context("cannot mount the disks of the nodes")?;

@@ -79,7 +79,7 @@ pub async fn run(
         isolated.map_err(|reason| anyhow!("the nodes need namespaces: {reason}"))?;
         let stop = CancellationToken::new();
         let _signals = cancel_on_signals(&stop, "ending the check")?;
-        let mut cluster = LabCluster::local(program, NODES, None).await?;
+        let mut cluster = LabCluster::local(&program, program.clone(), NODES, None).await?;
         let report = stop
             .run_until_cancelled(Box::pin(check_rules(
                 output,

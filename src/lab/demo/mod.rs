@@ -74,15 +74,17 @@ pub async fn run(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut report = DemoReport::new(output);
     report.title(count)?;
-    let mut nodes = LocalCluster::new(program, usize::from(count), "local", keep)?;
+    let mut nodes = LocalCluster::new(program.clone(), usize::from(count), "local", keep)?;
     let connected = match isolated {
         Ok(()) => nodes.connect().await.map_err(|error| format!("{error:#}")),
         Err(reason) => Err(reason),
     };
-    if let Err(reason) = connected {
-        output::print_error(&format!(
+    match connected {
+        Ok(()) if keep => {}
+        Ok(()) => nodes.start_watchdog(&program)?,
+        Err(reason) => output::print_error(&format!(
             "steps with container traffic are skipped: {reason}\n"
-        ));
+        )),
     }
     let result = tokio::select! {
         result = timeout(SCENARIO_TIMEOUT, Scenario::new(&mut nodes, &mut report).run()) => Some(result),

@@ -28,18 +28,19 @@ pub(super) fn check_target(target: Target, isolated: Result<(), String>) -> anyh
     isolated.map_err(|reason| anyhow!("the nodes need namespaces: {reason}"))
 }
 
-/// Passes the sample of each repetition to `keep`.
+/// Passes the sample of each repetition to `keep`. `this` is the program of this process.
 pub(super) async fn run(
     cell: &Cell,
     repetitions: usize,
     target: Target,
-    program: &Path,
+    this: &Path,
     keep: &mut impl FnMut(Sample),
     stop: &CancellationToken,
 ) -> anyhow::Result<()> {
+    let program = cell.program.as_deref().unwrap_or(this);
     if target == Target::Local {
         let cluster =
-            LabCluster::local(program.to_owned(), cell.nodes, Some(&cell.settings)).await?;
+            LabCluster::local(this, program.to_owned(), cell.nodes, Some(&cell.settings)).await?;
         return run_in(cluster, cell, repetitions, keep, stop).await;
     }
     check_neighbour_limit(cell.nodes)?;

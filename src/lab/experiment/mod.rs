@@ -180,7 +180,7 @@ async fn run_cell(
         };
         match target {
             Target::Local | Target::Compose => {
-                daemons::run(cell, plan.repetitions, target, program, &mut keep, stop).await
+                daemons::run(cell, plan.repetitions, target, this, &mut keep, stop).await
             }
             Target::Sim => simulated::run(cell, plan.repetitions, &mut keep, stop).await,
         }

@@ -5,6 +5,7 @@ mod disks;
 mod isolation;
 pub mod launcher;
 pub(crate) mod settings;
+pub mod watchdog;
 
 use std::{
     fs::File,
@@ -35,6 +36,7 @@ use weft_dataplane::{DataplaneError, VirtualHost};
 use self::{
     launcher::{NodeFiles, NodeProcess, UpArguments},
     settings::NodeSettings,
+    watchdog::Watchdog,
 };
 
 /// Where each node answers DNS queries, in its own network namespace.
@@ -52,6 +54,8 @@ const TAIL_BYTES: u64 = 16 * 1024;
 const LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 0);
 /// Addresses of nodes in network namespaces of their own (reserved for tests of networks, RFC 2544).
 const UNDERLAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
+/// Start of the name of a cluster's directory.
+const DIRECTORY_PREFIX: &str = "weft-demo-";
 /// The directory of network namespaces.
 const NAMESPACES: &str = "netns";
 
@@ -116,6 +120,7 @@ pub struct LocalCluster {
     keep: bool,
     /// The network namespace of each node; empty if the nodes run in that of this process.
     hosts: Vec<VirtualHost>,
+    watchdog: Option<Watchdog>,
 }
 
 impl LocalCluster {
@@ -145,6 +150,7 @@ impl LocalCluster {
             profile: profile.to_owned(),
             keep,
             hosts: Vec::new(),
+            watchdog: None,
         })
     }
 
@@ -159,6 +165,13 @@ impl LocalCluster {
         let addresses: Vec<Prefix> = addresses.collect();
         let directory = self.directory.join(NAMESPACES);
         self.hosts = VirtualHost::create_connected(&directory, &addresses).await?;
+        Ok(())
+    }
+
+    /// Has the nodes and their files removed if this process is killed. Call it after [`Self::connect`]. `this` is the program of this process.
+    pub(crate) fn start_watchdog(&mut self, this: &Path) -> anyhow::Result<()> {
+        let watchdog = Watchdog::start(this, &self.directory);
+        self.watchdog = Some(watchdog.context("cannot start the watchdog of the nodes")?);
         Ok(())
     }
 
@@ -476,7 +489,7 @@ fn short_directory() -> io::Result<TempDir> {
     if parent.as_os_str().len() >= 60 {
         parent = PathBuf::from("/tmp");
     }
-    let create = |parent: PathBuf| TempDir::with_prefix_in("weft-demo-", parent);
+    let create = |parent: PathBuf| TempDir::with_prefix_in(DIRECTORY_PREFIX, parent);
     create(parent).or_else(|error| create("/dev/shm".into()).or(Err(error)))
 }
 
