@@ -336,12 +336,16 @@ impl Project {
                 .peekable();
             networks.peek().is_some() && networks.all(|network| network.driver(variant) == "weft")
         };
+        // Podman numbers the other interfaces in a random order.
+        let uplink = |network| {
+            format!(
+                "--network {network}:interface_name=eth{}",
+                service.attachments.len()
+            )
+        };
         let flags = [
-            (lacks_route(true), "--network podman6".to_owned()),
-            (
-                lacks_route(false) && !lacks_route(true),
-                "--network podman".to_owned(),
-            ),
+            (lacks_route(true), uplink("podman6")),
+            (lacks_route(false) && !lacks_route(true), uplink("podman")),
             (
                 // Podman's resolver ignores it for the queries from an internal network.
                 service.has_own_resolver && internal.is_empty(),
