@@ -342,7 +342,11 @@ fn seconds(millis: u64) -> f64 {
 mod tests {
     use super::*;
     use crate::{
-        chaos::report::{ChaosCheck, ChaosViolation, NodeReport},
+        chaos::{
+            latency::CallLatency,
+            report::{ChaosCheck, ChaosViolation, NodeReport},
+        },
+        delays::Delays,
         faults::PartitionDirection,
     };
 
@@ -353,6 +357,31 @@ mod tests {
         assert_eq!(page.matches("<title>partition</title>").count(), 100);
         assert!(page.contains("All 12 checks passed."));
         assert!(page.len() < 500_000, "{} bytes", page.len());
+    }
+
+    #[test]
+    fn time_line_shows_faults_as_bands_with_the_latency_and_the_views() {
+        let mut report = split_in_halves(4);
+        report.latency = vec![CallLatency {
+            at_ms: 9_000,
+            calls: 3,
+            latency_ms: Delays::new([11.0, 37.0, 730.0]),
+        }];
+        let without_views = render(&report);
+        report.nodes[2].sees_down = vec![(8_000, 2), (15_500, 0)];
+
+        let page = render(&report);
+
+        // One band in the views, and one behind the latency.
+        assert_eq!(page.matches("<title>kill: n2</title>").count(), 2);
+        for latency in [37.0, 730.0] {
+            let dot = format!("<title>{}</title>", show_delay(Some(latency)));
+            assert!(page.contains(&dot), "{dot}");
+        }
+        assert_eq!(
+            page.matches("<rect").count(),
+            without_views.matches("<rect").count() + 1
+        );
     }
 
     #[test]
