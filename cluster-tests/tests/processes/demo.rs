@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster_tests::cluster::{CommandOutput, run};
+use cluster_tests::cluster::{CommandOutput, Observation, run, until};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, geteuid},
@@ -19,6 +19,8 @@ use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
 };
+
+use crate::lab;
 
 use crate::WEFT;
 
@@ -140,6 +142,22 @@ async fn interrupted_demo_leaves_nothing_behind() -> anyhow::Result<()> {
 
     assert_eq!(demo.wait().await?.code(), Some(1));
     place.assert_empty()
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn killed_demo_leaves_no_node_behind() -> anyhow::Result<()> {
+    let place = tempfile::tempdir()?;
+    let mut demo = lab::weft(&place, "demo").stdout(Stdio::null()).spawn()?;
+    until("a node runs", async || {
+        let processes = lab::processes_in(&place)?;
+        Ok(Observation::when(!processes.is_empty(), String::new))
+    })
+    .await?;
+
+    demo.kill().await?;
+
+    lab::until_clean(&place).await
 }
 
 /// A directory for the program and for the files of the demo, both accessible to all users.
