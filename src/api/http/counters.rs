@@ -94,6 +94,10 @@ pub(super) fn of(node: &NodeStatus, streams: &StreamStats) -> Vec<CounterSample>
         CounterSample::new("dots_applied_total", netdb.applied),
         CounterSample::new("dots_duplicate_total", netdb.duplicates),
         CounterSample::new("syncs_total", netdb.syncs),
+        CounterSample::new(
+            "signature_checks_total",
+            weft_transport::trust::signature_checks(),
+        ),
         CounterSample::new("netdb_overflows_total", netdb.overflows),
         CounterSample::new("swim_packets_total", membership.packets),
         CounterSample::new("swim_stream_pings_total", membership.stream_pings),

@@ -37,6 +37,7 @@ const HELP: &[(&str, &str)] = &[
     ("dots_applied_total", "Log entries that were new to this node."),
     ("dots_duplicate_total", "Received log entries that this node already had."),
     ("syncs_total", "Requests to other nodes for missing entries."),
+    ("signature_checks_total", "Verified signatures of logs and of the certificates in them."),
     ("netdb_overflows_total", "Send queues that reached their limit."),
     ("netdb_messages_refused_total", "Rejected messages of the network database."),
     ("netdb_faulty_messages_total", "Invalid messages by sender, for the nodes that sent most."),

@@ -22,7 +22,7 @@ use crate::core::{
 pub use ca::{Ca, VALID_FOR, key_digest};
 pub use ca_signed::{CaSigned, Statement};
 pub use credentials::{Anchors, Credentials, NodeKey, PrivateKey};
-pub use signer::NodeSigner;
+pub use signer::{NodeSigner, signature_checks};
 pub use token::{JoinToken, TokenError, secrets_match};
 
 /// Error of creating or verifying a key, certificate or signature. No data was written.

@@ -6,7 +6,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, PoisonError},
+    sync::{
+        Arc, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use aws_lc_rs::{
@@ -23,6 +26,13 @@ use crate::core::{
     model::NodeId,
     wire::signature::{PublicKey, Signature, Signer},
 };
+
+static CHECKS: AtomicU64 = AtomicU64::new(0);
+
+/// Returns how many signatures of log heads, and of the certificates in logs, this process has verified.
+pub fn signature_checks() -> u64 {
+    CHECKS.load(Ordering::Relaxed)
+}
 
 /// Signs for one node with its current credentials.
 pub struct NodeSigner {
@@ -133,6 +143,7 @@ impl Signer for NodeSigner {
         let (_, certificate) = parse_x509_certificate(identity).ok()?;
         let signed = certificate.tbs_certificate.as_ref();
         let signature = &certificate.signature_value.data;
+        CHECKS.fetch_add(1, Ordering::Relaxed);
         let mut trusted = keys.trusted.iter();
         let is_certified = trusted.any(|authority| has_signed(authority, signed, signature));
         let is_its = name.node == node && name.cluster == keys.name.cluster;
@@ -141,6 +152,7 @@ impl Signer for NodeSigner {
     }
 
     fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signature: &Signature) -> bool {
+        CHECKS.fetch_add(1, Ordering::Relaxed);
         let is_of = |key: &[u8]| {
             let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key);
             key.verify(message, signature).is_ok()

@@ -6,6 +6,7 @@ use std::{
     fs,
     io::Write as _,
     ops::RangeInclusive,
+    path::PathBuf,
     process::{self, Stdio},
     time::Duration,
 };
@@ -23,6 +24,15 @@ pub(crate) struct Hosts {
     size: u8,
     /// The processor time of each process when it was seen last.
     spent: BTreeMap<i32, Duration>,
+    /// The same for the wake-ups of each thread.
+    woken: BTreeMap<PathBuf, u64>,
+}
+
+/// What the processes of all hosts have used so far.
+pub(crate) struct Usage {
+    pub(crate) processor: Duration,
+    /// Voluntary context switches: a thread has waited for an event.
+    pub(crate) wake_ups: u64,
 }
 
 impl Hosts {
@@ -31,6 +41,7 @@ impl Hosts {
         let hosts = Self {
             size,
             spent: BTreeMap::new(),
+            woken: BTreeMap::new(),
         };
         let mac = |host: Host| format!("02:00:00:00:00:{host:02x}");
         fs::create_dir_all("/run/netns")?;
@@ -81,6 +92,26 @@ impl Hosts {
             }
         }
         Ok(self.spent.values().sum())
+    }
+
+    pub(crate) fn usage(&mut self) -> anyhow::Result<Usage> {
+        let processor = self.processor_time()?;
+        // Processes and threads may have ended meanwhile.
+        let processes = self.spent.keys();
+        let threads = processes.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")));
+        for thread in threads.flatten().flatten().map(|thread| thread.path()) {
+            let status = fs::read_to_string(thread.join("status")).unwrap_or_default();
+            let mut lines = status.lines();
+            if let Some(count) =
+                lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))
+            {
+                self.woken.insert(thread, count.trim().parse()?);
+            }
+        }
+        Ok(Usage {
+            processor,
+            wake_ups: self.woken.values().sum(),
+        })
     }
 }
 

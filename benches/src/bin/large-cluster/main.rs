@@ -12,6 +12,7 @@
     reason = "it is a command line tool"
 )]
 
+mod cost;
 mod diagnosis;
 mod hosts;
 mod observations;
@@ -57,6 +58,9 @@ struct Args {
     /// The workloads after the join; all if not given
     #[arg(long, value_delimiter = ',')]
     workloads: Vec<Workload>,
+    /// Number of runs with the last size. The results are their medians
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    runs: u8,
     /// Encrypt the traffic of endpoints, with WireGuard in userspace
     #[arg(long)]
     encrypted: bool,
@@ -94,11 +98,14 @@ async fn main() -> anyhow::Result<ExitCode> {
     let titles = systems.iter().map(|(title, _)| title.clone());
     let (mut results, mut code) = (Results::new(titles.collect()), ExitCode::SUCCESS);
     for &nodes in &args.nodes {
-        let workloads = match args.plot.is_some() && args.nodes.last() != Some(&nodes) {
-            true => vec![Workload::Endpoints, Workload::Write, Workload::Kill],
-            false => args.workloads.clone(),
+        let is_last = args.nodes.last() == Some(&nodes);
+        let workloads = if args.plot.is_some() && !is_last {
+            vec![Workload::Endpoints, Workload::Write, Workload::Kill]
+        } else {
+            args.workloads.clone()
         };
-        for (column, (title, system)) in systems.iter().enumerate() {
+        let runs = 0..if is_last { args.runs } else { 1 };
+        for (column, (title, system)) in runs.flat_map(|_| systems.iter().enumerate()) {
             let logs = args.logs.as_ref();
             let run = Run {
                 system: system.clone(),

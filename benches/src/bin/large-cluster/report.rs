@@ -36,8 +36,8 @@ impl fmt::Display for Figure {
     }
 }
 
-/// The values of one figure, by column and number of nodes.
-type Values = BTreeMap<(usize, u8), f64>;
+/// The values of one figure in each run, by column and number of nodes.
+type Values = BTreeMap<(usize, u8), Vec<f64>>;
 
 /// The results of all clusters.
 pub(crate) struct Results {
@@ -54,8 +54,10 @@ impl Results {
 
     pub(crate) fn insert(&mut self, nodes: u8, column: usize, Figure { title, value }: Figure) {
         match self.rows.iter_mut().find(|(known, _)| *known == title) {
-            Some((_, values)) => drop(values.insert((column, nodes), value)),
-            None => self.rows.push((title, [((column, nodes), value)].into())),
+            Some((_, values)) => values.entry((column, nodes)).or_default().push(value),
+            None => self
+                .rows
+                .push((title, [((column, nodes), vec![value])].into())),
         }
     }
 
@@ -67,7 +69,7 @@ impl Results {
             "---:|".repeat(count)
         );
         for (title, values) in &self.rows {
-            let cell = |column| values.get(&(column, nodes)).copied();
+            let cell = |column| values.get(&(column, nodes)).map(|runs| median(runs));
             let cells = (0..count).map(|column| cell(column).map_or("–".to_owned(), rounded));
             table += &format!("| {title} | {} |\n", cells.collect::<Vec<_>>().join(" | "));
         }
@@ -84,7 +86,7 @@ impl Results {
         });
         for (panel, (title, values)) in root.split_evenly((2, 3)).iter().zip(rows) {
             let nodes = values.keys().map(|(_, nodes)| *nodes).max().unwrap_or(1);
-            let most = values.values().copied().fold(0.0, f64::max);
+            let most = values.values().map(|runs| median(runs)).fold(0.0, f64::max);
             let mut chart = ChartBuilder::on(panel)
                 .caption(title, ("sans-serif", 17))
                 .margin(14)
@@ -103,7 +105,7 @@ impl Results {
                 .draw()?;
             for ((column, name), colour) in self.columns.iter().enumerate().zip(COLOURS) {
                 let points = values.range((column, 0)..=(column, u8::MAX));
-                let points = points.map(|((_, nodes), value)| (u32::from(*nodes), *value));
+                let points = points.map(|((_, nodes), runs)| (u32::from(*nodes), median(runs)));
                 let points: Vec<_> = points.collect();
                 if !points.is_empty() {
                     let style = colour.stroke_width(2).filled();
@@ -121,6 +123,12 @@ impl Results {
         }
         Ok(root.present()?)
     }
+}
+
+fn median(runs: &[f64]) -> f64 {
+    let mut sorted = runs.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted[sorted.len() / 2]
 }
 
 /// Formats a number with two or three significant digits.

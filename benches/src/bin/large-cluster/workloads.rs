@@ -22,7 +22,9 @@ use tokio::{
 use weft_lab::local::launcher::{self, NodeProcess};
 
 use crate::{
-    Run, diagnosis,
+    Run,
+    cost::{self, Cost, Mark},
+    diagnosis,
     hosts::{self, Host, Hosts},
     observations::{Item, Observations},
     report::Figure,
@@ -35,22 +37,25 @@ const OVERLAY: &str = "overlay";
 const WRITES: u32 = 20;
 const WRITE_EVERY: Duration = Duration::from_millis(300);
 const KILLS: usize = 3;
-const IDLE: Duration = Duration::from_secs(30);
+/// Duration of the measurement of idle nodes, and the pause before it.
+const IDLE: Duration = Duration::from_secs(20);
 const PARTITION: Duration = Duration::from_secs(30);
 /// Time limit for a request that is repeated until it succeeds.
 const REPEATED_FOR: Duration = Duration::from_secs(120);
 
-/// The workloads, in the order in which they run. Serf runs `write`, `kill` and `idle`.
+/// The workloads, in the order in which they run. Serf runs `idle`, `write` and `kill`.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Workload {
+    /// Twenty seconds without work
+    Idle,
     /// Each node creates an endpoint at the same time, twice
     Endpoints,
     /// Single writes, without and with packet loss
     Write,
     /// Three nodes are killed, one after the other
     Kill,
-    /// Half a minute without work
-    Idle,
+    /// As `idle`, after the first probes of the tunnels. Runs only if it is named, and needs `endpoints`
+    IdleEndpoints,
     /// All nodes stop and start at the same time
     Restart,
     /// Two halves are separated for half a minute
@@ -80,7 +85,8 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
     }
     for workload in Workload::value_variants() {
         let selected = &cluster.run.workloads;
-        let is_default = selected.is_empty() && *workload != Workload::Diagnosis;
+        let is_default = selected.is_empty()
+            && !matches!(workload, Workload::IdleEndpoints | Workload::Diagnosis);
         if !is_default && !selected.contains(workload) {
             continue;
         }
@@ -88,7 +94,8 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
             (Workload::Endpoints, true) => cluster.endpoints().await?,
             (Workload::Write, _) => cluster.write().await?,
             (Workload::Kill, _) => cluster.kill().await?,
-            (Workload::Idle, _) => cluster.idle().await?,
+            (Workload::Idle, _) => cluster.idle("idle").await?,
+            (Workload::IdleEndpoints, true) => cluster.idle("idle with endpoints").await?,
             (Workload::Restart, true) => cluster.restart().await?,
             (Workload::Partition, true) => cluster.partition().await?,
             (Workload::Subnet, true) => cluster.subnet().await?,
@@ -113,13 +120,6 @@ struct MeasuredCluster {
     probed_at: Instant,
 }
 
-/// The counters at the start of a workload.
-struct Mark {
-    at: Instant,
-    processor: Duration,
-    sent: Vec<u64>,
-}
-
 impl MeasuredCluster {
     async fn join(&mut self) -> anyhow::Result<()> {
         let founded = self.start(&[1]).await?;
@@ -141,7 +141,7 @@ impl MeasuredCluster {
     }
 
     async fn write_own_entries(&mut self) -> anyhow::Result<()> {
-        let mark = self.mark()?;
+        let mark = self.mark().await?;
         let subnets = json!([{ "prefix": "10.64.0.0/16" }]);
         self.create_network(NETWORK, OVERLAY, subnets).await?;
         self.finish("create a network", &mark).await?;
@@ -170,7 +170,11 @@ impl MeasuredCluster {
 
     async fn write(&mut self) -> anyhow::Result<()> {
         let failures = self.seen.state().false_failures;
+        let mark = Mark::now(&mut self.hosts).await?;
+        sleep(WRITE_EVERY * WRITES).await;
+        let idle = mark.cost(&mut self.hosts).await?;
         for loss in [0, 30] {
+            let mark = Mark::now(&mut self.hosts).await?;
             let lossy = (loss > 0).then(|| format!("numgen random mod 100 < {loss}"));
             hosts::drop_packets(lossy.as_slice())?;
             let this = &*self;
@@ -186,6 +190,12 @@ impl MeasuredCluster {
                 anyhow::Ok(shown.unwrap_or(Ok(Duration::MAX))?)
             });
             let took = try_join_all(writes).await?;
+            sleep_until(mark.at + WRITE_EVERY * WRITES).await;
+            let cost = mark.cost(&mut self.hosts).await?;
+            self.print_cost_of_write(loss, &cost, &idle);
+            let slowest = took.iter().filter(|took| **took != Duration::MAX).max();
+            let title = format!("slowest write, {loss} % loss, ms");
+            print(&title, slowest.map_or(0.0, Duration::as_secs_f64) * 1e3);
             let late = took.iter().filter(|took| **took == Duration::MAX).count();
             let title = format!("one write until all show it, {loss} % loss, ms");
             print(&title, median(took).as_secs_f64() * 1e3);
@@ -199,10 +209,33 @@ impl MeasuredCluster {
         self.calm().await
     }
 
+    /// Prints what one write costs in addition to an idle cluster.
+    fn print_cost_of_write(&self, loss: u32, cost: &Cost, idle: &Cost) {
+        let share = cost.took.div_duration_f64(idle.took);
+        let print_added = |what: &str, nodes: usize, of: &dyn Fn(&Cost) -> Option<f64>| {
+            if let Some((total, idle)) = of(cost).zip(of(idle)) {
+                let added = (total - idle * share) / f64::from(WRITES) / nodes as f64;
+                print(&format!("one write, {loss} % loss: {what}"), added);
+            }
+        };
+        let receivers = self.size() - 1;
+        print_added("processor time per receiver, ms", receivers, &|cost| {
+            Some(cost.processor.as_secs_f64() * 1e3)
+        });
+        print_added("wake-ups per receiver", receivers, &|cost| {
+            Some(cost.wake_ups)
+        });
+        print_added("datagrams per receiver", receivers, &|cost| {
+            cost.counter(cost::DATAGRAMS)
+        });
+        print_added("syncs", 1, &|cost| cost.counter(cost::SYNCS));
+    }
+
     async fn kill(&mut self) -> anyhow::Result<()> {
-        let mut took = Vec::new();
+        let (mut took, mut failures) = (Vec::new(), 0);
         for victim in self.hosts.all().rev().take(KILLS) {
             self.seen.state().separated = [victim].into();
+            self.seen.state().false_failures = 0;
             let start = Instant::now();
             self.stop(&[victim], Signal::SIGKILL).await?;
             let item = match self.is_weft() {
@@ -210,11 +243,14 @@ impl MeasuredCluster {
                 false => Item::Member(victim),
             };
             took.push(self.seen.until_shown(&[item], 0, start).await?);
+            failures += self.seen.state().false_failures;
             let restarted = self.start(&[victim]).await?;
             self.until_whole(restarted.at).await?;
             self.calm().await?;
+            failures += self.seen.state().false_failures;
         }
         self.seen.state().separated.clear();
+        print("kill -9: healthy members reported as down", failures.into());
         print(
             "kill -9 until hidden everywhere, s",
             median(took).as_secs_f64(),
@@ -222,17 +258,25 @@ impl MeasuredCluster {
         Ok(())
     }
 
-    async fn idle(&mut self) -> anyhow::Result<()> {
-        sleep_until(self.probed_at.max(Instant::now() + IDLE / 3)).await;
-        let mark = self.mark()?;
+    async fn idle(&mut self, title: &str) -> anyhow::Result<()> {
+        sleep_until(self.probed_at.max(Instant::now() + IDLE)).await;
+        let mark = self.mark().await?;
         sleep(IDLE).await;
-        let (now, seconds) = (self.mark()?, mark.at.elapsed().as_secs_f64());
-        let share = (now.processor - mark.processor).as_secs_f64() / seconds / self.size() as f64;
-        print("idle: processor time per node, % of a core", share * 1e2);
-        let sent = now.sent.iter().zip(mark.sent).map(|(now, then)| now - then);
+        let cost = mark.cost(&mut self.hosts).await?;
+        let seconds = cost.took.as_secs_f64();
+        let node_seconds = seconds * self.size() as f64;
+        let share = cost.processor.as_secs_f64() / node_seconds;
         print(
-            "idle: sent per node, B/s",
-            median(sent.collect()) as f64 / seconds,
+            &format!("{title}: processor time per node, % of a core"),
+            share * 1e2,
+        );
+        print(
+            &format!("{title}: wake-ups per node and second"),
+            cost.wake_ups / node_seconds,
+        );
+        print(
+            &format!("{title}: sent per node, B/s"),
+            median(cost.sent) as f64 / seconds,
         );
         Ok(())
     }
@@ -258,7 +302,7 @@ impl MeasuredCluster {
             format!("10.1.0.{}-10.1.0.255", half + 1),
         );
         self.seen.state().separated = (1..=half).collect();
-        let mark = self.mark()?;
+        let mark = self.mark().await?;
         let directions = [(&low, &high), (&high, &low)];
         hosts::drop_packets(
             &directions.map(|(from, to)| format!("ip saddr {from} ip daddr {to}")),
@@ -274,7 +318,7 @@ impl MeasuredCluster {
         );
         sleep_until(mark.at + PARTITION).await;
         self.finish("partition", &mark).await?;
-        let mark = self.mark()?;
+        let mark = self.mark().await?;
         hosts::drop_packets(&[])?;
         let took = self.until_whole(mark.at).await?;
         self.seen.state().separated.clear();
@@ -293,7 +337,7 @@ impl MeasuredCluster {
         let System::Weft(program) = self.run.system.clone() else {
             return Ok(());
         };
-        let (mark, subnets) = (self.mark()?, json!([{ "prefix": "10.65.0.0/16" }]));
+        let (mark, subnets) = (self.mark().await?, json!([{ "prefix": "10.65.0.0/16" }]));
         (self.create_network(diagnosis::CROWDED, "null", subnets)).await?;
         diagnosis::create_endpoints(self.run.nodes).await?;
         self.finish("each node creates 50 endpoints", &mark).await?;
@@ -330,7 +374,8 @@ impl MeasuredCluster {
             watches.spawn(system::follow_peers(host, network, peers.clone()));
         }
         self.calm().await?;
-        let (before, mark) = (peers.state().peers().len(), self.mark()?);
+        let before = peers.state().peers().len();
+        let mark = self.mark().await?;
         let path = &format!("networks/{network}/endpoints");
         let created = try_join_all(hosts.map(|host| async move {
             let (name, netns) = (
@@ -396,11 +441,11 @@ impl MeasuredCluster {
             self.daemons.insert(host, (child, tasks));
         }
         sleep(Duration::from_millis(100 + 3 * hosts.len() as u64)).await;
-        self.mark()
+        self.mark().await
     }
 
     async fn stop(&mut self, hosts: &[Host], signal: Signal) -> anyhow::Result<()> {
-        self.hosts.processor_time()?;
+        self.hosts.usage()?;
         let mut children = Vec::new();
         for host in hosts {
             let (child, _aborted) = self.daemons.remove(host).context("no such daemon")?;
@@ -434,24 +479,38 @@ impl MeasuredCluster {
         Ok(())
     }
 
-    fn mark(&mut self) -> anyhow::Result<Mark> {
+    async fn mark(&mut self) -> anyhow::Result<Mark> {
         self.seen.state().false_failures = 0;
-        Ok(Mark {
-            processor: self.hosts.processor_time()?,
-            sent: hosts::sent()?,
-            at: Instant::now(),
-        })
+        Mark::now(&mut self.hosts).await
     }
 
     /// Prints the cost of a workload, including the work that follows its visible end.
     async fn finish(&mut self, title: &str, mark: &Mark) -> anyhow::Result<()> {
         self.calm().await?;
         let failures = self.seen.state().false_failures;
-        let now = self.mark()?;
-        let spent = (now.processor - mark.processor).as_secs_f64();
-        print(&format!("{title}: processor time, s"), spent);
-        let sent = now.sent.iter().sum::<u64>() - mark.sent.iter().sum::<u64>();
+        let cost = mark.cost(&mut self.hosts).await?;
+        print(
+            &format!("{title}: processor time, s"),
+            cost.processor.as_secs_f64(),
+        );
+        let sent: u64 = cost.sent.iter().sum();
         print(&format!("{title}: sent, MB"), sent as f64 / 1e6);
+        let pairs = (self.size() * (self.size() - 1)) as f64;
+        for (what, count, divisor) in [
+            ("wake-ups per pair", Some(cost.wake_ups), pairs),
+            ("datagrams per pair", cost.counter(cost::DATAGRAMS), pairs),
+            (
+                "signature checks per pair",
+                cost.counter(cost::SIGNATURE_CHECKS),
+                pairs,
+            ),
+            ("syncs", cost.counter(cost::SYNCS), 1.0),
+            ("TLS connections", cost.counter(cost::CONNECTIONS), 1.0),
+        ] {
+            if let Some(count) = count {
+                print(&format!("{title}: {what}"), count / divisor);
+            }
+        }
         print(
             &format!("{title}: healthy members reported as down"),
             failures.into(),
@@ -479,6 +538,10 @@ pub(crate) async fn repeated(
     loop {
         match call(host, method, path, body.clone()).await {
             Ok(answer) => return Ok((answer, failures)),
+            // The request that timed out has created it.
+            Err(error) if failures > 0 && error.to_string().contains("network_exists") => {
+                return Ok((Value::Null, failures));
+            }
             Err(error) if start.elapsed() > REPEATED_FOR => return Err(error),
             Err(error) => {
                 failures += 1;
