@@ -193,6 +193,8 @@ impl Daemon {
         let (handle, _ended) = started?;
         let direct = handle.set_direct_up_to(gossip.direct_up_to()).await;
         direct.map_err(anyhow::Error::from)?;
+        let held = handle.hold_until_ready().await;
+        held.map_err(anyhow::Error::from)?;
         let tcp = streams_thread.adopt(|| TcpListener::from_std(sockets.tcp.into_std()?));
         let tcp = tcp.map_err(anyhow::Error::from)?;
         known_members::restore(&handle, remembered).await?;

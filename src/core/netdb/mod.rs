@@ -8,7 +8,7 @@
 //! | part | task |
 //! |---|---|
 //! | `logs` | the signed logs of all owners, and which of them are visible |
-//! | `gossip` | sends new log entries to other nodes: push, announcements, send queues |
+//! | `gossip` | sends new log entries to other nodes: push, announcements or checks, send queues |
 //! | `sync` | finds and fetches lost log entries: digests, initial sync, anti-entropy |
 //! | `barrier` | waits until every member has a write |
 //!
@@ -333,6 +333,11 @@ impl NetDb {
         }
     }
 
+    /// Returns the number of messages that were rejected for one reason.
+    pub(crate) fn rejected(&self, reason: RejectReason) -> u64 {
+        self.store.rejections.count_of(reason)
+    }
+
     /// Counts a message that was rejected before it reached the database.
     pub fn count_rejected_from(&mut self, from: NodeId, reason: RejectReason) {
         self.store.rejections.set_peer(self.gossip.now(), from);
@@ -351,6 +356,7 @@ impl NetDb {
         let networks = self.store.networks();
         let (sync, mut parts) = self.sync_parts();
         for &(node, _) in returned {
+            parts.gossip.set_checking(node, false);
             let is_near = |network: &NetworkId| {
                 parts
                     .store
@@ -379,6 +385,7 @@ impl NetDb {
         let owners = self.store.owners();
         self.pending.retain(|log| !owners.is_expired(log));
         self.gossip.queues().forget(node);
+        self.gossip.set_checking(node, false);
         self.sync.client().forget(node);
         self.barriers.finish(self.store.owners(), self.gossip.now());
     }
@@ -427,6 +434,7 @@ impl NetDb {
     /// Waits until every live member of the network has the write, or until `deadline`. [`Self::poll_barrier`]
     /// returns the result.
     pub fn applied(&mut self, now: Now, write: WriteId, deadline: Instant) -> BarrierId {
+        self.release_own_entries(now.instant);
         let (me, network) = (self.store.our_id(), write.log.network);
         let lacks = |node: &NodeId| {
             write.log.owner != me || self.store.progress(network, *node) < write.seq
@@ -480,7 +488,7 @@ impl NetDb {
         let (sync, mut parts) = self.sync_parts();
         let result = sync.handle_reply(&mut parts, now, id, reply);
         self.record_delivery(known, |_| Delivery::AntiEntropy);
-        self.push_new_entries(now.instant);
+        self.forward_new_entries(now.instant, true);
         result
     }
 
@@ -509,6 +517,7 @@ impl NetDb {
             self.gossip.poll_timeout(),
             self.gaps.poll_timeout(),
             self.store.owners().poll_timeout(),
+            self.store.held_until(),
             self.sync.poll_timeout(),
             self.barriers.poll_timeout(),
         ];
@@ -528,7 +537,11 @@ impl NetDb {
     /// Runs all expired timers.
     pub fn handle_timeout(&mut self, now: Now) {
         self.gossip.queues().handle_timeout(now.instant);
+        self.gossip.repeat_checks(now.instant, &mut self.store);
         self.republish_future_entries(now);
+        if self.store.held_until().is_some_and(|at| at <= now.instant) {
+            self.release_own_entries(now.instant);
+        }
         let mut parts = SyncContext {
             store: &mut self.store,
             pending: &mut self.pending,
@@ -556,16 +569,29 @@ impl NetDb {
         }
         self.sync.handle_timeout(&mut parts, now);
         if !parts.gossip.reannounce(now.instant, parts.store) {
-            self.sync.send_digests(&mut parts, None);
+            self.sync.send_digests(&mut parts, true, None);
         }
         self.push_new_entries(now.instant);
     }
 
     /// Sends new log entries to other nodes.
     fn push_new_entries(&mut self, now: Instant) {
+        self.forward_new_entries(now, false);
+    }
+
+    /// The same for log entries that may have been fetched on a stream.
+    fn forward_new_entries(&mut self, now: Instant, is_fetched: bool) {
         while let Some(new) = self.store.poll_forward() {
-            let ring = self.store.ring(new.log.network);
-            self.gossip.push_entry(now, ring, new);
+            let network = new.log.network;
+            let ring = self.store.ring(network);
+            if new.from.is_some() && (is_fetched || self.gaps.contains(&new.log)) {
+                self.gossip.forward_repaired(now, ring, new);
+            } else {
+                self.gossip.push_entry(now, ring, new);
+            }
+            if ring.is_large() {
+                self.sync.record_root(&mut self.store, now, network);
+            }
         }
     }
 

@@ -42,6 +42,11 @@ impl NetDb {
                 let (sync, mut parts) = self.sync_parts();
                 sync.handle_digest(&mut parts, now.instant, from, &digest);
             }),
+            RecordKind::CHECKS_PUSHES => {
+                let is_member = self.store.owners().is_alive(from);
+                self.gossip.set_checking(from, is_member);
+                Ok(())
+            }
             RecordKind::PROGRESS_QUERY => {
                 decode(body).and_then(|query| self.handle_progress_query(now.instant, from, query))
             }
@@ -253,6 +258,7 @@ impl NetDb {
             }
             self.store.record_progress(log.network, from, prefix);
         }
+        self.gossip.handle_progress(now, from, report);
         self.barriers.record_progress(from, log, prefix);
         self.barriers.finish(self.store.owners(), now);
         Ok(())

@@ -97,6 +97,11 @@ pub(super) struct RejectCounters {
 }
 
 impl RejectCounters {
+    /// Returns the number of messages that were rejected for one reason.
+    pub(super) fn count_of(&self, reason: RejectReason) -> u64 {
+        self.counts.get(&reason).copied().unwrap_or(0)
+    }
+
     /// Sets the sender of the messages that are handled next.
     pub(super) fn set_peer(&mut self, now: Instant, peer: NodeId) {
         self.peer = Some(peer);

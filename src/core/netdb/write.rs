@@ -1,6 +1,8 @@
 //! This node's own writes: put, delete, attach, detach and ready; and the cluster log, which every voter writes
 //! identically.
 
+use std::time::Duration;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -11,9 +13,12 @@ use super::{
     message::LogEntry,
 };
 use crate::{
-    model::{Generation, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
+    model::{Generation, Instant, Key, NetworkId, NodeId, Now, OwnedLogEntry, TableName, Value},
     wire::codec,
 };
+
+/// Time limit of [`NetDb::hold_until_ready`].
+const HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// The visible entry that a put requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -188,6 +193,18 @@ impl NetDb {
         Ok(())
     }
 
+    /// Keeps the writes of this node from the others until [`Self::ready`] or a barrier, for five seconds at most. Each of them then
+    /// verifies one signature per log for all that this node writes at its start.
+    pub fn hold_until_ready(&mut self, now: Instant) {
+        self.store.hold_own_entries(now + HOLD_MAX);
+    }
+
+    /// Sends the writes that [`Self::hold_until_ready`] has kept.
+    pub(super) fn release_own_entries(&mut self, now: Instant) {
+        self.store.release_own_entries();
+        self.push_new_entries(now);
+    }
+
     /// Announces that this generation has written all current entries again. Other nodes then remove the remaining
     /// entries of the former generation.
     pub fn ready(&mut self, now: Now) -> Result<(), WriteError> {
@@ -206,7 +223,9 @@ impl NetDb {
         let value = Value::new(codec::encode(&heads))?;
         let table = TableName::new(READY_TABLE)?;
         let key = Key::new(self.store.our_id().0.to_be_bytes())?;
-        self.write(now, scope, &table, &key, Some(&value)).map(drop)
+        self.write(now, scope, &table, &key, Some(&value))?;
+        self.release_own_entries(now.instant);
+        Ok(())
     }
 
     /// Sets whether another voter leads. That one then sends the cluster log, and this node only announces it.

@@ -219,6 +219,7 @@ impl Node {
             | RecordKind::IHAVE
             | RecordKind::PULL
             | RecordKind::DIGEST
+            | RecordKind::CHECKS_PUSHES
             | RecordKind::PROGRESS_QUERY
             | RecordKind::PROGRESS_REPORT => self.backlog.push(from, kind, body),
             RecordKind::CLOCK => {
@@ -509,6 +510,11 @@ impl Node {
         detached
     }
 
+    /// See [`NetDb::hold_until_ready`].
+    pub fn hold_until_ready(&mut self, now: Now) {
+        self.netdb.hold_until_ready(now.instant);
+    }
+
     /// Announces that the current generation has written all of this node's entries again after a restart.
     pub fn ready(&mut self, now: Now) -> Result<(), WriteError> {
         let written = self.netdb.ready(now);
@@ -614,6 +620,11 @@ impl Node {
     /// Returns how long the entries of other nodes have taken to arrive.
     pub fn propagation_delays(&self) -> &PropagationDelays {
         &self.delays
+    }
+
+    /// Returns the number of messages that were encrypted with an unknown key, or signed by an unknown authority.
+    pub fn messages_with_unknown_key(&self) -> u64 {
+        self.opener.rejections().unknown_key + self.netdb.rejected(RejectReason::NotCaSigned)
     }
 
     /// Returns the counters.

@@ -44,6 +44,8 @@ impl RecordKind {
     pub const RECIPIENT_BOOT: Self = Self(10);
     /// The wall clock of the sender, for `node`. Release 0.1.0 skips it.
     pub const CLOCK: Self = Self(11);
+    /// The sender checks that its pushes arrive, for `netdb`. It has no body. Releases before 0.4.0 skip it.
+    pub const CHECKS_PUSHES: Self = Self(12);
 }
 
 /// The record does not fit into the rest of the datagram. Send the batch and start another one.

@@ -1,8 +1,10 @@
-//! Sends new log entries to other nodes: pushes them at once, and announces them later.
+//! Sends new log entries to other nodes: pushes them at once, and announces them later. In a large network their owner checks
+//! their arrival instead (`push_checks.rs`).
 //!
 //! Members that do not answer may stay on the ring for a while. Log entries are therefore also pushed to the next
 //! nodes behind them.
 
+mod push_checks;
 mod reannounce;
 mod send_queues;
 mod timer_delay;
@@ -14,8 +16,8 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 #[cfg(test)]
 pub(super) use self::send_queues::QUEUE_MAX;
-pub(super) use self::{reannounce::FEW_ENTRIES, send_queues::QueuedMessage};
 use self::{
+    push_checks::PushChecks,
     reannounce::RecentWrites,
     send_queues::{
         IhaveRound::{self, First, Late, Second},
@@ -23,6 +25,7 @@ use self::{
     },
     timer_delay::TimerDelay,
 };
+pub(super) use self::{reannounce::FEW_ENTRIES, send_queues::QueuedMessage};
 use super::{
     NetDbConfig, PUSHES_MAX, PushScheme, RANDOM_MAX,
     logs::{LogStore, NewEntry, Ring},
@@ -33,9 +36,8 @@ use crate::model::{Instant, Mutation, NodeId};
 
 /// This many consecutive entries of a log are pushed to the same random nodes: they fill a few datagrams.
 const ENTRIES_PER_SELECTION: u64 = 32;
-/// In a ring of more nodes than this, a log entry that its owner has pushed to all is announced later, and only to the two
+/// In a large ring, a log entry that its owner has pushed to all without a check is announced this much later, and only to the two
 /// neighbours. Each announcement costs as much as a push, and the owner needs some time to reach all nodes.
-const LARGE_RING: usize = 64;
 const LATE_IHAVE_FACTOR: u32 = 4;
 /// In a ring of at most this many nodes, log entries are also announced to the push targets. Otherwise one lost push
 /// would go unnoticed, because the ring has hardly any other nodes.
@@ -52,6 +54,7 @@ pub(crate) struct Gossip {
     direct_up_to: usize,
     rng: StdRng,
     queues: SendQueues,
+    checks: PushChecks,
     /// Random numbers that select the push targets for one block of log entries.
     picks: (Option<(LogId, u64)>, [u64; RANDOM_MAX]),
     /// Packet loss: as reported by membership; assumed until then after a lost push; log entries to re-announce
@@ -75,6 +78,7 @@ impl Gossip {
             direct_up_to: DIRECT_UP_TO,
             rng: StdRng::seed_from_u64(seed),
             queues: SendQueues::new(me),
+            checks: PushChecks::default(),
             picks: (None, [0; RANDOM_MAX]),
             is_lossy: false,
             lossy_until: now,
@@ -159,6 +163,11 @@ impl Gossip {
         }
     }
 
+    /// Returns whether a member does not answer or is suspected.
+    pub(crate) fn has_silent_members(&self) -> bool {
+        !self.silent.is_empty()
+    }
+
     /// Returns a random node of a ring that is neither this node nor `but`.
     pub(crate) fn pick_other(&mut self, ring: &Ring, but: Option<NodeId>) -> Option<NodeId> {
         let pick: u64 = self.rng.random();
@@ -175,11 +184,18 @@ impl Gossip {
     pub(crate) fn push_entry(&mut self, now: Instant, ring: &Ring, new: NewEntry) {
         let NewEntry { log, seq, from } = new;
         self.queues.set_now(now);
-        self.schedule_reannounce(now, ring, log, seq);
         let is_due = |node: NodeId| Some(node) != from && node != log.owner;
         // The leader sends the log of the cluster.
         let is_ours = from.is_none();
         let is_from_writer = from == Some(log.owner) || log.owner == NodeId::CLUSTER;
+        if self.is_checked(ring) {
+            match from {
+                None => return self.push_and_check(now, ring, log, seq),
+                Some(from) if is_from_writer && self.checks.is_checking(from) => return,
+                Some(_) => {}
+            }
+        }
+        self.schedule_reannounce(now, ring, log, seq);
         let is_expected = self.is_overloaded() || (is_from_writer && !self.is_lossy());
         let goes_to_all = ring.len() <= self.direct_up_to && (is_ours || is_expected);
         let mut pushed = [None; PUSHES_MAX];
@@ -213,7 +229,7 @@ impl Gossip {
             let near = self.config.scheme.near;
             // A busy node may need some milliseconds to read the push of the owner.
             let announced: &[(IhaveRound, usize)] = match goes_to_all {
-                true if ring.len() > LARGE_RING => &[(Late, 1)],
+                true if ring.is_large() => &[(Late, 1)],
                 true => &[(Second, 1), (Second, 2)],
                 false => &[(First, near + 1), (Second, near + 2)],
             };
@@ -225,6 +241,26 @@ impl Gossip {
                 }
             }
         }
+    }
+
+    /// Forwards a log entry that was pulled or fetched. Where owners check their pushes, few nodes lack it, so it is only announced.
+    pub(crate) fn forward_repaired(&mut self, now: Instant, ring: &Ring, new: NewEntry) {
+        let NewEntry { log, seq, from } = new;
+        if seq == 0 || !self.is_checked(ring) {
+            return self.push_entry(now, ring, new);
+        }
+        let me = self.me;
+        let is_due = |node: NodeId| Some(node) != from && node != log.owner && node != me;
+        let at = now + self.config.first_ihave;
+        let targets = self.select_push_targets(ring, log, seq, is_due);
+        for node in targets.into_iter().flatten() {
+            self.queues.schedule_ihave(First, at, node, log, seq);
+        }
+    }
+
+    /// Returns whether the owners of a ring push to all nodes, and check that.
+    fn is_checked(&self, ring: &Ring) -> bool {
+        ring.is_large() && ring.len() <= self.direct_up_to
     }
 
     /// Pushes a log entry to ring neighbours and random nodes. Returns these nodes.

@@ -43,6 +43,9 @@ pub(super) struct RecentWrites {
 impl Gossip {
     /// Sets whether membership has detected packet loss.
     pub(crate) fn set_lossy(&mut self, is_lossy: bool) {
+        if is_lossy && !self.is_lossy && !self.is_overloaded() {
+            self.checks.record_lost_probe(self.queues.now());
+        }
         self.is_lossy = is_lossy;
     }
 
@@ -76,10 +79,15 @@ impl Gossip {
         writes.entries.push_back((now, log, seq));
     }
 
-    /// Returns when announcements or queued messages are due.
+    /// Returns when announcements, checks or queued messages are due.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let reannounce = self.recent_writes.as_ref().map(|writes| writes.at);
-        let timeouts = [reannounce, self.queues.poll_timeout()];
+        let timeouts = [
+            reannounce,
+            self.checks.poll_timeout(),
+            self.timer_delay.poll_timeout(),
+            self.queues.poll_timeout(),
+        ];
         timeouts.into_iter().flatten().min()
     }
 

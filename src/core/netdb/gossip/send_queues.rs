@@ -49,6 +49,7 @@ pub(crate) enum QueuedMessage {
     Digest(Digest),
     ProgressQuery(ProgressQuery),
     ProgressReport(ProgressReport),
+    ChecksPushes,
 }
 
 /// The delay after which a log entry is announced.

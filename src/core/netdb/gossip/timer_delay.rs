@@ -13,6 +13,8 @@ const OVERLOAD: Duration = Duration::from_millis(6);
 const OVERLOAD_WITH_LOSS: Duration = Duration::from_millis(30);
 /// For how long timers must be late. One write to all nodes can occupy a shared processor for a shorter time.
 const LATE_FOR: Duration = Duration::from_millis(250);
+/// Interval of measurements meanwhile. Without them, timers that only expire during such writes would always be late.
+const MEASURE_EVERY: Duration = Duration::from_millis(50);
 /// How long overload lasts after that, and the lowest delay that is assumed meanwhile. Otherwise it would end as soon as the measures
 /// against it work, and return with the load that they have saved.
 const HOLD: Duration = Duration::from_millis(1_500);
@@ -52,6 +54,12 @@ impl TimerDelay {
         }
     }
 
+    /// Returns the time of the next measurement, while it is unclear whether late timers mean overload.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let is_unclear = self.late_since.is_some() && self.get().is_zero();
+        is_unclear.then_some(self.last_wake + MEASURE_EVERY)
+    }
+
     /// Returns the average delay; zero without overload.
     pub(crate) fn get(&self) -> Duration {
         match self.last_wake < self.overloaded_until {
@@ -82,5 +90,21 @@ mod tests {
         assert_eq!(after_pause, [false; 3]);
         assert_eq!((overloaded[0], overloaded[2]), (false, true));
         assert_eq!((afterwards[0], afterwards[7]), (true, false));
+    }
+
+    #[test]
+    fn short_bursts_of_load_are_no_overload() {
+        let mut delay = TimerDelay::default();
+        let at = |millis: u64| Instant::from_start(Duration::from_millis(millis));
+
+        for burst in (0..3_000).step_by(300) {
+            while let Some(due) = delay.poll_timeout().filter(|due| *due < at(burst)) {
+                delay.record(due, due, false);
+            }
+            for deadline in [burst, burst + 20, burst + 40] {
+                delay.record(at(deadline + 15), at(deadline), false);
+                assert_eq!(delay.get(), Duration::ZERO);
+            }
+        }
     }
 }

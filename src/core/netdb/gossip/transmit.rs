@@ -30,7 +30,8 @@ impl Gossip {
                 | QueuedMessage::Pull(..)
                 | QueuedMessage::Digest(_)
                 | QueuedMessage::ProgressQuery(_)
-                | QueuedMessage::ProgressReport(_) => None,
+                | QueuedMessage::ProgressReport(_)
+                | QueuedMessage::ChecksPushes => None,
             };
             let (kind, body) = match item {
                 QueuedMessage::Push(log, seq) => match self.encode_push(store, to, log, seq) {
@@ -58,6 +59,7 @@ impl Gossip {
                 QueuedMessage::ProgressReport(reached) => {
                     (RecordKind::PROGRESS_REPORT, codec::encode(&reached))
                 }
+                QueuedMessage::ChecksPushes => (RecordKind::CHECKS_PUSHES, Vec::new()),
             };
             if body.len() <= BODY_MAX {
                 self.queues.record_sent(to, log, body.len());
@@ -105,6 +107,10 @@ impl Gossip {
                 break;
             }
             self.queues.take_entry(to, id);
+        }
+        if is_last && let Some(query) = self.checks.take_query(to, id) {
+            self.queues
+                .send_control(to, QueuedMessage::ProgressQuery(query));
         }
         let signed_head = if is_last {
             store.signed_head(&id)

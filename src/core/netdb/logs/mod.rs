@@ -132,6 +132,8 @@ pub(crate) struct LogStore {
     acks: AckTracker,
     changes: ChangeQueue,
     new_entries: VecDeque<NewEntry>,
+    /// New log entries of this node that other nodes must not receive yet, and the end of that time.
+    held: Option<(Vec<NewEntry>, Instant)>,
     pub(crate) rejections: RejectCounters,
     pub(crate) stats: LogStats,
 }
@@ -158,6 +160,7 @@ impl LogStore {
             acks: AckTracker::default(),
             changes: ChangeQueue::new(me),
             new_entries: VecDeque::new(),
+            held: None,
             rejections: RejectCounters::default(),
             stats: LogStats::default(),
             config,
@@ -234,7 +237,29 @@ impl LogStore {
 
     /// Returns the next log entry to send to other nodes.
     pub(crate) fn poll_forward(&mut self) -> Option<NewEntry> {
-        self.new_entries.pop_front()
+        loop {
+            let new = self.new_entries.pop_front()?;
+            match &mut self.held {
+                Some((held, _)) if new.log.owner == self.me => held.push(new),
+                Some(_) | None => return Some(new),
+            }
+        }
+    }
+
+    /// Neither forwards nor signs the logs of this node, until [`Self::release_own_entries`].
+    pub(crate) fn hold_own_entries(&mut self, until: Instant) {
+        self.held.get_or_insert((Vec::new(), until));
+    }
+
+    /// Returns when [`Self::release_own_entries`] is due.
+    pub(crate) fn held_until(&self) -> Option<Instant> {
+        self.held.as_ref().map(|(_, until)| *until)
+    }
+
+    pub(crate) fn release_own_entries(&mut self) {
+        if let Some((held, _)) = self.held.take() {
+            self.new_entries.extend(held);
+        }
     }
 
     /// Releases unused memory, and completes the data that [`Self::clone_logs_from`] shares.
@@ -379,6 +404,9 @@ impl LogStore {
         let replica = self.replicas.get_mut(&id.network)?;
         if let Some(signed_head) = replica.log(id)?.current_signed_head() {
             return Some(*signed_head);
+        }
+        if self.held.is_some() && id.owner == self.me {
+            return None;
         }
         let head = replica.current_head(id)?;
         let signed_head = self.verifier.sign(id, head)?;

@@ -5,6 +5,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use crate::model::{self, NetworkId, NodeId, place};
 
+/// A ring with more nodes than this is large. Redundant messages cost more there, and digests cross pushes more often.
+const LARGE_ABOVE: usize = 32;
+
 /// The nodes of one network in ring order.
 #[derive(Clone, Debug)]
 pub(crate) struct Ring {
@@ -108,6 +111,16 @@ impl Ring {
     /// Returns the number of nodes on the ring, including this one.
     pub(crate) fn len(&self) -> usize {
         self.nodes.len()
+    }
+
+    /// Returns whether the ring has so many nodes that the protocols avoid redundant messages.
+    pub(crate) fn is_large(&self) -> bool {
+        self.len() > LARGE_ABOVE
+    }
+
+    /// Returns the node after this one.
+    pub(crate) fn successor(&self) -> Option<NodeId> {
+        self.at_distance(1).next()
     }
 
     /// Returns the node at a position of the ring.

@@ -209,7 +209,7 @@ impl SyncClient {
     }
 
     /// Returns whether a recent request for a network has no response yet.
-    fn is_asking(&self, now: Instant, network: NetworkId) -> bool {
+    pub(super) fn is_asking(&self, now: Instant, network: NetworkId) -> bool {
         let is_recent = |call: &SyncCall| call.until + SINGLE_FOR > now + CALL_TIMEOUT;
         let mut calls = self.in_flight.values();
         calls.any(|call| call.network == network && is_recent(call))

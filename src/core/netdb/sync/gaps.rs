@@ -43,6 +43,11 @@ impl Gaps {
         self.logs.values().map(|gap| gap.at).min()
     }
 
+    /// Returns whether log entries of a log were missing a moment ago.
+    pub(crate) fn contains(&self, log: &LogId) -> bool {
+        self.logs.contains_key(log)
+    }
+
     /// Schedules a pull at `at` for the missing log entries up to `up_to`, because `from` has them.
     pub(crate) fn record(&mut self, at: Instant, from: NodeId, log: LogId, up_to: u64) {
         if self.logs.len() >= GAPS_MAX && !self.logs.contains_key(&log) {

@@ -7,6 +7,7 @@ use super::{
     super::logs::{BucketSet, LogStore},
     AntiEntropy, DELAYS_PER_RESPONSE, SyncContext, SyncState,
     client::SyncStep,
+    time_for_all,
 };
 use crate::model::{Instant, NetworkId, NodeId};
 
@@ -109,11 +110,14 @@ impl AntiEntropy {
 
     /// Returns how long to wait for a response before more members are asked, and how much that round counts.
     fn hedge_after(&self, parts: &mut SyncContext<'_>, network: NetworkId) -> (Duration, u32) {
+        let ring = parts.store.ring(network);
         if parts.gossip.is_overloaded() {
             let response = DELAYS_PER_RESPONSE * parts.gossip.delay();
             (self.config.pull_again + response, 1)
-        } else if parts.gossip.is_lossy() && parts.store.ring(network).len() <= 2 * NEAREST {
+        } else if parts.gossip.is_lossy() && ring.len() <= 2 * NEAREST {
             (self.config.pull_again / ROUND_WEIGHT, 1)
+        } else if !parts.gossip.is_lossy() && ring.is_large() {
+            (self.config.pull_again + time_for_all(ring), ROUND_WEIGHT)
         } else {
             (self.config.pull_again, ROUND_WEIGHT)
         }

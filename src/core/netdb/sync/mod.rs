@@ -1,10 +1,11 @@
 //! Anti-entropy: finds and fetches the log entries that were lost or written before this node attached.
 //!
-//! Members compare the root hashes of shared networks in digests (`digest.rs`). Differences are fetched on streams
-//! (`client.rs`, `server.rs`). After an attachment the complete network is fetched (`initial.rs`). Small gaps in a log
+//! Members compare the root hashes of shared networks in digests (`digest.rs`). Lasting differences (`differences.rs`)
+//! are fetched on streams (`client.rs`, `server.rs`). After an attachment the complete network is fetched (`initial.rs`). Small gaps in a log
 //! are pulled by datagram (`gaps.rs`).
 
 mod client;
+mod differences;
 mod digest;
 mod gaps;
 mod initial;
@@ -14,11 +15,14 @@ mod server;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
 #[cfg(test)]
 pub(super) use self::client::SyncStep;
-use self::{client::SyncClient, initial::InitialSync};
+use self::{
+    client::SyncClient, differences::Differences, digest::DigestRounds, initial::InitialSync,
+};
 pub use self::{
     client::{CallId, STREAM_RETRIED_AFTER, StreamCall},
     initial::ACCEPT_UNSYNCED_AFTER,
@@ -27,13 +31,18 @@ pub(super) use self::{gaps::Gaps, server::answer};
 use super::{
     NetDbConfig, RejectReason, SyncState,
     gossip::Gossip,
-    logs::{LogStore, PendingLogs},
+    logs::{LogStore, PendingLogs, Ring},
     message::LogId,
 };
 use crate::model::{Instant, NetworkId, Now};
 
 /// How often an exchange of datagrams waits for a processor if both nodes are overloaded.
-const DELAYS_PER_RESPONSE: u32 = 3;
+pub(super) const DELAYS_PER_RESPONSE: u32 = 3;
+
+/// Returns how long it may take until all nodes of a large ring have handled a push, or a member has sent all their logs.
+fn time_for_all(ring: &Ring) -> Duration {
+    Duration::from_millis(ring.len().min(250) as u64)
+}
 
 /// The parts of the database that anti-entropy reads and changes.
 #[derive(Debug)]
@@ -52,6 +61,8 @@ pub(crate) struct AntiEntropy {
     changed: VecDeque<(NetworkId, SyncState)>,
     initial: BTreeMap<NetworkId, InitialSync>,
     client: SyncClient,
+    differences: Differences,
+    rounds: DigestRounds,
     next_digest: Instant,
 }
 
@@ -62,6 +73,8 @@ impl AntiEntropy {
             changed: VecDeque::new(),
             initial: BTreeMap::new(),
             client: SyncClient::default(),
+            differences: Differences::default(),
+            rounds: DigestRounds::default(),
             next_digest: now + config.digest_every,
             config,
         }
@@ -101,6 +114,7 @@ impl AntiEntropy {
         self.states.remove(&network);
         self.initial.remove(&network);
         self.client.forget_network(network);
+        self.differences.forget(network);
     }
 
     /// Returns the number of sync requests so far, and of their bytes.
@@ -117,6 +131,7 @@ impl AntiEntropy {
         [
             Some(self.next_digest),
             self.hedge_at(),
+            self.differences.poll_timeout(),
             self.client.poll_timeout(),
         ]
         .into_iter()
@@ -126,6 +141,7 @@ impl AntiEntropy {
 
     /// Cancels requests that timed out, starts the next ones, and sends digests that are due.
     pub(crate) fn handle_timeout(&mut self, parts: &mut SyncContext<'_>, now: Now) {
+        self.schedule_lasting_differences(parts, now.instant);
         self.retry_syncs(parts, now.instant);
         if self.next_digest <= now.instant {
             self.run_digest_round(parts, now, None);

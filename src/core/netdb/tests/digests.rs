@@ -40,9 +40,9 @@ fn digests_per_second_do_not_grow_with_the_number_of_networks() {
 
         let sent_digests = sent_digests(&mut net);
 
-        // If the random node is also a neighbour, another network adds a receiver.
+        // The successor, and in every eighth round a random node.
         let a_second = sent_digests.len() as f64 / 12.0 / 10.0;
-        assert!((2.3..=3.6).contains(&a_second), "{networks}: {a_second}");
+        assert!((0.9..=1.3).contains(&a_second), "{networks}: {a_second}");
         let of_all = sent_digests
             .iter()
             .filter(|(.., of)| of.len() == networks as usize + 1);
@@ -64,5 +64,5 @@ fn digests_of_a_network_go_only_to_its_members() {
     }
     let few: Vec<NodeId> = [2, 5, 6, 9, 11].map(NodeId).into();
     assert_eq!(senders.keys().copied().collect::<Vec<_>>(), few);
-    assert!(senders.values().all(|from| from.len() >= 3), "{senders:?}");
+    assert!(senders.values().all(|from| !from.is_empty()), "{senders:?}");
 }

@@ -6,6 +6,7 @@ use super::net::{APP, TestNetwork, key, table};
 use crate::{
     model::{NetworkId, Value},
     netdb::{ACCEPT_UNSYNCED_AFTER, PutMode},
+    wire::record::RecordKind,
 };
 
 /// Writes an entry on one of eight nodes. Returns how many duplicates all nodes received.
@@ -73,4 +74,28 @@ fn pulled_entry_indicates_packet_loss_for_a_short_time() {
     assert_eq!(lossy(&net), [5]);
     net.run(Duration::from_secs(2));
     assert!(lossy(&net).is_empty());
+}
+
+#[test]
+fn push_of_a_release_without_checks_is_announced_by_its_receivers() {
+    for (is_checked, announcements) in [(true, 0..1), (false, 39..2 * 39)] {
+        let mut net = TestNetwork::new(40);
+        let (name, value) = (table(), Value::new(b"v").unwrap());
+        let now = net.now;
+        let writer = net.dbs.get_mut(&1).unwrap();
+        let address = (NetworkId::CLUSTER, &name, &key("web"));
+        writer.put(now, address, &value, PutMode::Upsert).unwrap();
+        let records = std::iter::from_fn(|| writer.poll_transmit());
+        let records = records.filter(|record| is_checked || record.kind == RecordKind::PUSH);
+        let records = records.map(|record| (1, record)).collect();
+
+        net.deliver(records);
+        net.hold = true;
+        net.run(Duration::from_millis(200));
+
+        let sent = net.delayed.iter().map(|(_, record)| record.kind);
+        let announced = sent.filter(|kind| *kind == RecordKind::IHAVE);
+        let announced = announced.count();
+        assert!(announcements.contains(&announced), "{announced}");
+    }
 }

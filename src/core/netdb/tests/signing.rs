@@ -16,6 +16,8 @@ struct Certified(NodeId);
 thread_local! {
     /// Number of certificates that the nodes of this test have verified.
     static VERIFIED: Cell<usize> = const { Cell::new(0) };
+    /// The same for the heads of logs.
+    static HEADS: Cell<usize> = const { Cell::new(0) };
 }
 
 fn signature(key: &[u8], message: &[u8]) -> Signature {
@@ -40,6 +42,7 @@ impl Signer for Certified {
     }
 
     fn has_signed(&self, by: (NodeId, &PublicKey), message: &[u8], signed: &Signature) -> bool {
+        HEADS.set(HEADS.get() + 1);
         signature(by.1, message) == *signed
     }
 }
@@ -118,4 +121,45 @@ fn public_keys_are_reloaded_after_a_change_of_trust() {
     net.put(2, "web", "v");
 
     assert_eq!(net.seen(1, "web").as_deref(), Some("v"));
+}
+
+#[test]
+fn writes_before_ready_cost_one_signature_for_each_log() {
+    let mut net = net(4);
+    net.attach([1, 2, 3, 4], APP);
+    net.restart(2, 2);
+    net.dbs
+        .get_mut(&2)
+        .unwrap()
+        .hold_until_ready(net.now.instant);
+    net.attach([2], APP);
+    // Node 2 fetches the logs of the others.
+    net.run(Duration::from_millis(1_500));
+    let before = HEADS.get();
+
+    for name in ["a", "b", "c"] {
+        net.put(2, name, "v");
+        net.run(Duration::from_secs(1));
+    }
+    let early = net.seen(1, "a");
+    net.ready(2);
+
+    assert_eq!(early, None);
+    assert!((1..=4).all(|node| net.seen(node, "c").is_some()));
+    assert_eq!(HEADS.get() - before, 3 * 2);
+}
+
+#[test]
+fn writes_of_a_node_that_does_not_become_ready_are_sent_after_a_while() {
+    let mut net = net(2);
+    net.attach([1, 2], APP);
+    net.dbs
+        .get_mut(&2)
+        .unwrap()
+        .hold_until_ready(net.now.instant);
+    net.put(2, "web", "v");
+
+    net.run(Duration::from_millis(5_010));
+
+    assert!(net.seen(1, "web").is_some());
 }
