@@ -62,7 +62,7 @@ pub struct MembershipConfig {
     pub indirect_probes: usize,
     /// Whether a member that did not answer within `probe_timeout` is also asked on a stream.
     pub stream_ping: bool,
-    /// How long a ring neighbour may be silent before it is probed out of turn.
+    /// How long the predecessor on the ring may be silent before it is probed out of turn.
     ///
     /// **Invariant:** longer than the digest interval of the network DB including its jitter of a tenth. Otherwise
     /// all neighbours are probed constantly.
@@ -105,7 +105,7 @@ const TIMEOUTS_TO_ANSWER: u32 = 3;
 const PINGS_PER_PERIOD_MAX: u32 = 64;
 
 impl MembershipConfig {
-    /// Returns how long it takes at most until the ring neighbours of a crashed node mark it down.
+    /// Returns how long it takes at most until the successor of a crashed node on the ring marks it down.
     pub fn crash_detection_time(&self) -> Duration {
         self.neighbour_silence + self.answer_within() + self.suspect_for
     }
@@ -135,7 +135,7 @@ impl MembershipConfig {
         }
     }
 
-    /// One site: a crash is detected in about two seconds, at about 0.5 kB/s per node.
+    /// One site: a crash is detected in about two seconds, at about 0.35 kB/s per node.
     pub fn lan() -> Self {
         Self {
             profile: Profile::Lan,

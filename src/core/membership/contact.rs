@@ -32,9 +32,14 @@ impl Contact {
         }
     }
 
-    /// Records a datagram or a stream reply.
+    /// Records a membership record or a stream reply.
     pub(super) fn record_answer(&mut self, now: Instant) {
         (self.has_answer, self.last_answer) = (true, now);
+    }
+
+    /// Records a datagram that may have no membership record.
+    pub(super) fn record_datagram(&mut self, now: Instant) {
+        self.last_answer = now;
     }
 
     /// Returns whether any node has answered since the last time that no member was alive.

@@ -8,7 +8,7 @@
 //! - **Repeated datagrams:** a ping is sent again every few milliseconds until its ack arrives. Most other datagrams
 //!   are sent twice, and the receiver drops the second copy.
 //! - **Stream ping:** a member that does not answer a probe is asked on a stream before it is suspected.
-//! - **Ring neighbours:** a neighbour that is silent for longer than the digest interval is probed at once, so that
+//! - **Ring neighbours:** a predecessor that is silent for longer than the digest interval is probed at once, so that
 //!   crash detection does not depend on the random probe order (see `neighbours`).
 //! - **Suspect notification:** a node that starts to suspect a member sends it the suspicion repeatedly, so that it
 //!   can refute. The nearest nodes on the ring do so too, because the suspecting node may be the one that cannot
@@ -16,9 +16,10 @@
 //!   that it only received.
 //! - **Pushed updates:** joins, refutations, failures and leaves are sent at once to both neighbours on a ring of all
 //!   members and to two random members. A receiver forwards each update once. Without packet loss, the ring alone
-//!   reaches every member.
+//!   reaches every member. A large cluster combines updates (see `push_batch`), and repeats them only with packet loss.
 //! - **Down claims of other nodes** are treated as suspicions first. The member is accepted as down if it does not
-//!   refute in time. In a real crash, the suspicion arrives long before the claim (see `swim::incoming`).
+//!   refute in time. In a real crash, the suspicion arrives long before the claim (see `swim::incoming`). Claims from before
+//!   the end of a partition leave the member more time.
 //! - **Leaves and address changes** are accepted only from the member itself, on a stream (see `direct_confirmation`).
 //! - **Partitioned nodes:** a node that receives no packets, or that was declared down, assumes that it was
 //!   partitioned. It does not gossip which members it marked down, and their next packet marks them alive again.
@@ -51,6 +52,7 @@ mod overload;
 mod packet;
 mod probe;
 mod probe_stats;
+mod push_batch;
 mod state_machine;
 mod suspicions;
 mod swim;

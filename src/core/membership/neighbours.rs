@@ -1,12 +1,17 @@
-//! Failure detection by ring neighbours. Their network DB digests arrive about once a second, so silence is noticed
+//! Failure detection by ring neighbours. The network DB digest of a node's predecessor arrives about once a second, so silence is noticed
 //! without extra traffic.
 //!
 //! With SWIM's random probes alone, one crash in twenty stays unprobed for three periods (SWIM §4.3 only limits the
 //! interval of each prober). A neighbour that has been silent for longer than the digest interval is therefore probed
-//! at once; any packet from it counts as an answer. So both neighbours of a crashed node suspect it after
+//! at once; any packet from it counts as an answer. So the successor of a crashed node suspects it after
 //! `neighbour_silence` plus the time for an answer, if no random probe was faster.
+//!
+//! The predecessor of a suspect may have failed with it, as in a partition. It is probed at once.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::MembershipConfig;
 use crate::model::{Instant, NodeId};
@@ -16,6 +21,8 @@ use crate::model::{Instant, NodeId};
 enum NeighbourState {
     /// Time of its last packet.
     Active(Instant),
+    /// Behind a suspect: time at which its probe is due.
+    Doubted(Instant),
     /// Silent: time of the first ping, and number of pings since.
     Pinged(Instant, u32),
 }
@@ -33,7 +40,7 @@ pub(super) enum NeighbourStep {
     Suspect,
 }
 
-/// The neighbours on the ring: at most two.
+/// The monitored neighbours on the ring: without a suspicion, only the predecessor.
 #[derive(Debug, Default)]
 pub(super) struct RingNeighbours {
     states: BTreeMap<NodeId, NeighbourState>,
@@ -57,19 +64,25 @@ impl RingNeighbours {
     /// Extends all deadlines.
     pub(super) fn postpone(&mut self, delay: Duration) {
         for state in self.states.values_mut() {
-            let (NeighbourState::Active(at) | NeighbourState::Pinged(at, _)) = state;
+            let (NeighbourState::Active(at)
+            | NeighbourState::Doubted(at)
+            | NeighbourState::Pinged(at, _)) = state;
             *at += delay;
         }
     }
 
-    /// Replaces the neighbours. Those that stay keep their state.
-    pub(super) fn replace(&mut self, now: Instant, nodes: impl IntoIterator<Item = NodeId>) {
+    /// Replaces the neighbours. Those that stay keep their state; new ones that are `doubted` are probed at once.
+    pub(super) fn replace(&mut self, now: Instant, nodes: &BTreeSet<NodeId>, doubted: &[NodeId]) {
         let former = std::mem::take(&mut self.states);
-        let state = |node: &NodeId| former.get(node).copied();
-        let nodes = nodes.into_iter();
-        self.states = nodes
-            .map(|node| (node, state(&node).unwrap_or(NeighbourState::Active(now))))
-            .collect();
+        for node in nodes {
+            let new = if doubted.contains(node) {
+                NeighbourState::Doubted(now)
+            } else {
+                NeighbourState::Active(now)
+            };
+            let state = former.get(node).copied().unwrap_or(new);
+            self.states.insert(*node, state);
+        }
     }
 
     /// Returns the next deadline of a neighbour. Each packet from it postpones that deadline, so a healthy cluster
@@ -91,7 +104,7 @@ impl RingNeighbours {
             return None;
         }
         let (next, step) = match *state {
-            NeighbourState::Active(_) => {
+            NeighbourState::Active(_) | NeighbourState::Doubted(_) => {
                 (NeighbourState::Pinged(now, 1), NeighbourStep::StartProbe)
             }
             NeighbourState::Pinged(since, _) if since + config.answer_within() <= now => {
@@ -115,6 +128,7 @@ impl NeighbourState {
     fn deadline(self, config: &MembershipConfig) -> Instant {
         match self {
             Self::Active(at) => at + config.neighbour_silence,
+            Self::Doubted(at) => at,
             Self::Pinged(since, pings) => since + config.ping_every() * pings,
         }
     }

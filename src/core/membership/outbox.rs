@@ -78,13 +78,7 @@ impl Outbox {
         to: Identity,
         members: &[MemberUpdate],
     ) {
-        let record = OutgoingRecord {
-            to: to.node,
-            addr: to.addr,
-            kind: RecordKind::MEMBERS,
-            body: Bytes::from(packet::write_members(members)),
-        };
-        self.send(now, rng, record);
+        self.send(now, rng, members_record(to, members));
     }
 
     /// Returns whether a node may be sent a correction now. The next one is allowed a second later.
@@ -140,6 +134,16 @@ impl Outbox {
             rng.random_range(self.gap.clone())
         };
         self.copies.add(now + after, (record.clone(), left));
+    }
+}
+
+/// Returns a record with a list of member updates.
+pub(super) fn members_record(to: Identity, members: &[MemberUpdate]) -> OutgoingRecord {
+    OutgoingRecord {
+        to: to.node,
+        addr: to.addr,
+        kind: RecordKind::MEMBERS,
+        body: Bytes::from(packet::write_members(members)),
     }
 }
 

@@ -121,11 +121,15 @@ impl Slowdown {
     }
 }
 
-/// The members that were slow to refute. There is at most one row per member.
+/// The members that were slow to refute, or down although they were running. There is at most one row per member.
 #[derive(Debug, Default)]
 pub(super) struct SlowMembers {
     /// The additional time for a refutation, and until when it is granted.
     grace: BTreeMap<NodeId, (Duration, Instant)>,
+    /// The members that have returned without a restart, and until when that is recent.
+    returned: BTreeMap<NodeId, Instant>,
+    /// The same for the members that have a new identity.
+    renewed: BTreeMap<NodeId, Instant>,
 }
 
 impl SlowMembers {
@@ -144,6 +148,15 @@ impl SlowMembers {
         if after.state != MemberStatus::Alive || config.mutated.has(Mutation::IgnoreOverload) {
             return;
         }
+        let until = now + config.probe_period * GRACE_PERIODS;
+        if before.state == MemberStatus::Down {
+            self.returned.retain(|_, until| *until > now);
+            self.returned.insert(node, until);
+        }
+        if before.identity != after.identity {
+            self.renewed.retain(|_, until| *until > now);
+            self.renewed.insert(node, until);
+        }
         let lasted = now.saturating_duration_since(before.since);
         let limit = config.suspect_for * GRACE_MAX;
         let took = match before.state {
@@ -152,7 +165,6 @@ impl SlowMembers {
             MemberStatus::Alive | MemberStatus::Down | MemberStatus::Left => return,
         };
         let grace = (took * GRACE_FACTOR).min(limit).max(self.grace(node, now));
-        let until = now + config.probe_period * GRACE_PERIODS;
         self.grace.insert(node, (grace, until));
     }
 
@@ -162,7 +174,19 @@ impl SlowMembers {
         granted.map_or(Duration::ZERO, |(grace, _)| *grace)
     }
 
+    /// Returns whether a member has returned recently together with others, as at the end of a partition.
+    pub(super) fn was_partitioned(&self, node: NodeId, due: Instant) -> bool {
+        self.returned.len() > 1 && self.returned.get(&node).is_some_and(|until| due < *until)
+    }
+
+    /// Returns whether a member has a recent identity. A claim about it cannot date from a partition that has just ended.
+    pub(super) fn is_renewed(&self, node: NodeId, due: Instant) -> bool {
+        self.renewed.get(&node).is_some_and(|until| due < *until)
+    }
+
     pub(super) fn forget(&mut self, node: NodeId) {
+        self.renewed.remove(&node);
+        self.returned.remove(&node);
         self.grace.remove(&node);
     }
 }

@@ -288,7 +288,7 @@ impl Membership {
     /// Compares our member hash with that of a node that has answered. If they stay different, requests its member
     /// list: SWIM updates are gossiped a limited number of times, so this node may have missed one.
     fn compare_hash(&mut self, now: Instant, from: NodeId, hash: u32) {
-        if hash == self.swim.short_hash() || self.config().mutated.has(Mutation::SkipListRepair) {
+        if self.swim.compare_hash(hash) || self.config().mutated.has(Mutation::SkipListRepair) {
             self.differences = 0;
             return;
         }

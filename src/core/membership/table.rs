@@ -23,6 +23,12 @@ pub(super) const DEPARTED_MAX: usize = 4_096;
 /// Number of nodes on either side of a suspect on the ring that notify it once they receive the suspicion.
 const NEAR: usize = 4;
 
+/// Limit of adjacent suspects on the ring that a node passes. It reaches further members when these are down.
+const SUSPECTS_PASSED_MAX: usize = 8;
+
+/// A cluster with more live members than this is large.
+const LARGE_ABOVE: usize = 32;
+
 /// A member that repeatedly returns to its previous address, each time within this time, is reported as two nodes with one id.
 /// A single return can be the correction of a setting.
 const ALTERNATION: Duration = Duration::from_mins(1);
@@ -291,18 +297,37 @@ impl MemberTable {
         self.rows.len() - self.ring.len()
     }
 
-    /// Returns both neighbours of `us` on the ring; one if they are the same.
-    pub(super) fn neighbours(&self, us: NodeId) -> impl Iterator<Item = NodeId> {
+    /// Returns the predecessors of `us` on the ring, nearest first, up to the first that is not suspected.
+    pub(super) fn predecessors(&self, us: NodeId) -> Vec<NodeId> {
         let here = ring_position(us);
-        let mut after = self.ring.range(here..).chain(&self.ring);
-        let mut before = self.ring.range(..here).rev().chain(self.ring.iter().rev());
-        let after = after.next().map(|(_, node)| *node);
-        let before = before.next().map(|(_, node)| *node);
-        let second = before.filter(|before| Some(*before) != after);
-        after.into_iter().chain(second)
+        let before = self.ring.range(..here).rev();
+        self.up_to_unsuspected(before.chain(self.ring.range(here..).rev()))
     }
 
-    /// Returns the members to which `us` pushes updates: both ring neighbours and `random` others, without `except`.
+    /// The same in the other direction.
+    pub(super) fn successors(&self, us: NodeId) -> Vec<NodeId> {
+        let here = ring_position(us);
+        self.up_to_unsuspected(self.ring.range(here..).chain(self.ring.range(..here)))
+    }
+
+    fn up_to_unsuspected<'a>(&self, ring: impl Iterator<Item = &'a (u64, NodeId)>) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        for (_, node) in ring.take(SUSPECTS_PASSED_MAX) {
+            nodes.push(*node);
+            if !self.suspects.contains(node) {
+                break;
+            }
+        }
+        nodes
+    }
+
+    /// Returns whether the cluster has so many live members that the protocol avoids redundant messages.
+    pub(super) fn is_large(&self) -> bool {
+        self.alive_count() >= LARGE_ABOVE
+    }
+
+    /// Returns the members to which `us` pushes updates: both ring neighbours, the members behind suspected ones, and `random` others,
+    /// without `except`.
     pub(super) fn push_targets(
         &self,
         us: NodeId,
@@ -310,7 +335,10 @@ impl MemberTable {
         random: usize,
         rng: &mut impl Rng,
     ) -> BTreeSet<NodeId> {
-        let mut targets: BTreeSet<NodeId> = self.neighbours(us).collect();
+        let mut targets = BTreeSet::new();
+        for side in [self.predecessors(us), self.successors(us)] {
+            targets.extend(side.first().into_iter().chain(side.last()));
+        }
         for _ in 0..random {
             // The member after a random point on the ring. The choice is not quite uniform, but does not walk through
             // the ring.
@@ -320,6 +348,7 @@ impl MemberTable {
                 .by_ref()
                 .take(8)
                 .map(|(_, node)| *node)
+                .filter(|node| !self.suspects.contains(node))
                 .find(|node| !targets.contains(node) && Some(*node) != except);
             targets.extend(chosen);
         }

@@ -125,7 +125,7 @@ pub static TUNABLES: [Tunable; 17] = [
     ),
     tunable(
         "neighbour-silence",
-        "how long a ring neighbour may be silent before it is probed out of turn",
+        "how long the predecessor on the ring may be silent before it is probed out of turn",
         time(ms(100), secs(600)),
         |config| FieldRef::Time(&mut config.neighbour_silence),
     ),

@@ -3,6 +3,8 @@
 
 mod addresses;
 mod closed_udp;
+#[cfg(test)]
+mod costs;
 mod loads;
 #[cfg(any(debug_assertions, feature = "mutations"))]
 mod mutations;

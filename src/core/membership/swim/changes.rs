@@ -12,7 +12,7 @@ use crate::{
         foca_adapter::FocaOutput,
         history::{ChangeSource, TransitionCause, TransitionKind, UpdateSource},
         identity::OwnState,
-        outbox::swim_record,
+        outbox::{members_record, swim_record},
         packet::{self, MEMBER_LEN_MAX},
         suspicions::Suspect,
         table::{DEPARTED_MAX, RowChange},
@@ -57,7 +57,13 @@ impl Swim {
         let has_left = |update: &MemberUpdate| update.state == MemberStatus::Left;
         let (gone, others): (Vec<_>, Vec<_>) = updates.into_iter().partition(has_left);
         let left: Vec<Identity> = gone.iter().map(|update| update.identity).collect();
-        let mut output = self.foca.apply(others, from.is_some());
+        // At the end of a partition the rings differ, so pushes alone miss some members.
+        let has_returned = |update: &MemberUpdate| {
+            let known = self.table.member(update.identity.node);
+            update.state.is_alive() && known.is_some_and(|known| known.state == MemberStatus::Down)
+        };
+        let is_gossiped = self.needs_redundancy() || others.iter().any(has_returned);
+        let mut output = self.foca.apply(others, from.is_some() && is_gossiped);
         // foca would gossip a leave as a failure, which loses information.
         output.append(self.foca.apply(gone, false));
         let context = UpdateContext {
@@ -181,7 +187,7 @@ impl Swim {
             }
         }
         if !updates.is_empty() {
-            self.neighbours.replace(now, self.table.neighbours(ours));
+            self.update_neighbours(now);
         }
         if !context.known_elsewhere {
             self.push(now, context.from, &updates);
@@ -386,7 +392,7 @@ impl Swim {
             }
             // Slightly early, so that nodes that started together do not stay synchronised.
             Timer::ProbeRandomMember(_) => {
-                after = after.mul_f64(self.rng.random_range(0.9..1.0));
+                after = after.mul_f64(self.rng.random_range(0.96..1.0));
             }
             Timer::RemoveDown(_) | Timer::PeriodicAnnounce(_) | Timer::PeriodicAnnounceDown(_) => {}
         }
@@ -404,11 +410,21 @@ impl Swim {
         is_new
     }
 
-    /// Sends updates to both ring neighbours and to random members.
+    /// Sends updates to both ring neighbours and to random members. In a large cluster they may wait for the next batch.
     pub(super) fn push(&mut self, now: Instant, except: Option<NodeId>, updates: &[MemberUpdate]) {
         if self.config.mutated.has(Mutation::SkipUpdatePush) {
             return;
         }
+        let is_waiting = self.pushes.poll_timeout().is_some();
+        if !is_waiting && !self.table.is_large() {
+            return self.push_now(now, except, updates);
+        }
+        self.pushes.add(updates);
+        let batch = self.pushes.take(now, self.config.gossip_every);
+        self.push_now(now, except.filter(|_| !is_waiting), &batch);
+    }
+
+    fn push_now(&mut self, now: Instant, except: Option<NodeId>, updates: &[MemberUpdate]) {
         let us = self.own.identity.node;
         for chunk in updates.chunks(PUSH_MEMBERS_MAX) {
             let targets = self
@@ -418,10 +434,25 @@ impl Swim {
                 if let Some(row) = self.table.get(node) {
                     let to = row.member.identity;
                     self.stats.pushes += 1;
-                    self.outbox.send_members(now, &mut self.rng, to, chunk);
+                    self.send_redundant(now, to, chunk);
                 }
             }
         }
+    }
+
+    /// Sends updates that the receiver also gets in other datagrams.
+    pub(super) fn send_redundant(&mut self, now: Instant, to: Identity, updates: &[MemberUpdate]) {
+        if self.needs_redundancy() {
+            self.outbox.send_members(now, &mut self.rng, to, updates);
+        } else {
+            self.outbox.send_once(members_record(to, updates));
+        }
+    }
+
+    /// Returns whether pushed updates are sent twice, and gossiped too. In a large cluster, that would be most of the work after a change.
+    fn needs_redundancy(&self) -> bool {
+        let is_pushed = !self.config.mutated.has(Mutation::SkipUpdatePush);
+        !self.table.is_large() || self.is_lossy() || !is_pushed
     }
 
     /// Sends a node the current state of a member, unless it got a correction less than a second ago.

@@ -236,7 +236,7 @@ impl Swim {
             return claim;
         }
         let until = refutable_until(now, &self.config, &known, identity);
-        if until + self.time_to_confirm_added(node, until) <= now {
+        if until + self.time_to_confirm_added(node, from, until) <= now {
             return claim;
         }
         let incarnation = if known.identity == identity {

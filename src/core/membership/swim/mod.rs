@@ -31,6 +31,7 @@ use super::{
     packet::Packet,
     probe::CurrentProbe,
     probe_stats::ProbeStats,
+    push_batch::PushBatch,
     suspicions::{Suspect, Suspicions},
     table::MemberTable,
     timer_queue::TimerQueue,
@@ -76,6 +77,7 @@ pub(super) struct Swim {
     history: TransitionLog,
     timers: TimerQueue<MembershipTimer>,
     outbox: Outbox,
+    pushes: PushBatch,
     events: VecDeque<MembershipEvent>,
     probe: CurrentProbe,
     probe_stats: ProbeStats,
@@ -84,6 +86,8 @@ pub(super) struct Swim {
     /// Members that were asked on a stream to confirm a claim about themselves.
     confirmations: PendingConfirmations,
     contact: Contact,
+    /// Whether the sender of the last ack has seen the same live members.
+    is_agreed: bool,
     pauses: PauseDetector,
     slowdown: Slowdown,
     slow_members: SlowMembers,
@@ -102,6 +106,7 @@ impl Swim {
         let mut swim = Self {
             foca: FocaAdapter::new(&config, identity, StdRng::from_rng(&mut rng)),
             outbox: Outbox::new(&config),
+            pushes: PushBatch::default(),
             slowdown: Slowdown::new(&config, now),
             slow_members: SlowMembers::default(),
             config,
@@ -116,6 +121,7 @@ impl Swim {
             suspicions: Suspicions::default(),
             confirmations: PendingConfirmations::default(),
             contact: Contact::new(now),
+            is_agreed: false,
             pauses: PauseDetector::default(),
             rng,
             stats: MembershipStats::default(),
@@ -198,6 +204,12 @@ impl Swim {
         self.apply_updates(now, Some(from), updates);
     }
 
+    /// Records the hash of the live members in an ack. Returns whether this node has the same.
+    pub(super) fn compare_hash(&mut self, hash: u32) -> bool {
+        self.is_agreed = hash == self.short_hash();
+        self.is_agreed
+    }
+
     /// Requests the member list of a member, because this node may have missed an update.
     pub(super) fn repair_from(&mut self, now: Instant, member: Identity) {
         self.stats.repairs += 1;
@@ -246,6 +258,7 @@ impl Swim {
 
     /// Records that an authenticated datagram of any type arrived from `node`.
     pub(super) fn record_datagram(&mut self, now: Instant, node: NodeId) {
+        self.contact.record_datagram(now);
         self.neighbours.record_packet(now, node);
         if self.table.suspects().contains(&node)
             && let Some(update) = self.table.get(node).map(|row| row.to_update())
@@ -288,6 +301,7 @@ impl Swim {
         self.timers.clear();
         self.neighbours = RingNeighbours::default();
         self.probe = CurrentProbe::default();
+        self.pushes = PushBatch::default();
         for member in self.table.alive() {
             let own = [self.own.to_update()];
             self.outbox
@@ -310,12 +324,14 @@ impl Swim {
         while let Some(timer) = self.timers.take(now) {
             self.handle_or_extend(now, now, timer);
         }
+        self.push(now, None, &[]);
     }
 
     /// Returns the next deadline for [`Self::handle_timeout`].
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let timeouts = [
             self.outbox.next_copy(),
+            self.pushes.poll_timeout(),
             self.next_deadline(),
             self.slowdown.next_check(),
         ];

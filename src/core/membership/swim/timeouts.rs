@@ -1,6 +1,6 @@
 //! The actions of [`Swim`] that have a deadline: probes, suspicions, and contact with members that do not answer.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use foca::{Header, Message, Timer};
@@ -31,11 +31,18 @@ const ANNOUNCE_TO: usize = 3;
 /// Age limit for failures and leaves in the reply to an announcement. The requesting node knows older ones.
 const DEPARTED_MAX_AGE: Duration = Duration::from_mins(10);
 
+/// Limit of members in that reply: half of a large cluster. The most recent ones are sent.
+const DEPARTED_SENT_MAX: usize = 8 * PUSH_MEMBERS_MAX;
+
 /// How often members that have left are checked for removal.
 const REMOVAL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Number of notifications that a suspect gets while its suspicion lasts.
 const NOTIFICATIONS: u32 = 8;
+
+/// Multiples of `suspect_for` that a member gets in addition to refute a claim from the time of a partition. At its end, all members
+/// are busy with such claims at the same moment.
+const AFTER_PARTITION_FACTOR: u32 = 6;
 
 impl Swim {
     /// Schedules the periodic actions.
@@ -98,8 +105,10 @@ impl Swim {
                 ..
             }) => (*member_id, *incarnation),
             MembershipTimer::ConfirmDown((identity, incarnation)) => {
+                let claim = self.suspicions.claim((*identity, *incarnation));
+                let by = claim.and_then(|(by, _)| by);
                 return match self.table.is_suspect(identity, *incarnation) {
-                    true => self.time_to_confirm_added(identity.node, due),
+                    true => self.time_to_confirm_added(identity.node, by, due),
                     false => Duration::ZERO,
                 };
             }
@@ -124,13 +133,28 @@ impl Swim {
         own.max(self.slow_members.grace(node, due))
     }
 
-    /// The same if another node has reported the member as down. The reports of one failure make a few nodes of a large cluster slightly
+    /// The same if the node `by` has reported the member as down. The reports of one failure make a few nodes of a large cluster slightly
     /// late, and these would keep its entries for seconds.
-    pub(super) fn time_to_confirm_added(&self, node: NodeId, due: Instant) -> Duration {
-        match self.slowdown.factor() > SLIGHT_FACTOR_MAX {
+    pub(super) fn time_to_confirm_added(
+        &self,
+        node: NodeId,
+        by: Option<NodeId>,
+        due: Instant,
+    ) -> Duration {
+        let added = match self.slowdown.factor() > SLIGHT_FACTOR_MAX {
             true => self.time_to_refute_added(node, due),
             false => self.slow_members.grace(node, due),
+        };
+        let was_partitioned = |node| {
+            let member = self.table.member(node);
+            member.is_some_and(|member| member.state == MemberStatus::Down)
+                || self.slow_members.was_partitioned(node, due)
+        };
+        let is_renewed = self.slow_members.is_renewed(node, due);
+        if !is_renewed && by.into_iter().chain([node]).any(was_partitioned) {
+            return added + self.config.suspect_for * AFTER_PARTITION_FACTOR;
         }
+        added
     }
 
     fn handle_timer(&mut self, now: Instant, timer: MembershipTimer) {
@@ -208,8 +232,9 @@ impl Swim {
             Timer::SendIndirectProbe { .. } | Timer::PeriodicGossip(_) | Timer::PeriodicAnnounce(_)
         );
         let is_probe = matches!(timer, Timer::ProbeRandomMember(_));
+        let is_needless = matches!(timer, Timer::PeriodicAnnounce(_)) && self.knows_members(now);
         let mut output = self.foca.handle_timer(timer);
-        if is_partitioned {
+        if is_partitioned || is_needless {
             // A partitioned node does not announce failures, not even to the member itself.
             output.packets.clear();
         }
@@ -224,6 +249,14 @@ impl Swim {
         if is_partitioned {
             self.mark_down_unconfirmed();
         }
+    }
+
+    /// Returns whether the long member list of a large cluster would contain no news.
+    fn knows_members(&self, now: Instant) -> bool {
+        self.table.is_large()
+            && self.is_agreed
+            && self.table.suspects().is_empty()
+            && self.recently_departed(now).is_empty()
     }
 
     /// Records an accepted packet. Its sender has answered, and it may contain the ack of a probe.
@@ -257,15 +290,28 @@ impl Swim {
         }
     }
 
+    /// Selects the neighbours to monitor, and returns them. Suspected successors are included, because only the node that has started a
+    /// suspicion ends it, and its report may be lost.
+    pub(super) fn update_neighbours(&mut self, now: Instant) -> BTreeSet<NodeId> {
+        let us = self.own.identity.node;
+        let predecessors = self.table.predecessors(us);
+        let mut nodes = BTreeSet::from_iter(self.table.successors(us));
+        nodes.retain(|node| self.table.suspects().contains(node));
+        nodes.extend(&predecessors);
+        // A node that is cut off would soon suspect the whole ring.
+        let behind_suspects = predecessors.get(1..).filter(|_| !self.is_partitioned(now));
+        self.neighbours
+            .replace(now, &nodes, behind_suspects.unwrap_or_default());
+        nodes
+    }
+
     /// Probes neighbours that have been silent for too long.
     pub(super) fn check_neighbours(&mut self, now: Instant) {
         let next = self.neighbours.next_deadline(self.slowdown.config());
         if next.is_none_or(|due| due > now) {
             return;
         }
-        let nodes: Vec<NodeId> = self.table.neighbours(self.own.identity.node).collect();
-        self.neighbours.replace(now, nodes.iter().copied());
-        for node in nodes {
+        for node in self.update_neighbours(now) {
             let Some(member) = self.table.get(node).map(|row| row.member) else {
                 continue;
             };
@@ -346,8 +392,7 @@ impl Swim {
             incarnation,
             state: MemberStatus::Suspect,
         };
-        self.outbox
-            .send_members(now, &mut self.rng, identity, &[suspicion]);
+        self.send_redundant(now, identity, &[suspicion]);
         let after = self.slowdown.config().suspect_for / NOTIFICATIONS;
         let again = MembershipTimer::NotifySuspect(suspect, until);
         self.timers.add(now + after, again);
@@ -397,12 +442,15 @@ impl Swim {
     /// Sends recently failed and departed members to a known member that asks for the member list. foca's own reply
     /// only contains live members.
     pub(super) fn send_departed_members(&mut self, now: Instant, requester: Identity) {
-        let since = Instant::from_start(now.since_start().saturating_sub(DEPARTED_MAX_AGE));
-        let gone = self.table.departed_since(since, PUSH_MEMBERS_MAX);
-        if !gone.is_empty() {
+        for gone in self.recently_departed(now).chunks(PUSH_MEMBERS_MAX) {
             self.outbox
-                .send_members(now, &mut self.rng, requester, &gone);
+                .send_members(now, &mut self.rng, requester, gone);
         }
+    }
+
+    fn recently_departed(&self, now: Instant) -> Vec<MemberUpdate> {
+        let since = Instant::from_start(now.since_start().saturating_sub(DEPARTED_MAX_AGE));
+        self.table.departed_since(since, DEPARTED_SENT_MAX)
     }
 
     /// Sends the state of this node to a known member.

@@ -39,15 +39,14 @@ fn retransmissions_follow_cluster_size() {
         );
 
         // Count how often an update is really sent.
-        let updates = members(nodes + 1..nodes + 2, MemberStatus::Alive);
-        machine.apply_updates(now, Some(id(2)), updates.clone());
+        let returned = return_member(&mut machine, now, nodes + 1);
         let mut sent = 0;
         // Short enough that no member is marked down, although none answers.
         let until = now + secs(1);
         while let Some(next) = machine.poll_timeout().filter(|next| *next < until) {
             now = next;
             machine.handle_timeout(now);
-            sent += count_retransmissions(&mut machine, updates[0].identity);
+            sent += count_retransmissions(&mut machine, returned);
         }
         assert_eq!(sent, usize::from(retransmissions), "among {nodes}");
     }
@@ -65,7 +64,7 @@ fn gossip_is_sent_without_copies() {
     let members = (2..200).map(|number| claim(number, MemberStatus::Alive));
     machine.apply(now, members.collect());
 
-    machine.apply_updates(now, Some(id(2)), vec![claim(200, MemberStatus::Alive)]);
+    return_member(&mut machine, now, 200);
     let (mut update, until) = (Vec::new(), now + secs(1));
     while let Some(next) = machine.poll_timeout().filter(|next| *next < until) {
         now = next;
@@ -105,4 +104,15 @@ fn count_retransmissions(machine: &mut Membership, member: Identity) -> usize {
                 .any(|update| update.identity == member && update.state == MemberStatus::Alive)
         })
         .count()
+}
+
+/// Lets a member return that was down. A large cluster gossips that also without packet loss.
+fn return_member(machine: &mut Membership, now: Instant, number: u64) -> Identity {
+    machine.apply(now, vec![claim(number, MemberStatus::Down)]);
+    let returned = MemberUpdate {
+        identity: identity(number, 2),
+        ..claim(number, MemberStatus::Alive)
+    };
+    machine.apply_updates(now, Some(id(2)), vec![returned]);
+    returned.identity
 }

@@ -47,11 +47,8 @@ fn ring_neighbours_limit_crash_detection_time() {
 fn ring_neighbour_reachable_through_others_is_not_suspected() {
     let mut network = Network::with_nodes(8, 51);
     network.streams = true;
-    let neighbours: Vec<_> = network.nodes[&id(1)]
-        .swim
-        .members()
-        .neighbours(id(1))
-        .collect();
+    let members = network.nodes[&id(1)].swim.members();
+    let neighbours = [members.predecessors(id(1)), members.successors(id(1))].concat();
     for neighbour in &neighbours {
         network.cut.insert((id(1), *neighbour));
         network.cut.insert((*neighbour, id(1)));
@@ -61,8 +58,35 @@ fn ring_neighbour_reachable_through_others_is_not_suspected() {
 
     assert_eq!(neighbours.len(), 2);
     assert_eq!(network.count(is_down), 0);
-    assert!(network.nodes[&id(1)].stats().neighbours_asked > 50);
+    assert!(network.nodes[&id(1)].stats().neighbours_asked > 25);
     assert_eq!(sum(&network, |stats| stats.suspected), 0);
+}
+
+#[test]
+fn adjacent_crashes_are_detected_without_waiting_for_each_silence() {
+    let config = MembershipConfig {
+        // So that no random probe finds them.
+        probe_period: secs(60),
+        ..MembershipConfig::lan()
+    };
+    let mut network = Network::of(config.clone(), 10, 53);
+    network.streams = true;
+    let mut node = id(1);
+    let crashed = [(); 4].map(|()| {
+        node = network.nodes[&node].swim.members().predecessors(node)[0];
+        node.0
+    });
+    let successor = network.nodes[&id(1)].swim.members().successors(id(1))[0];
+
+    crashed.iter().for_each(|node| network.crash(*node));
+    let bound = config.crash_detection_time() + 4 * config.ping_every();
+    for _ in 0..10 {
+        // Without any datagram, the node would regard itself as partitioned.
+        network.on(1, |machine, now| machine.record_datagram(now, successor));
+        network.run(bound / 10);
+    }
+
+    assert_eq!(crashed.map(|node| network.all_see(node, false)), [true; 4]);
 }
 
 #[test]
@@ -72,12 +96,8 @@ fn active_ring_neighbour_is_not_probed() {
     let mut receive = || {
         network.run(secs(1));
         for number in 1..=8 {
-            let neighbours: Vec<_> = network.nodes[&id(number)]
-                .swim
-                .members()
-                .neighbours(id(number))
-                .collect();
-            for neighbour in neighbours {
+            let members = network.nodes[&id(number)].swim.members();
+            for neighbour in members.predecessors(id(number)) {
                 network.on(number, |machine, now| {
                     machine.record_datagram(now, neighbour);
                 });

@@ -65,6 +65,23 @@ fn healed_partition_marks_no_member_of_own_side_down() {
 }
 
 #[test]
+fn crash_of_a_member_that_has_just_rejoined_is_detected_as_usual() {
+    for seed in 0..8 {
+        let mut network = Network::with_nodes(16, seed);
+        part_and_heal(&mut network, 1..=8, secs(20));
+        let crashed = renewed(&network)[0];
+
+        network.crash(crashed);
+        let took = network.time_until(secs(20), |network| network.all_see(crashed, false));
+
+        assert!(
+            took.is_some_and(|took| took < secs(4)),
+            "seed {seed}: {took:?}"
+        );
+    }
+}
+
+#[test]
 fn short_partition_of_one_node_marks_no_other_down() {
     for millis in (900..2_000).step_by(50) {
         let mut network = Network::with_nodes(16, millis);

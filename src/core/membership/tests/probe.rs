@@ -23,8 +23,8 @@ fn packets_a_probe(network: &mut Network) -> f64 {
     let time = secs(100);
     network.reset_counters();
     network.run(time);
-    // A probe starts up to a tenth earlier, a twentieth on average.
-    let period = network.config.probe_period.as_secs_f64() * 0.95;
+    // A probe starts up to 4 % earlier.
+    let period = network.config.probe_period.as_secs_f64() * 0.98;
     let probes = network.nodes.len() as f64 * time.as_secs_f64() / period;
     network.arrivals as f64 / probes
 }
@@ -76,8 +76,9 @@ fn packet_loss_and_its_end_are_detected() {
     let mut network = network(MembershipConfig::lan(), 8, 3);
     network.loss = 0.3;
     let direct = |network: &Network| {
-        let others = (2..=8).map(|other| network.nodes[&id(1)].health(id(other)));
-        others.map(|health| u32::from(health.direct)).sum::<u32>()
+        let nodes = network.nodes.values();
+        let pairs = nodes.flat_map(|node| (1..=8).map(|other| node.health(id(other))));
+        pairs.map(|health| u32::from(health.direct)).sum::<u32>()
     };
 
     let packets = packets_a_probe(&mut network);
@@ -87,7 +88,7 @@ fn packet_loss_and_its_end_are_detected() {
     // Seven in ten pings arrive, and seven in ten acks. One probe in sixty has no ack after six pings, and a few are
     // answered through other members first.
     let direct = direct(&network);
-    assert!((105..=112).contains(&direct), "{direct} of 112");
+    assert!((840..896).contains(&direct), "{direct} of 896");
 
     network.loss = 0.0;
     let over = network.time_until(secs(120), |network| lossy(network) == 0);

@@ -1,0 +1,232 @@
+//! Bounds for what 100 nodes send. `large-cluster` prints the same counts for real daemons.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use weft_core::model::NetworkId;
+use weft_sim::{
+    ArrivalObserver, ProcessorCosts, Simulation, SimulationCounters, SyncedCluster,
+    world::{id_of, machine_of},
+};
+
+type World = Simulation<ArrivalObserver>;
+
+const NETWORK: NetworkId = NetworkId(1);
+const NODES: usize = 100;
+const HALF: usize = NODES / 2;
+const WRITES: usize = 20;
+const WRITE_EVERY: Duration = Duration::from_millis(300);
+const STEP: Duration = Duration::from_millis(50);
+/// The headers of Ethernet, IPv4 and UDP.
+const HEADERS: f64 = 42.0;
+
+#[test]
+fn idle_node_sends_three_datagrams_per_second() {
+    let mut world = cluster(1);
+
+    let cost = Cost::of(&mut world, |world| world.run_for(secs(32)));
+
+    let node_seconds = (NODES * 32) as f64;
+    assert!(cost.datagrams / node_seconds < 3.2, "{cost:?}");
+    assert!(cost.bytes / node_seconds < 347.0, "{cost:?}");
+    assert_eq!(cost.requests, 0.0);
+}
+
+#[test]
+fn write_costs_few_datagrams_and_no_sync() {
+    let mut world = cluster(2);
+    // Pushes and digests cross more often if the receivers wait for a processor.
+    share_two_cores(&mut world);
+    let idle = Cost::of(&mut world, |world| {
+        world.run_for(WRITE_EVERY * WRITES as u32);
+    });
+
+    let cost = Cost::of(&mut world, |world| {
+        write_on_some(world);
+    });
+
+    let datagrams = (cost.datagrams - idle.datagrams) / (WRITES * (NODES - 1)) as f64;
+    assert!(datagrams < 1.5, "{datagrams}");
+    assert!(cost.requests <= 0.1 * WRITES as f64, "{cost:?}");
+}
+
+#[test]
+fn no_write_waits_for_a_digest_when_packet_loss_begins() {
+    let mut world = cluster(3);
+    // On this processor, forwarding by all receivers would overload them.
+    world.share_processor(ProcessorCosts {
+        message: Duration::from_micros(300),
+        change: Duration::from_micros(500),
+        ..ProcessorCosts::default()
+    });
+    world.links.loss = 0.3;
+
+    let slowest = write_on_some(&mut world);
+
+    assert!(slowest < Some(Duration::from_millis(300)), "{slowest:?}");
+    assert_eq!(world.observer.pending(), 0);
+}
+
+#[test]
+fn slight_packet_loss_is_repaired_without_digests_once_it_is_known() {
+    let mut world = cluster(4);
+    world.links.loss = 0.02;
+    world.run_for(secs(150));
+
+    let slowest = write_on_some(&mut world);
+
+    assert!(slowest < Some(Duration::from_millis(100)), "{slowest:?}");
+    assert_eq!(world.observer.pending(), 0);
+}
+
+#[test]
+fn partition_is_detected_soon_and_causes_few_syncs() {
+    let mut world = cluster(5);
+    let syncs = |world: &World| -> u64 {
+        let nodes = world.machines.iter().flat_map(|machine| &machine.node);
+        nodes.map(|node| node.stats().netdb.syncs).sum()
+    };
+    let (before, mut took) = (syncs(&world), None);
+
+    let cost = Cost::of(&mut world, |world| took = partition(world));
+
+    let syncs = syncs(&world) - before;
+    assert!(
+        took.is_some_and(|took| took < secs(5)) && syncs < 500 && cost.datagrams < 50_000.0,
+        "{took:?}, {syncs} syncs, {cost:?}"
+    );
+}
+
+#[test]
+fn healing_marks_no_member_down() {
+    let mut world = cluster(6);
+    partition(&mut world).unwrap();
+    world.run_for(secs(10));
+    world.observer.take_downs();
+    share_two_cores(&mut world);
+
+    world.links.heal();
+    // These members refute late, as on a busy host.
+    for at in (0..NODES).step_by(5) {
+        world.pause(at, Duration::from_millis(900));
+    }
+    let is_whole = |world: &mut World| {
+        let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
+        nodes.all(|node| node.membership().alive().count() == NODES - 1)
+    };
+    let took = world.run_until(STEP, secs(30), is_whole);
+    world.run_for(secs(5));
+
+    assert!(took.is_some());
+    assert_eq!(world.observer.take_downs(), []);
+}
+
+#[test]
+fn crash_costs_few_datagrams() {
+    let mut world = cluster(7);
+    let idle = Cost::of(&mut world, |world| world.run_for(secs(4)));
+
+    world.crash(0);
+    let cost = Cost::of(&mut world, |world| world.run_for(secs(4)));
+
+    let downs = world.observer.take_downs();
+    assert!(downs.len() == NODES - 1 && downs.iter().all(|(_, node)| *node == id_of(0)));
+    let datagrams = (cost.datagrams - idle.datagrams) / NODES as f64;
+    assert!(datagrams < 15.0, "{datagrams}");
+}
+
+#[test]
+fn join_costs_few_datagrams_for_each_pair() {
+    let settings = Default::default();
+    let mut world = Simulation::unstarted(8, NODES, ArrivalObserver::default(), settings);
+    world.start(0);
+    world.run_for(secs(4));
+    share_two_cores(&mut world);
+
+    let cost = Cost::of(&mut world, |world| {
+        for at in 1..NODES {
+            world.join(at, 0);
+            world.run_for(Duration::from_millis(20));
+        }
+        let is_whole = |world: &mut World| {
+            let mut nodes = world.machines.iter().flat_map(|machine| &machine.node);
+            nodes.all(|node| node.netdb().list(NetworkId::CLUSTER, None).len() == NODES)
+        };
+        assert!(world.run_until(STEP, secs(30), is_whole).is_some());
+    });
+
+    let pairs = (NODES * (NODES - 1)) as f64;
+    assert!(cost.datagrams / pairs < 2.5, "{cost:?}");
+    assert!(cost.requests < 10.0 * NODES as f64, "{cost:?}");
+}
+
+/// What all nodes have sent.
+#[derive(Debug)]
+struct Cost {
+    datagrams: f64,
+    /// The size of the datagrams on the link.
+    bytes: f64,
+    /// Requests on streams.
+    requests: f64,
+}
+
+impl Cost {
+    fn of(world: &mut World, work: impl FnOnce(&mut World)) -> Self {
+        let before = world.counts.clone();
+        work(world);
+        let count = |of: fn(&SimulationCounters) -> u64| (of(&world.counts) - of(&before)) as f64;
+        let datagrams = count(|counts| counts.datagrams + counts.lost);
+        Self {
+            datagrams,
+            bytes: count(|counts| counts.bytes) + HEADERS * datagrams,
+            requests: count(|counts| counts.requests),
+        }
+    }
+}
+
+/// Returns a cluster in which each node has an entry.
+fn cluster(seed: u64) -> World {
+    let cluster = SyncedCluster {
+        entries: NODES,
+        ..SyncedCluster::new(NODES, NETWORK)
+    };
+    let mut world = cluster.world(seed, ArrivalObserver::default());
+    world.run_for(secs(12));
+    world
+}
+
+fn share_two_cores(world: &mut World) {
+    world.share_processor(ProcessorCosts {
+        change: Duration::from_micros(500),
+        ..ProcessorCosts::default()
+    });
+}
+
+/// Writes single entries, each on another node. Returns the longest time until all nodes showed one.
+fn write_on_some(world: &mut World) -> Option<Duration> {
+    for number in 0..WRITES {
+        let writer = number * 7 % NODES;
+        let (address, value) = world.draw_entry(NETWORK);
+        let others = (0..NODES).filter(|at| *at != writer);
+        let awaited = (address.clone(), Some(value.clone()));
+        world.observer.expect(world.now(), awaited, others);
+        world.put(writer, address, value);
+        world.run_for(WRITE_EVERY);
+    }
+    world.observer.all().longest()
+}
+
+/// Separates two halves. Returns the time until each node has marked the other half down.
+fn partition(world: &mut World) -> Option<Duration> {
+    world.links.partition(&BTreeSet::from_iter(0..HALF), NODES);
+    world.run_until(STEP, secs(60), |world| {
+        let nodes = world.machines.iter().flat_map(|machine| &machine.node);
+        nodes.enumerate().all(|(at, node)| {
+            let mut alive = node.membership().alive();
+            alive.all(|other| (machine_of(other) < HALF) == (at < HALF))
+        })
+    })
+}
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
