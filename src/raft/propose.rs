@@ -23,7 +23,7 @@ use super::{
     wire::{self, ProposeReply},
 };
 use crate::core::{
-    allocator::{Action, ActionResult, AllocatorError, Proposal},
+    allocator::{Action, ActionResult, AllocatorError, PlannedLeases, Proposal},
     model::{Hlc, NodeId, UnixMillis},
 };
 
@@ -83,6 +83,20 @@ pub(super) struct Proposals {
     versions: Mutex<BTreeMap<NodeId, u8>>,
     /// Whether this node appends no proposal to the log.
     rejects_all: AtomicBool,
+    planned: Mutex<PlannedLeases>,
+}
+
+/// Forgets the planned lease of a request, also if the proposal is cancelled.
+struct PlanGuard<'a> {
+    planned: &'a Mutex<PlannedLeases>,
+    request: u128,
+}
+
+impl Drop for PlanGuard<'_> {
+    fn drop(&mut self) {
+        let mut planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner);
+        planned.finish(self.request);
+    }
 }
 
 impl Proposals {
@@ -99,6 +113,7 @@ impl Proposals {
             rng: Mutex::new(rng),
             versions: Mutex::default(),
             rejects_all: AtomicBool::new(false),
+            planned: Mutex::default(),
         }
     }
 
@@ -291,12 +306,15 @@ impl Proposals {
         if let Some(older) = self.too_old_for(&command.action) {
             return ProposeAttempt::Older(older);
         }
-        let written = match timeout(left, self.context.raft.client_write(command.clone())).await {
+        let (planned, _guard) = self.plan(command);
+        let written = match timeout(left, self.context.raft.client_write(planned)).await {
             Ok(written) => written,
             Err(_late) => return ProposeAttempt::Unanswered,
         };
         match written {
-            Ok(response) => ProposeAttempt::Applied(response.data),
+            Ok(response) => {
+                ProposeAttempt::Applied(PlannedLeases::reply(&command.action, response.data))
+            }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
                 ProposeAttempt::NotLeader(leader.leader_id.map(NodeId))
             }
@@ -306,6 +324,17 @@ impl Proposals {
             // The entry may be in the log, and already replicated.
             Err(RaftError::Fatal(_)) => ProposeAttempt::Unanswered,
         }
+    }
+
+    /// Returns the proposal to append to the log: see [`PlannedLeases::plan`].
+    fn plan(&self, command: &Proposal) -> (Proposal, PlanGuard<'_>) {
+        let mut planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner);
+        let proposal = planned.plan(&self.context.shared.lock().allocator, command);
+        let guard = PlanGuard {
+            planned: &self.planned,
+            request: command.request,
+        };
+        (proposal, guard)
     }
 
     /// Returns a voter that cannot decode the action, if this node is the leader. Such an action would stop that

@@ -43,6 +43,11 @@ impl Blocks {
         self.holders.iter().map(record).collect()
     }
 
+    /// Returns each block with its node.
+    pub(super) fn leases(&self) -> impl Iterator<Item = (Prefix, NodeId)> {
+        self.holders.iter().map(|(prefix, node)| (*prefix, *node))
+    }
+
     /// Adds a block; returns whether it was free.
     pub(super) fn insert(&mut self, prefix: Prefix, node: NodeId) -> bool {
         let is_free = self.space.take(prefix).is_ok();
@@ -71,7 +76,7 @@ impl Blocks {
     }
 
     /// Returns by how many bits the next block is larger than usual: the size doubles when the number of blocks has doubled.
-    fn growth(&self, node: NodeId) -> u8 {
+    pub(super) fn growth(&self, node: NodeId) -> u8 {
         let count = self.counts.get(&node).copied().unwrap_or(0);
         count.saturating_add(1).ilog2() as u8
     }
@@ -103,7 +108,7 @@ impl Blocks {
         find_until(returned.get(first)?)
     }
 
-    fn find_unquarantined(
+    pub(super) fn find_unquarantined(
         &self,
         subnets: &[Subnet],
         growth: u8,
@@ -125,12 +130,17 @@ impl Blocks {
     }
 
     /// Returns the prefix that the blocks of a subnet come from: its range, or the complete subnet.
-    fn allocation_range(&self, subnet: &Subnet) -> Prefix {
+    pub(super) fn allocation_range(&self, subnet: &Subnet) -> Prefix {
         let range = self.ranges.get(&subnet.prefix);
         range.copied().unwrap_or(subnet.prefix)
     }
 
-    fn find_in(&self, subnet: &Subnet, length: u8, quarantined: &AddressSpace) -> Option<Prefix> {
+    pub(super) fn find_in(
+        &self,
+        subnet: &Subnet,
+        length: u8,
+        quarantined: &AddressSpace,
+    ) -> Option<Prefix> {
         let net = self.allocation_range(subnet).0;
         if length > net.max_prefix_len() {
             return None;

@@ -8,6 +8,7 @@ mod address_search;
 mod block;
 mod ca_rotation;
 mod command;
+mod crowding;
 mod keys;
 mod lease_client;
 mod log;
@@ -33,6 +34,7 @@ pub use command::{
     ACTIONS_VERSION, Action, ActionResult, AllocatorError, NodeAdmission, Proposal,
     RequestedSubnet, Secret, TokenSecret, VXLANID_LIST, VXLANID_LIST_DOCKER,
 };
+pub use crowding::PlannedLeases;
 pub use keys::ClusterCredentials;
 pub use lease_client::{
     LeaseClient, LeaseReply, LeaseRequest, LeaseStep, ReturnableLease, Transfer,

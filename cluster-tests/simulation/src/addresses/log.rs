@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_core::{
-    allocator::{Action, ActionResult, Allocator, AllocatorError, Proposal},
+    allocator::{Action, ActionResult, Allocator, AllocatorError, PlannedLeases, Proposal},
     model::{BlockRecord, Hlc, NetworkId, NodeId, Prefix},
 };
 
@@ -45,10 +45,13 @@ impl Log {
     /// Commits and applies all pending commands in order. Returns for each its proposer, its result, and the block that
     /// was leased during its cool-down, which is allowed only if no other address was free.
     pub(super) fn commit(&mut self) -> Vec<Committed> {
+        let mut leases = PlannedLeases::default();
         let open = std::mem::take(&mut self.open).into_iter();
-        let apply = |(from, command): (NodeId, Proposal)| {
+        let open = open.map(|(from, command)| (from, leases.plan(&self.state, &command), command));
+        let open: Vec<_> = open.collect();
+        let apply = |(from, planned, command): (NodeId, Proposal, Proposal)| {
             let before = BlocksBefore::of(&self.state, &command);
-            let applied = self.state.apply(&command);
+            let applied = PlannedLeases::reply(&command.action, self.state.apply(&planned));
             let is_new = !self.state.take_new_entries().is_empty();
             let cut_short = match &applied {
                 Ok(ActionResult::Leased(block, _)) if is_new => {
@@ -58,7 +61,7 @@ impl Log {
             };
             (from, command, applied, cut_short)
         };
-        open.map(apply).collect()
+        open.into_iter().map(apply).collect()
     }
 
     /// Updates the lagging voter.

@@ -569,3 +569,98 @@ fn block_that_was_returned_first_is_leased_first_and_only_after_the_requested_ti
     ];
     assert_eq!(leased, expected);
 }
+
+/// Requests a lease for each of these nodes at the same moment, and returns the prefix lengths.
+fn lease_together(allocator: &mut TestAllocator, network: NetworkId, nodes: &[u64]) -> Vec<u8> {
+    let mut leases = PlannedLeases::default();
+    let plan = |node: &u64| {
+        allocator.requests += 1;
+        let proposal = Proposal {
+            at: Hlc(1_000),
+            request: allocator.requests,
+            action: Action::LeaseIdleBlock {
+                network,
+                node: NodeId(*node),
+                family: Family::V4,
+                idle: COOL_DOWN.as_millis() as u64,
+            },
+        };
+        leases.plan(&allocator.allocator, &proposal)
+    };
+    let planned: Vec<Proposal> = nodes.iter().map(plan).collect();
+    let apply = |proposal| match allocator.allocator.apply(proposal) {
+        Ok(ActionResult::Leased(record, _)) => record.prefix.0.prefix_len(),
+        other => panic!("no lease: {other:?}"),
+    };
+    planned.iter().map(apply).collect()
+}
+
+fn with_members(count: u64, net: &str) -> (TestAllocator, NetworkId) {
+    let mut allocator = TestAllocator::founded();
+    for node in 2..=count {
+        let admission = admit(NodeId(node), &format!("n{node}"));
+        allocator.apply(admission).unwrap();
+    }
+    let network = allocator.network(create("a", &[subnet(net)])).id;
+    (allocator, network)
+}
+
+#[test]
+fn leader_has_an_address_for_every_member_and_as_many_blocks_as_that_leaves() {
+    for (members, net, blocks) in [
+        (16, "10.0.0.0/24", 16),
+        (65, "10.0.0.0/24", 9),
+        (100, "10.0.0.0/24", 4),
+        (250, "10.0.0.0/24", 0),
+        (250, "10.0.0.0/16", 250),
+    ] {
+        let (mut allocator, network) = with_members(members, net);
+        let nodes: Vec<u64> = (1..=members).collect();
+
+        let lengths = lease_together(&mut allocator, network, &nodes);
+
+        let found = lengths.iter().filter(|length| **length == 28).count();
+        assert_eq!(found, blocks, "{members} in {net}");
+    }
+}
+
+#[test]
+fn subnet_with_four_addresses_for_each_member_is_leased_in_blocks() {
+    let (mut allocator, network) = with_members(64, "10.0.0.0/24");
+
+    let lengths = lease_together(&mut allocator, network, &Vec::from_iter(1..=16));
+
+    assert_eq!(lengths, [28; 16]);
+}
+
+#[test]
+fn node_with_several_single_addresses_gets_a_block() {
+    let (mut allocator, network) = with_members(200, "10.0.0.0/24");
+
+    let lengths = lease_together(&mut allocator, network, &[7; 5]);
+
+    assert_eq!(lengths, [32, 32, 32, 32, 28]);
+}
+
+#[test]
+fn single_address_is_not_in_its_cool_down() {
+    let (mut allocator, network) = with_members(200, "10.0.0.0/24");
+    let (prefix, lease) = hold(&mut allocator, network, FOUNDER, "10.0.0.2");
+    let node = FOUNDER;
+    let returned = Action::ReturnLease {
+        network,
+        node,
+        prefix,
+        lease,
+    };
+    allocator.apply(returned).unwrap();
+
+    lease_together(&mut allocator, network, &[7]);
+
+    let leased: Vec<Prefix> = allocator
+        .allocator
+        .blocks()
+        .map(|block| block.prefix)
+        .collect();
+    assert_eq!(leased, [super::prefix("10.0.0.3/32")]);
+}
