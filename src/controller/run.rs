@@ -39,7 +39,13 @@ impl Controller {
             self.trust.keys.clone().ask_for_keys().boxed(),
             Restores::clone(&self.restores).run().boxed(),
         ]);
-        match self.restore_entries().await {
+        let mut routes = Default::default();
+        let restored = async {
+            // Before the node is ready, so that its first signature covers them.
+            self.networks.publish_routes(&mut routes).await?;
+            self.restore_entries().await
+        };
+        match restored.await {
             // Stopped during the start. The cause of the stop is logged elsewhere.
             Err(ControllerError::Stopped) => return Ok(()),
             Err(_unfinished) if shutdown.is_cancelled() => return Ok(()),
@@ -56,7 +62,7 @@ impl Controller {
             self.trust.certificates.clone().renew_when_due().boxed(),
             self.addresses.clone().return_leases().boxed(),
             Restores::clone(&self.restores).follow_received().boxed(),
-            self.networks.clone().publish_routes().boxed(),
+            self.networks.clone().follow_routes(routes).boxed(),
             self.drivers.clone().log_dataplane_warnings().boxed(),
             self.drivers.clone().check_plugins().boxed(),
             self.networks.clone().watch_pools().boxed(),

@@ -23,6 +23,7 @@ mod log_store;
 mod peer_logs;
 mod propose;
 mod recover;
+mod runtime;
 mod state_machine;
 mod status;
 mod transport;
@@ -121,10 +122,11 @@ impl Raft {
         let peer_logs = PeerLogs::load(&store)?;
         let network = RaftClientFactory::new(transport.clone(), &peer_logs);
         let log = RaftLogStore::new(node.0, disk.clone(), machine.snapshot_end(), &peer_logs);
-        let raft = openraft::Raft::new(node.0, open_config, network, log, machine)
+        let (leadership_sender, leadership) = watch::channel(Leadership::default());
+        let raft = openraft::Raft::new(node.0, open_config, network, log, machine);
+        let raft = runtime::with_leadership(leadership.clone(), raft)
             .await
             .map_err(|fatal| RaftError::Log(fatal.to_string()))?;
-        let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let (missed_leader, missed_leader_changes) = watch::channel(FailedLeader::default());
         let tasks = TaskTracker::new();
         tasks.spawn(follow_leadership(

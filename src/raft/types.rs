@@ -4,7 +4,10 @@ use std::io::Cursor;
 
 use openraft::EmptyNode;
 
-use crate::core::allocator::{ActionResult, AllocatorError, Proposal};
+use crate::{
+    core::allocator::{ActionResult, AllocatorError, Proposal},
+    runtime::RaftRuntime,
+};
 
 /// Result of applying an entry. Blank entries and membership changes give `Done`.
 pub(super) type ApplyResult = Result<ActionResult, AllocatorError>;
@@ -16,6 +19,7 @@ openraft::declare_raft_types!(
         R = ApplyResult,
         NodeId = u64,
         Node = EmptyNode,
+        AsyncRuntime = RaftRuntime,
 );
 
 pub(super) type Entry = openraft::Entry<RaftTypes>;

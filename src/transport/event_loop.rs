@@ -27,7 +27,7 @@ use super::{
     handle::{self, Handle, LoopCommand, SyncStates},
     stale::StaleWork,
     streams::{Dialer, Service, StreamError},
-    waiting_reads::{ReadSource, WaitingReads},
+    waiting_reads::{ReadSource, WaitingRead, WaitingReads},
 };
 use crate::core::{
     model::Instant,
@@ -75,7 +75,10 @@ pub(super) struct EventLoop {
     transitions: watch::Sender<u64>,
     synced: watch::Sender<SyncStates>,
     stale: watch::Sender<StaleWork>,
+    unknown_keys: watch::Sender<u64>,
     reads: WaitingReads,
+    /// Reads that had no answer when they were sent. They do not wake the loop.
+    new_reads: mpsc::Receiver<WaitingRead>,
     /// No datagram is sent before this time, because more writes follow.
     deferred_until: Option<Instant>,
     /// The callers that wait for each barrier. The network database limits their number.
@@ -87,16 +90,20 @@ impl EventLoop {
     pub(super) fn new(config: NodeConfig, socket: UdpSocket, dialer: Dialer) -> (Self, Handle) {
         let clock = Clock::start();
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
-        let (revision, revision_seen) = watch::channel(0);
         let (members, members_seen) = watch::channel(0);
         let node = Node::new(config, clock.now());
+        let (revision, revision_seen) = watch::channel(node.history().revision());
         let (transitions, transitions_seen) =
             watch::channel(node.membership().history().revision());
         let (synced, synced_seen) = watch::channel(node.netdb().networks().collect());
         let (stale, stale_seen) = watch::channel(StaleWork::default());
+        let (unknown_keys, unknown_keys_seen) = watch::channel(0);
+        let (reads, new_reads) = mpsc::channel(COMMANDS_MAX);
         let received = Arc::<AtomicU64>::default();
         let event_loop = Self {
+            unknown_keys,
             reads: WaitingReads::default(),
+            new_reads,
             deferred_until: None,
             node,
             clock,
@@ -116,6 +123,8 @@ impl EventLoop {
             event_loop,
             Handle {
                 commands: sender,
+                reads,
+                unknown_keys: unknown_keys_seen,
                 received,
                 revision: revision_seen,
                 members: members_seen,
@@ -354,6 +363,13 @@ impl EventLoop {
             self.revision.send_replace(self.node.history().revision());
             self.with_reads(WaitingReads::handle_changes);
         }
+        // After the revision and the states were published: a reader that has not seen the new ones has sent its read by now.
+        while let Ok(read) = self.new_reads.try_recv() {
+            self.with_reads(|reads, source| reads.add(source, read));
+        }
+        let unknown = self.node.messages_with_unknown_key();
+        self.unknown_keys
+            .send_if_modified(|seen| std::mem::replace(seen, unknown) != unknown);
         if members {
             self.members.send_modify(|count| *count += 1);
         }

@@ -83,7 +83,10 @@ pub struct NodeStatus {
 #[derive(Clone, Debug)]
 pub struct Handle {
     pub(super) commands: mpsc::Sender<LoopCommand>,
+    /// Reads that wait for the next turn of the loop, without waking it.
+    pub(super) reads: mpsc::Sender<WaitingRead>,
     pub(super) received: Arc<AtomicU64>,
+    pub(super) unknown_keys: watch::Receiver<u64>,
     pub(super) revision: watch::Receiver<u64>,
     pub(super) members: watch::Receiver<u64>,
     pub(super) transitions: watch::Receiver<u64>,
@@ -277,6 +280,11 @@ impl Handle {
             .await
     }
 
+    /// See [`NetDb::hold_until_ready`](crate::core::netdb::NetDb::hold_until_ready).
+    pub async fn hold_until_ready(&self) -> Result<(), Stopped> {
+        self.ask(|node, now| node.hold_until_ready(now)).await
+    }
+
     /// Reports that all entries from before the restart have been written again.
     pub async fn ready(&self) -> Result<(), PutError> {
         Ok(self.ask(|node, now| node.ready(now)).await??)
@@ -349,6 +357,11 @@ impl Handle {
     /// Returns the number of datagrams that other members have sent to this node's current address.
     pub fn datagrams_received(&self) -> u64 {
         self.received.load(Ordering::Relaxed)
+    }
+
+    /// Returns a receiver for [`Node::messages_with_unknown_key`].
+    pub fn messages_with_unknown_key(&self) -> watch::Receiver<u64> {
+        self.unknown_keys.clone()
     }
 
     /// Returns a receiver that is notified when the members have changed.

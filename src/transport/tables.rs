@@ -117,7 +117,7 @@ impl Handle {
             .map(drop)
     }
 
-    /// Like [`Self::put_entry`], for an entry that a node writes at its start. Such entries wait up to 10 ms for each other, so that
+    /// Like [`Self::put_entry`], for an entry that others may follow. Such entries wait up to 10 ms for each other, so that
     /// the other nodes verify one signature for all of them.
     pub async fn put_entry_deferred(
         &self,

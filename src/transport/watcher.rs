@@ -111,22 +111,11 @@ impl ChangeReader {
 
     /// Waits for changes, or for a new synchronisation state of the filter's network. Cancel-safe.
     pub async fn next(&mut self) -> Result<Result<ReadChanges, Lagged>, Stopped> {
-        let request = match &mut self.request {
+        let request = match self.request.take() {
             Some(request) => request,
-            none => {
-                let (reply, request) = oneshot::channel();
-                let read = WaitingRead {
-                    after: self.after,
-                    filter: self.filter.clone(),
-                    scope: self.handle.scope,
-                    known: self.known,
-                    reply,
-                };
-                let sent = self.handle.commands.send(LoopCommand::Read(read)).await;
-                sent.map_err(|_stopped| Stopped)?;
-                none.insert(request)
-            }
+            None => self.send_read().await?,
         };
+        let request = self.request.insert(request);
         let response = request.await.map_err(|_stopped| Stopped);
         self.request = None;
         if let Ok(Ok(read)) = &response {
@@ -134,5 +123,36 @@ impl ChangeReader {
             self.known = read.new_state.or(self.known);
         }
         response
+    }
+
+    /// Sends the next read. It wakes the event loop only if there may be an answer already.
+    async fn send_read(&self) -> Result<oneshot::Receiver<Result<ReadChanges, Lagged>>, Stopped> {
+        let (reply, request) = oneshot::channel();
+        let read = WaitingRead {
+            after: self.after,
+            filter: self.filter.clone(),
+            scope: self.handle.scope,
+            known: self.known,
+            reply,
+        };
+        let Handle {
+            commands, reads, ..
+        } = &self.handle;
+        match reads.try_send(read) {
+            Ok(()) if self.is_current() => {}
+            // If the queue of commands is full, the loop is awake.
+            Ok(()) => drop(commands.try_send(LoopCommand::Do(Box::new(|_, _| {})))),
+            Err(full) => {
+                let sent = commands.send(LoopCommand::Read(full.into_inner())).await;
+                sent.map_err(|_stopped| Stopped)?;
+            }
+        }
+        Ok(request)
+    }
+
+    /// Returns whether this reader has all changes and states that the event loop has published.
+    fn is_current(&self) -> bool {
+        let state = |network| self.handle.synced.borrow().get(&network).copied();
+        self.filter.network.map(state) == self.known && *self.handle.revision.borrow() == self.after
     }
 }

@@ -9,6 +9,7 @@ mod unleased;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use tokio::sync::Notify;
 use weft_core::{
     allocator::{
         Action, ActionResult, AllocatorError, LeaseClient, LeaseReply, LeaseRequest, LeaseStep,
@@ -26,7 +27,8 @@ use super::{
     context::{local_store::LocalStore, network_locks::NetworkLocks, propose},
 };
 
-/// Interval of the check for unused leases.
+/// Interval of the check for unused leases, and the same after a release or while a lease could not be returned.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
 const RETURN_EVERY: Duration = Duration::from_secs(1);
 /// How long an attempt to return leases waits until the other nodes know that the endpoints are gone.
 pub(super) const APPLIED_WITHIN: Duration = Duration::from_secs(2);
@@ -41,6 +43,7 @@ pub struct AddressLeases {
     store: LocalStore,
     locks: Arc<NetworkLocks>,
     members: Arc<MemberDirectory>,
+    released: Arc<Notify>,
 }
 
 impl AddressLeases {
@@ -58,6 +61,7 @@ impl AddressLeases {
             store: LocalStore::new(&parts.store),
             locks: locks.clone(),
             members: Arc::new(members.clone()),
+            released: Arc::default(),
         }
     }
 
@@ -152,6 +156,7 @@ impl AddressLeases {
     /// removal.
     pub(super) fn release_address(&self, leases: &mut LeaseClient, address: Prefix) {
         leases.release(address.0.addr(), self.context.now());
+        self.released.notify_one();
     }
 
     /// Executes a lease request, with the leader if necessary. Returns the address that was allocated or transferred.
@@ -279,19 +284,31 @@ impl AddressLeases {
     /// Returns unused leases when all nodes know of the removed endpoints: single addresses, and blocks after the cool-down of
     /// their addresses.
     pub(super) async fn return_leases(self) -> Result<(), Stopped> {
+        let mut pause = CHECK_EVERY;
         loop {
-            next_tick(RETURN_EVERY).await;
+            tokio::select! {
+                () = next_tick(pause) => {}
+                () = self.released.notified() => next_tick(RETURN_EVERY).await,
+            }
+            pause = CHECK_EVERY;
             for network in self.locks.networks() {
-                self.return_leases_of(network).await?;
+                if !self.returnable(network).await.is_empty() {
+                    self.return_leases_of(network).await?;
+                    pause = RETURN_EVERY;
+                }
             }
         }
     }
 
-    pub(super) async fn return_leases_of(&self, network: NetworkId) -> Result<(), Stopped> {
-        let returnable = match self.locks.lock_known(network).await {
+    async fn returnable(&self, network: NetworkId) -> Vec<ReturnableLease> {
+        match self.locks.lock_known(network).await {
             Some(mut leases) => leases.returnable(self.context.now()),
             None => Vec::new(),
-        };
+        }
+    }
+
+    pub(super) async fn return_leases_of(&self, network: NetworkId) -> Result<(), Stopped> {
+        let returnable = self.returnable(network).await;
         if returnable.is_empty() {
             return Ok(());
         }

@@ -24,7 +24,7 @@ impl NetworkAttachments {
     /// Searches for such endpoints periodically, and deletes them from disk.
     pub(crate) async fn sweep(self) -> Result<(), Stopped> {
         loop {
-            tokio::time::sleep(SWEEP_INTERVAL).await;
+            weft_transport::clock::next_tick(SWEEP_INTERVAL).await;
             let swept = async {
                 self.sweep_now().await?;
                 self.ipam.release_all_intents().await

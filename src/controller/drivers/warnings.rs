@@ -4,7 +4,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use tokio::time::MissedTickBehavior;
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
     model::{Name, NetworkId, NodeId},
@@ -12,7 +11,7 @@ use weft_core::{
 };
 use weft_dataplane::WIREGUARD_INTERFACE;
 use weft_driver::{DataplaneHealth, DataplaneWarning, Registry};
-use weft_transport::Stopped;
+use weft_transport::{Stopped, clock::next_tick};
 
 use crate::{
     Context, ControllerError, DriverReports, Networks,
@@ -26,11 +25,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 impl DriverReports {
     /// Logs each warning when it begins and when it ends.
     pub(crate) async fn log_dataplane_warnings(self) -> Result<(), Stopped> {
-        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut logged = Vec::new();
         loop {
-            ticks.tick().await;
+            next_tick(CHECK_INTERVAL).await;
             let current = match self.dataplane_faults.find().await {
                 Ok(current) => current,
                 Err(ControllerError::Stopped) => return Err(Stopped),

@@ -12,10 +12,7 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use tokio::{
-    sync::Notify,
-    time::{MissedTickBehavior, sleep},
-};
+use tokio::{sync::Notify, time::sleep};
 use weft_core::{
     allocator::AVOIDED_PREFIXES_MAX,
     diagnosis::fault::{FaultCode, FaultSubject, NodeFault},
@@ -25,7 +22,7 @@ use weft_core::{
 };
 use weft_dataplane::{HostRoute, host_routes, listen_for_addresses};
 use weft_dns::has_guests;
-use weft_transport::{PutError, Stopped};
+use weft_transport::{PutError, Stopped, clock::next_tick};
 
 use crate::{Networks, endpoints::host_guard::HostGuard};
 
@@ -44,31 +41,46 @@ const PRIVATE: [Ipv4Net; 3] = [
     Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16),
 ];
 
+/// The records that this node has published.
+#[derive(Default)]
+pub(crate) struct PublishedRoutes {
+    routed: Option<Vec<Prefix>>,
+    addresses: Option<Vec<Prefix>>,
+}
+
 impl Networks {
-    /// Publishes the routes and addresses of this host after each change, and reports routes that overlap a network.
-    pub(crate) async fn publish_routes(self) -> Result<(), Stopped> {
-        let mut ticks = tokio::time::interval(READ_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut routed = None;
-        let mut addresses = None;
+    /// Publishes the routes and addresses of this host after each change.
+    pub(crate) async fn follow_routes(self, mut published: PublishedRoutes) -> Result<(), Stopped> {
         let mut guarded = self.host_guard.interfaces.subscribe();
         let new_address = Arc::<Notify>::default();
         let _listener = listen_for_addresses(new_address.clone()).inspect_err(|error| {
             tracing::debug!(%error, "new addresses of this host are only found by periodic checks");
         });
         loop {
+            self.publish_routes(&mut published).await?;
             tokio::select! {
                 () = new_address.notified() => sleep(ROUTE_DELAY).await,
-                _ = ticks.tick() => {}
+                () = next_tick(READ_EVERY) => {}
                 () = self.routes_changed.notified() => {}
                 Ok(()) = guarded.changed() => {}
             }
-            let routes = self.find_route_overlaps().await;
-            self.announce(ROUTES, prefixes(&routes), &mut routed)
-                .await?;
-            self.announce(HOST_ADDRESSES, own_addresses(&routes), &mut addresses)
-                .await?;
         }
+    }
+
+    /// Publishes the routes and addresses of this host if they have changed, and reports routes that overlap a network.
+    pub(crate) async fn publish_routes(
+        &self,
+        published: &mut PublishedRoutes,
+    ) -> Result<(), Stopped> {
+        let routes = self.find_route_overlaps().await;
+        self.announce(ROUTES, prefixes(&routes), &mut published.routed)
+            .await?;
+        self.announce(
+            HOST_ADDRESSES,
+            own_addresses(&routes),
+            &mut published.addresses,
+        )
+        .await
     }
 
     /// Publishes a record of this node, unless it is the `announced` one.

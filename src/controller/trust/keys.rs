@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 use weft_core::{
     allocator::{Action, ActionResult, Allocator, AllocatorError},
     model::{Name, NodeId},
-    netdb,
     tables::KEYS,
     wire::{
         key_rotation::{KeyRotationGoal, KeyRotationPlanner, KeyRotationStep, is_due},
@@ -389,18 +388,21 @@ impl DatagramKeys {
     /// Requests the keyring if peers use an unknown key, an unknown authority has signed data, or no peer is alive.
     pub(crate) async fn ask_for_keys(self) -> Result<(), Stopped> {
         let (mut seen, mut pause) = (0, MISSING_KEY_CHECK_INTERVAL);
+        let mut rejected = self.handle.messages_with_unknown_key();
+        let mut changed = self.handle.members_changed();
         loop {
             clock::next_tick(pause).await;
-            let status = self.handle.status().await?;
-            let not_ca_signed = status
-                .stats
-                .netdb
-                .refused
-                .get(&netdb::RejectReason::NotCaSigned);
-            let unknown = status.stats.rejections.unknown_key + not_ca_signed.unwrap_or(&0);
-            let is_alone = status.alive <= 1 && self.handle.member_states().await?.len() > 1;
+            changed.mark_unchanged();
+            let unknown = *rejected.borrow_and_update();
+            let is_alone = self.handle.live_member(0).await?.is_none()
+                && self.handle.member_states().await?.len() > 1;
             if unknown == std::mem::replace(&mut seen, unknown) && !is_alone {
                 pause = MISSING_KEY_CHECK_INTERVAL;
+                let woken = tokio::select! {
+                    woken = rejected.changed() => woken,
+                    woken = changed.changed() => woken,
+                };
+                woken.map_err(|_closed| Stopped)?;
                 continue;
             }
             let interval = if is_alone {

@@ -148,6 +148,8 @@ pub struct TunnelProbes {
     /// Start of the next check of a healthy node.
     next_healthy: Instant,
     last_number: u32,
+    /// Whether no tunnel needed a check at the last attempt.
+    is_idle: bool,
     /// Until when this node counts as overloaded.
     overloaded_until: Instant,
 }
@@ -242,6 +244,11 @@ impl TunnelProbes {
         self.check.as_ref().map_or(self.next, |check| check.next)
     }
 
+    /// Returns whether no tunnel needed a check at the last call of [`Self::poll`]. The next call may then be some seconds late.
+    pub fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
     /// Continues the current check or starts the next one. Returns the packets to send.
     pub fn poll(&mut self, now: Instant) -> Vec<Probe> {
         if now < self.poll_timeout() {
@@ -249,7 +256,9 @@ impl TunnelProbes {
         }
         let Some(check) = &self.check else {
             self.next = now + PAUSE;
-            return match self.select(now) {
+            let selected = self.select(now);
+            self.is_idle = selected.is_none();
+            return match selected {
                 Some((tunnel, is_thorough)) => self.start(now, tunnel, is_thorough),
                 None => Vec::new(),
             };

@@ -31,6 +31,8 @@ use crate::{
 
 /// Interval at which the advertised name is resolved, and the routes to the members are compared.
 const FOLLOW_EVERY: Duration = Duration::from_secs(5);
+/// For how long after a change of the members the address is checked often. A node that has lost it soon sees its members fail.
+const WATCHFUL_FOR: Duration = Duration::from_secs(15);
 /// Interval at which members are asked while no datagrams arrive.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 /// How long an address may be missing before another one is used although no member is alive. A DHCP client or a restart of
@@ -88,9 +90,15 @@ impl AddressMonitor {
             turn: 0,
         };
         let mut followed = now;
+        let (mut members, mut changed_at) = (self.handle.members_changed(), now);
         loop {
-            next_tick(CHECK_EVERY).await;
-            if followed.elapsed() >= FOLLOW_EVERY {
+            let is_calm = evidence.last_datagram.elapsed() < CHECK_EVERY
+                && changed_at.elapsed() >= WATCHFUL_FOR;
+            tokio::select! {
+                () = next_tick(if is_calm { FOLLOW_EVERY } else { CHECK_EVERY }) => {}
+                Ok(()) = members.changed(), if is_calm => changed_at = Instant::now(),
+            }
+            if is_calm || followed.elapsed() >= FOLLOW_EVERY {
                 followed = Instant::now();
                 if let Some(ip) = self.better_address(&evidence.log).await? {
                     return Ok(ip);

@@ -129,7 +129,7 @@ impl OverlayNetwork {
     }
 
     /// Returns the tunnels of the network, if this node has any.
-    pub(super) fn tunnels(&self) -> Option<TunnelsOfNetwork> {
+    pub(super) fn tunnels(&self) -> Option<Arc<TunnelsOfNetwork>> {
         let tunnels = self.tunnels.read();
         tunnels.unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -247,7 +247,7 @@ impl OverlayNetworkState {
     }
 
     fn share_tunnels(&self, desired: &DataplaneState) {
-        let tunnels = TunnelsOfNetwork::of(desired);
+        let tunnels = TunnelsOfNetwork::of(desired).map(Arc::new);
         *self.tunnels.write().unwrap_or_else(PoisonError::into_inner) = tunnels;
     }
 

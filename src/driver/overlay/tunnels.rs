@@ -27,7 +27,7 @@ use crate::{
 const UPDATE_EVERY: Duration = Duration::from_secs(5);
 
 /// The tunnels of one network, as last written to the kernel. `None` while this node has no endpoint in it.
-pub(super) type NetworkTunnels = Arc<RwLock<Option<TunnelsOfNetwork>>>;
+pub(super) type NetworkTunnels = Arc<RwLock<Option<Arc<TunnelsOfNetwork>>>>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct TunnelsOfNetwork {
@@ -205,10 +205,10 @@ impl TunnelProber {
         self.lock().own.map(|(node, _)| node)
     }
 
-    /// Returns when the next probe is due. `None` until this node has published its key and has tunnels.
+    /// Returns when the next probe is due. `None` if the next update of the tunnels is early enough.
     fn next_poll(&self) -> Option<model::Instant> {
         let state = self.lock();
-        let is_active = state.own.is_some() && !state.paths.is_empty();
+        let is_active = state.own.is_some() && !state.paths.is_empty() && !state.probes.is_idle();
         is_active.then(|| state.probes.poll_timeout())
     }
 
