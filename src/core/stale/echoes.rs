@@ -141,7 +141,7 @@ impl MemberEchoes {
         self.add_next(&mut asked);
         self.next = Some(match self.is_urgent && self.silent < URGENT.0 {
             true => now + (URGENT.1 + rtt).min(INTERVAL),
-            false => now + INTERVAL,
+            false => next_common_round(now),
         });
         round.asked.extend(asked.iter().cloned());
         self.asked = Some(asked);
@@ -174,4 +174,10 @@ impl MemberEchoes {
             self.cursor = Some(endpoint.clone());
         }
     }
+}
+
+/// Returns a time about one [`INTERVAL`] from now. It is a multiple of that, so that the rounds of all members share their wake-ups.
+fn next_common_round(now: Instant) -> Instant {
+    let rounds = now.since_start().div_duration_f64(INTERVAL).round() + 1.0;
+    Instant::from_start(INTERVAL.mul_f64(rounds))
 }

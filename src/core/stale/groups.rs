@@ -8,7 +8,7 @@ use std::{
 use crate::{
     model::{Hlc, Key, Mac, NetworkId, NodeId, PeerRecord, TableEntry, TableName, Value},
     netdb::{EntryChange, EntryChangeKind, EntryView, RemovalReason},
-    tables::{ENDPOINTS, OVERLAY_PEERS},
+    tables::{ENDPOINTS, OVERLAY_PEERS, READINESS},
     watch::WatchFilter,
 };
 
@@ -123,6 +123,10 @@ impl EntryGroups {
         let key = (change.network, change.key.clone());
         self.release_other_owner(&key, change.owner);
         self.remove_entry(&key, &change.table);
+        if ENDPOINTS.is(&change.table) {
+            // The owner publishes the record last. So an endpoint has become ready if this entry is still stale.
+            self.release_entry(&key, &READINESS.name());
+        }
         let peer = change
             .value
             .as_ref()
@@ -144,12 +148,17 @@ impl EntryGroups {
         let Some(group) = self.groups.get(key) else {
             return;
         };
-        let removals = group
-            .shown()
-            .map(|entry| change_of(key, group.owner, self.own, entry, false));
-        self.changes.extend(removals);
         for (table, _) in group.values.clone() {
-            self.remove_entry(key, &table);
+            self.release_entry(key, &table);
+        }
+    }
+
+    fn release_entry(&mut self, key: &GroupKey, table: &TableName) {
+        if let Some(group) = self.groups.get(key) {
+            let shown = group.shown().filter(|(of, _)| of == table);
+            let removals = shown.map(|entry| change_of(key, group.owner, self.own, entry, false));
+            self.changes.extend(removals);
+            self.remove_entry(key, table);
         }
     }
 

@@ -1,7 +1,10 @@
 //! The echoes to one member, in virtual time.
 
 use super::*;
-use crate::model::{EndpointId, Prefix, Value, Vtep};
+use crate::{
+    model::{EndpointId, Prefix, Value, Vtep},
+    tables::READINESS,
+};
 
 const OWN: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
@@ -19,6 +22,21 @@ fn failed_host_loses_its_names_within_100_ms_and_then_its_routes() {
 
     assert_eq!(node.counts(), (0, 0));
     assert_eq!(node.stale.poll_timeout(), None);
+}
+
+#[test]
+fn members_that_fail_at_different_times_share_their_rounds() {
+    let mut node = TestNode::with_down_member(1);
+    for member in 3..10 {
+        node.run(17, |_| true);
+        node.change(NodeId(member.into()), member, member, DOWN);
+    }
+    node.run(1_000, |_| true);
+
+    node.now = node.stale.poll_timeout().unwrap();
+    let echoes = node.stale.poll_echoes(node.now, |_| Duration::ZERO);
+
+    assert_eq!(echoes.len(), 8);
 }
 
 #[test]
@@ -89,6 +107,24 @@ fn live_endpoint_replaces_a_stale_one_with_its_address() {
 
     assert_eq!(node.counts(), (1, 1));
     assert_eq!(std::iter::from_fn(|| node.stale.poll_change()).count(), 2);
+}
+
+#[test]
+fn endpoint_that_became_ready_meanwhile_is_ready_with_its_record() {
+    let [record, peer] = entries(1, 1);
+    let draining = TableEntry {
+        table: READINESS.name(),
+        ..record.clone()
+    };
+    let earlier = [record, peer, draining].map(|entry| (APP, OTHER, entry));
+    let mut node = TestNode::new(HOUR, earlier.into());
+
+    node.change(OTHER, 1, 1, EntryChangeKind::Created);
+
+    let changes = std::iter::from_fn(|| node.stale.poll_change());
+    let changes: Vec<_> = changes.map(|change| (change.table, change.value)).collect();
+    assert_eq!(changes, [(READINESS.name(), None)]);
+    assert_eq!(node.stale.list(&WatchFilter::default()).count(), 0);
 }
 
 #[test]
