@@ -210,6 +210,58 @@ async fn first_udp_flow_moves_after_changes_that_found_none() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
+async fn udp_flow_of_a_published_port_moves_with_the_drain() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 1).await?;
+    create_network(&cluster, "").await?;
+    weft(&cluster[0], "service create app web --publish 8080:80/udp").await?;
+    let _old = Backend::start(&cluster[0], "old").await?;
+    let underlay = cluster.underlay()?;
+    let flow = flow(underlay.host(1), (underlay.address(0), 8080))?;
+    assert_eq!(ask(&flow, 1).await?.server, "old");
+
+    let _new = Backend::start(&cluster[0], "new").await?;
+    weft(&cluster[0], "endpoint drain old --wait").await?;
+
+    assert_eq!(ask(&flow, 1).await?.server, "new");
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn udp_flows_move_also_if_their_set_is_full() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "").await?;
+    let service = addresses(&weft(&cluster[0], "service create app web").await?)?[0];
+    let client = join(&cluster, 0, "app", "client").await?;
+    let _old = Backend::start(&cluster[0], "old").await?;
+    until_served_by(&client.sandbox, (service, 80), &["old"]).await?;
+    let first = flow(&client.sandbox, (service, 80))?;
+    assert_eq!(ask(&first, 1).await?.server, "old");
+    let place = cluster[0].namespaces().join("1");
+    let recorded = || inside(&place, &["nft", "list", "sets", "ip"]);
+    let is_recorded = |flow: &std::net::UdpSocket| {
+        let ports = format!(" {} . 80", flow.local_addr()?.port());
+        anyhow::Ok(recorded()?.contains(&ports))
+    };
+    ensure!(is_recorded(&first)?, "{}", recorded()?);
+    let last = flow(&client.sandbox, (service, 80))?;
+    for port in 1_000..2_100 {
+        first.send_to(b"x", (service, port))?;
+    }
+    assert_eq!(ask(&last, 1).await?.server, "old");
+    ensure!(!is_recorded(&last)?, "the set is not full");
+
+    let _new = Backend::start(&cluster[0], "new").await?;
+    weft(&cluster[0], "endpoint drain old --wait").await?;
+
+    for flow in [&first, &last] {
+        assert_eq!(ask(flow, 1).await?.server, "new");
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
 async fn unanswered_connection_moves_from_a_removed_backend() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
     create_network(&cluster, "").await?;

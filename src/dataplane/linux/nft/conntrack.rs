@@ -1,8 +1,8 @@
-//! Lists and deletes tracked connections. The constants have the names of `nfnetlink_conntrack.h`.
+//! Lists, looks up and deletes tracked connections. The constants have the names of `nfnetlink_conntrack.h`.
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
 };
 
@@ -45,6 +45,7 @@ const UNFINISHED: [u8; 5] = [1, 2, 4, 5, 6];
 
 /// A connection in the namespace of a table.
 pub(in crate::linux) struct TrackedConnection {
+    pub(in crate::linux) client: SocketAddr,
     pub(in crate::linux) flow: Flow,
     tcp_state: Option<u8>,
     /// The tuple by which the kernel finds it.
@@ -92,6 +93,10 @@ impl TrackedConnection {
         let server_port = path(&[CTA_TUPLE_REPLY, CTA_TUPLE_PROTO, CTA_PROTO_SRC_PORT])?;
         let state = path(&[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]);
         Some(Self {
+            client: SocketAddr::new(
+                address(CTA_TUPLE_ORIG, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+                u16::decode(of_transport(CTA_PROTO_SRC_PORT)?)?,
+            ),
             flow: Flow {
                 destination: address(CTA_TUPLE_ORIG, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
                 protocol,
@@ -122,6 +127,38 @@ pub(in crate::linux) async fn list(
     let listed = table.exchange(&request).await?.into_iter();
     let read = listed.filter_map(|bytes| TrackedConnection::read(&bytes, protocol));
     Ok(read.collect())
+}
+
+/// Returns the connection of the default zone that began with a packet between these addresses.
+pub(in crate::linux) async fn get(
+    table: &Table,
+    protocol: PortProtocol,
+    from: SocketAddr,
+    to: SocketAddr,
+) -> io::Result<Option<TrackedConnection>> {
+    let add = |attributes: Attributes, address, v4, v6| match address {
+        IpAddr::V4(address) => attributes.bytes(v4, &address.octets()),
+        IpAddr::V6(address) => attributes.bytes(v6, &address.octets()),
+    };
+    let addresses = add(
+        Attributes::default(),
+        from.ip(),
+        CTA_IP_V4_SRC,
+        CTA_IP_V6_SRC,
+    );
+    let addresses = add(addresses, to.ip(), CTA_IP_V4_DST, CTA_IP_V6_DST);
+    let ports = Attributes::default()
+        .bytes(CTA_PROTO_NUM, &Protocol::of(protocol).encode())
+        .bytes(CTA_PROTO_SRC_PORT, &from.port().encode())
+        .bytes(CTA_PROTO_DST_PORT, &to.port().encode());
+    let tuple = Attributes::default()
+        .nested(CTA_TUPLE_IP, &addresses)
+        .nested(CTA_TUPLE_PROTO, &ports);
+    let query = Attributes::default().nested(CTA_TUPLE_ORIG, &tuple);
+    let header = header(Family::of(from.ip()));
+    let request = netlink::encode(GET, libc::NLM_F_ACK, header, &query);
+    let found = table.get(&request).await?;
+    Ok(found.and_then(|bytes| TrackedConnection::read(&bytes, protocol)))
 }
 
 /// Returns the `nfgenmsg` of a family.

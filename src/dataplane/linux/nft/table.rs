@@ -204,6 +204,21 @@ impl Table {
         Ok(response)
     }
 
+    /// Requests one object. Unlike [`Self::exchange`], it keeps the socket if the object does not exist.
+    pub(super) async fn get(&self, request: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let mut idle = self.socket.lock().await;
+        let socket = match idle.take() {
+            Some(socket) => socket,
+            None => self.open_request_socket().await?,
+        };
+        let found = match netlink::exchange(&socket, request).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            response => response?.pop(),
+        };
+        *idle = Some(socket);
+        Ok(found)
+    }
+
     /// Returns the attributes of each object of a kind in this table.
     async fn list(&self, kind: i32) -> io::Result<Vec<Vec<u8>>> {
         let mut objects = match self.dump(kind, &self.attributes()).await {

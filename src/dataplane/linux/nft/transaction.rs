@@ -25,6 +25,8 @@ const NFTA_SET_KEY_TYPE: u16 = 4;
 const NFTA_SET_KEY_LEN: u16 = 5;
 const NFTA_SET_DATA_TYPE: u16 = 6;
 const NFTA_SET_DATA_LEN: u16 = 7;
+const NFTA_SET_DESC: u16 = 9;
+const NFTA_SET_DESC_SIZE: u16 = 1;
 const NFTA_SET_ID: u16 = 10;
 const NFTA_SET_TIMEOUT: u16 = 11;
 const NFTA_SET_USERDATA: u16 = 13;
@@ -196,12 +198,26 @@ impl<'a> Transaction<'a> {
 
     /// Creates an empty set or map, unless it exists.
     pub fn add_set<K: Value, V: Value>(&mut self, set: &Map<K, V>) -> &mut Self {
-        self.add_set_with(set, if V::LENGTH > 0 { libc::NFT_SET_MAP } else { 0 }, None)
+        self.add_set_with(
+            set,
+            if V::LENGTH > 0 { libc::NFT_SET_MAP } else { 0 },
+            None,
+            None,
+        )
     }
 
     /// Creates an empty set to which rules add elements, unless it exists.
     pub fn add_dynamic_set<K: Value>(&mut self, set: &Set<K>) -> &mut Self {
-        self.add_set_with(set, libc::NFT_SET_EVAL, None)
+        self.add_set_with(set, libc::NFT_SET_EVAL, None, None)
+    }
+
+    /// The same for a set of at most `size` elements. A rule that cannot add one does not match.
+    pub(in crate::linux) fn add_limited_set<K: Value>(
+        &mut self,
+        set: &Set<K>,
+        size: u32,
+    ) -> &mut Self {
+        self.add_set_with(set, libc::NFT_SET_EVAL, None, Some(size))
     }
 
     /// The same for a set with elements that expire after this time.
@@ -214,6 +230,7 @@ impl<'a> Transaction<'a> {
             set,
             libc::NFT_SET_EVAL | libc::NFT_SET_TIMEOUT,
             Some(timeout),
+            None,
         )
     }
 
@@ -222,6 +239,7 @@ impl<'a> Transaction<'a> {
         set: &Map<K, V>,
         flags: i32,
         timeout: Option<Duration>,
+        size: Option<u32>,
     ) -> &mut Self {
         let mut attributes = (self.table.attributes())
             .text(NFTA_SET_NAME, &set.name)
@@ -240,6 +258,10 @@ impl<'a> Transaction<'a> {
                 NFTA_SET_TIMEOUT,
                 &(timeout.as_millis() as u64).to_be_bytes(),
             );
+        }
+        if let Some(size) = size {
+            let description = Attributes::default().number(NFTA_SET_DESC_SIZE, size);
+            attributes = attributes.nested(NFTA_SET_DESC, &description);
         }
         let notes = [
             byte_order_note::<K>(KEY_BYTE_ORDER),

@@ -7,6 +7,7 @@ pub(super) mod routes;
 mod rules;
 mod settings;
 mod udp_calls;
+mod udp_flows;
 
 use std::{
     collections::BTreeSet,
@@ -308,7 +309,13 @@ impl KernelBalancer {
         protocol: PortProtocol,
         is_outdated: impl Fn(&TrackedConnection) -> bool,
     ) -> io::Result<()> {
-        let listed = self.connections(family, protocol).await?;
+        let listed = match protocol {
+            PortProtocol::Udp => {
+                let installed = self.installed.as_ref().map(|(layout, _)| layout);
+                udp_flows::list(self.table(family), family, installed).await?
+            }
+            PortProtocol::Tcp => self.connections(family, protocol).await?,
+        };
         if listed.is_empty() && !self.absent.contains(&(family, protocol)) {
             self.absent.push((family, protocol));
         }

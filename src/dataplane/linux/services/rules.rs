@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
 
-use super::{host_echoes, port_rules::HostMaps};
+use super::{host_echoes, port_rules::HostMaps, udp_flows};
 use crate::{
     core::{
         model::{Family, Mac},
@@ -144,6 +144,7 @@ impl<A: Address + Copy> FamilyMaps<A> {
         (transaction.add_dynamic_set(&used_protocols()))
             .add_chain(&DNAT)
             .add_rule(&DNAT, note_protocol);
+        udp_flows::add_rule::<A>(transaction, &DNAT);
         for range in SlotRange::all() {
             let backend = || service().and(slot::<A>(range)).map(&self.slots);
             let to_any_port = Rule::new().if_in(service(), &self.all_ports);
