@@ -14,6 +14,7 @@
 mod access;
 mod answer;
 mod client;
+mod datagrams;
 mod follower;
 mod gateway;
 mod limits;

@@ -25,6 +25,7 @@ use super::{
     access::{Access, SenderKind},
     answer,
     answer::{failed, is_oversized, refused},
+    datagrams::{BATCH, Receiver, send_all},
     limits::{DnsLimit, FairQueue, QUERY_MAX, Slot, Slots, TURN, Turns, WAITING_MAX},
     owner::{LOOPBACK, SenderGroup, SenderOwner},
     upstream::SERVERS_MAX,
@@ -291,7 +292,8 @@ impl Server {
 /// Reading a datagram costs much less than answering it. So all that have arrived are read, and their senders are answered in turn.
 /// Otherwise one sender could fill the socket's buffer, and the kernel would drop the queries of all.
 async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
-    let (mut buffer, mut backlog) = ([0; QUERY_MAX], FairQueue::new());
+    let mut receiver = Receiver::new();
+    let mut backlog = FairQueue::new();
     let mut answers = Vec::new();
     let log = RetryLog::default();
     // Bounded by the slots: a task without one ends at once.
@@ -307,7 +309,7 @@ async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
             }
         }
         while waiting.try_join_next().is_some() {}
-        if let Err(error) = read_datagrams(socket, server, &mut buffer, &mut backlog) {
+        if let Err(error) = read_datagrams(socket, server, &mut receiver, &mut backlog) {
             if log.is_new(&error) {
                 tracing::warn!(%error, "cannot receive DNS queries");
             }
@@ -331,9 +333,8 @@ async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
             }
         }
         // A busy client is woken once for many answers.
-        for (answer, to) in answers.drain(..) {
-            send(socket, &answer, to).await;
-        }
+        send_all(socket, &answers).await;
+        answers.clear();
     }
 }
 
@@ -341,20 +342,23 @@ async fn serve_udp(socket: &Arc<UdpSocket>, server: &Arc<Server>) {
 fn read_datagrams(
     socket: &UdpSocket,
     server: &Server,
-    buffer: &mut [u8],
+    receiver: &mut Receiver,
     backlog: &mut FairQueue<SenderOwner, (Vec<u8>, SocketAddr)>,
 ) -> io::Result<()> {
-    for _ in 0..BACKLOG_MAX {
-        let (len, from) = match socket.try_recv_from(buffer) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            received => received?,
-        };
-        let owner = server.backlog_owner(from.ip());
-        if backlog.len() == BACKLOG_MAX {
-            backlog.pop_oldest(backlog.largest(owner));
-            DnsLimit::Backlog.count();
+    for _ in 0..BACKLOG_MAX / BATCH {
+        let received = receiver.receive(socket)?;
+        let is_last = received.len() < BATCH;
+        for (query, from) in received {
+            let owner = server.backlog_owner(from.ip());
+            if backlog.len() == BACKLOG_MAX {
+                backlog.pop_oldest(backlog.largest(owner));
+                DnsLimit::Backlog.count();
+            }
+            backlog.push(owner, (query, from));
         }
-        backlog.push(owner, (buffer[..len].to_vec(), from));
+        if is_last {
+            break;
+        }
     }
     Ok(())
 }

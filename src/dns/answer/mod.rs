@@ -299,7 +299,11 @@ fn encode(
     let additionals = bytes.split_off(HEADER_LEN + name_length + 5);
     let mut count = 0_u16;
     for record in &records {
-        let data = record.data.to_bytes().ok()?;
+        let data = match record.data.ip_addr() {
+            Some(IpAddr::V4(address)) => address.octets().to_vec(),
+            Some(IpAddr::V6(address)) => address.octets().to_vec(),
+            None => record.data.to_bytes().ok()?,
+        };
         let fields = [record.record_type().into(), record.dns_class.into()].map(u16::to_be_bytes);
         let length = u16::try_from(data.len()).ok()?.to_be_bytes();
         let encoded = [
@@ -498,9 +502,14 @@ fn is_in_domain(name: &Name) -> bool {
 
 /// Returns a name without the final dot; `None` if it is not text.
 fn lower_case(name: &Name) -> Option<String> {
-    let labels = name.iter().map(|label| str::from_utf8(label).ok());
-    let labels: Option<Vec<&str>> = labels.collect();
-    Some(labels?.join(".").to_ascii_lowercase())
+    let mut text = String::with_capacity(name.len());
+    for label in name {
+        text.push_str(str::from_utf8(label).ok()?);
+        text.push('.');
+    }
+    text.pop();
+    text.make_ascii_lowercase();
+    Some(text)
 }
 
 fn record(address: IpAddr) -> RData {
