@@ -40,12 +40,23 @@ struct Args {
     /// Run only part I of N (I starts at 1), so that N processes can share the seeds
     #[arg(long, value_name = "I/N", default_value = "1/1", value_parser = part)]
     part: (u64, u64),
+    /// Number of machines instead of two to seven. Above 32, the protocols avoid redundant messages
+    #[arg(long, value_parser = clap::value_parser!(u8).range(2..))]
+    machines: Option<u8>,
     /// Maximum number of runs to shorten a failing schedule; 0 does not shorten it
     #[arg(long, default_value_t = 400)]
     shrink: usize,
     /// Print the events of the shortest failing schedule, or of the seed given with --seed
     #[arg(long)]
     trace: bool,
+}
+
+impl Args {
+    fn chaos(&self, seed: u64) -> Chaos {
+        let mut size = Chaos::new(seed).size;
+        size.machines = self.machines.map_or(size.machines, usize::from);
+        Chaos::sized(seed, size)
+    }
 }
 
 fn main() -> ExitCode {
@@ -57,7 +68,7 @@ fn main() -> ExitCode {
     let (mut failed, mut ran, mut worst) = (0, 0, Duration::ZERO);
     for seed in (args.from..args.from + args.seeds).filter(|seed| seed % parts == part - 1) {
         ran += 1;
-        let chaos = Chaos::new(seed);
+        let chaos = args.chaos(seed);
         match chaos.run() {
             Ok(report) => worst = worst.max(report.converged_after),
             Err(violation) => {
@@ -83,7 +94,7 @@ fn main() -> ExitCode {
 
 /// Runs one seed and prints its report.
 fn one(args: &Args, seed: u64) -> ExitCode {
-    let chaos = Chaos::new(seed);
+    let chaos = args.chaos(seed);
     println!(
         "seed {seed}: {} machines, {} networks, {}",
         chaos.size.machines, chaos.size.networks, chaos.faults
