@@ -130,7 +130,7 @@ async fn status_names_the_member(cluster: &Cluster) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
-async fn ended_endpoint_and_failed_host_lose_their_names_and_routes() -> anyhow::Result<()> {
+async fn endpoints_lose_their_names_until_they_answer_again() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
     create(&cluster, "six", &["fd00:77::/64"]).await?;
     // The two endpoints are in different tunnels.
@@ -163,7 +163,10 @@ async fn ended_endpoint_and_failed_host_lose_their_names_and_routes() -> anyhow:
     cluster.underlay()?.plug(1, false)?;
 
     until_unknown(&here, "there").await?;
-    until_no_route(&cluster, &there).await?;
+    tokio::time::sleep(OUTAGE).await;
+
+    cluster.underlay()?.plug(1, true)?;
+    until_connected(&here, &there).await?;
     cluster.end().await
 }
 

@@ -17,6 +17,8 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const URGENT: (u8, Duration) = (3, Duration::from_millis(20));
 /// Number of rounds without any reply after which the host has failed: before its first reply, and after it.
 const SILENT_MAX: (u8, u8) = (8, 16);
+/// Time between two rounds for a host that has answered before, and is silent now. Its link may return.
+const SILENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of rounds after which an endpoint has ended, if other endpoints of its host have answered in them.
 const MISSES_MAX: u8 = 8;
 /// Number of further endpoints that are asked in a round: after a round with a reply, and after one without.
@@ -35,6 +37,8 @@ pub(super) struct MemberEchoes {
     /// The endpoints of the current round that have not answered; `None` before the first round.
     asked: Option<BTreeSet<GroupKey>>,
     has_reply: bool,
+    /// Whether an endpoint has answered since the member went down. Its daemon cannot announce the return of its link.
+    has_answered: bool,
     /// Number of consecutive rounds without a reply.
     silent: u8,
     /// The endpoint that has answered last. It is asked in each round, which shows whether the host is alive.
@@ -96,6 +100,7 @@ impl MemberEchoes {
         self.add(endpoint.clone());
         self.asked.as_mut().map(|asked| asked.remove(&endpoint));
         (self.has_reply, self.is_urgent) = (true, false);
+        self.has_answered = true;
         match self.witness.replace(endpoint.clone()) {
             Some(_) => vec![endpoint],
             None => self.alive().cloned().collect(),
@@ -106,7 +111,7 @@ impl MemberEchoes {
         self.next
     }
 
-    /// Ends the current round and begins the next one, if that is due. Returns `None` if the host has failed.
+    /// Ends the current round and begins the next one, if that is due. Returns `None` if the host has failed without a reply.
     pub(super) fn poll_round(&mut self, now: Instant, rtt: Duration) -> Option<EchoRound> {
         let mut round = EchoRound::default();
         if self.next.is_none_or(|next| now < next) {
@@ -124,16 +129,19 @@ impl MemberEchoes {
                     }
                 }
             }
-            (Some(_), false) => self.silent += 1,
+            (Some(_), false) => self.silent = self.silent.saturating_add(1),
         }
-        if self.silent
+        let has_failed = self.silent
             >= if self.is_urgent {
                 SILENT_MAX.0
             } else {
                 SILENT_MAX.1
-            }
-        {
+            };
+        if has_failed && !self.has_answered {
             return None;
+        }
+        if has_failed && self.witness.take().is_some() {
+            round.silent.extend(self.endpoints.keys().cloned());
         }
         if self.is_urgent && self.silent == URGENT.0 {
             round.silent.extend(self.endpoints.keys().cloned());
@@ -141,6 +149,7 @@ impl MemberEchoes {
         self.add_next(&mut asked);
         self.next = Some(match self.is_urgent && self.silent < URGENT.0 {
             true => now + (URGENT.1 + rtt).min(INTERVAL),
+            false if has_failed => next_common_round(now + (SILENT_INTERVAL - INTERVAL)),
             false => next_common_round(now),
         });
         round.asked.extend(asked.iter().cloned());

@@ -9,6 +9,7 @@
 //! | all are answered | the daemon is away | the entries are kept, up to a time limit |
 //! | one endpoint is silent | its container has ended | its names are hidden until it answers |
 //! | none is answered | the host has failed | all entries are released |
+//! | none is answered any more | the host or its link has failed | all names are hidden until it answers, up to the time limit |
 //!
 //! In the networks of other drivers, the driver checks the endpoints instead, if it can (`checked`).
 //!
@@ -81,7 +82,7 @@ pub struct EchoReply {
 pub struct AwayMember {
     /// The member.
     pub node: NodeId,
-    /// Number of its endpoints that answer; zero before the first answer.
+    /// Number of its endpoints that answer; zero before the first answer, and while its host is silent.
     pub endpoints: usize,
     /// Time until its entries are released.
     pub remaining: Duration,

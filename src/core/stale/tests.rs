@@ -74,17 +74,26 @@ fn ended_endpoints_among_100_lose_their_names_within_10_s() {
 }
 
 #[test]
-fn entries_are_released_4_s_after_the_last_reply_and_at_the_limit() {
-    let mut fails = TestNode::with_down_member(2);
-    let mut stays = TestNode::with_down_member(2);
-    fails.run(1_000, |_| true);
-    stays.run(1_000, |_| true);
+fn silent_host_loses_its_names_until_it_answers_again() {
+    let mut node = TestNode::with_down_member(2);
+    node.run(1_000, |_| true);
 
-    fails.run(4_000, |_| false);
-    stays.now += HOUR;
-    stays.run(1, |_| true);
+    node.run(60_000, |_| false);
+    let silent = (node.counts(), node.stale.away(node.now)[0].endpoints);
+    node.run(1_100, |_| true);
 
-    assert_eq!((fails.counts(), stays.counts()), ((0, 0), (0, 0)));
+    assert_eq!((silent, node.counts()), (((0, 2), 0), (2, 2)));
+}
+
+#[test]
+fn entries_are_released_at_the_limit() {
+    let mut node = TestNode::with_down_member(2);
+    node.run(1_000, |_| true);
+
+    node.now += HOUR;
+    node.run(1, |_| true);
+
+    assert_eq!(node.counts(), (0, 0));
 }
 
 #[test]
