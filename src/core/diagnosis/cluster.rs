@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Check, Diagnosis, Finding, list};
+use super::{Check, Diagnosis, Finding, Severity, list};
 use crate::{
     model::{Name, NodeId},
     overlay::TunnelResult,
@@ -69,6 +69,22 @@ enum PairFault {
 
 /// The two nodes, and the ports of VXLAN and WireGuard.
 type PairKey = (NodeId, NodeId, (u16, Option<u16>));
+
+impl NodeReport {
+    /// Adds the cause of failed probes. A rule that was seen to drop packets replaces what the rules alone suggest.
+    #[doc(hidden)]
+    pub fn add_cause(&mut self, cause: Finding) {
+        let findings = &mut self.diagnosis.findings;
+        if cause.check == Check::Firewall && !cause.explains.is_empty() {
+            findings.retain(|other| {
+                other.check != Check::Firewall
+                    || other.severity == Severity::Problem
+                    || other.command.is_none()
+            });
+        }
+        findings.push(cause);
+    }
+}
 
 impl ClusterStatus {
     /// Groups the answers.
@@ -170,18 +186,15 @@ fn describe(
     results: &[&TunnelResult],
 ) -> Finding {
     let port = results[0].wireguard_port.unwrap_or(results[0].port);
-    let open = format!(
-        "open UDP port {port} in the firewalls between them, such as the security groups of a cloud"
-    );
     let between = format!("between {node} and {others}");
     Check::Tunnels.problem(match fault {
         PairFault::OneWay if is_receiver => {
-            format!("tunnel packets from {others} do not arrive at {node}: {open}")
+            format!("tunnel packets from {others} do not arrive at {node}, on UDP port {port}")
         }
         PairFault::OneWay => {
-            format!("tunnel packets from {node} do not arrive at {others}: {open}")
+            format!("tunnel packets from {node} do not arrive at {others}, on UDP port {port}")
         }
-        PairFault::Blocked => format!("tunnel packets {between} do not arrive: {open}"),
+        PairFault::Blocked => format!("tunnel packets {between} do not arrive, on UDP port {port}"),
         PairFault::Loss => {
             let lost = results.iter().map(|it| usize::from(it.loss_percent));
             let lost = lost.sum::<usize>() / results.len();
@@ -192,12 +205,12 @@ fn describe(
         PairFault::Mtu => {
             let mtu = results.iter().filter_map(|it| it.path_mtu).min();
             let mtu = mtu.unwrap_or_default();
-            let text = format!(
-                "large packets {between} do not arrive: the path allows networks an MTU of {mtu}, not {}; raise its MTU, or lower that of all overlay networks",
-                results[0].mtu
-            );
-            return (Check::Tunnels.problem(text))
-                .fixed_by(format!("weft network update NETWORK --option mtu={mtu}"));
+            // A smaller MTU of the networks alone would leave the large packets of the hosts lost.
+            format!(
+                "large packets {between} do not arrive: the path allows networks an MTU of {mtu}, not {}; raise its MTU, or lower that of the interface of {node} by {}",
+                results[0].mtu,
+                results[0].mtu.saturating_sub(mtu)
+            )
         }
     })
 }

@@ -215,7 +215,10 @@ impl From<NodeFault> for Finding {
             check: fault.code.check(),
             text: fault.text(),
             command: fault.command,
-            explains: fault.code.explains().to_vec(),
+            explains: match fault.severity {
+                Severity::Problem => fault.code.explains().to_vec(),
+                Severity::Warning => Vec::new(),
+            },
         }
     }
 }

@@ -5,14 +5,18 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::IpNet;
+
 use super::{
     Check, Finding,
-    firewall::{Firewall, IncomingPacket},
-    list, quote,
+    firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
+    list,
+    packets::PacketHook,
+    quote,
 };
 use crate::{
     model::{Family, Port, PortProtocol},
-    overlay::{TunnelSettings, Underlay},
+    overlay::{TunnelSettings, Underlay, WIREGUARD_PREFIX},
 };
 
 /// Free space below which the data file may soon be unable to grow.
@@ -87,21 +91,30 @@ pub struct DiskFacts {
 impl HostFacts {
     /// Returns the faults.
     pub fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.dropped_ports();
+        self.findings_with(&[])
+    }
+
+    /// The same without commands that open one of the ports in `closed`.
+    #[doc(hidden)]
+    pub fn findings_with(&self, closed: &[Port]) -> Vec<Finding> {
+        let dropped = self.dropped_ports(closed).into_iter();
+        let mut findings: Vec<_> = dropped.map(|(_, finding)| finding).collect();
         findings.extend(self.underlay.iter().flat_map(UnderlayFacts::findings));
         findings.extend(self.tables.iter().filter_map(TableUsage::finding));
         findings.extend(self.disk.as_ref().and_then(DiskFacts::finding));
         findings
     }
 
-    fn dropped_ports(&self) -> Vec<Finding> {
+    /// Returns the chains that drop the packets of other nodes, according to their rules.
+    #[doc(hidden)]
+    pub fn dropped_ports(&self, closed: &[Port]) -> Vec<(FirewallOwner, Finding)> {
         let mut dropped = BTreeMap::<_, Vec<&IncomingPacket>>::new();
         for packet in &self.packets {
             for owner in self.firewall.dropping(packet) {
                 dropped.entry(owner).or_default().push(packet);
             }
         }
-        let finding = |(owner, packets): (super::firewall::FirewallOwner, Vec<&IncomingPacket>)| {
+        let finding = |(owner, packets): (FirewallOwner, Vec<&IncomingPacket>)| {
             let ports: BTreeSet<Port> = packets.iter().map(|it| it.port).collect();
             let sources: BTreeSet<IpAddr> = packets.iter().filter_map(|it| it.source).collect();
             let to_ports = self.packets.iter().filter(|it| ports.contains(&it.port));
@@ -112,18 +125,71 @@ impl HostFacts {
             let named: Vec<String> = ports.iter().map(Port::to_string).collect();
             let (firewall, named) = (owner.describe(), named.join(", "));
             let text = format!("{firewall} drops the packets of other nodes to {named}{from}");
-            let finding = Check::Firewall.problem(text);
-            let finding = finding.fixed_by(owner.command(ports.iter().copied()));
-            ports.iter().fold(finding, |finding, port| {
+            let mut flows = BTreeMap::<_, Vec<&IncomingPacket>>::new();
+            for packet in &packets {
+                let flow = (packet.port, is_inside_wireguard(packet));
+                flows.entry(flow).or_default().push(packet);
+            }
+            let allowed = flows
+                .iter()
+                .filter(|((port, is_inside), _)| *is_inside || !closed.contains(port));
+            let openings: Vec<_> = allowed
+                .filter_map(|(_, dropped)| self.opening(dropped))
+                .collect();
+            let mut finding = Check::Firewall.problem(text);
+            if openings.len() < flows.len() {
+                finding.text += if closed.iter().any(|port| ports.contains(port)) {
+                    "; VXLAN is not encrypted and must not cross NAT, so use encrypted networks"
+                } else {
+                    "; open the port of VXLAN only for the addresses of the other nodes"
+                };
+            }
+            if !openings.is_empty() {
+                finding.command = Some(owner.command_for(PacketHook::Input, &openings));
+            }
+            let finding = ports.iter().fold(finding, |finding, port| {
                 finding.explaining(match port.protocol {
                     _ if port.number != self.own_port => &[Check::Tunnels],
                     PortProtocol::Udp => &[Check::Gossip],
                     PortProtocol::Tcp => &[Check::Address, Check::Members, Check::Leader],
                 })
-            })
+            });
+            (owner, finding)
         };
         dropped.into_iter().map(finding).collect()
     }
+
+    /// Returns the senders of the dropped packets to a port; `None` if they are unknown. Only the port of gossip, at which new
+    /// nodes join, is opened for all, unless the firewall already selects its senders.
+    fn opening(&self, dropped: &[&IncomingPacket]) -> Option<Opening> {
+        let first = *dropped.first()?;
+        let sources = dropped.iter().filter_map(|packet| packet.source);
+        let mut peers: Vec<IpNet> = sources.map(IpNet::from).collect();
+        if is_inside_wireguard(first) {
+            peers = vec![WIREGUARD_PREFIX.into()];
+        } else if first.port.number == self.own_port {
+            let of_any = IncomingPacket {
+                source: None,
+                ..first.clone()
+            };
+            if !self.firewall.dropping(&of_any).is_empty() {
+                peers.clear();
+            }
+        } else if peers.is_empty() {
+            return None;
+        }
+        Some(Opening {
+            port: first.port,
+            peers,
+            is_reply: false,
+        })
+    }
+}
+
+fn is_inside_wireguard(packet: &IncomingPacket) -> bool {
+    packet
+        .source
+        .is_some_and(|source| IpNet::from(WIREGUARD_PREFIX).contains(&source))
 }
 
 impl UnderlayFacts {
@@ -145,11 +211,22 @@ impl UnderlayFacts {
             let text = format!(
                 "{name} has MTU {mtu}, which leaves {left} for networks: too little for IPv6"
             );
-            let command = format!("ip link set {} mtu {}", quote(name), Underlay::MTU);
-            Check::Mtu.warning(text).fixed_by(command)
+            Check::Mtu.warning(text)
         });
         filtered.into_iter().chain(small)
     }
+}
+
+/// Returns the problem if the interface with the address of a node has no link.
+#[doc(hidden)]
+pub fn link_finding(name: &str, is_up: bool, has_carrier: bool) -> Option<Finding> {
+    let state = match (is_up, has_carrier) {
+        (false, _) => "is down",
+        (true, false) => "has no carrier: check its cable and the port of the switch",
+        (true, true) => return None,
+    };
+    let text = format!("{name}, the interface with the address of this node, {state}");
+    Some(Check::Address.problem(text).explaining(&UNREACHABLE))
 }
 
 /// The checks that fail on a host that gets no packets from other nodes.
@@ -245,5 +322,9 @@ mod tests {
 
         assert!(findings[0].text.ends_with("to 4789/udp from 192.0.2.3"));
         assert_eq!(findings[0].explains, [Check::Tunnels]);
+        let command = findings[0].command.as_deref().unwrap();
+        assert!(command.contains("INPUT -s 192.0.2.3 -p udp"), "{command}");
+        let behind_nat = facts.findings_with(&["4789/udp".parse().unwrap()]);
+        assert_eq!(behind_nat[0].command, None);
     }
 }

@@ -3,11 +3,19 @@
 //! The nodes gather facts, and these modules decide what they mean. [`Check`] is the one list of checks that `weft status`,
 //! `weft doctor` and the web page share.
 
+#[doc(hidden)]
+pub mod absence;
 pub mod cluster;
+#[doc(hidden)]
+pub mod evidence;
+#[doc(hidden)]
+pub mod failures;
 #[doc(hidden)]
 pub mod fault;
 pub mod firewall;
 pub mod host;
+#[doc(hidden)]
+pub mod packets;
 pub mod replicas;
 pub mod trace;
 
@@ -16,6 +24,9 @@ use std::{collections::BTreeSet, fmt::Display};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Why a check is skipped that fails because of another one.
+#[doc(hidden)]
+pub const DEPENDENT: &str = "depends on another finding";
 /// Number of items that a text names.
 const NAMED_MAX: usize = 3;
 
@@ -33,7 +44,7 @@ pub enum Check {
     Firewall,
     /// The reverse path filter.
     RpFilter,
-    /// The tables of neighbours and of tracked connections, and open files.
+    /// The tables of neighbours and of tracked connections, open files, and free addresses.
     Limits,
     /// The MTU of the underlay.
     Mtu,
@@ -61,7 +72,7 @@ pub enum Check {
     State,
     /// Plugins.
     Drivers,
-    /// The kernel state of networks.
+    /// The kernel state of networks, and the connections between their endpoints.
     Dataplane,
     /// The tunnels to other nodes.
     Tunnels,
@@ -235,8 +246,11 @@ impl Diagnosis {
         let explained: BTreeSet<Check> = explained.collect();
         self.findings.retain(|it| !explained.contains(&it.check));
         self.findings.sort();
+        self.findings.dedup();
+        self.skipped
+            .retain(|skipped| !explained.contains(&skipped.check));
         for check in explained {
-            self.skip(check, "depends on another finding");
+            self.skip(check, DEPENDENT);
         }
     }
 }

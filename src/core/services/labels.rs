@@ -28,6 +28,9 @@ pub const PREFER: &str = "weft.prefer";
 pub const PROPERTIES: [&str; 5] = [PUBLISH, PORTS, STICKY, ON, PREFER];
 /// The only network in which the labels apply, for a container in several.
 pub const NETWORK: &str = "weft.network";
+/// `false` excludes a container from the probes of the diagnosis.
+#[doc(hidden)]
+pub const PROBE: &str = "weft.probe";
 /// Replaces labels that exceed [`LABELS_MAX`].
 const TOO_LARGE: &str = "weft.too-large";
 /// The name of a container's service in its Compose file.
@@ -119,7 +122,7 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
     let mut chosen = ContainerLabels::new();
     for (key, value) in all {
         let lower = key.to_ascii_lowercase();
-        if lower == SERVICE || PROPERTIES.contains(&lower.as_str()) {
+        if lower == SERVICE || lower == PROBE || PROPERTIES.contains(&lower.as_str()) {
             chosen.insert(lower, value.trim().to_owned());
         } else if prefixes.iter().any(|prefix| lower.starts_with(prefix))
             && ![PROJECT, DEFAULT_NAME, SINCE, OWNER].contains(&lower.as_str())

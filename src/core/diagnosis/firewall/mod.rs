@@ -3,6 +3,7 @@
 //! ufw and firewalld write rules of iptables and nftables, so those two formats cover all four. A condition that depends on more than
 //! the packet may be true or false. A packet counts as dropped only if it is dropped in both cases.
 
+mod commands;
 mod iptables;
 mod nftables;
 #[cfg(test)]
@@ -12,7 +13,8 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::quote;
+#[doc(hidden)]
+pub use self::commands::Opening;
 use crate::model::{Family, Port};
 
 /// Maximum depth of jumps; the kernel has a lower one. A deeper chain counts as accepting.
@@ -166,33 +168,6 @@ impl FirewallOwner {
                 chain: [family, table, chain],
             } => format!("nftables (table {family} {table}, chain {chain})"),
         }
-    }
-
-    /// Returns the command that opens these ports.
-    pub fn command(&self, ports: impl Iterator<Item = Port>) -> String {
-        let open = |port: Port| {
-            let Port { protocol, number } = port;
-            match self {
-                Self::Ufw => format!("ufw prepend allow {port}"),
-                Self::Firewalld { zone } => {
-                    let zone = zone.as_ref().map(|it| format!(" --zone={}", quote(it)));
-                    let zone = zone.unwrap_or_default();
-                    format!("firewall-cmd --permanent{zone} --add-port={port}")
-                }
-                Self::Iptables { program, table } => format!(
-                    "{program} -t {} -I INPUT -p {protocol} --dport {number} -j ACCEPT",
-                    quote(table)
-                ),
-                Self::Nftables { chain } => format!(
-                    "nft insert rule {} {protocol} dport {number} accept",
-                    chain.each_ref().map(|it| quote(it)).join(" ")
-                ),
-            }
-        };
-        let reload = matches!(self, Self::Firewalld { .. });
-        let reload = reload.then(|| "firewall-cmd --reload".to_owned());
-        let commands: Vec<String> = ports.map(open).chain(reload).collect();
-        commands.join(" && ")
     }
 }
 

@@ -124,7 +124,8 @@ pub struct EndFacts {
     pub kernel: Option<KernelFacts>,
     /// `None` without a tunnel to the other node.
     pub tunnel: Option<TunnelResult>,
-    /// The faults of the host. A warning of the check `firewall` states why the rules of the sandbox are unknown.
+    /// The faults of the host. A warning of the check `firewall` states why the rules of the sandbox are unknown, and a
+    /// finding of the check `dataplane` has the cause of a failed probe.
     pub findings: Vec<Finding>,
 }
 
@@ -193,7 +194,8 @@ impl Trace {
 }
 
 impl TraceStage {
-    fn passed(self, text: impl Into<String>) -> TraceStep {
+    #[doc(hidden)]
+    pub fn passed(self, text: impl Into<String>) -> TraceStep {
         TraceStep {
             step: self,
             result: StepResult::Passed,
@@ -202,14 +204,16 @@ impl TraceStage {
         }
     }
 
-    fn failed(self, text: impl Into<String>) -> TraceStep {
+    #[doc(hidden)]
+    pub fn failed(self, text: impl Into<String>) -> TraceStep {
         TraceStep {
             result: StepResult::Failed,
             ..self.passed(text)
         }
     }
 
-    fn skipped(self, text: impl Into<String>) -> TraceStep {
+    #[doc(hidden)]
+    pub fn skipped(self, text: impl Into<String>) -> TraceStep {
         TraceStep {
             result: StepResult::Skipped,
             ..self.passed(text)
@@ -218,7 +222,9 @@ impl TraceStage {
 }
 
 impl TraceStep {
-    fn fixed_by(mut self, command: impl Into<Option<String>>) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fixed_by(mut self, command: impl Into<Option<String>>) -> Self {
         self.command = command.into();
         self
     }

@@ -136,7 +136,10 @@ impl TracedPath<'_> {
         (self.differing(Stage::Filter, |it| &it.filters))
             .or_else(|| self.cause(Stage::Filter, drops))
             .unwrap_or_else(|| {
-                Stage::Filter.passed(format!("no rule on {} drops the tunnel", self.nodes()))
+                Stage::Filter.passed(format!(
+                    "no input rule on {} drops the tunnel",
+                    self.nodes()
+                ))
             })
     }
 
@@ -155,13 +158,8 @@ impl TracedPath<'_> {
         let ends = [self.plan.source, self.plan.target];
         let names = BTreeMap::from(ends.map(|it| (it.node, it.node_name.clone())));
         if let Some(found) = tunnel_findings(measured.iter().copied(), &names).pop() {
-            let network = self.plan.network.name.as_str();
-            let command = found
-                .finding
-                .command
-                .map(|it| it.replace("NETWORK", network));
             return (self.cause(Stage::Tunnel, |it| it.check == Check::Limits))
-                .unwrap_or_else(|| Stage::Tunnel.failed(found.finding.text).fixed_by(command));
+                .unwrap_or_else(|| self.with_evidence(Stage::Tunnel.failed(found.finding.text)));
         }
         let kind = match result.wireguard_port {
             Some(port) => format!("encrypted, UDP port {port}"),
@@ -284,22 +282,32 @@ impl TracedPath<'_> {
                 Some(Ok(time)) => passed.push(format!("{what} in {}", milliseconds(*time))),
                 Some(Err(error)) => {
                     return (self.cause(Stage::Probe, |it| it.check == Check::Limits))
-                        .unwrap_or_else(|| Stage::Probe.failed(format!(
-                            "{what}: {error}; all earlier steps have passed, so check the firewalls inside both containers"
-                        )));
+                        .unwrap_or_else(|| {
+                            self.with_evidence(Stage::Probe.failed(format!("{what}: {error}")))
+                        });
                 }
                 None => {}
             }
         }
         match sandbox.interface.as_ref().filter(|_| sandbox.loses_large) {
             Some(interface) => Stage::Probe.failed(format!(
-                "small packets arrive, but not those of {} bytes, the MTU of {} in {}: give both containers the MTU of the network",
+                "small packets arrive, but not those of {} bytes, the MTU of {} in {}",
                 interface.mtu,
                 interface.name,
                 self.plan.source.describe()
             )),
             None => Stage::Probe.passed(passed.join("; ")),
         }
+    }
+
+    /// Adds what the source has observed while it repeated a failed probe.
+    fn with_evidence(&self, mut step: TraceStep) -> TraceStep {
+        let mut findings = self.source.iter().flat_map(|facts| &facts.findings);
+        if let Some(cause) = findings.find(|finding| finding.check == Check::Dataplane) {
+            step.text += &format!("; {}", cause.text);
+            step.command = cause.command.clone().or(step.command);
+        }
+        step
     }
 
     fn is_local(&self) -> bool {

@@ -301,12 +301,9 @@ impl Directory {
         let failure = match theirs.first().zip(source) {
             Some((network, source)) => TraceStage::Name
                 .failed(format!(
-                    "the containers are in different networks: {name} is in {}, and {} in {own}; connect it there, with Docker or Podman",
+                    "the containers are in different networks: {name} is in {}, and {} in {own}; with Docker, `docker network connect {network} {}` on its host connects it",
                     list(&theirs),
-                    source.describe()
-                ))
-                .fixed_by(format!(
-                    "docker network connect {network} {}",
+                    source.describe(),
                     source.record.name
                 )),
             None => TraceStage::Name.failed(format!(

@@ -1,0 +1,126 @@
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::{
+    diagnosis::{
+        firewall::Opening,
+        packets::{PacketFilter, PacketHook, Passage, PassageEnd, TracedPacket, TracedRule},
+    },
+    model::{Port, PortProtocol},
+};
+
+const VXLAN: Port = Port {
+    protocol: PortProtocol::Udp,
+    number: 4_789,
+};
+
+#[test]
+fn without_a_cause_the_last_place_is_named() {
+    let path = [
+        sender(PassageEnd::Passed).report(),
+        receiver(Ok(BTreeSet::new())),
+    ];
+
+    let cause = explain(&path).unwrap();
+
+    assert_eq!(cause.text, "packets leave n1, and do not arrive at n2");
+    assert_eq!((cause.is_exact(), cause.command), (false, None));
+}
+
+#[test]
+fn place_that_cannot_be_traced_is_not_blamed() {
+    let untraced = Untraced("n2 cannot be asked".to_owned());
+    let path = [sender(PassageEnd::Passed).report(), receiver(Err(untraced))];
+
+    assert_eq!(
+        explain(&path).unwrap().text,
+        "packets leave n1; n2 cannot be asked"
+    );
+}
+
+#[test]
+fn rule_in_output_is_opened_only_for_members() {
+    let path = [sender(dropped()).report(), receiver(Ok(BTreeSet::new()))];
+
+    let cause = explain(&path).unwrap();
+
+    let text = "iptables-nft (table filter, chain own) on n1 drops them, with its policy";
+    let command = "iptables-nft -t filter -I OUTPUT -d 192.0.2.2 -p udp --dport 4789 -j ACCEPT";
+    assert_eq!(
+        (&*cause.text, cause.command.as_deref()),
+        (text, Some(command))
+    );
+}
+
+#[test]
+fn vxlan_is_not_opened_behind_nat() {
+    let mut facts = sender(dropped());
+    if let PlaceKind::Host(host) = &mut facts.kind {
+        host.closed.push(VXLAN);
+    }
+
+    assert_eq!(facts.report().cause.unwrap().command, None);
+}
+
+fn dropped() -> PassageEnd {
+    PassageEnd::Dropped(TracedRule {
+        family: "ip".to_owned(),
+        table: "filter".to_owned(),
+        chain: "own".to_owned(),
+        base_chain: "OUTPUT".to_owned(),
+        ..TracedRule::default()
+    })
+}
+
+/// Returns the facts of a host with one outgoing tunnel packet.
+fn sender(end: PassageEnd) -> PlaceFacts {
+    let packet = TracedPacket {
+        protocol: PortProtocol::Udp,
+        source: ([192, 0, 2, 1], 50_000).into(),
+        destination: ([192, 0, 2, 2], VXLAN.number).into(),
+        is_large: false,
+    };
+    let passage = Passage {
+        hook: PacketHook::Output,
+        is_bridged: false,
+        packet,
+        translated: None,
+        end,
+    };
+    let opening = Opening {
+        port: VXLAN,
+        peers: vec![packet.destination.ip().into()],
+        is_reply: false,
+    };
+    PlaceFacts {
+        node: NodeId(1),
+        name: "n1".to_owned(),
+        path: None,
+        kind: PlaceKind::Host(HostRole {
+            openings: vec![(VXLAN, Vec::new(), vec![opening])],
+            ..HostRole::default()
+        }),
+        filter: PacketFilter {
+            address: packet.destination.ip(),
+            ports: vec![VXLAN],
+            known_senders: Vec::new(),
+        },
+        has_client_address: false,
+        subject: vec![VXLAN],
+        passages: Ok(BTreeMap::from([(passage, 1)])),
+        legacy_rules: Vec::new(),
+        has_filtered: false,
+        route: None,
+        settings: Vec::new(),
+        differences: Vec::new(),
+    }
+}
+
+fn receiver(seen: Result<BTreeSet<Sighting>, Untraced>) -> PlaceReport {
+    PlaceReport {
+        node: NodeId(2),
+        name: "n2".to_owned(),
+        cause: None,
+        seen,
+    }
+}
