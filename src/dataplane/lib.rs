@@ -32,8 +32,8 @@ pub use linux::{
 };
 #[doc(hidden)]
 pub use linux::{
-    DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, QueryFlow, ReplyRoutes,
-    masquerade_tunnels,
+    DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, PacketTrace, QueryFlow, ReplyRoutes,
+    TransferServer, connect_from, masquerade_tunnels, send_syn, transfer,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};
@@ -218,6 +218,12 @@ pub trait Dataplane: Send + Sync {
         Ok(None)
     }
 
+    /// Returns the path at which that namespace is mounted.
+    #[doc(hidden)]
+    fn namespace_path(&self, _network: NetworkId) -> Option<PathBuf> {
+        None
+    }
+
     /// Invalidates the cache, because another program may have changed the kernel state without a notification.
     fn invalidate_cache(&self) -> BoxFuture<'_, ()> {
         Box::pin(future::ready(()))
@@ -226,6 +232,12 @@ pub trait Dataplane: Send + Sync {
     /// Returns the interface that transports the tunnels of this VTEP, or `None` if it is not known.
     fn underlay(&self, _vtep: Vtep) -> BoxFuture<'_, Result<Option<Underlay>, DataplaneError>> {
         Box::pin(future::ready(Ok(None)))
+    }
+
+    /// Returns the MTU of the route from this VTEP to another one, or `None` if it is not known.
+    #[doc(hidden)]
+    fn route_mtu(&self, _from: Vtep, _to: Vtep) -> BoxFuture<'_, Option<u32>> {
+        Box::pin(future::ready(None))
     }
 
     /// Waits until the underlay may have changed.

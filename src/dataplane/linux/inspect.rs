@@ -13,7 +13,7 @@ use rtnetlink::{
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
         neighbour_table::{NeighbourTableAttribute, NeighbourTableMessage},
-        route::RouteAttribute,
+        route::{RouteAttribute, RouteMessage},
     },
 };
 
@@ -43,12 +43,13 @@ const NET: &str = "/proc/thread-self/net";
 
 /// A connection to one network namespace.
 pub struct Inspector {
-    namespace: File,
+    pub(super) namespace: File,
     pub(super) netlink: Netlink,
 }
 
 impl Inspector {
     /// Opens a sandbox, or else the namespace of this process.
+    #[expect(clippy::unused_async, reason = "the signature is released")]
     pub async fn open(sandbox: Option<OpenSandbox>) -> io::Result<Self> {
         let Some(OpenSandbox { file, .. }) = sandbox else {
             return Ok(Self {
@@ -57,7 +58,7 @@ impl Inspector {
             });
         };
         Ok(Self {
-            netlink: namespace::inside(file.try_clone()?, Netlink::open).await?,
+            netlink: namespace::visit(&file, Netlink::open)?,
             namespace: file,
         })
     }
@@ -68,6 +69,12 @@ impl Inspector {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         namespace::inside(self.namespace.try_clone()?, work).await
+    }
+
+    /// Runs `work` inside the namespace in the calling thread, which is much faster than [`Self::run`]. It must not block.
+    #[doc(hidden)]
+    pub fn visit<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        namespace::visit(&self.namespace, work)
     }
 
     /// Returns the interface with an address, or else the one with a MAC address.
@@ -211,6 +218,23 @@ impl Inspector {
         .await
     }
 
+    /// Returns whether a TCP connection to a local port is open.
+    #[doc(hidden)]
+    pub async fn has_connections(&self, port: u16) -> io::Result<bool> {
+        self.run(move || {
+            let files = ["tcp", "tcp6"].map(|name| File::open(format!("{NET}/{name}")));
+            let mut lines = files
+                .into_iter()
+                .flatten()
+                .flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+            Ok(lines.any(|line| {
+                line.split_whitespace().nth(3) == Some(OPEN_STATES[0])
+                    && read_socket(&line).is_some_and(|(local, _)| local.port() == port)
+            }))
+        })
+        .await
+    }
+
     async fn link_with(&self, address: IpAddr) -> io::Result<Option<KernelLink>> {
         let listed = address::list(&self.netlink)
             .await
@@ -232,14 +256,7 @@ impl Inspector {
         from: Option<IpAddr>,
         conditions: &[RouteAttribute],
     ) -> Option<u32> {
-        let length = IpNet::from(to).prefix_len();
-        let mut asked = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(to, length)
-            .ok()?;
-        if let Some(from) = from {
-            asked = asked.source_prefix(from, length).ok()?;
-        }
-        let mut asked = asked.build();
+        let mut asked = route_request(to, from)?;
         asked.attributes.extend_from_slice(conditions);
         let found = self.netlink.get(RouteNetlinkMessage::GetRoute(asked)).await;
         let Ok(RouteNetlinkMessage::NewRoute(route)) = found else {
@@ -252,6 +269,18 @@ impl Inspector {
             None
         })
     }
+}
+
+/// Returns the request for the route of a packet; `None` if the addresses have different families.
+pub(super) fn route_request(to: IpAddr, from: Option<IpAddr>) -> Option<RouteMessage> {
+    let length = IpNet::from(to).prefix_len();
+    let mut asked = RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(to, length)
+        .ok()?;
+    if let Some(from) = from {
+        asked = asked.source_prefix(from, length).ok()?;
+    }
+    Some(asked.build())
 }
 
 /// Returns `None` unless the kernel has refused an entry: permanent entries are counted, but not limited.
@@ -296,7 +325,7 @@ fn read_socket(line: &str) -> Option<(SocketAddr, bool)> {
 }
 
 /// Returns the number of packets that the reverse path filter has dropped.
-fn filtered_packets() -> Option<u64> {
+pub(super) fn filtered_packets() -> Option<u64> {
     let counters = fs::read_to_string(format!("{NET}/netstat")).ok()?;
     let mut lines = counters.lines().map(str::split_whitespace);
     let counters: BTreeMap<_, _> = lines.next()?.zip(lines.next()?).collect();

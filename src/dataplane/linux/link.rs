@@ -52,6 +52,9 @@ pub(super) struct KernelLink {
     pub(super) mac: Option<Mac>,
     pub(super) mtu: u32,
     pub(super) is_up: bool,
+    pub(super) has_carrier: bool,
+    pub(super) uses_arp: bool,
+    pub(super) is_loopback: bool,
     /// The index of its bridge, or 0.
     pub(super) bridge: u32,
     /// The index of the other end of a veth pair, in any namespace.
@@ -158,6 +161,9 @@ pub(super) fn read(message: LinkMessage) -> KernelLink {
         mac: None,
         mtu: 0,
         is_up: message.header.flags.contains(LinkFlags::Up),
+        has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
+        uses_arp: !message.header.flags.contains(LinkFlags::Noarp),
+        is_loopback: message.header.flags.contains(LinkFlags::Loopback),
         bridge: 0,
         is_isolated: false,
         pair: None,

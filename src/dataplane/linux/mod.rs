@@ -8,6 +8,7 @@
 mod actual_state;
 mod address;
 mod announce;
+mod changed_links;
 mod changed_networks;
 mod dns_proxy;
 mod dns_redirect;
@@ -27,14 +28,17 @@ mod neighbour;
 mod netlink;
 pub mod nft;
 mod notifications;
+mod path_facts;
 mod ping;
 mod probe;
 mod sandbox;
 mod sandbox_path;
 mod sandbox_records;
 mod services;
+mod syn_probe;
 mod sysctls;
 mod tap;
+mod transfer_probe;
 mod tunnel_guard;
 mod tunnel_probes;
 mod underlay;
@@ -67,10 +71,13 @@ pub use inspect::Inspector;
 pub use link::isolate_if_bridged;
 pub use link_faults::{LinkEffect, LinkFault};
 pub use namespace::inside as run_in_namespace;
+pub use nft::trace::PacketTrace;
 pub use ping::Pinger;
 pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
 pub use services::{BalancerLayout, DivertedReplies, KernelBalancer, ReplyRoutes, route_replies};
+pub use syn_probe::send_syn;
+pub use transfer_probe::{TransferServer, connect_from, transfer};
 pub use tunnel_guard::TunnelGuard;
 pub use uplink::{Ipv6Uplink, masquerade_tunnels};
 pub use virtual_hosts::VirtualHost;
@@ -294,7 +301,11 @@ impl Kernel {
             ..DataplaneState::default()
         };
         if let Some(space) = self.find(network).await? {
-            let found = link::list(&space.netlink).await?;
+            let mut found = link::list(&space.netlink).await?;
+            if changed_links::restore_names(&space.netlink, &found).await? {
+                found = link::list(&space.netlink).await?;
+                self.changed_networks.add(network, true);
+            }
             self.record_names(network, &found);
             let isolates = self.features.isolates;
             let tunnels = read_links(&space.netlink, &found, isolates, &mut plane).await?;
@@ -456,6 +467,27 @@ impl Kernel {
         }
     }
 
+    async fn place_now(
+        &self,
+        link: &str,
+        path: &Path,
+        placement: &Placement,
+    ) -> Result<String, DataplaneError> {
+        let placed = sandbox::place(&self.host, link, path, placement).await;
+        if !matches!(placed, Err(DataplaneError::Refused { .. })) {
+            return placed;
+        }
+        // The link may be in the sandbox with another MAC address.
+        let spaces: Vec<_> = self.namespaces().values().cloned().collect();
+        for space in spaces {
+            if let Some(inner) = link::find(&space.netlink, link).await? {
+                changed_links::restore_mac(&inner, path, placement.mac).await?;
+                return sandbox::place(&self.host, link, path, placement).await;
+            }
+        }
+        placed
+    }
+
     fn link_factory<'a>(
         &'a self,
         network: NetworkId,
@@ -484,7 +516,7 @@ impl Kernel {
             namespace::keep(&place, &space.namespace).map_err(refused(failed))?;
             return Ok(Some(space));
         }
-        let Some(found) = namespace::open(&place).map_err(refused(failed))? else {
+        let Some(found) = namespace::open_or_adopt(&place).map_err(refused(failed))? else {
             return Ok(None);
         };
         Ok(Some(self.enter(network, found).await?))
@@ -650,12 +682,20 @@ impl Dataplane for Kernel {
         OpenSandbox::at(&namespace::place(&self.directory, network))
     }
 
+    fn namespace_path(&self, network: NetworkId) -> Option<PathBuf> {
+        std::path::absolute(namespace::place(&self.directory, network)).ok()
+    }
+
     fn invalidate_cache(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.allowlists.invalidate_cache())
     }
 
     fn underlay(&self, vtep: Vtep) -> BoxFuture<'_, Result<Option<Underlay>, DataplaneError>> {
         Box::pin(self.underlay.find(&self.host, vtep))
+    }
+
+    fn route_mtu(&self, from: Vtep, to: Vtep) -> BoxFuture<'_, Option<u32>> {
+        Box::pin(path_facts::route_mtu(&self.host, to.0, from.0))
     }
 
     fn underlay_changed(&self) -> BoxFuture<'_, ()> {
@@ -707,7 +747,7 @@ impl Dataplane for Kernel {
         sandbox: &'a Path,
         placement: &'a Placement,
     ) -> BoxFuture<'a, Result<String, DataplaneError>> {
-        Box::pin(sandbox::place(&self.host, link, sandbox, placement))
+        Box::pin(self.place_now(link, sandbox, placement))
     }
 
     fn withdraw<'a>(

@@ -105,7 +105,7 @@ async fn run_in_thread<T: Send + 'static>(
 pub(super) async fn create(path: &Path) -> io::Result<File> {
     let place = path.to_owned();
     in_new_namespace(move || {
-        File::create(&place)?;
+        create_mount_point(&place)?;
         let mounted = bind(Path::new(THREAD_NAMESPACE), &place);
         if mounted.is_err() {
             fs::remove_file(&place)?;
@@ -158,6 +158,27 @@ pub(super) fn open(path: &Path) -> io::Result<Option<File>> {
     Ok(is_namespace(&file)?.then_some(file))
 }
 
+/// Like [`open`]. If only the mount point is left, an earlier daemon may have had a mount namespace of its own, which its helper
+/// processes keep alive. The namespace is then mounted here again.
+pub(super) fn open_or_adopt(path: &Path) -> io::Result<Option<File>> {
+    let found = open(path)?;
+    if found.is_some() || !path.exists() {
+        return Ok(found);
+    }
+    let absolute = std::path::absolute(path)?;
+    let own = number(&File::open(THREAD_NAMESPACE)?)?;
+    // The daemon of another host, such as a container, may use the same path.
+    let is_of_host =
+        |process: &PathBuf| fs::metadata(process.join("ns/net")).is_ok_and(|net| net.ino() == own);
+    let found = entries("/proc").filter(is_of_host).find_map(|process| {
+        open(&process.join("root").join(absolute.strip_prefix("/").ok()?)).ok()?
+    });
+    if let Some(namespace) = &found {
+        keep(path, namespace)?;
+    }
+    Ok(found)
+}
+
 /// Returns the inode number of a namespace. It is unique among the existing ones.
 pub(super) fn number(namespace: &File) -> io::Result<u64> {
     Ok(namespace.metadata()?.ino())
@@ -195,7 +216,7 @@ pub(super) fn keep(path: &Path, namespace: &File) -> io::Result<()> {
         return Ok(());
     }
     tracing::info!(path = %path.display(), "restored the missing mount of a network namespace");
-    File::create(path)?;
+    create_mount_point(path)?;
     let fd_path = format!("/proc/self/fd/{}", namespace.as_raw_fd());
     bind(Path::new(&fd_path), path)
 }
@@ -226,6 +247,14 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<NetworkId>> {
     }
     networks.sort();
     Ok(networks)
+}
+
+/// Another program may have removed the directory.
+fn create_mount_point(path: &Path) -> io::Result<()> {
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    File::create(path).map(drop)
 }
 
 fn bind(from: &Path, to: &Path) -> io::Result<()> {

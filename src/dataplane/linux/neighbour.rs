@@ -63,7 +63,7 @@ pub(super) async fn forget_unresolved(
     removed.map_err(|(_, error)| refused("delete a neighbour entry of the underlay")(error))
 }
 
-fn is_unresolved(state: NeighbourState) -> bool {
+pub(super) fn is_unresolved(state: NeighbourState) -> bool {
     matches!(state, NeighbourState::Incomplete | NeighbourState::Failed)
 }
 

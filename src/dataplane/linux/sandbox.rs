@@ -17,7 +17,7 @@ use rtnetlink::{
 };
 
 use super::{
-    address, link, namespace,
+    OpenSandbox, address, changed_links, link, namespace,
     netlink::{Netlink, NetlinkChange, libc_errno::EEXIST, refused},
 };
 use crate::{
@@ -47,9 +47,17 @@ pub(super) async fn place(
     let found = there.iter().find(|link| link.mac == Some(placement.mac));
     // In the host's own namespace, the link is present before the first call.
     let found = found.filter(|link| link.name != outer || link.is_up || placement.name.is_none());
-    let name = match found {
-        Some(link) => link.name.clone(),
-        None => {
+    let is_host =
+        || OpenSandbox::at(sandbox).is_ok_and(|open| open.is_some_and(|open| open.is_host()));
+    let name = match (found, &placement.name) {
+        // The rules of the host know the interface by its name.
+        (Some(link), Some(name)) if link.name != *name && is_host() => {
+            let renamed = changed_links::rename(&inside, link.index, name).await;
+            renamed.map_err(refused(format!("rename link {} to {name}", link.name)))?;
+            name.clone()
+        }
+        (Some(link), _) => link.name.clone(),
+        (None, _) => {
             let name = match &placement.name {
                 Some(name) => name.clone(),
                 None => free_name(&there, &placement.prefix),
@@ -69,7 +77,7 @@ pub(super) async fn place(
     Ok(name)
 }
 
-async fn enter(sandbox: &Path) -> Result<(File, Netlink), DataplaneError> {
+pub(super) async fn enter(sandbox: &Path) -> Result<(File, Netlink), DataplaneError> {
     let none = |reason: String| DataplaneError::Sandbox {
         path: sandbox.to_owned(),
         reason,
@@ -163,7 +171,10 @@ async fn set_up(inside: &Netlink, name: &str, placement: &Placement) -> Result<(
         let reason = "the link no longer exists".to_owned();
         return Err(DataplaneError::Refused { what, reason });
     };
-    let message = LinkUnspec::new_with_index(found.index).up().build();
+    let message = LinkUnspec::new_with_index(found.index)
+        .arp(true)
+        .up()
+        .build();
     let up = link::set(inside, message).await;
     up.map_err(refused(what))?;
     for prefix in &placement.addresses {

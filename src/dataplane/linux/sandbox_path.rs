@@ -6,7 +6,7 @@ use std::{
     io,
     net::IpAddr,
     os::unix::fs::MetadataExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use rtnetlink::{
@@ -15,8 +15,8 @@ use rtnetlink::{
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::{address, host_routes, namespace, netlink::Netlink};
-use crate::SandboxId;
+use super::{address, host_routes, link, namespace, netlink::Netlink};
+use crate::{SandboxId, core::model::Mac};
 
 /// The network namespace of a sandbox. It exists at least as long as this value.
 #[derive(Debug)]
@@ -34,6 +34,24 @@ impl OpenSandbox {
         };
         let id = SandboxId(namespace::number(&file)?);
         Ok(Some(Self { id, file }))
+    }
+
+    /// Returns a path of the namespace with this identity and an interface with this MAC address, by a name or by a process in it.
+    /// The identity alone is not enough, because the kernel reuses it.
+    #[doc(hidden)]
+    pub async fn find(id: SandboxId, mac: Mac) -> Option<PathBuf> {
+        let visible = tokio::task::spawn_blocking(namespace::visible).await.ok()?;
+        let has_id = |(_, file): &(PathBuf, File)| {
+            namespace::number(file).is_ok_and(|number| number == id.0)
+        };
+        let (path, file) = visible.into_iter().find(has_id)?;
+        let links = link::list(&namespace::visit(&file, Netlink::open).ok()?)
+            .await
+            .ok()?;
+        links
+            .iter()
+            .any(|link| link.mac == Some(mac))
+            .then_some(path)
     }
 
     /// Returns whether it is the namespace of this process.
@@ -54,6 +72,15 @@ impl OpenSandbox {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         namespace::inside(self.file, work).await
+    }
+
+    /// Returns whether new interfaces in it get no IPv6.
+    #[doc(hidden)]
+    pub fn has_disabled_ipv6(&self) -> bool {
+        let read = namespace::visit(&self.file, || {
+            fs::read("/proc/sys/net/ipv6/conf/all/disable_ipv6")
+        });
+        read.is_ok_and(|value| value.starts_with(b"1"))
     }
 
     /// Lets its kernel ignore all ARP requests, and so the [echoes](super::echo_packet) of other hosts.

@@ -85,7 +85,9 @@ impl UnderlayWatch {
         Ok(Some(Underlay {
             vtep,
             is_own: true,
-            mtu: found.map_or(Underlay::MTU, |link| link.mtu),
+            mtu: found
+                .filter(|link| !link.is_loopback)
+                .map_or(Underlay::MTU, |link| link.mtu),
         }))
     }
 

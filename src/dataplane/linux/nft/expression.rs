@@ -44,6 +44,9 @@ const NFTA_HASH_SEED: u16 = 5;
 const NFTA_HASH_OFFSET: u16 = 6;
 const NFTA_IMMEDIATE_DREG: u16 = 1;
 const NFTA_IMMEDIATE_DATA: u16 = 2;
+const NFTA_LIMIT_RATE: u16 = 1;
+const NFTA_LIMIT_UNIT: u16 = 2;
+const NFTA_LIMIT_BURST: u16 = 3;
 const NFTA_LOOKUP_SET: u16 = 1;
 const NFTA_LOOKUP_SREG: u16 = 2;
 const NFTA_LOOKUP_DREG: u16 = 3;
@@ -138,6 +141,8 @@ pub(super) enum Expression {
     /// Adds the key in the register to a set.
     AddToSet(String),
     Counter,
+    /// True for this many packets per second.
+    Limit(u32),
     /// `NF_ACCEPT` or `NF_DROP`.
     Verdict(i32),
     /// The target of iptables, which more kernels have than the expression `queue`.
@@ -245,6 +250,12 @@ impl Expression {
                 ("dynset", data)
             }
             Self::Counter => ("counter", data),
+            Self::Limit(rate) => {
+                let data = data
+                    .bytes(NFTA_LIMIT_RATE, &u64::from(*rate).to_be_bytes())
+                    .bytes(NFTA_LIMIT_UNIT, &1_u64.to_be_bytes());
+                ("limit", data.number(NFTA_LIMIT_BURST, *rate))
+            }
             Self::Verdict(code) => {
                 let code = Attributes::default().number(NFTA_VERDICT_CODE, *code as u32);
                 let verdict = Attributes::default().nested(NFTA_DATA_VERDICT, &code);

@@ -29,6 +29,7 @@ pub mod operand;
 pub(super) mod queue;
 mod rule;
 mod table;
+pub(super) mod trace;
 mod transaction;
 mod value;
 pub(super) mod vtep_allowlist;

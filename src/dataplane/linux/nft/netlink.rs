@@ -151,8 +151,13 @@ impl<'a> ReceivedMessage<'a> {
     /// Returns whether the message describes a table or an object in it.
     pub(super) fn is_about(&self, family: TableFamily, table: &str) -> bool {
         self.kind.to_be_bytes()[0] == SUBSYSTEM
-            && self.payload.first() == Some(&family.number())
+            && self.family() == Some(family.number())
             && text(self.attributes(), NFTA_TABLE) == Some(table)
+    }
+
+    /// Returns one of `NFPROTO_*`.
+    pub(super) fn family(&self) -> Option<u8> {
+        self.payload.first().copied()
     }
 
     pub(super) fn attributes(&self) -> &'a [u8] {

@@ -166,6 +166,12 @@ impl Rule {
         self.then(Expression::Counter)
     }
 
+    /// `limit rate RATE/second burst RATE packets meta nftrace set 1`
+    pub(in crate::linux) fn trace(self, rate: u32) -> Self {
+        let loaded = self.then(Expression::Limit(rate)).load(constant([1]));
+        loaded.then(Expression::SetMeta(libc::NFT_META_NFTRACE))
+    }
+
     /// `accept`
     pub fn accept(self) -> Self {
         self.then(Expression::Verdict(libc::NF_ACCEPT))

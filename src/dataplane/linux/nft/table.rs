@@ -1,6 +1,7 @@
 //! The connection to one table in one network namespace: requests, lists and change notifications.
 
 use std::{
+    borrow::Cow,
     fs::File,
     io,
     sync::{
@@ -32,7 +33,7 @@ use super::{
     },
     transaction::{NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_HOOK_HOOKNUM},
 };
-use crate::run_in_namespace;
+use crate::linux::namespace;
 
 /// Maximum size of a transaction in bytes: enough for the slots of ten thousand services. A larger one fails.
 const TRANSACTION_MAX: usize = 64 << 20;
@@ -70,7 +71,7 @@ impl TableFamily {
 /// The table of one feature. It need not exist in the kernel, and stays there when this value is dropped.
 pub struct Table {
     pub(super) family: TableFamily,
-    name: &'static str,
+    name: Cow<'static, str>,
     /// `None` for the namespace of the daemon.
     namespace: Option<File>,
     /// The socket of the last request, if that succeeded. After an error or a cancellation it could have unread data. It stays
@@ -85,7 +86,7 @@ impl Table {
     pub fn new(family: TableFamily, name: &'static str) -> Self {
         Self {
             family,
-            name,
+            name: name.into(),
             namespace: None,
             socket: Mutex::default(),
             port: Arc::default(),
@@ -97,6 +98,14 @@ impl Table {
         Self {
             namespace: Some(namespace),
             ..Self::new(family, name)
+        }
+    }
+
+    /// The same for a table of which a namespace can have several.
+    pub(in crate::linux) fn temporary(namespace: File, family: TableFamily, name: String) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::in_namespace(namespace, family, "")
         }
     }
 
@@ -145,19 +154,20 @@ impl Table {
     /// Notifies `changed` after each change that was not made through this value, until the returned set is dropped.
     ///
     /// Notifications are lost if there are too many, so the caller also needs a periodic check.
+    #[expect(clippy::unused_async, reason = "the signature is released")]
     pub async fn listen(&self, changed: Arc<Notify>) -> io::Result<JoinSet<()>> {
-        let mut socket = self.open_socket().await?;
+        let mut socket = self.open_socket()?;
         let groups = 1 << (libc::NFNLGRP_NFTABLES - 1);
         socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
         socket.socket_ref().set_no_enobufs(true)?;
         socket.socket_ref().set_rx_buf_sz(NOTIFICATION_BUFFER)?;
-        let (family, name, port) = (self.family, self.name, self.port.clone());
+        let (family, name, port) = (self.family, self.name.clone(), self.port.clone());
         let mut listener = JoinSet::new();
         listener.spawn(async move {
             while let Ok((notification, _kernel)) = socket.recv_from_full().await {
                 let own_port = port.load(Ordering::Relaxed);
                 if netlink::messages(&notification)
-                    .any(|message| message.port != own_port && message.is_about(family, name))
+                    .any(|message| message.port != own_port && message.is_about(family, &name))
                 {
                     changed.notify_one();
                 }
@@ -190,14 +200,14 @@ impl Table {
 
     /// Returns the attribute that names the table.
     pub(super) fn attributes(&self) -> Attributes {
-        Attributes::default().text(NFTA_TABLE, self.name)
+        Attributes::default().text(NFTA_TABLE, &self.name)
     }
 
     pub(super) async fn exchange(&self, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         let mut idle = self.socket.lock().await;
         let socket = match idle.take() {
             Some(socket) => socket,
-            None => self.open_request_socket().await?,
+            None => self.open_request_socket()?,
         };
         let response = netlink::exchange(&socket, request).await?;
         *idle = Some(socket);
@@ -209,7 +219,7 @@ impl Table {
         let mut idle = self.socket.lock().await;
         let socket = match idle.take() {
             Some(socket) => socket,
-            None => self.open_request_socket().await?,
+            None => self.open_request_socket()?,
         };
         let found = match netlink::exchange(&socket, request).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -225,7 +235,7 @@ impl Table {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             objects => objects?,
         };
-        objects.retain(|object| netlink::text(object, NFTA_TABLE) == Some(self.name));
+        objects.retain(|object| netlink::text(object, NFTA_TABLE) == Some(&self.name));
         Ok(objects)
     }
 
@@ -234,8 +244,8 @@ impl Table {
         self.exchange(&request).await
     }
 
-    async fn open_request_socket(&self) -> io::Result<TokioSocket> {
-        let mut socket = self.open_socket().await?;
+    fn open_request_socket(&self) -> io::Result<TokioSocket> {
+        let mut socket = self.open_socket()?;
         let port = socket.socket_mut().bind_auto()?.port_number();
         self.port.store(port, Ordering::Relaxed);
         if setsockopt(socket.socket_ref(), SndBufForce, &TRANSACTION_MAX).is_err() {
@@ -245,10 +255,10 @@ impl Table {
         Ok(socket)
     }
 
-    async fn open_socket(&self) -> io::Result<TokioSocket> {
+    fn open_socket(&self) -> io::Result<TokioSocket> {
         let open = || TokioSocket::new(NETLINK_NETFILTER);
         match &self.namespace {
-            Some(namespace) => run_in_namespace(namespace.try_clone()?, open).await,
+            Some(namespace) => namespace::visit(namespace, open),
             None => open(),
         }
     }

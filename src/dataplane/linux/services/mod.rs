@@ -111,6 +111,11 @@ impl KernelBalancer {
         self.absent.clear();
         let loopback = LinkUnspec::new_with_index(routes::LOOPBACK_INDEX).up();
         link::set(&self.netlink, loopback.build()).await?;
+        if !self.has_bridge_mac().await? {
+            let bridge =
+                LinkUnspec::new_with_index(self.bridge.0).address(self.bridge.1.0.to_vec());
+            link::set(&self.netlink, bridge.build()).await?;
+        }
         let [v4, v6, bridge] = self.tables();
         let mut of_bridge = bridge.transaction();
         of_bridge.reset_table();
@@ -196,7 +201,7 @@ impl KernelBalancer {
             rules += table.rule_count().await?;
         }
         let desired = self.installed.as_ref().map_or(rules + 1, |(_, it)| *it);
-        let mut count = rules.abs_diff(desired);
+        let mut count = rules.abs_diff(desired) + usize::from(!self.has_bridge_mac().await?);
         let (four, six) = (FamilyMaps::<Ipv4Addr>::new(), FamilyMaps::<Ipv6Addr>::new());
         four.edit(Edit::Compare(v4, &mut count), entries).await?;
         six.edit(Edit::Compare(v6, &mut count), entries).await?;
@@ -341,6 +346,13 @@ impl KernelBalancer {
             }
         }
         conntrack::list(table, family, protocol).await
+    }
+
+    /// Returns `false` if another program has changed the MAC address, which the rules contain.
+    async fn has_bridge_mac(&self) -> io::Result<bool> {
+        let found = link::find_index(&self.netlink, self.bridge.0).await;
+        let found = found.map_err(io::Error::other)?;
+        Ok(found.is_none_or(|bridge| bridge.mac == Some(self.bridge.1)))
     }
 
     fn table(&self, family: Family) -> &Table {

@@ -2,6 +2,10 @@
 
 use std::{io, path::Path, process::Stdio};
 
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::UnixStream,
@@ -42,18 +46,35 @@ pub(super) async fn start(start: &StartConfig) -> io::Result<()> {
     }
 }
 
-/// Changes peers. Without changes, returns the state of the interface.
+/// Changes peers. Without changes, returns the state of the interface. Kills a process that does not respond.
 pub(super) async fn request(
     socket: &Path,
     changes: &[PeerChange],
 ) -> io::Result<Option<DeviceStatus>> {
+    let mut process = None;
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
+        process = stream.peer_cred()?.pid().filter(|pid| *pid > 0);
         stream.write_all(&serde_json::to_vec(changes)?).await?;
         stream.shutdown().await?;
         let mut response = Vec::new();
         stream.take(MESSAGE_MAX).read_to_end(&mut response).await?;
         Ok(serde_json::from_slice(&response)?)
     };
-    timeout(TIMEOUT, exchange).await?
+    // Two halves, so that a pause of the daemon itself is not taken for one of the process.
+    let mut exchange = Box::pin(exchange);
+    for _half in 0..2 {
+        if let Ok(done) = timeout(TIMEOUT / 2, &mut exchange).await {
+            return done;
+        }
+    }
+    drop(exchange);
+    if let Some(process) = process {
+        // It keeps the port from its successor. It may have ended.
+        let _ = kill(Pid::from_raw(process), Signal::SIGKILL);
+    }
+    Err(io::Error::new(
+        io::ErrorKind::TimedOut,
+        "the process weft-wireguard does not respond",
+    ))
 }
