@@ -54,6 +54,8 @@ struct Sandboxes {
     endpoints: Mutex<SandboxedEndpoints>,
     /// Notified when `endpoints` has changes.
     changed: Notify,
+    /// Notified when a sandbox has lost its path.
+    path_lost: Notify,
 }
 
 #[derive(Default)]
@@ -63,6 +65,8 @@ struct SandboxedEndpoints {
     changed: BTreeSet<EndpointId>,
     /// Those with a new description since then.
     described: BTreeSet<EndpointId>,
+    /// The networks with a sandbox that has lost its path.
+    with_lost_path: BTreeSet<NetworkId>,
 }
 
 struct SandboxedEndpoint {
@@ -124,6 +128,14 @@ impl SandboxDns {
             }
             self.mark_changed(&mut endpoints, endpoint);
         }
+    }
+
+    /// Waits until the path of a served sandbox no longer leads to it. Returns the networks of such sandboxes.
+    #[doc(hidden)]
+    pub async fn lost_paths(&self) -> BTreeSet<NetworkId> {
+        self.0.path_lost.notified().await;
+        let mut endpoints = lock(&self.0.endpoints);
+        std::mem::take(&mut endpoints.with_lost_path)
     }
 
     /// Returns an address at which this node answers in the sandbox of an endpoint; `None` if it does not.

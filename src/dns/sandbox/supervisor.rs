@@ -178,8 +178,14 @@ impl SandboxDns {
         if let ServerState::Failed(reason) = &state {
             tracing::warn!(%endpoint, reason, "cannot answer DNS queries inside a container, retrying");
         }
-        if let Some(endpoint) = lock(&self.0.endpoints).all.get(&endpoint) {
-            endpoint.state.send_replace(state);
+        let endpoints = &mut *lock(&self.0.endpoints);
+        let Some(endpoint) = endpoints.all.get(&endpoint) else {
+            return;
+        };
+        let is_idle = state == ServerState::Idle;
+        if matches!(endpoint.state.send_replace(state), ServerState::Serving(_)) && is_idle {
+            endpoints.with_lost_path.insert(endpoint.place.network);
+            self.0.path_lost.notify_one();
         }
     }
 }

@@ -140,15 +140,19 @@ impl Encryption {
 
     pub(super) async fn view(&self) -> EncryptionView {
         let state = self.state.lock().await;
-        let peers = match state.networks.is_empty() {
-            true => Vec::new(),
-            false => state.interface.peers().await.unwrap_or_default(),
-        };
+        let mut failure = state.failure.clone();
+        let mut peers = Vec::new();
+        if !state.networks.is_empty() {
+            match state.interface.peers().await {
+                Ok(listed) => peers = listed,
+                Err(error) => {
+                    failure.get_or_insert(error.to_string());
+                    self.damaged.notify_one();
+                }
+            }
+        }
         EncryptionView {
-            implementation: state
-                .failure
-                .clone()
-                .map_or(Ok(state.interface.kind()), Err),
+            implementation: failure.map_or(Ok(state.interface.kind()), Err),
             is_needed: !state.networks.is_empty(),
             peers,
         }

@@ -281,6 +281,7 @@ impl Overlay {
             }
             return Err(error);
         }
+        state.restore_placement(endpoint.id).await;
         Ok(joined(
             &*self.dataplane,
             state.overlay.vtep(),

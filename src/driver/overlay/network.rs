@@ -289,17 +289,25 @@ impl OverlayNetworkState {
     /// Moves recreated interfaces into the sandboxes of their endpoints. After a failure, continues with the next one and retries
     /// later.
     async fn restore_placements(&mut self) {
-        for SandboxAttachment {
+        for endpoint in self.sandboxes.lost() {
+            self.restore_placement(endpoint).await;
+        }
+    }
+
+    /// The same for one endpoint, if it has lost its interface: the namespace of the network may have ended with the last daemon.
+    pub(super) async fn restore_placement(&mut self, endpoint: EndpointId) {
+        let Some(SandboxAttachment {
             path, placement, ..
-        } in self.sandboxes.lost()
-        {
-            let link = self.dataplane.link_name(self.id, placement.endpoint);
-            match self.dataplane.place(&link, &path, &placement).await {
-                Ok(_name) => self.sandboxes.handle_placed(placement.endpoint),
-                Err(error) => {
-                    if let Some(last) = &mut self.last {
-                        last.outcome = Err(error);
-                    }
+        }) = self.sandboxes.waiting(endpoint)
+        else {
+            return;
+        };
+        let link = self.dataplane.link_name(self.id, endpoint);
+        match self.dataplane.place(&link, &path, &placement).await {
+            Ok(_name) => self.sandboxes.handle_placed(endpoint),
+            Err(error) => {
+                if let Some(last) = &mut self.last {
+                    last.outcome = Err(error);
                 }
             }
         }

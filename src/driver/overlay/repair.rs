@@ -76,9 +76,16 @@ impl Overlay {
         }
     }
 
-    /// Finds the interface with the address of this node, or behind NAT that of the route to the other nodes.
+    /// Finds the MTU of the route to another node. Without one, it is that of the interface with the address of this node.
     async fn find_underlay(&self, before: Underlay) -> Result<Option<Underlay>, DataplaneError> {
         let found = self.dataplane.underlay(before.vtep).await?;
+        if let Some((found, other)) = found.zip(self.underlays.first()) {
+            let mtu = self.dataplane.route_mtu(found.vtep, other).await;
+            return Ok(Some(Underlay {
+                mtu: mtu.unwrap_or(found.mtu),
+                ..found
+            }));
+        }
         if found.is_some() || before.is_own {
             return Ok(found);
         }

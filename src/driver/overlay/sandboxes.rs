@@ -40,9 +40,13 @@ impl Sandboxes {
     }
 
     /// Returns the endpoints with new interfaces that must be moved into their sandboxes.
-    pub(super) fn lost(&self) -> Vec<SandboxAttachment> {
-        let placed = self.lost.iter().filter_map(|lost| self.placed.get(lost));
-        placed.cloned().collect()
+    pub(super) fn lost(&self) -> Vec<EndpointId> {
+        self.lost.iter().copied().collect()
+    }
+
+    /// Returns the sandbox of an endpoint if it is one of these.
+    pub(super) fn waiting(&self, endpoint: EndpointId) -> Option<SandboxAttachment> {
+        self.placed.get(self.lost.get(&endpoint)?).cloned()
     }
 
     /// Records that the new interface was moved into the endpoint's sandbox.
@@ -102,7 +106,7 @@ mod tests {
         });
 
         assert_eq!(gone, [EndpointId(2)]);
-        assert_eq!(sandboxes.lost(), [placed(1)]);
+        assert_eq!(sandboxes.lost(), [EndpointId(1)]);
         assert_eq!(sandboxes.next_lost(), Some(EndpointId(2)));
         assert_eq!(sandboxes.next_lost(), None);
     }
@@ -121,7 +125,7 @@ mod tests {
         sandboxes.handle_placed(EndpointId(1));
 
         assert_eq!(sandboxes.find_lost(&made_again, |_| true), []);
-        assert_eq!(sandboxes.lost(), [placed(2)]);
+        assert_eq!(sandboxes.lost(), [EndpointId(2)]);
         assert_eq!(sandboxes.find_lost(&made_again, |_| false), [EndpointId(2)]);
         assert_eq!(sandboxes.lost(), []);
     }
@@ -144,7 +148,7 @@ mod tests {
             sandboxes.find_lost(&DataplaneState::default(), |_| true),
             []
         );
-        assert_eq!(sandboxes.lost(), [by_engine]);
+        assert_eq!(sandboxes.lost(), [by_engine.placement.endpoint]);
         assert_eq!(sandboxes.next_lost(), None);
     }
 

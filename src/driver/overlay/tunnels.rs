@@ -233,9 +233,8 @@ impl Overlay {
         let before = self.underlays.set(node, record).as_ref().map(mtu);
         let own = self.underlay();
         let is_smaller = |mtu: Option<u32>| mtu.is_some_and(|mtu| mtu < own.mtu);
-        // Behind NAT, the route to another node selects the interface.
-        let shows_route = !own.is_own && is_first;
-        if shows_route || (now != before && (is_smaller(now) || is_smaller(before))) {
+        // The route to the first other node selects the interface.
+        if is_first || (now != before && (is_smaller(now) || is_smaller(before))) {
             self.mtu_limits_changed.notify_one();
         }
     }
