@@ -30,7 +30,7 @@ use weft_containers::docker::{
 };
 use weft_controller::{Controller, DaemonListeners, Dependencies, Lifetimes, RaftStreams};
 use weft_core::{
-    model::Hlc, netdb, node, services::ports::PortRanges, tables::NODES,
+    membership::MemberStatus, model::Hlc, netdb, node, services::ports::PortRanges, tables::NODES,
     wire::renewal::CertificateStatus,
 };
 use weft_dataplane::Kernel;
@@ -50,9 +50,10 @@ use super::{
     api_tls,
     control::StartProgress,
     disk_space, drivers,
+    duplicate_id::{self, PendingCheck},
     entry_journal::EntryJournal,
     founding::{self, VOTERS},
-    known_members,
+    known_members, last_error,
     listeners::{Listeners, PluginListener},
     member::LocalMember,
     node_names, recovery, stale,
@@ -106,6 +107,9 @@ pub struct Daemon {
     advertised: Advertised,
     /// Receives the next address, when it must change.
     moved: oneshot::Receiver<IpAddr>,
+    /// Receives the error of a check of the identity after the start.
+    refused: oneshot::Receiver<DaemonError>,
+    data_dir: PathBuf,
     socket: PathBuf,
     dns: Option<SocketAddr>,
     store: Store,
@@ -152,13 +156,22 @@ impl Daemon {
         let advertised = address::choose(config, sockets.addr, known).await;
 
         // The id of a new node has just been admitted.
-        let others = if is_new { &[][..] } else { &remembered };
+        let others = remembered
+            .iter()
+            .filter(|other| !is_new && other.identity.node != member.identity.node);
+        let has_others = others
+            .clone()
+            .any(|other| other.state != MemberStatus::Left);
+        let others: Vec<_> = others
+            .map(|other| (other.identity.node, other.identity.addr))
+            .collect();
         progress.begin("asking the other members whether its id is in use");
         let checked = tokio::select! {
             biased;
-            checked = known_members::reject_duplicate_id(&dialer, &member, &advertised, others) => checked,
+            checked = duplicate_id::reject(&dialer, &advertised, &others) => checked,
             never = known_members::close_connections(&sockets.tcp) => match never {},
         };
+        let is_settled = !has_others || matches!(checked, Ok(true));
         let was_removed = store.removed_nodes()?.contains(&member.identity.node);
         if let Some(error) = checked
             .err()
@@ -167,6 +180,7 @@ impl Daemon {
             drivers::clear_if_removed(config, &error, listeners.docker).await;
             return Err(error);
         }
+        let unchecked = PendingCheck::begin(&dialer, &advertised, &config.data_dir, is_settled);
         let node = node_config(
             (&member, advertised.address),
             &tls,
@@ -232,6 +246,12 @@ impl Daemon {
             port: sockets.addr.port(),
             dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
         });
+        let plugin = listeners
+            .docker
+            .iter()
+            .map(|docker| docker.unix_server.path());
+        let sockets_of_runtimes = plugin.chain([listeners.control.path()]);
+        controller.set_socket_files(sockets_of_runtimes.map(Path::to_owned).collect());
         let policy = listeners.port_policy(publish_ports, sockets.addr, config.wireguard_port);
         controller.services.set_port_policy(policy);
         progress.begin("checking its certificate against the time of the other members");
@@ -258,10 +278,13 @@ impl Daemon {
             stale::start(config, member.identity.node, &store, &handle, &overlay).await?;
         }
         let (moves, moved) = oneshot::channel();
+        let (refusals, refused) = oneshot::channel();
         let mut daemon = Self {
             member,
             advertised,
             moved,
+            refused,
+            data_dir: config.data_dir.clone(),
             socket: listeners.control.path().to_owned(),
             dns: listeners.dns.as_ref().map(|sockets| sockets.addr),
             store,
@@ -280,7 +303,7 @@ impl Daemon {
         daemon.serve_streams(tcp, tls.clone());
         daemon.open(listeners, tls, clients, config);
         daemon.spawn_background_tasks(cluster_log, removed);
-        daemon.search_members(config, dialer);
+        daemon.search_members(config, dialer, unchecked, refusals);
         daemon.follow_address(config, moves);
         Ok(daemon)
     }
@@ -355,7 +378,13 @@ impl Daemon {
         self.serve("the DNS server", answered);
     }
 
-    fn search_members(&self, config: &Config, dialer: Dialer) {
+    fn search_members(
+        &self,
+        config: &Config,
+        dialer: Dialer,
+        unchecked: Option<PendingCheck>,
+        refusals: oneshot::Sender<DaemonError>,
+    ) {
         let search = known_members::MemberSearch {
             controller: self.controller.clone(),
             handle: self.handle.clone(),
@@ -363,7 +392,16 @@ impl Daemon {
             seeds: config.join.clone(),
             advertised: self.advertised,
         };
-        self.tasks.spawn(search.run(self.stop_services.clone()));
+        self.spawn(async move {
+            if let Some(check) = unchecked
+                && let Err(error) = check.complete(&search).await
+            {
+                // The receiver is dropped only when the daemon stops.
+                let _ = refusals.send(error);
+            } else if let Err(stopped) = search.run().await {
+                tracing::debug!(%stopped, "stopped the search for members");
+            }
+        });
     }
 
     fn follow_address(&self, config: &Config, moves: oneshot::Sender<IpAddr>) {
@@ -491,6 +529,13 @@ impl Daemon {
                 tracing::warn!(%former, address = %next, "other nodes reach this host at another address, restarting the daemon with it");
                 Ok(ExitReason::Moved(next))
             }
+            Ok(error) = &mut self.refused, if !self.refused.is_terminated() => {
+                last_error::record(&self.data_dir, &error);
+                if matches!(&error, DaemonError::Refused(failure) if failure.code == Code::Removed) {
+                    return Ok(ExitReason::Removed);
+                }
+                Err(error)
+            }
             until = self.controller.restores.until_recovery_is_due() => Ok(ExitReason::RolledBack(until)),
             Some(ended) = self.services.join_next() => {
                 let what = ended.unwrap_or("a service");
@@ -502,6 +547,14 @@ impl Daemon {
     /// Stops all parts: the servers first, the event loop last. A leader transfers its leadership.
     pub async fn stop(self, ended: ExitReason) -> Result<(), DaemonError> {
         let (store, node) = (self.store.clone(), self.member.identity.node);
+        if ended == ExitReason::Removed {
+            last_error::record(&self.data_dir, &known_members::removed());
+        } else if ended == ExitReason::Left {
+            last_error::write(
+                &self.data_dir,
+                "this node has left its cluster: `weft init` or `weft up --join` makes it a member again",
+            );
+        }
         if timeout(STOP_MAX, self.stop_in_order(ended)).await.is_err() {
             tracing::warn!("the shutdown timed out; stored data is consistent");
         }

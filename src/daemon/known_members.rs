@@ -1,4 +1,4 @@
-//! Other members at the start of this node: the stored member list, detection of a duplicate node id, and the search for members.
+//! Other members at the start of this node: the stored member list, and the search for members.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_api::http::types::{Code, Failure};
-use weft_controller::{Controller, is_removal_error};
+use weft_controller::Controller;
 use weft_core::{
     membership::{MemberStatus, MemberUpdate},
     model::NodeId,
@@ -28,10 +28,7 @@ use weft_transport::{
     streams::{Dialer, Service, StreamError},
 };
 
-use super::{
-    address::Advertised,
-    member::{self, LocalMember},
-};
+use super::{address::Advertised, member};
 use crate::{DaemonError, config::Seed};
 
 /// Pause after a write of the member list, for each member in it, so that the written bytes per second do not grow with the
@@ -41,8 +38,6 @@ const WRITE_PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
 const WRITE_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Time limit for a response of a possible duplicate of this node, or of a seed.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Maximum number of members that are asked for this node's address.
-const ASKED_MAX: usize = 8;
 /// Maximum number of remembered addresses that are contacted at a time.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// Interval at which the seeds are asked while no other member is alive.
@@ -76,68 +71,17 @@ pub(super) fn removed() -> DaemonError {
     Failure::new(Code::Removed, message).into()
 }
 
-/// Returns an error if the cluster has removed this node, or if another daemon runs with the same node id, because the data
-/// directory was copied.
-///
-/// Such a daemon is searched at the last address of this data directory, and at the address that other members report.
-pub(super) async fn reject_duplicate_id(
-    dialer: &Dialer,
-    member: &LocalMember,
-    advertised: &Advertised,
-    remembered: &[MemberUpdate],
-) -> Result<(), DaemonError> {
-    let node = member.identity.node;
-    let (before, others): (Vec<_>, Vec<_>) = remembered
-        .iter()
-        .map(|state| state.identity)
-        .partition(|it| it.node == node);
-    // Nodes that start together ask different members.
-    let (lower, higher): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.node < node);
-    let asked = higher.iter().chain(&lower).take(ASKED_MAX);
-    let asked = asked.map(|other| async {
-        let reply = match ask(dialer, other.node, other.addr).await {
-            Ok(reply) => reply,
-            Err(error) if is_removal_error(&error) => return Err(removed()),
-            Err(_no_answer) => return Ok(None),
-        };
-        let reported = decode_member_list(&reply).unwrap_or_default();
-        let ours = reported.iter().find(|state| state.identity.node == node);
-        Ok(ours.map(|state| state.identity.addr))
-    });
-    let answer = async |addr| {
-        let answer = ask(dialer, node, addr).await;
-        answer.is_ok().then_some(addr)
-    };
-    let before: BTreeSet<SocketAddr> = before.iter().map(|it| it.addr).collect();
-    let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_daemon(*addr);
-    let at_former = join_all(before.iter().copied().filter(elsewhere).map(answer));
-    let (reported, at_former) = tokio::join!(join_all(asked), at_former);
-    let reported: Result<Vec<Option<SocketAddr>>, DaemonError> = reported.into_iter().collect();
-    let reported: BTreeSet<SocketAddr> = reported?.into_iter().flatten().collect();
-    let at_reported = join_all(
-        reported
-            .difference(&before)
-            .copied()
-            .filter(elsewhere)
-            .map(answer),
-    )
-    .await;
-    let Some(addr) = at_former.into_iter().chain(at_reported).flatten().next() else {
-        return Ok(());
-    };
-    let message = format!(
-        "a daemon with the id {node} of this node already runs at {addr}; if the data directory was copied, stop that daemon, or join with an empty --data-dir"
-    );
-    Err(Failure::new(Code::NameTaken, message).into())
-}
-
 /// Closes each new connection. Members that start at the same time ask this node, and would otherwise wait until their time limit.
 pub(super) async fn close_connections(listener: &TcpListener) -> Infallible {
     while listener.accept().await.is_ok() {}
     std::future::pending().await
 }
 
-async fn ask(dialer: &Dialer, node: NodeId, addr: SocketAddr) -> Result<Bytes, StreamError> {
+pub(super) async fn ask(
+    dialer: &Dialer,
+    node: NodeId,
+    addr: SocketAddr,
+) -> Result<Bytes, StreamError> {
     let request = Bytes::from_static(MEMBERS_REQUEST);
     dialer
         .call(node, addr, Service::Sync, request, ANSWER_WITHIN)
@@ -158,15 +102,8 @@ pub(super) struct MemberSearch {
 }
 
 impl MemberSearch {
-    /// Runs until `stop` is cancelled.
-    pub(super) async fn run(self, stop: CancellationToken) {
-        let searched: Option<Result<(), Stopped>> = stop.run_until_cancelled(self.search()).await;
-        if let Some(Err(stopped)) = searched {
-            tracing::debug!(%stopped, "stopped the search for members");
-        }
-    }
-
-    async fn search(&self) -> Result<(), Stopped> {
+    /// Runs until the node stops.
+    pub(super) async fn run(&self) -> Result<(), Stopped> {
         let (log, mut asked, mut turn) = (RetryLog::default(), Instant::now(), 0);
         let mut changed = self.handle.members_changed();
         loop {
@@ -197,6 +134,28 @@ impl MemberSearch {
                 self.handle.apply_members(found).await?;
             }
         }
+    }
+
+    /// Returns the nodes that complete a handshake at the seeds, or at the next few remembered addresses.
+    pub(super) async fn nodes_in_reach(
+        &self,
+        log: &RetryLog,
+        turn: usize,
+    ) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
+        let mut addresses = member::resolve(&self.seeds, log).await;
+        addresses.extend(self.remembered(&self.handle.members().await?, turn));
+        addresses.retain(|address| !self.advertised.reaches_this_daemon(*address));
+        let found = addresses.into_iter().map(async |addr| {
+            Some((
+                self.dialer.tls().node_at(addr, ANSWER_WITHIN).await.ok()?,
+                addr,
+            ))
+        });
+        Ok(join_all(found.collect::<Vec<_>>())
+            .await
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
     /// Returns the next few addresses at which members were last seen. Another member may have one of them now, or the former

@@ -11,11 +11,14 @@ mod daemon;
 mod defects;
 mod disk_space;
 mod drivers;
+mod duplicate_id;
 mod entry_journal;
 mod error;
 #[doc(hidden)]
 pub mod founding;
 mod known_members;
+#[doc(hidden)]
+pub mod last_error;
 mod listeners;
 mod member;
 #[doc(hidden)]
@@ -75,6 +78,21 @@ pub struct StartedNode<'a> {
 /// requested this, and not when a service manager restarts the daemon.
 #[doc(hidden)]
 pub async fn start(
+    config: &Config,
+    publish_ports: PortRanges,
+    gossip: &GossipSettings,
+    may_found: bool,
+    is_requested: bool,
+) -> Result<(Daemon, bool), DaemonError> {
+    let started = start_parts(config, publish_ports, gossip, may_found, is_requested).await;
+    match &started {
+        Ok(_) => last_error::clear(&config.data_dir),
+        Err(error) => last_error::record(&config.data_dir, error),
+    }
+    started
+}
+
+async fn start_parts(
     config: &Config,
     publish_ports: PortRanges,
     gossip: &GossipSettings,

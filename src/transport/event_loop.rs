@@ -310,7 +310,9 @@ impl EventLoop {
         while self.deferred_until.is_none()
             && let Some(transmit) = self.node.poll_transmit()
         {
-            if let Err(error) = self.socket.send_to(&transmit.datagram, transmit.to).await {
+            if !self.dialer.is_muted()
+                && let Err(error) = self.socket.send_to(&transmit.datagram, transmit.to).await
+            {
                 tracing::trace!(to = %transmit.to, %error, "datagram not sent");
             }
         }

@@ -38,6 +38,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// For how long a call shows that the caller is running.
 const RECENT: Duration = Duration::from_secs(15);
+/// For how long the start of a copy of this node is reported.
+const COPY_REPORTED_FOR: Duration = Duration::from_mins(10);
 /// Maximum number of callers that are checked at a time. Others are checked later.
 const CHECKS_MAX: usize = 8;
 /// Maximum number of callers that are remembered. Further ones are not checked.
@@ -78,6 +80,8 @@ pub(crate) struct Callers {
     last: Mutex<BTreeMap<NodeId, LastCall>>,
     /// The address at which a member without other contacts last reached this node, if it is not the advertised one.
     called_at: Mutex<Option<(IpAddr, Instant)>>,
+    /// The source of the last call with the certificate of this node.
+    copy_at: Mutex<Option<(IpAddr, Instant)>>,
 }
 
 impl Callers {
@@ -157,9 +161,33 @@ impl PeerReachability {
     }
 
     pub(crate) fn record_caller(&self, caller: Caller) {
-        if let Some(node) = caller.node {
-            self.callers.record(node, caller.addr.ip());
+        let source = caller.addr.ip();
+        match caller.node {
+            Some(node) if node != self.context.node() => self.callers.record(node, source),
+            Some(_) if !weft_transport::host_address::is_own(source) => {
+                let copy = self.callers.copy_at.lock();
+                *copy.unwrap_or_else(PoisonError::into_inner) = Some((source, Instant::now()));
+            }
+            Some(_) | None => {}
         }
+    }
+
+    /// Returns the warning if a copy of this node has recently checked whether its id is in use.
+    fn copy_warning(&self) -> Option<NodeFault> {
+        let copy = *self
+            .callers
+            .copy_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let (source, _) = copy.filter(|(_, at)| at.elapsed() < COPY_REPORTED_FOR)?;
+        let message = format!(
+            "a daemon at {source} has started with a copy of the data directory of this node, which keeps its identity"
+        );
+        let fault = FaultCode::MemberAddress.warning(FaultSubject::ThisNode, message);
+        Some(fault.with_remedy(
+            ": ",
+            "empty the data directory of that host, and join it as a new node",
+        ))
     }
 
     /// Returns the address at which a member has just reached this node, if it is not the advertised one.
@@ -277,6 +305,7 @@ impl PeerReachability {
                     warnings.push(self.describe(node, address, source).await);
                 }
             }
+            warnings.extend(self.copy_warning());
             self.member_addresses.report(warnings);
         }
     }

@@ -303,10 +303,6 @@ fn host_addresses() -> Vec<(IpNet, String)> {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
     };
-    let ip_of = |address: SockaddrStorage| {
-        let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
-    };
     let addresses = interfaces.filter_map(|interface| {
         let ip = ip_of(interface.address?)?;
         let net = IpNet::with_netmask(ip, ip_of(interface.netmask?)?).ok()?;
@@ -316,6 +312,11 @@ fn host_addresses() -> Vec<(IpNet, String)> {
         (is_up && !is_virtual && is_usable(&ip)).then_some((net, name))
     });
     addresses.collect()
+}
+
+fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
+    let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+    v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
 }
 
 /// Logs the other addresses of this host: the first node of a cluster cannot know from where the others will connect.

@@ -23,11 +23,12 @@ use weft_transport::{
     streams::StreamError,
 };
 
-use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, resolve_name};
+use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, ip_of, resolve_name};
 use crate::{
     config::{AdvertisedName, Seed},
     member,
 };
+use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
 
 /// Interval at which the advertised name is resolved, and the routes to the members are compared.
 const FOLLOW_EVERY: Duration = Duration::from_secs(5);
@@ -35,6 +36,8 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(5);
 const WATCHFUL_FOR: Duration = Duration::from_secs(15);
 /// Interval at which members are asked while no datagrams arrive.
 const ASK_EVERY: Duration = Duration::from_secs(5);
+/// Time after which a member is asked again about an address at which it has not reached this node.
+const REFUSED_FOR: Duration = Duration::from_secs(30);
 /// How long an address may be missing before another one is used although no member is alive. A DHCP client or a restart of
 /// the network service removes addresses for some seconds.
 const MISSING_MAX: Duration = Duration::from_secs(30);
@@ -61,6 +64,8 @@ struct ReachabilityEvidence {
     last_presence: Instant,
     /// Whether the host has had the address since the start.
     was_present: bool,
+    /// The last better address at which a member has not reached this node, and the time.
+    refused: Option<(IpAddr, Instant)>,
     log: RetryLog,
     turn: usize,
 }
@@ -86,6 +91,7 @@ impl AddressMonitor {
             last_question: None,
             last_presence: now,
             was_present: false,
+            refused: None,
             log: RetryLog::default(),
             turn: 0,
         };
@@ -100,7 +106,7 @@ impl AddressMonitor {
             }
             if is_calm || followed.elapsed() >= FOLLOW_EVERY {
                 followed = Instant::now();
-                if let Some(ip) = self.better_address(&evidence.log).await? {
+                if let Some(ip) = self.better_address(&mut evidence).await? {
                     return Ok(ip);
                 }
             }
@@ -115,11 +121,14 @@ impl AddressMonitor {
     }
 
     /// Returns the new address of the advertised name. Without a name, a node on the default route moves to another network, such as a
-    /// VPN, in which all other members are.
-    async fn better_address(&self, log: &RetryLog) -> Result<Option<IpAddr>, Stopped> {
+    /// VPN, in which all other members are, if one of them reaches it there.
+    async fn better_address(
+        &self,
+        evidence: &mut ReachabilityEvidence,
+    ) -> Result<Option<IpAddr>, Stopped> {
         let own = self.advertised.address.ip();
         if let Some(name) = &self.name {
-            let found = resolve_name(name, self.advertised.listening, log).await;
+            let found = resolve_name(name, self.advertised.listening, &evidence.log).await;
             let same_family = found.iter().find(|ip| ip.is_ipv4() == own.is_ipv4());
             return Ok(same_family.filter(|_| !found.contains(&own)).copied());
         }
@@ -139,11 +148,29 @@ impl AddressMonitor {
         let Some(other) = first.filter(|it| *it != own && default_source(own) == Some(own)) else {
             return Ok(None);
         };
-        let members = self.other_members().await?;
-        Ok(members
-            .into_iter()
-            .all(|addr| source(addr) == Some(other))
-            .then_some(other))
+        let is_refused =
+            |(address, at): (IpAddr, Instant)| address == other && at.elapsed() < REFUSED_FOR;
+        let mut members = self.other_members().await?.into_iter();
+        if evidence.refused.is_some_and(is_refused)
+            || members.any(|addr| source(addr) != Some(other))
+        {
+            return Ok(None);
+        }
+        // A route to the members does not show that they have one back.
+        let Some((node, addr)) = self.handle.live_member(0).await? else {
+            return Ok(None);
+        };
+        let answer = self
+            .controller
+            .reachability
+            .check_reachability(node, addr)
+            .await;
+        let is_reached = answer.is_ok_and(|answer| answer.at_source && answer.source == other);
+        if !is_reached && evidence.refused.is_none_or(|(address, _)| address != other) {
+            tracing::info!(address = %other, "a member does not reach this node at another address, so it keeps its own");
+        }
+        evidence.refused = Some((other, Instant::now()));
+        Ok(is_reached.then_some(other))
     }
 
     async fn other_members(&self) -> Result<Vec<SocketAddr>, Stopped> {
@@ -246,7 +273,11 @@ impl AddressMonitor {
         }
         let lost = self.handle.members().await?;
         let is_lost = lost.iter().any(|member| member.state == MemberStatus::Down);
-        if !is_lost || evidence.last_datagram.elapsed() < ISOLATED_WARNING_AFTER {
+        // The checks of the host name a missing link.
+        if !is_lost
+            || evidence.last_datagram.elapsed() < ISOLATED_WARNING_AFTER
+            || !has_link(address)
+        {
             return Ok(AddressFinding::Good);
         }
         let message = "no other member responds at its last known address";
@@ -286,6 +317,13 @@ impl AddressMonitor {
         let message = format!("no interface of this host has the address {address} of this node");
         problem(message, remedy)
     }
+}
+
+/// Returns `false` if the interface with an address is down, or has no carrier.
+fn has_link(address: IpAddr) -> bool {
+    let mut interfaces = getifaddrs().into_iter().flatten();
+    let found = interfaces.find(|interface| interface.address.and_then(ip_of) == Some(address));
+    found.is_none_or(|interface| interface.flags.contains(InterfaceFlags::IFF_RUNNING))
 }
 
 fn problem(message: String, remedy: String) -> AddressFinding {

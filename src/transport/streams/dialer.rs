@@ -34,6 +34,7 @@ struct DialerState {
     tls: Tls,
     runtime: Handle,
     pool: Arc<Mutex<ConnectionPool>>,
+    is_muted: AtomicBool,
     /// When a rejected certificate was last logged.
     logged_at: Mutex<Option<Instant>>,
     /// One semaphore for each service, so that slow proposals cannot block the leader's heartbeats.
@@ -58,6 +59,7 @@ impl Dialer {
                 tls,
                 runtime: Handle::current(),
                 pool,
+                is_muted: AtomicBool::new(false),
                 logged_at: Mutex::default(),
                 permits: Service::ALL.map(|_| Semaphore::new(limits.calls)),
                 _reaper: reaper,
@@ -82,6 +84,10 @@ impl Dialer {
                 len: request.len(),
                 limit: BODY_MAX,
             });
+        }
+        if self.is_muted() {
+            let source = io::Error::other("this node has not checked yet whether its id is in use");
+            return Err(StreamError::Unreachable { addr, source });
         }
         let sent = AtomicBool::new(false);
         let call = self.call_with_permit((to, addr), service, &request, &sent);
@@ -114,6 +120,18 @@ impl Dialer {
             }
             is_due
         })
+    }
+
+    /// While a dialer is muted, its calls fail, and the event loop that uses it sends no datagrams.
+    #[doc(hidden)]
+    pub fn set_muted(&self, is_muted: bool) {
+        self.shared.is_muted.store(is_muted, Ordering::Relaxed);
+    }
+
+    /// See [`Self::set_muted`].
+    #[doc(hidden)]
+    pub fn is_muted(&self) -> bool {
+        self.shared.is_muted.load(Ordering::Relaxed)
     }
 
     /// Returns the TLS configuration.

@@ -1,0 +1,155 @@
+//! Keeps a copy of a data directory from taking the identity of the running original.
+//!
+//! A starting node asks the members for the address of its id, and looks for a daemon there. If none answers and its address has
+//! changed, it may be a clone whose link is not up yet. It then serves its own containers, but sends no datagram and no request until it
+//! has repeated the check.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+use weft_api::http::types::{Code, Failure};
+use weft_controller::{Faults, is_removal_error};
+use weft_core::{model::NodeId, node::decode_member_list};
+use weft_transport::{
+    RetryLog,
+    host_address::is_own,
+    streams::{Dialer, Limits},
+};
+
+use super::{
+    DaemonError,
+    address::Advertised,
+    known_members::{MemberSearch, ask, removed},
+};
+
+/// The file in the data directory that makes the next start wait too.
+const UNCHECKED_FILE: &str = "unchecked";
+/// Maximum number of members that are asked for this node's address.
+const ASKED_MAX: usize = 8;
+/// Interval at which a waiting node looks for a member.
+const SEARCH_EVERY: Duration = Duration::from_millis(500);
+
+/// A check that is still to be done.
+pub(super) struct PendingCheck {
+    file: PathBuf,
+}
+
+/// Returns an error if the cluster has removed this node, or if another daemon runs with the same node id. Otherwise returns whether
+/// one of `others` has answered.
+///
+/// Such a daemon is searched at the last address of this data directory, and at the address that other members report.
+pub(super) async fn reject(
+    dialer: &Dialer,
+    advertised: &Advertised,
+    others: &[(NodeId, SocketAddr)],
+) -> Result<bool, DaemonError> {
+    let node = dialer.tls().node();
+    let address_in = |reply: &[u8]| {
+        let mut members = decode_member_list(reply).unwrap_or_default().into_iter();
+        members
+            .find(|member| member.identity.node == node)
+            .map(|member| member.identity.addr)
+    };
+    // Nodes that start together ask different members.
+    let others = others.iter().filter(|(other, _)| *other != node);
+    let (lower, higher): (Vec<_>, Vec<_>) = others.partition(|(other, _)| *other < node);
+    let asked = higher.into_iter().chain(lower).take(ASKED_MAX);
+    let asked = asked.map(
+        async |&(other, addr)| match ask(dialer, other, addr).await {
+            Ok(reply) => Ok(Some(address_in(&reply))),
+            Err(error) if is_removal_error(&error) => Err(removed()),
+            Err(_no_answer) => Ok(None),
+        },
+    );
+    // NAT may lead a former address to this daemon.
+    let answer = async |addr| {
+        let reply = ask(dialer, node, addr).await.ok()?;
+        (address_in(&reply) != Some(advertised.address)).then_some(addr)
+    };
+    let elsewhere = |addr: &SocketAddr| !advertised.reaches_this_daemon(*addr);
+    let at_former = join_all(advertised.former.filter(elsewhere).map(answer));
+    let (reported, at_former) = tokio::join!(join_all(asked.collect::<Vec<_>>()), at_former);
+    let reported: Vec<_> = reported.into_iter().collect::<Result<_, DaemonError>>()?;
+    let is_answered = reported.iter().any(Option::is_some);
+    let reported: BTreeSet<SocketAddr> = reported.into_iter().flatten().flatten().collect();
+    let new = reported
+        .into_iter()
+        .filter(|addr| elsewhere(addr) && Some(*addr) != advertised.former);
+    let at_reported = join_all(new.map(answer).collect::<Vec<_>>()).await;
+    let Some(addr) = at_former.into_iter().chain(at_reported).flatten().next() else {
+        return Ok(is_answered);
+    };
+    let message = format!(
+        "a daemon with the id {node} of this node already runs at {addr}; if the data directory was copied, stop that daemon, or join with an empty --data-dir"
+    );
+    Err(Failure::new(Code::NameTaken, message).into())
+}
+
+impl PendingCheck {
+    /// Mutes the dialer if the node must wait. `is_settled`: it has no other members, or one has answered.
+    pub(super) fn begin(
+        dialer: &Dialer,
+        advertised: &Advertised,
+        data: &Path,
+        is_settled: bool,
+    ) -> Option<Self> {
+        let check = Self {
+            file: data.join(UNCHECKED_FILE),
+        };
+        let own = advertised.address.ip();
+        let has_moved = advertised.former.is_some_and(|former| former.ip() != own)
+            || !(is_own(own) || advertised.may_be_translated());
+        if is_settled || !(has_moved || check.file.exists()) {
+            check.remove_file();
+            return None;
+        }
+        if let Err(error) = fs::write(&check.file, "") {
+            tracing::warn!(%error, "cannot store that the identity of this node is unchecked: the next start does not wait");
+        }
+        dialer.set_muted(true);
+        Some(check)
+    }
+
+    /// Repeats the check until a member answers, and then lets the node send.
+    pub(super) async fn complete(self, search: &MemberSearch) -> Result<(), DaemonError> {
+        let report = |warnings| {
+            let faults = Faults {
+                problems: Vec::new(),
+                warnings,
+            };
+            search
+                .controller
+                .reachability
+                .report_faults("identity", faults);
+        };
+        report(vec!["this node has started without its former address, and has reached no member since: it could be a copy, so it sends no gossip until one answers".to_owned()]);
+        let dialer = Dialer::new(search.dialer.tls().clone(), &Limits::default());
+        let log = RetryLog::default();
+        for turn in 0.. {
+            let found = search
+                .nodes_in_reach(&log, turn)
+                .await
+                .map_err(anyhow::Error::from)?;
+            if !found.is_empty() && reject(&dialer, &search.advertised, &found).await? {
+                break;
+            }
+            sleep(SEARCH_EVERY).await;
+        }
+        search.dialer.set_muted(false);
+        self.remove_file();
+        report(Vec::new());
+        Ok(())
+    }
+
+    fn remove_file(&self) {
+        // It may be missing. A remaining one only repeats the check.
+        let _ = fs::remove_file(&self.file);
+    }
+}
