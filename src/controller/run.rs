@@ -71,6 +71,7 @@ impl Controller {
                 .report_unreachable_callers()
                 .boxed(),
             self.attachments.clone().sweep().boxed(),
+            self.clone().follow_lost_paths().boxed(),
             self.services.balancers.as_ref().clone().run().boxed(),
             self.services.hosts.clone().run().boxed(),
             self.services.hosts.ports.clone().run().boxed(),

@@ -210,7 +210,7 @@ impl Controller {
         let names = self.trust.client.names_of(nodes).await?;
         let names: Vec<&str> = names.iter().map(Name::as_str).collect();
         Ok(Some(format!(
-            "containers of this node cannot reach those of {}: open the UDP ports of VXLAN and WireGuard between the hosts",
+            "containers of this node cannot reach those of {}: `weft doctor` looks for the cause",
             names.join(", ")
         )))
     }

@@ -327,6 +327,16 @@ impl Client {
         .await
     }
 
+    /// Configures the interface of an endpoint of this node again.
+    pub async fn endpoint_repair(
+        &self,
+        network: &str,
+        endpoint: &str,
+    ) -> Result<Endpoint, ClientError> {
+        let uri = endpoint_uri(network, endpoint, "/repair");
+        self.send(Method::POST, &uri, NO_BODY).await
+    }
+
     /// Removes an endpoint of this node from its network. Waits up to `wait` until all live members of the network have applied
     /// that.
     pub async fn endpoint_leave_applied(

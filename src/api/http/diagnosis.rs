@@ -24,9 +24,10 @@ pub use weft_core::diagnosis::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TraceQuery {
-    /// A container: `NAME[.NETWORK][@NODE]`, the id of its endpoint, or its address.
+    /// A container: `NAME[.NETWORK][@NODE]`, the id of its endpoint, or its address. Or a published port: `[NODE]:PORT[/udp]`.
     pub source: String,
-    /// A container or a service, in the same forms.
+    /// A container or a service, in the same forms. Empty for a published port.
+    #[serde(default)]
     pub destination: String,
     /// The port of the destination. Without one, the probe is a ping.
     #[serde(default)]

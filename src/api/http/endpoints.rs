@@ -33,6 +33,7 @@ pub(super) fn routes() -> Routes {
         .delete(&one, endpoint_remove, "Remove endpoint")
         .post(&format!("{one}/join"), endpoint_join, "Join endpoint")
         .post(&format!("{one}/leave"), endpoint_leave, "Leave endpoint")
+        .post(&format!("{one}/repair"), endpoint_repair, "Repair endpoint")
 }
 
 async fn endpoints(State(api): State<Api>) -> JsonResult<Vec<Endpoint>> {
@@ -152,6 +153,14 @@ async fn endpoint_leave(
     };
     let Json(endpoint) = api.show_endpoint(left).await?;
     Ok(Json(LeftEndpoint { endpoint, applied }))
+}
+
+async fn endpoint_repair(
+    State(api): State<Api>,
+    PathParams((network, endpoint)): PathParams<(String, String)>,
+) -> JsonResult<Endpoint> {
+    let repaired = api.controller.repair_endpoint(&network, &endpoint);
+    api.show_endpoint(repaired.await?).await
 }
 
 async fn endpoint_update(

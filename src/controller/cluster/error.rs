@@ -26,6 +26,17 @@ pub(crate) enum AskError {
     Failed(String),
 }
 
+impl AskError {
+    /// Returns whether the request or its answer may have been lost on the way.
+    pub(crate) fn is_of_network(&self) -> bool {
+        matches!(
+            self,
+            Self::TimedOut(_)
+                | Self::Call(StreamError::Unreachable { .. } | StreamError::Lost { .. })
+        )
+    }
+}
+
 impl From<StreamError> for AskError {
     fn from(error: StreamError) -> Self {
         use StreamError::{Late, NotSent, Overdue, Refused};

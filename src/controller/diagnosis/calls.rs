@@ -6,26 +6,44 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weft_core::{
     diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
-    model::{Name, NodeId},
+    model::{EndpointId, Name, NetworkId, NodeId, Port},
     overlay::ProbeDepth,
 };
 use weft_transport::streams::StreamError;
 
+use super::observation::Observation;
 use crate::{
     Controller, ControllerError, NamedMember,
     cluster::{self, AskError, RequestLoad, requests::MemberRequest},
     status::VERSION,
 };
 
-/// Time limit for an answer, which may need two measurements of a tunnel. Overload extends it.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Time limit for an answer, which may need a measurement and an observation. Overload extends it.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Time limit for the questions of a node that probes.
+pub(super) const BRIEF_ANSWER_WITHIN: Duration = Duration::from_millis(2_500);
 
 /// A question.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum DiagnosisQuery {
-    /// The findings of the node, after a measurement of this many tunnels.
-    Report { tunnels: usize, depth: ProbeDepth },
+    /// The findings of the node, after a measurement of this many tunnels and pairs of containers.
+    Report {
+        tunnels: usize,
+        depth: ProbeDepth,
+        pairs: Option<usize>,
+    },
+    /// Answer probes in these containers.
+    Serve {
+        network: NetworkId,
+        endpoints: Vec<EndpointId>,
+    },
+    /// Probe TCP ports of a member.
+    SendSyns { node: NodeId, ports: Vec<u16> },
+    /// The evidence for a probe that is being repeated.
+    Observe(Box<Observation>),
+    /// The steps from a published port to its backends.
+    TracePort(Port),
     /// The facts of one end of a connection.
     PathEnd(Box<EndQuery>),
     /// The summary of the replica and of the kernel.
@@ -50,10 +68,15 @@ impl AskedMember {
         (self.listed.as_ref()).is_some_and(|it| it.member.state.is_alive())
     }
 
+    /// Returns whether its containers answer without its daemon.
+    pub(super) fn is_away(&self) -> bool {
+        let away = self.listed.as_ref().and_then(|listed| listed.away);
+        away.is_some_and(|away| away.endpoints > 0)
+    }
+
     /// Returns why the member has not answered, as the continuation of a sentence about it.
     pub(super) fn explain(&self, error: &AskError) -> String {
-        let listed = self.listed.as_ref();
-        if matches!(error, AskError::Down) && listed.is_some_and(|listed| listed.away.is_some()) {
+        if matches!(error, AskError::Down) && self.is_away() {
             return "its daemon is away, while its containers run".to_owned();
         }
         error.to_string()
@@ -120,15 +143,34 @@ impl Controller {
         member: &'a AskedMember,
         query: &DiagnosisQuery,
     ) -> BoxFuture<'a, Result<T, AskError>> {
+        let query = query.clone();
+        Box::pin(async move {
+            let limit = ANSWER_WITHIN * self.parts.handle.slowdown().await.unwrap_or(1);
+            self.ask_within(member, &query, limit).await
+        })
+    }
+
+    /// The same with a time limit for other nodes.
+    pub(super) fn ask_within<'a, T: DeserializeOwned>(
+        &'a self,
+        member: &'a AskedMember,
+        query: &DiagnosisQuery,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<T, AskError>> {
         let query = serde_json::to_vec(query).expect("these types have string keys");
         Box::pin(async move {
-            let answer = self.call_member(member, query).await?;
+            let answer = self.call_member(member, query, limit).await?;
             serde_json::from_slice(&answer)
                 .map_err(|error| AskError::Failed(format!("its answer is invalid: {error}")))
         })
     }
 
-    async fn call_member(&self, asked: &AskedMember, query: Vec<u8>) -> Result<Vec<u8>, AskError> {
+    async fn call_member(
+        &self,
+        asked: &AskedMember,
+        query: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Vec<u8>, AskError> {
         let listed = asked.reachable().ok_or(AskError::Down)?;
         let member = &listed.member;
         if member.ours {
@@ -138,7 +180,6 @@ impl Controller {
                 .map_err(AskError::Failed);
         }
         let request = MemberRequest::Diagnose(query);
-        let limit = ANSWER_WITHIN * self.parts.handle.slowdown().await.unwrap_or(1);
         let answer = self.cluster.call(member.node, member.addr, &request, limit);
         match (answer.await, &listed.version) {
             (Ok(answer), _) => Ok(answer.into()),
@@ -165,9 +206,21 @@ impl Controller {
         }
         Box::pin(async move {
             match serde_json::from_slice(query).map_err(|error| error.to_string())? {
-                DiagnosisQuery::Report { tunnels, depth } => {
-                    encode(self.report(tunnels, depth).await)
+                DiagnosisQuery::Report {
+                    tunnels,
+                    depth,
+                    pairs,
+                } => encode(self.report(tunnels, depth, pairs).await),
+                DiagnosisQuery::Serve { network, endpoints } => {
+                    encode(self.serve_probes(network, &endpoints).await)
                 }
+                DiagnosisQuery::SendSyns { node, ports } => {
+                    encode(self.send_syns(node, &ports).await)
+                }
+                DiagnosisQuery::Observe(observation) => {
+                    encode(Box::pin(self.observe(&observation)).await)
+                }
+                DiagnosisQuery::TracePort(port) => encode(Box::pin(self.trace_port(port)).await),
                 DiagnosisQuery::PathEnd(query) => encode(self.inspect_end(&query).await),
                 DiagnosisQuery::Replica => encode(self.summarise_replica().await),
                 DiagnosisQuery::Entries(table) => encode(self.hash_entries(table).await),

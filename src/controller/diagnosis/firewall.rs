@@ -7,7 +7,7 @@ use tokio::{io::AsyncReadExt, process::Command, time::timeout};
 use weft_core::{diagnosis::firewall::Firewall, model::Family};
 use weft_dataplane::Inspector;
 
-/// Time limit for all rules if a status or another node waits for them. Such a node waits for 5 s.
+/// Time limit for all rules if a status or another node waits for them. Such a node waits for at least 5 s.
 pub(super) const BRIEF_LIMIT: Duration = Duration::from_secs(3);
 /// Time limit of [`run_program`], and the maximum length of a program's output. At either limit, it is killed.
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
@@ -49,7 +49,7 @@ async fn read_into(
 ) -> Result<(), FirewallError> {
     let chains = known_chains(inspector.input_chains(families).await)?;
     let list = async |line: &str| {
-        let listed = output_of(Some(inspector), line).await;
+        let listed = output_of(Some(inspector), &Vec::from_iter(line.split(' '))).await;
         listed.map_err(|source| FirewallError::Program {
             line: line.to_owned(),
             source,
@@ -112,12 +112,16 @@ fn known_chains(
 
 /// Runs a command of words without spaces, in a namespace or on the host. Returns its output.
 pub async fn run_program(inside: Option<&Inspector>, line: &str) -> io::Result<String> {
-    timeout(LISTED_WITHIN, output_of(inside, line)).await?
+    run_words(inside, &Vec::from_iter(line.split(' '))).await
 }
 
-async fn output_of(inside: Option<&Inspector>, line: &str) -> io::Result<String> {
-    let mut words = line.split(' ');
-    let mut command = Command::new(words.next().unwrap_or_default());
+pub(super) async fn run_words(inside: Option<&Inspector>, words: &[&str]) -> io::Result<String> {
+    timeout(LISTED_WITHIN, output_of(inside, words)).await?
+}
+
+async fn output_of(inside: Option<&Inspector>, words: &[&str]) -> io::Result<String> {
+    let (program, words) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let mut command = Command::new(program);
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".to_owned());
     command
         .args(words)

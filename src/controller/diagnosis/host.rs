@@ -1,4 +1,4 @@
-//! Gathers the facts of this host. It needs no daemon.
+//! Gathers the facts of this host. [`check_host`] needs no daemon.
 
 use std::{
     collections::BTreeSet,
@@ -17,14 +17,18 @@ use weft_core::{
     diagnosis::{
         Check, Diagnosis,
         firewall::IncomingPacket,
-        host::{DiskFacts, HostFacts, LimitedTable, TableUsage},
+        host::{DiskFacts, HostFacts, LimitedTable, TableUsage, link_finding},
     },
-    model::{Family, Port, PortProtocol},
+    membership::MemberStatus,
+    model::{Family, NodeId, Port, PortProtocol},
+    overlay::{TunnelSettings, is_encrypted, wireguard_address},
+    tables::WIREGUARD,
 };
 use weft_dataplane::{Inspector, WIREGUARD_INTERFACE};
-use weft_transport::clock;
+use weft_transport::{clock, host_address::is_own};
 
 use super::firewall::{self, FirewallError};
+use crate::{Controller, ControllerError};
 
 /// Time limit of `weft doctor` for the rules of the firewall: half of the time for which a client waits for its daemon.
 const DOCTOR_LIMIT: Duration = Duration::from_secs(15);
@@ -54,17 +58,112 @@ pub struct HostSetup {
     pub data: PathBuf,
 }
 
-/// Runs the checks of the host for `weft doctor`.
-pub async fn check_host(setup: &HostSetup) -> Diagnosis {
-    check_host_for(HostCheckPurpose::Doctor, setup).await
+/// The host of this node.
+pub(super) struct OwnHost {
+    pub(super) setup: HostSetup,
+    /// Among the ports of the tunnels, if a network is encrypted.
+    pub(super) wireguard_port: Option<u16>,
 }
 
-pub(super) async fn check_host_for(purpose: HostCheckPurpose, setup: &HostSetup) -> Diagnosis {
+/// Runs the checks of the host for `weft doctor`.
+pub async fn check_host(setup: &HostSetup) -> Diagnosis {
+    let closed = closed_ports(setup, None);
+    inspect(HostCheckPurpose::Doctor, setup, &closed).await.0
+}
+
+impl Controller {
+    pub(super) async fn own_host(&self) -> Result<OwnHost, ControllerError> {
+        let handle = &self.parts.handle;
+        let own = handle.own_state().await?.identity;
+        let others = handle.members().await?.into_iter();
+        let others = others.filter(|member| !member.ours && member.state != MemberStatus::Left);
+        let mut setup = HostSetup {
+            address: Some(own.addr.ip()),
+            port: (self.diagnosis.listeners.get())
+                .map_or(own.addr.port(), |listeners| listeners.port),
+            peers: others.map(|member| member.addr.ip()).collect(),
+            tunnel_ports: BTreeSet::new(),
+            encrypted_ports: BTreeSet::new(),
+            data: self.parts.store.path().to_owned(),
+        };
+        for network in self.overlay_networks().await? {
+            let ports = if is_encrypted(&network.options) {
+                &mut setup.encrypted_ports
+            } else {
+                &mut setup.tunnel_ports
+            };
+            ports.insert(TunnelSettings::port_of(&network));
+        }
+        let wireguard = handle.record(WIREGUARD, own.node).await?;
+        let wireguard = wireguard.filter(|_| !setup.encrypted_ports.is_empty());
+        let wireguard_port = wireguard.map(|record| record.endpoint.port());
+        setup.tunnel_ports.extend(wireguard_port);
+        if setup.tunnel_ports.is_empty() && setup.encrypted_ports.is_empty() {
+            setup.tunnel_ports.insert(TunnelSettings::PORT);
+        }
+        Ok(OwnHost {
+            setup,
+            wireguard_port,
+        })
+    }
+}
+
+impl OwnHost {
+    /// Runs the checks of the host. Also returns their facts, if it can read them.
+    pub(super) async fn inspect(
+        &self,
+        purpose: HostCheckPurpose,
+    ) -> (Diagnosis, Option<HostFacts>) {
+        inspect(purpose, &self.setup, &self.closed_ports()).await
+    }
+
+    /// Returns the ports that no remedy may open.
+    pub(super) fn closed_ports(&self) -> Vec<Port> {
+        closed_ports(&self.setup, self.wireguard_port)
+    }
+}
+
+/// Behind NAT, plain VXLAN would cross a network that others can read and send to.
+fn closed_ports(setup: &HostSetup, wireguard_port: Option<u16>) -> Vec<Port> {
+    let is_behind_nat = setup.address.is_some_and(|address| !is_own(address));
+    let plain = setup.tunnel_ports.iter().copied();
+    plain
+        .filter(|port| is_behind_nat && Some(*port) != wireguard_port)
+        .map(udp)
+        .collect()
+}
+
+pub(super) fn tcp(number: u16) -> Port {
+    Port {
+        protocol: PortProtocol::Tcp,
+        number,
+    }
+}
+
+pub(super) fn udp(number: u16) -> Port {
+    Port {
+        protocol: PortProtocol::Udp,
+        number,
+    }
+}
+
+async fn inspect(
+    purpose: HostCheckPurpose,
+    setup: &HostSetup,
+    closed: &[Port],
+) -> (Diagnosis, Option<HostFacts>) {
     let mut diagnosis = Diagnosis::default();
-    match gather(purpose, setup, &mut diagnosis).await {
-        Ok(facts) => diagnosis.findings.extend(facts.findings()),
+    let facts = gather(purpose, setup, &mut diagnosis).await;
+    match &facts {
+        Ok(facts) => diagnosis.findings.extend(facts.findings_with(closed)),
         Err(error) => {
-            for check in [Check::Firewall, Check::RpFilter, Check::Limits, Check::Disk] {
+            for check in [
+                Check::Firewall,
+                Check::RpFilter,
+                Check::Limits,
+                Check::Mtu,
+                Check::Disk,
+            ] {
                 diagnosis.skip(check, error.to_string());
             }
         }
@@ -75,7 +174,7 @@ pub(super) async fn check_host_for(purpose: HostCheckPurpose, setup: &HostSetup)
             .findings
             .push(behind.fixed_by(super::membership::SET_CLOCK));
     }
-    diagnosis
+    (diagnosis, facts.ok())
 }
 
 async fn gather(
@@ -88,6 +187,14 @@ async fn gather(
         Some(own) => inspector.underlay(own, &setup.peers).await?,
         None => None,
     };
+    if let Some(link) = inspector
+        .find_interface(setup.address.as_slice(), None)
+        .await?
+    {
+        diagnosis
+            .findings
+            .extend(link_finding(&link.name, link.is_up, link.has_carrier));
+    }
     let packets = setup.packets(underlay.as_ref().map(|it| &it.interface));
     let mut families = Vec::from(Family::BOTH);
     families.retain(|family| packets.iter().any(|it| it.family == *family));
@@ -123,14 +230,6 @@ async fn gather(
 impl HostSetup {
     /// Returns the packets that other nodes send. `interface` has the address of this node.
     fn packets(&self, interface: Option<&String>) -> Vec<IncomingPacket> {
-        let udp = |number: &u16| Port {
-            protocol: PortProtocol::Udp,
-            number: *number,
-        };
-        let tcp = Port {
-            protocol: PortProtocol::Tcp,
-            number: self.port,
-        };
         // Nodes on one machine do not pass its firewall.
         if self.address.is_some_and(|it| it.is_loopback()) {
             return Vec::new();
@@ -139,8 +238,12 @@ impl HostSetup {
         let peers = self.peers.iter().filter(|it| Family::of(**it) == family);
         let mut sources: Vec<_> = peers.copied().map(Some).collect();
         sources.resize(sources.len().max(1), None);
-        let ports = [&self.port].into_iter().chain(&self.tunnel_ports).map(udp);
-        let on_underlay = ports.chain([tcp]).flat_map(|port| {
+        let ports = [&self.port]
+            .into_iter()
+            .chain(&self.tunnel_ports)
+            .copied()
+            .map(udp);
+        let on_underlay = ports.chain([tcp(self.port)]).flat_map(|port| {
             sources.iter().map(move |source| IncomingPacket {
                 port,
                 family,
@@ -150,10 +253,10 @@ impl HostSetup {
             })
         });
         let in_wireguard = self.encrypted_ports.iter().map(|port| IncomingPacket {
-            port: udp(port),
+            port: udp(*port),
             family: Family::V6,
             interface: Some(WIREGUARD_INTERFACE.to_owned()),
-            source: None,
+            source: Some(wireguard_address(NodeId::CLUSTER).into()),
             destination: None,
         });
         on_underlay.chain(in_wireguard).collect()

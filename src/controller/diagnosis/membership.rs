@@ -88,7 +88,11 @@ pub(super) fn other_family(own: SocketAddr, members: &[NamedMember]) -> Option<N
 
 /// Returns the warning for the members with stale entries, if there are any.
 pub(super) fn away(members: &[NamedMember]) -> Option<NodeFault> {
-    let away: Vec<_> = members.iter().filter_map(|view| view.away).collect();
+    let away: Vec<_> = members
+        .iter()
+        .filter_map(|view| view.away)
+        .filter(|away| away.endpoints > 0)
+        .collect();
     let minutes = away
         .iter()
         .map(|it| it.remaining)
@@ -101,7 +105,7 @@ pub(super) fn away(members: &[NamedMember]) -> Option<NodeFault> {
         BorrowedNodeNames::of(members).list(&nodes)
     );
     let fault = FaultCode::DaemonAway.warning(FaultSubject::Nodes(nodes), message);
-    Some(fault.with_remedy("; ", "start it, or run `weft node rm`"))
+    Some(fault.with_remedy("; ", "start it"))
 }
 
 fn clocks(clocks: &ClockComparison, names: &BorrowedNodeNames<'_>) -> Vec<NodeFault> {

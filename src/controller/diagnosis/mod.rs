@@ -3,19 +3,32 @@
 mod arrivals;
 mod calls;
 mod changes;
+mod cluster;
+mod connections;
 mod firewall;
 mod host;
+mod host_flows;
 mod membership;
+mod needs;
 mod node;
+mod observation;
 mod path_end;
+mod peers;
+mod probe;
+mod published;
+mod published_trace;
+mod rule_texts;
+mod sandboxes;
 mod trace;
 mod verify;
 
 use std::{
     net::SocketAddr,
+    path::PathBuf,
     sync::{Arc, OnceLock},
 };
 
+use tokio::sync::Semaphore;
 use weft_core::{
     diagnosis::fault::{FaultCode, FaultSubject},
     model::Name,
@@ -24,7 +37,7 @@ use weft_dns::SandboxDns;
 use weft_driver::{DataplaneHealth, Registry};
 use weft_transport::streams::Tls;
 
-use self::arrivals::ArrivalRecorder;
+use self::{arrivals::ArrivalRecorder, observation::OBSERVATIONS_MAX, sandboxes::ProbeServers};
 pub use self::{
     arrivals::ChangeSpread,
     changes::{ClusterChange, ClusterChanges},
@@ -46,7 +59,10 @@ pub(super) struct DiagnosisState {
     registry: Arc<Registry>,
     sandbox_dns: SandboxDns,
     listeners: OnceLock<DaemonListeners>,
+    sockets: OnceLock<Vec<PathBuf>>,
     arrivals: ArrivalRecorder,
+    servers: ProbeServers,
+    observations: Semaphore,
 }
 
 impl DiagnosisState {
@@ -56,7 +72,10 @@ impl DiagnosisState {
             registry: parts.registry.clone(),
             sandbox_dns: sandbox_dns.clone(),
             listeners: OnceLock::new(),
+            sockets: OnceLock::new(),
             arrivals: ArrivalRecorder::default(),
+            servers: ProbeServers::default(),
+            observations: Semaphore::new(OBSERVATIONS_MAX),
         }
     }
 

@@ -1,40 +1,66 @@
-//! The findings of this node, and those of all nodes.
+//! The findings of this node. It measures first, and then observes the probes that have failed.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::OptionFuture;
-use tokio::time::timeout;
+use futures_util::future::{OptionFuture, join_all};
+use serde::{Deserialize, Serialize};
 use weft_core::{
     diagnosis::{
-        Check, Diagnosis, Finding,
-        cluster::{ClusterStatus, NodeReport, tunnel_findings},
-        list,
+        Check, Diagnosis, Finding, Severity,
+        absence::{self, AbsentMember},
+        cluster::{NodeReport, tunnel_findings},
+        failures::{self, ProbeFailure},
     },
-    model::{Name, NodeId},
-    overlay::{ProbeDepth, TunnelResult, TunnelSettings, is_encrypted},
-    tables::WIREGUARD,
+    model::{Name, NetworkRecord, NodeId},
+    overlay::{ProbeDepth, TunnelResult},
 };
 use weft_dataplane::Missing;
 use weft_driver::TunnelRequest;
 use weft_transport::clock;
 
 use super::{
-    DaemonListeners, HostSetup,
-    calls::{AskedMembers, DiagnosisQuery},
-    host::{HostCheckPurpose, check_host_for},
+    DaemonListeners,
+    calls::AskedMembers,
+    host::{HostCheckPurpose, OwnHost},
+    needs::missing_leader,
+    published::PublishedPort,
 };
 use crate::{
-    Controller, ControllerError, DataplaneReadiness, EngineView, NamedMember, StatusView,
+    Controller, ControllerError, DataplaneReadiness, EngineView, StatusView,
     status::{NodeInspection, OVERLAY},
 };
 
-/// Time limit for the answer of the leader.
-const LEADER_WITHIN: Duration = Duration::from_secs(2);
-/// Number of tunnels that all nodes together measure for the status of the cluster, and the least for each node. The others keep
-/// their last result.
-const CLUSTER_TUNNELS: (usize, usize) = (2_500, 8);
 /// Number of measured tunnels up to which each gets enough probes to show packet loss.
 const THOROUGH_MAX: usize = 100;
+/// Number of pairs of containers that `weft doctor` probes.
+const DOCTOR_PAIRS: usize = 32;
+/// Number of other nodes for which each kind of fault is observed.
+const OBSERVED_MAX: usize = 2;
+
+/// The answer of a node to the status of the cluster.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ProbedReport {
+    #[serde(flatten)]
+    pub(super) report: NodeReport,
+    /// `None` from release 0.3.0.
+    #[serde(default)]
+    pub(super) failures: Option<Vec<ProbeFailure>>,
+}
+
+/// What only the node that a user has asked finds out, because it concerns the whole cluster.
+pub(super) struct ClusterOverview {
+    pub(super) absent: BTreeMap<NodeId, AbsentMember>,
+    pub(super) findings: Vec<Finding>,
+    pub(super) failures: Vec<ProbeFailure>,
+}
+
+/// The results of the probes of this node.
+struct Measured {
+    tunnels: Vec<TunnelResult>,
+    ports: Vec<PublishedPort>,
+    failures: Vec<ProbeFailure>,
+    diagnosis: Diagnosis,
+}
 
 impl Controller {
     /// Must be called before the node answers requests.
@@ -43,32 +69,44 @@ impl Controller {
         self.diagnosis.listeners.get_or_init(|| listeners);
     }
 
+    /// Sets the files of the sockets that container runtimes need.
+    #[doc(hidden)]
+    pub fn set_socket_files(&self, sockets: Vec<std::path::PathBuf>) {
+        self.diagnosis.sockets.get_or_init(|| sockets);
+    }
+
     /// Runs all checks of this node.
     pub async fn diagnose(&self) -> Result<Diagnosis, ControllerError> {
         let members = self.asked_members().await?;
-        let leader = async { timeout(LEADER_WITHIN, self.check_leader()).await };
-        let (report, leader) = tokio::join!(
-            self.report_for(HostCheckPurpose::Doctor, usize::MAX, depth(members.len())),
-            leader
+        let examined = self.examine(
+            HostCheckPurpose::Doctor,
+            usize::MAX,
+            depth(members.len()),
+            DOCTOR_PAIRS,
         );
+        let (mut answer, overview) =
+            tokio::try_join!(Box::pin(examined), self.cluster_overview(&members))?;
+        answer.report.diagnosis.findings.extend(overview.findings);
+        answer
+            .failures
+            .get_or_insert_default()
+            .extend(overview.failures);
+        let (report, hints) = answer.own_findings(&members);
         let NodeReport {
             node,
             mut diagnosis,
             tunnels,
             ..
-        } = report?;
-        let leader =
-            leader.unwrap_or_else(|_| Ok(Some("the leader does not answer in time".into())));
-        diagnosis
-            .findings
-            .extend(leader?.map(|it| Check::Leader.problem(it)));
-        diagnosis.findings.extend(down_members(&members));
-        let names = members.iter().filter(|(_, it)| it.is_alive());
-        let names = names.map(|(node, it)| (*node, it.name.clone())).collect();
-        let faulty = tunnel_findings(tunnels.iter().map(|it| (node, it)), &names);
-        diagnosis
-            .findings
-            .extend(faulty.into_iter().map(|it| it.finding));
+        } = report;
+        let names = members.iter().filter(|(_, member)| member.is_alive());
+        let names = names
+            .map(|(node, member)| (*node, member.name.clone()))
+            .collect();
+        let results = tunnels.iter().map(|tunnel| (node, tunnel));
+        for mut found in tunnel_findings(results, &names) {
+            add_hints(&mut found.finding, hints.iter());
+            diagnosis.findings.push(found.finding);
+        }
         if tunnels.is_empty() {
             diagnosis.skip(
                 Check::Tunnels,
@@ -79,73 +117,56 @@ impl Controller {
         Ok(diagnosis)
     }
 
-    /// Asks all members for their findings.
-    pub async fn cluster_status(&self) -> Result<ClusterStatus, ControllerError> {
-        let members = self.asked_members().await?;
-        let count = members.len().max(1);
-        let query = DiagnosisQuery::Report {
-            tunnels: (CLUSTER_TUNNELS.0 / count).max(CLUSTER_TUNNELS.1),
-            depth: depth(count * count),
-        };
-        let ask = |member| self.ask::<NodeReport>(member, &query);
-        let (mut reports, silent) = Self::collect_answers(&members, ask).await;
-        let status = ClusterStatus::new(reports.values().cloned().collect(), silent);
-        if (status.findings.iter()).all(|it| it.finding.check != Check::Tunnels) {
-            return Ok(status);
-        }
-        // The probes of all nodes at once may have overloaded one. So only the nodes that saw a fault measure again.
-        let has_fault = |report: &NodeReport| report.tunnels.iter().any(|it| !it.is_healthy());
-        let mut again = self.asked_members().await?;
-        again.retain(|node, _| reports.get(node).is_some_and(has_fault));
-        reports.extend(
-            Self::collect_answers(&again, |it| self.ask(it, &query))
-                .await
-                .0,
-        );
-        Ok(ClusterStatus::new(
-            reports.into_values().collect(),
-            status.silent,
-        ))
-    }
-
     /// Runs the checks of the host, which `weft status` needs on top of [`Self::status`].
     #[doc(hidden)]
     pub async fn check_own_host(&self) -> Result<Diagnosis, ControllerError> {
-        Ok(check_host_for(HostCheckPurpose::Status, &self.host_setup().await?).await)
+        Ok(self
+            .own_host()
+            .await?
+            .inspect(HostCheckPurpose::Status)
+            .await
+            .0)
     }
 
-    async fn host_setup(&self) -> Result<HostSetup, ControllerError> {
-        let handle = &self.parts.handle;
-        let own = handle.own_state().await?.identity;
-        let mut setup = HostSetup {
-            address: Some(own.addr.ip()),
-            port: (self.diagnosis.listeners.get()).map_or(own.addr.port(), |it| it.port),
-            peers: Vec::new(),
-            tunnel_ports: BTreeSet::new(),
-            encrypted_ports: BTreeSet::new(),
-            data: self.parts.store.path().to_owned(),
-        };
-        let others = handle.members().await?.into_iter().filter(|it| !it.ours);
-        setup.peers.extend(others.map(|it| it.addr.ip()));
-        let wireguard = handle.record(WIREGUARD, own.node).await?;
+    pub(super) async fn overlay_networks(&self) -> Result<Vec<NetworkRecord>, ControllerError> {
         let mut networks = self.context.network_list().await?;
-        networks.retain(|it| it.driver.as_str() == OVERLAY);
-        if networks.is_empty() {
-            setup.tunnel_ports.insert(TunnelSettings::PORT);
-        }
-        for network in networks {
-            let port = TunnelSettings::port_of(&network);
-            match is_encrypted(&network.options) {
-                true => {
-                    setup
-                        .tunnel_ports
-                        .extend(wireguard.as_ref().map(|it| it.endpoint.port()));
-                    setup.encrypted_ports.insert(port)
-                }
-                false => setup.tunnel_ports.insert(port),
-            };
-        }
-        Ok(setup)
+        networks.retain(|network| network.driver.as_str() == OVERLAY);
+        Ok(networks)
+    }
+
+    pub(super) async fn cluster_overview(
+        &self,
+        members: &AskedMembers,
+    ) -> Result<ClusterOverview, ControllerError> {
+        let down = members.iter().filter(|(_, member)| !member.is_alive());
+        let observed = down
+            .take(OBSERVED_MAX)
+            .map(|(node, _)| self.explain_streams(members, *node));
+        let (absent, failures) = tokio::join!(self.contact_absent(members), join_all(observed));
+        let present = members.values().filter(|member| member.is_alive());
+        let present: Vec<&Name> = present.map(|member| &member.name).collect();
+        // Members with containers that answer have their own finding.
+        let down = absent
+            .iter()
+            .filter(|(node, _)| members.get(node).is_some_and(|member| !member.is_away()));
+        let down: Vec<AbsentMember> = down.map(|(_, member)| member.clone()).collect();
+        let leader = self
+            .parts
+            .raft
+            .leader()
+            .and_then(|leader| members.get(&leader));
+        let mut findings = absence::findings(
+            &down,
+            &present,
+            leader.is_some_and(|leader| leader.is_alive()),
+        );
+        findings.extend(self.address_findings(members).await?);
+        let failures = failures.into_iter().flatten().collect();
+        Ok(ClusterOverview {
+            absent,
+            findings,
+            failures,
+        })
     }
 
     /// Measures the tunnels of the overlay driver.
@@ -167,43 +188,173 @@ impl Controller {
         Ok(OptionFuture::from(measured).await.unwrap_or_default())
     }
 
+    /// Answers the status of the cluster. Release 0.3.0 sends no `pairs`, and reads no failures.
     pub(super) async fn report(
         &self,
         tunnels: usize,
         depth: ProbeDepth,
-    ) -> Result<NodeReport, ControllerError> {
-        self.report_for(HostCheckPurpose::Status, tunnels, depth)
-            .await
+        pairs: Option<usize>,
+    ) -> Result<ProbedReport, ControllerError> {
+        let examined = self.examine(HostCheckPurpose::Status, tunnels, depth, pairs.unwrap_or(0));
+        let answer = Box::pin(examined).await?;
+        if pairs.is_some() {
+            return Ok(answer);
+        }
+        let (report, _) = answer.own_findings(&self.asked_members().await?);
+        Ok(ProbedReport {
+            report,
+            failures: None,
+        })
     }
 
-    async fn report_for(
+    async fn examine(
         &self,
         purpose: HostCheckPurpose,
         tunnels: usize,
         depth: ProbeDepth,
-    ) -> Result<NodeReport, ControllerError> {
-        // Afterwards, because other work would delay the responses.
-        let tunnels = self.measure_tunnels(None, tunnels, depth).await?;
-        let mut diagnosis = check_host_for(purpose, &self.host_setup().await?).await;
+        pairs: usize,
+    ) -> Result<ProbedReport, ControllerError> {
+        let members = self.asked_members().await?;
+        let host = self.own_host().await?;
+        let measured = Box::pin(self.measure(&members, &host, tunnels, depth, pairs)).await?;
+        let Measured {
+            tunnels,
+            ports,
+            failures,
+            diagnosis: of_probes,
+        } = measured;
+        let (mut diagnosis, facts) = host.inspect(purpose).await;
+        as_predictions(&mut diagnosis.findings, &tunnels);
+        diagnosis.skipped.extend(of_probes.skipped);
+        let findings = &mut diagnosis.findings;
+        findings.extend(of_probes.findings);
+        for (facts, port) in facts.iter().cycle().zip(&ports) {
+            findings.extend(host.predict_port(&facts.firewall, port).await);
+        }
         self.networks.find_route_overlaps().await;
         let NodeInspection {
             view,
-            members,
+            members: listed,
             faults,
         } = self.inspect().await?;
-        let findings = &mut diagnosis.findings;
         let reported = faults.into_iter().map(Finding::from);
         // The measurement above is newer.
         findings.extend(reported.filter(|finding| finding.check != Check::Tunnels));
         findings.extend(self.engine.state().iter().flat_map(engine_findings));
         findings.extend(self.certificate_finding(&view));
-        add_states(&view, &members, &mut diagnosis);
+        findings.extend(self.file_findings().await?);
+        if view.live_leader(&listed).is_none() {
+            findings.retain(|finding| finding.check != Check::Leader);
+            findings.push(missing_leader(&view, &members));
+        }
+        add_states(&view, &mut diagnosis);
         diagnosis.keep_causes();
-        Ok(NodeReport {
+        let report = NodeReport {
             node: view.node,
             name: view.name,
             diagnosis,
             tunnels,
+        };
+        Ok(ProbedReport {
+            report,
+            failures: Some(failures),
+        })
+    }
+
+    /// Sends the probes, and explains those that fail. Without a budget of pairs, it measures only the tunnels.
+    async fn measure(
+        &self,
+        members: &AskedMembers,
+        host: &OwnHost,
+        tunnels: usize,
+        depth: ProbeDepth,
+        pairs: usize,
+    ) -> Result<Measured, ControllerError> {
+        let mut services = Vec::new();
+        let mut with_ports = Vec::new();
+        if pairs > 0 {
+            with_ports = self.overlay_networks().await?;
+            with_ports.retain(|network| self.services.serves_ports(network.id));
+            for network in &with_ports {
+                services.extend(self.services.list(Some(network.name.as_str())).await?);
+            }
+        }
+        let (tunnels, attempts, ports, leader, hung) = tokio::join!(
+            self.measure_tunnels(None, tunnels, depth),
+            Box::pin(self.probe_connections(members, pairs)),
+            self.probe_ports(members, host, &services),
+            OptionFuture::from((pairs > 0).then(|| self.leader_finding())),
+            join_all(
+                with_ports
+                    .iter()
+                    .map(|network| self.check_port_process(network.id))
+            ),
+        );
+        let tunnels = tunnels?;
+        let mut attempts = attempts?;
+        let faulty: Vec<_> = tunnels
+            .iter()
+            .filter(|tunnel| !tunnel.is_healthy())
+            .collect();
+        // In a large cluster, few nodes have a budget, so few observe the same fault.
+        let limit = if pairs > 0 { OBSERVED_MAX } else { 0 };
+        let blocked = OptionFuture::from((pairs > 0).then(|| self.parts.handle.status()))
+            .await
+            .transpose()?;
+        let blocked = blocked.iter().map(|status| &status.stats.blocked_udp);
+        let blocked: BTreeSet<NodeId> = blocked
+            .flat_map(|blocked| blocked.to.iter().chain(&blocked.from))
+            .copied()
+            .collect();
+        let (of_tunnels, of_datagrams, of_streams, of_connections, mut failures) = tokio::join!(
+            join_all(
+                faulty
+                    .iter()
+                    .take(limit)
+                    .map(|tunnel| self.explain_tunnel(members, tunnel))
+            ),
+            join_all(
+                blocked
+                    .iter()
+                    .take(1)
+                    .map(|node| self.explain_datagrams(members, *node))
+            ),
+            join_all(
+                attempts
+                    .unreachable
+                    .iter()
+                    .take(limit)
+                    .map(|node| self.explain_streams(members, *node))
+            ),
+            Box::pin(self.explain_connections(members, &attempts)),
+            Box::pin(self.explain_ports(members, &ports)),
+        );
+        failures.extend(
+            [of_tunnels, of_datagrams, of_streams]
+                .into_iter()
+                .flatten()
+                .flatten(),
+        );
+        for (node, failure) in of_connections {
+            // A faulty tunnel is the better explanation.
+            let has_tunnel_fault = faulty
+                .iter()
+                .any(|tunnel| node.is_none_or(|node| node == tunnel.node));
+            failures.extend((failure.cause.is_exact() || !has_tunnel_fault).then_some(failure));
+        }
+        attempts
+            .diagnosis
+            .findings
+            .extend(leader.transpose()?.flatten());
+        attempts
+            .diagnosis
+            .findings
+            .extend(hung.into_iter().flatten().next());
+        Ok(Measured {
+            tunnels,
+            ports,
+            failures,
+            diagnosis: attempts.diagnosis,
         })
     }
 
@@ -215,8 +366,8 @@ impl Controller {
             .saturating_add_signed(view.runtime.stats.clocks.correction());
         let left = validity.until.0.saturating_sub(now);
         if left == 0 {
-            let expired = Check::Certificate.problem("the certificate of this node has expired");
-            return Some(expired.fixed_by("weft up --join MEMBER --token TOKEN"));
+            let text = "the certificate of this node has expired: restart it with --join and the token that `weft token` shows on a member";
+            return Some(Check::Certificate.problem(text));
         }
         (left < validity.until.0.saturating_sub(validity.from.0) / 6).then(|| {
             let hours = left / 3_600_000;
@@ -228,13 +379,8 @@ impl Controller {
 }
 
 /// Adds the findings for the fields of the status.
-fn add_states(view: &StatusView, members: &[NamedMember], diagnosis: &mut Diagnosis) {
+fn add_states(view: &StatusView, diagnosis: &mut Diagnosis) {
     let findings = &mut diagnosis.findings;
-    if view.live_leader(members).is_none() {
-        findings.push(Check::Leader.problem(
-            "there is no leader, so networks and members cannot be changed: start the voters that `weft cluster voters` shows as down",
-        ));
-    }
     if view.disk.full {
         let file = view.disk.file.display();
         findings.retain(|it| it.check != Check::Disk);
@@ -302,25 +448,55 @@ pub fn engine_findings(engine: &EngineView) -> Vec<Finding> {
         .collect()
 }
 
-fn depth(tunnels: usize) -> ProbeDepth {
+pub(super) fn depth(tunnels: usize) -> ProbeDepth {
     match tunnels <= THOROUGH_MAX {
         true => ProbeDepth::Thorough,
         false => ProbeDepth::Quick,
     }
 }
 
-/// Members whose daemon is away have their own finding.
-fn down_members(members: &AskedMembers) -> Option<Finding> {
-    let down = members.values().filter(|it| !it.is_alive());
-    let down = down.filter(|it| {
-        it.listed
-            .as_ref()
-            .is_none_or(|listed| listed.away.is_none())
+impl ProbedReport {
+    /// Adds the failures to the findings of the node. Also returns where the packets of faulty tunnels were last seen.
+    fn own_findings(self, members: &AskedMembers) -> (NodeReport, Vec<String>) {
+        let mut report = self.report;
+        let failures = self.failures.into_iter().flatten();
+        let (hints, located): (Vec<_>, Vec<_>) =
+            failures.partition(|failure| failure.cause.check == Check::Tunnels);
+        for (node, mut finding) in failures::group(located) {
+            if let Some((command, member)) = finding
+                .command
+                .take_if(|_| node != report.node)
+                .zip(members.get(&node))
+            {
+                finding.text += &format!("; on {}, run `{command}`", member.name);
+            }
+            report.add_cause(finding);
+        }
+        report.diagnosis.keep_causes();
+        (
+            report,
+            hints.into_iter().map(|hint| hint.cause.text).collect(),
+        )
+    }
+}
+
+/// Adds to the finding of a faulty tunnel where its packets were last seen.
+pub(super) fn add_hints<'a>(finding: &mut Finding, mut hints: impl Iterator<Item = &'a String>) {
+    if let Some(hint) = hints.next().filter(|_| finding.check == Check::Tunnels) {
+        finding.text += &format!("; {hint}");
+    }
+}
+
+/// Turns the closed ports that the rules of the firewall suggest into warnings, because only a failed probe is a problem. They are
+/// left out if the tunnels work in spite of them.
+fn as_predictions(findings: &mut Vec<Finding>, tunnels: &[TunnelResult]) {
+    let tunnels_work = !tunnels.is_empty() && tunnels.iter().all(|tunnel| !tunnel.is_blocked());
+    findings.retain_mut(|finding| {
+        if finding.check != Check::Firewall || finding.explains.is_empty() {
+            return true;
+        }
+        finding.severity = Severity::Warning;
+        let explained = std::mem::take(&mut finding.explains);
+        !tunnels_work || explained.iter().any(|check| *check != Check::Tunnels)
     });
-    let names: Vec<&Name> = down.map(|it| &it.name).collect();
-    let first = names.first()?;
-    Some(Check::Members.warning(format!(
-        "down: {}; start the daemon there, or remove a lost host with `weft node rm {first}`",
-        list(&names)
-    )))
 }

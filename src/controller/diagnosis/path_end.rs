@@ -14,7 +14,8 @@ use tokio::{
 };
 use weft_core::{
     diagnosis::{
-        Check,
+        Check, Finding,
+        evidence::Cause,
         firewall::IncomingPacket,
         trace::{EndFacts, EndQuery, KernelFacts, ProbeQuery, SandboxFacts},
     },
@@ -24,12 +25,13 @@ use weft_core::{
 use weft_dataplane::{Inspector, OpenSandbox, Pinger};
 use weft_dns as dns;
 
-use super::firewall::{self, FirewallError};
+use super::{
+    firewall::{self, FirewallError},
+    probe::{PROBE_WITHIN, Probe, ProbeKind, ProbeServer, ProbeSource},
+};
 use crate::{Controller, ControllerError};
 
-/// Time limit of a probe: longer than the first retransmission of TCP.
-const PROBE_WITHIN: Duration = Duration::from_millis(1_500);
-/// Number of pings within that time.
+/// Number of pings within the time limit of a probe.
 const PINGS: u32 = 3;
 /// Time in which the daemon repairs the kernel state.
 const REPAIRED_WITHIN: Duration = Duration::from_millis(200);
@@ -84,13 +86,61 @@ impl Controller {
             findings.push(Check::Firewall.warning(text));
         }
         let mut tunnels = tunnels.into_iter();
-        Ok(EndFacts {
+        let mut facts = EndFacts {
             tunnel: tunnels
                 .find(|it| kernel.is_some() && (it.port, it.wireguard_port.is_some()) == used),
             sandbox: sandbox.map(|sandbox| sandbox.facts),
             kernel,
             findings,
-        })
+        };
+        if query.probe.is_some()
+            && let Some(cause) = Box::pin(self.explain_path(network, query, &facts)).await
+        {
+            facts.findings.push(Finding {
+                command: cause.command,
+                ..Check::Dataplane.problem(cause.text)
+            });
+        }
+        Ok(facts)
+    }
+
+    /// Observes the tunnel or the connection of a source, if it has failed.
+    async fn explain_path(
+        &self,
+        network: NetworkRecord,
+        query: &EndQuery,
+        facts: &EndFacts,
+    ) -> Option<Cause> {
+        let tunnel = facts.tunnel.as_ref().filter(|tunnel| !tunnel.is_healthy());
+        let error = facts
+            .sandbox
+            .as_ref()
+            .and_then(|sandbox| sandbox.connected.clone()?.err());
+        if tunnel.is_none() && error.is_none() {
+            return None;
+        }
+        let members = self.asked_members().await.ok()?;
+        if let Some(tunnel) = tunnel {
+            return Some(self.explain_tunnel(&members, tunnel).await?.cause);
+        }
+        let probe = Probe {
+            source: ProbeSource::Container(
+                self.open_sandbox(&network, query.own.id)
+                    .await
+                    .ok()??
+                    .into(),
+            ),
+            network: network.into(),
+            kind: ProbeKind::Connection {
+                target: Box::new(query.peer.clone()),
+                node: query.peer_node,
+                to: (query.peer_address, query.port?.number).into(),
+                server: ProbeServer::Application,
+            },
+        };
+        let error = io::Error::other(error?);
+        let cause = self.explain_probe(&members, &probe, &error).await;
+        cause.filter(|cause| cause.text != error.to_string())
     }
 
     /// A difference counts only if it remains after a repair.

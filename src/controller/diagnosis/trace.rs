@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use weft_core::{
     diagnosis::trace::{
-        Directory, EndFacts, EndQuery, KnownContainer, SourceError, Trace, TracedPath,
+        Directory, EndFacts, EndQuery, KnownContainer, SourceError, Trace, TraceStage, TracedPath,
     },
     model::{NodeId, Port},
     services::reservations::is_reservation,
@@ -19,7 +19,8 @@ use super::calls::{AskedMembers, DiagnosisQuery};
 use crate::{Controller, ControllerError};
 
 impl Controller {
-    /// Follows a connection. If the destination has several containers, returns the first path that fails.
+    /// Follows a connection. If the destination has several containers, returns the first path that fails. A source of the form
+    /// `[NODE]:PORT` is a published port, and needs no destination.
     pub async fn trace(
         &self,
         source: &str,
@@ -27,6 +28,9 @@ impl Controller {
         port: Option<Port>,
     ) -> Result<Result<Trace, SourceError>, ControllerError> {
         let members = self.asked_members().await?;
+        if let Some((node, port)) = published_port(source) {
+            return Ok(self.trace_published(&members, node, port).await);
+        }
         let index = self.name_index().await?;
         let directory = self.directory(&members, &index).await?;
         let plans = match directory.plan_with_index(&index, source, destination, port) {
@@ -50,6 +54,30 @@ impl Controller {
         Ok(Ok(traces
             .min_by_key(|it| it.failure().is_none())
             .unwrap_or_default()))
+    }
+
+    /// Asks the node with a published port; this one if its name is empty.
+    async fn trace_published(
+        &self,
+        members: &AskedMembers,
+        node: &str,
+        port: Port,
+    ) -> Result<Trace, SourceError> {
+        let name = Some(node)
+            .filter(|name| !name.is_empty())
+            .unwrap_or(self.context.own_name().as_str());
+        let Some(member) = members.values().find(|member| member.name.as_str() == name) else {
+            return Err(SourceError::Unknown(format!(
+                "{node}:{port}, and no member has the name {node}"
+            )));
+        };
+        let answer = self.ask(member, &DiagnosisQuery::TracePort(port)).await;
+        Ok(answer.unwrap_or_else(|error| {
+            let text = format!("{name} cannot be asked: {}", member.explain(&error));
+            Trace {
+                steps: vec![TraceStage::Node.failed(text)],
+            }
+        }))
     }
 
     async fn ask_end(
@@ -115,4 +143,10 @@ impl Controller {
             down: down.map(|it| it.name.clone()).collect(),
         })
     }
+}
+
+/// Reads `[NODE]:PORT[/udp]`. An IPv6 address has more than one colon.
+fn published_port(source: &str) -> Option<(&str, Port)> {
+    let (node, port) = source.split_once(':')?;
+    Some((node, port.parse().ok()?))
 }

@@ -19,6 +19,7 @@ use crate::{
     status::OVERLAY,
 };
 
+const FIND_CAUSE: &str = "`weft doctor` looks for the cause";
 /// Interval at which new warnings are logged.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -134,11 +135,11 @@ impl WarningNames {
         let (message, remedy) = match fault {
             TunnelFault::NotDelivered => (
                 format!("{own} → {peer}: tunnel packets do not arrive"),
-                format!("open UDP port {port} on {peer}"),
+                format!("on UDP port {port}; {FIND_CAUSE}"),
             ),
             TunnelFault::NoResponse => (
                 format!("{own} ↔ {peer}: tunnel packets do not arrive"),
-                format!("open UDP port {port} on both nodes"),
+                format!("on UDP port {port}; {FIND_CAUSE}"),
             ),
             TunnelFault::Loss { percent } => (
                 format!("{own} ↔ {peer}: {percent} % of the tunnel packets are lost"),

@@ -10,6 +10,7 @@ mod missing_addresses;
 pub(super) mod names;
 pub(super) mod properties;
 pub(super) mod publish;
+mod repair;
 pub(super) mod sandboxes;
 mod taps;
 

@@ -88,7 +88,7 @@ impl EntryPublisher {
         self.address_checks().clear();
     }
 
-    pub(super) fn missing_address(&self, endpoint: EndpointId) -> Option<IpAddr> {
+    pub(crate) fn missing_address(&self, endpoint: EndpointId) -> Option<IpAddr> {
         self.address_checks().get(&endpoint)?.missing
     }
 

@@ -159,6 +159,13 @@ pub(crate) async fn check_sandboxes(
     store: &LocalStore,
     dataplane: Option<&dyn Dataplane>,
 ) -> Result<(), ControllerError> {
+    if let Some(dataplane) = dataplane {
+        let endpoints = store.access(|store| store.endpoints()).await?;
+        for network in BTreeSet::from_iter(endpoints.iter().map(|endpoint| endpoint.record.network))
+        {
+            super::repair::find_sandboxes(store, dataplane, network).await?;
+        }
+    }
     let mut gone = store
         .access(|store| {
             let sandboxes = store.sandboxes()?;

@@ -268,7 +268,7 @@ pub(super) fn host_namespace() -> Option<OpenSandbox> {
     OpenSandbox::at(Path::new(HOST_NAMESPACE)).ok().flatten()
 }
 
-/// Returns whether the host has its interface in a network, with the routes of its subnets.
+/// Returns whether the host has its interface in a network, with its MAC address and the routes of its subnets.
 pub(super) fn is_connected(
     network: &NetworkRecord,
     endpoint: &StoredEndpoint,
@@ -279,7 +279,16 @@ pub(super) fn is_connected(
         let mut own = routes.iter().filter(|route| route.interface == interface);
         own.any(|route| route.destination.0.contains(&gateway))
     };
-    endpoint.joined && gateways(network, endpoint).all(is_routed)
+    // After an error, the routes decide alone.
+    let mut links = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let has_other_mac = links.any(|link| {
+        let mac = link
+            .address
+            .and_then(|address| address.as_link_addr()?.addr());
+        Some(link.interface_name) == interface
+            && mac.is_some_and(|mac| mac != endpoint.record.mac.0)
+    });
+    endpoint.joined && !has_other_mac && gateways(network, endpoint).all(is_routed)
 }
 
 /// Returns the gateways of the subnets in which an endpoint has its addresses.

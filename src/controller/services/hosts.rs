@@ -199,9 +199,11 @@ impl Hosts {
 
     /// Returns whether the host has an interface or a port in a network, or should have one.
     pub(super) fn is_used(&self) -> bool {
-        !self.guard.interfaces.borrow().is_empty()
-            || self.has_ports.load(Relaxed)
-            || self.has_problems()
+        !self.guard.interfaces.borrow().is_empty() || self.has_ports() || self.has_problems()
+    }
+
+    pub(super) fn has_ports(&self) -> bool {
+        self.has_ports.load(Relaxed)
     }
 
     fn has_problems(&self) -> bool {

@@ -155,6 +155,20 @@ impl Services {
         self.kernel.settings.get_or_init(|| (dataplane, dns_ttl));
     }
 
+    /// Returns `None` on a node without a data plane.
+    pub(crate) fn dataplane(&self) -> Option<&dyn Dataplane> {
+        self.kernel.dataplane()
+    }
+
+    /// Returns whether this host has the rules for the published ports of a network.
+    pub(crate) fn serves_ports(&self, network: NetworkId) -> bool {
+        self.balancers
+            .port_targets()
+            .borrow()
+            .contains_key(&network)
+            && self.hosts.has_ports()
+    }
+
     /// Sets the ports that this node may publish. Must be called before the controller runs.
     #[doc(hidden)]
     pub fn set_port_policy(&self, policy: PortPolicy) {

@@ -47,6 +47,15 @@ pub struct Service {
     pub backends: Vec<ServiceBackend>,
 }
 
+impl Service {
+    /// Returns the backends that get new connections.
+    pub(crate) fn ready_backends(&self) -> impl Iterator<Item = &ServiceBackend> {
+        self.backends
+            .iter()
+            .filter(|backend| backend.healthy && !backend.draining)
+    }
+}
+
 /// An endpoint with the name of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceBackend {

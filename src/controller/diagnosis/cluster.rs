@@ -1,0 +1,165 @@
+//! The findings of all nodes.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use rand::RngExt;
+use weft_core::{
+    diagnosis::{
+        Check,
+        cluster::{ClusterStatus, NodeReport, SilentMember},
+        failures::{self, ProbeFailure},
+    },
+    model::NodeId,
+};
+use weft_transport::clock::entropy;
+
+use super::{
+    calls::{AskedMembers, DiagnosisQuery},
+    node::{ProbedReport, add_hints, depth},
+};
+use crate::{Controller, ControllerError};
+
+/// Number of tunnels that all nodes together measure, and the least for each node. The others keep their last result.
+const TUNNELS: usize = 1_600;
+const TUNNELS_MIN: usize = 8;
+/// Number of pairs of containers that all nodes together probe, in a cluster of up to [`LARGE_ABOVE`] nodes and in a larger one.
+const PAIRS: usize = 192;
+const PAIRS_IF_LARGE: usize = 32;
+const LARGE_ABOVE: usize = 64;
+/// Number of nodes above which the probes of all at once may overload one.
+const CROWDED_ABOVE: usize = 10;
+/// Number of live members without an answer that are contacted.
+const CONTACTED_MAX: usize = 2;
+
+impl Controller {
+    /// Asks all members for their findings.
+    pub async fn cluster_status(&self) -> Result<ClusterStatus, ControllerError> {
+        let members = self.asked_members().await?;
+        let (answers, overview) = tokio::join!(
+            self.collect_reports(&members),
+            self.cluster_overview(&members)
+        );
+        let (mut reports, mut silent) = answers?;
+        let mut overview = overview?;
+        let late = silent
+            .iter()
+            .filter(|member| !overview.absent.contains_key(&member.node));
+        let observed = late
+            .take(CONTACTED_MAX)
+            .map(|member| self.explain_streams(&members, member.node));
+        overview
+            .failures
+            .extend(join_all(observed).await.into_iter().flatten());
+        for member in &mut silent {
+            if let Some(answer) = overview
+                .absent
+                .get(&member.node)
+                .and_then(|absent| absent.answer)
+            {
+                member.reason += &format!("; {answer}");
+            }
+        }
+        if let Some(own) = reports.get_mut(&self.context.node()) {
+            own.report.diagnosis.findings.extend(overview.findings);
+            own.failures
+                .get_or_insert_default()
+                .extend(overview.failures);
+        }
+        let (reports, hints) = place_failures(reports, self.context.node());
+        let mut status = ClusterStatus::new(reports, silent);
+        for found in &mut status.findings {
+            let nodes = members
+                .iter()
+                .filter(|(_, member)| found.nodes.contains(&member.name));
+            add_hints(
+                &mut found.finding,
+                nodes.filter_map(|(node, _)| hints.get(node)),
+            );
+        }
+        Ok(status)
+    }
+
+    async fn collect_reports(
+        &self,
+        members: &AskedMembers,
+    ) -> Result<(BTreeMap<NodeId, ProbedReport>, Vec<SilentMember>), ControllerError> {
+        let count = members.len().max(1);
+        let pairs = if count > LARGE_ABOVE {
+            PAIRS_IF_LARGE
+        } else {
+            PAIRS
+        };
+        let query = || DiagnosisQuery::Report {
+            tunnels: (TUNNELS / count).max(TUNNELS_MIN),
+            depth: depth(count * count),
+            // The remainder goes to random nodes.
+            pairs: Some((pairs + entropy().random_range(0..count)) / count),
+        };
+        let ask = |member| self.ask::<ProbedReport>(member, &query());
+        let (mut reports, silent) = Self::collect_answers(members, ask).await;
+        let has_fault = |answer: &ProbedReport| {
+            answer
+                .report
+                .tunnels
+                .iter()
+                .any(|tunnel| !tunnel.is_healthy())
+        };
+        if count > CROWDED_ABOVE && reports.values().any(has_fault) {
+            // Only the nodes that saw a fault measure again.
+            let mut again = self.asked_members().await?;
+            again.retain(|node, _| reports.get(node).is_some_and(has_fault));
+            reports.extend(
+                Self::collect_answers(&again, |member| self.ask(member, &query()))
+                    .await
+                    .0,
+            );
+        }
+        Ok((reports, silent))
+    }
+}
+
+/// Adds each failure to the report of the node with its cause, or else to that of `own`. Also returns for each node where the packets
+/// of a faulty tunnel were last seen.
+fn place_failures(
+    answers: BTreeMap<NodeId, ProbedReport>,
+    own: NodeId,
+) -> (Vec<NodeReport>, BTreeMap<NodeId, String>) {
+    let mut reports = BTreeMap::new();
+    let mut located: Vec<ProbeFailure> = Vec::new();
+    let mut hints = BTreeMap::new();
+    for (
+        node,
+        ProbedReport {
+            mut report,
+            failures,
+        },
+    ) in answers
+    {
+        if failures.is_none() {
+            let reason = "its release probes no connections between containers";
+            report.diagnosis.skip(Check::Dataplane, reason);
+        }
+        for failure in failures.into_iter().flatten() {
+            if failure.cause.check == Check::Tunnels {
+                hints.extend(
+                    [node, failure.cause.node].map(|end| (end, failure.cause.text.clone())),
+                );
+            } else {
+                located.push(failure);
+            }
+        }
+        reports.insert(node, report);
+    }
+    for (node, mut finding) in failures::group(located) {
+        let is_known = reports.contains_key(&node);
+        finding.command.take_if(|_| !is_known);
+        if let Some(report) = reports.get_mut(if is_known { &node } else { &own }) {
+            report.add_cause(finding);
+        }
+    }
+    for report in reports.values_mut() {
+        report.diagnosis.keep_causes();
+    }
+    (reports.into_values().collect(), hints)
+}

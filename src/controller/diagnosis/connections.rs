@@ -1,0 +1,593 @@
+//! Probes from end to end within networks: interfaces, names, connections between containers, services, and the way from a published
+//! port to its backends. A node probes a random sample if it has more pairs than its budget.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+    sync::Arc,
+};
+
+use futures_util::future::join_all;
+use rand::{RngExt, seq::SliceRandom};
+use weft_core::{
+    diagnosis::{
+        Check, Diagnosis, Severity,
+        failures::{ProbeFailure, sample_pairs},
+    },
+    model::{EndpointId, EndpointRecord, NetworkRecord, NodeId, PortProtocol},
+    services::{hosts::is_host, labels::PROBE, names::DOMAIN},
+    tables::ENDPOINTS,
+};
+use weft_transport::clock::entropy;
+
+use super::{
+    calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
+    probe::{OUTSIDE_V4, Probe, ProbeKind, ProbeServer, ProbeSource},
+    sandboxes::{OwnSandbox, ProbeTarget, SERVED_FOR},
+};
+use crate::{Controller, ControllerError, Service, cluster::AskError, status::OVERLAY};
+
+/// For each pair of the budget, the number of own containers with a checked interface and name.
+const CONTAINERS_PER_PAIR: usize = 4;
+/// Numbers of the ports of a container or a service that are probed, and of the backends and the clients of a service.
+const PORTS_MAX: usize = 3;
+const BACKENDS_MAX: usize = 4;
+const CLIENTS_MAX: usize = 4;
+/// Number of failed probes that are observed. Further ones are only repeated.
+const EXPLAINED_MAX: usize = 2;
+
+/// The first attempts of all probes.
+#[derive(Default)]
+pub(super) struct FirstAttempts {
+    passed: Vec<Probe>,
+    failed: Vec<(Probe, io::Error)>,
+    /// The members that could not be asked.
+    pub(super) unreachable: BTreeSet<NodeId>,
+    /// Notes, and the checks that could not run.
+    pub(super) diagnosis: Diagnosis,
+}
+
+/// The clients of one container.
+struct ProbedContainer {
+    record: EndpointRecord,
+    node: NodeId,
+    clients: Vec<Arc<OwnSandbox>>,
+    /// The ports to which published ports lead.
+    published: BTreeSet<u16>,
+}
+
+impl Controller {
+    /// Sends the probes for at most `pairs` pairs of containers, and as many for services.
+    pub(super) async fn probe_connections(
+        &self,
+        members: &AskedMembers,
+        pairs: usize,
+    ) -> Result<FirstAttempts, ControllerError> {
+        let mut all = FirstAttempts::default();
+        if pairs == 0 || self.services.dataplane().is_none() {
+            return Ok(all);
+        }
+        let own = self.store.access(|store| store.endpoints()).await?;
+        let mut networks = self.context.network_list().await?;
+        networks.retain(|network| {
+            network.driver.as_str() == OVERLAY
+                && own
+                    .iter()
+                    .any(|own| own.joined && own.record.network == network.id)
+        });
+        networks.shuffle(&mut entropy());
+        networks.truncate(pairs);
+        let share = pairs.div_ceil(networks.len().max(1));
+        let of_networks = networks
+            .into_iter()
+            .map(|network| self.probe_network(members, Arc::new(network), share));
+        for attempts in join_all(of_networks).await {
+            all.append(attempts?);
+        }
+        Ok(all)
+    }
+
+    async fn probe_network(
+        &self,
+        members: &AskedMembers,
+        network: Arc<NetworkRecord>,
+        pairs: usize,
+    ) -> Result<FirstAttempts, ControllerError> {
+        let mut own = self.store.own_endpoints(network.id).await?;
+        own.shuffle(&mut entropy());
+        let mut sources = Vec::new();
+        for stored in own.iter().take(pairs * CONTAINERS_PER_PAIR) {
+            sources.extend(
+                self.open_sandbox(&network, stored.record.id)
+                    .await?
+                    .map(Arc::new),
+            );
+        }
+        let mut services = self.services.list(Some(network.name.as_str())).await?;
+        services.shuffle(&mut entropy());
+        services.truncate(pairs.div_ceil(CLIENTS_MAX));
+        let containers = self
+            .choose_containers(&network, &sources, &services, pairs)
+            .await?;
+        let mut by_node = BTreeMap::<NodeId, Vec<&ProbedContainer>>::new();
+        for container in containers.values() {
+            by_node.entry(container.node).or_default().push(container);
+        }
+
+        let local = sources
+            .iter()
+            .flat_map(|source| self.local_probes(&network, source));
+        let of_nodes = by_node
+            .iter()
+            .map(|(node, containers)| self.probe_node(members, &network, *node, containers));
+        let (mut all, of_nodes) =
+            tokio::join!(FirstAttempts::of(local.collect()), join_all(of_nodes));
+        let mut targets = BTreeMap::new();
+        for (attempts, answered) in of_nodes {
+            all.append(attempts);
+            targets.extend(answered.into_iter().map(|target| (target.endpoint, target)));
+        }
+        let mut to_services = Vec::new();
+        for service in &services {
+            let kinds = service_probes(service, &targets, &mut all.diagnosis);
+            for source in sources.iter().take(CLIENTS_MAX) {
+                let has_family = |kind: &&ProbeKind| matches!(kind, ProbeKind::Service { to, .. } if source.has_family_of(to.ip()));
+                to_services.extend(
+                    kinds
+                        .iter()
+                        .filter(has_family)
+                        .map(|kind| source.probe(&network, kind.clone())),
+                );
+            }
+        }
+        all.append(FirstAttempts::of(to_services).await);
+        Ok(all)
+    }
+
+    /// Returns a sample of the containers of a network, with some backends of each of these services.
+    async fn choose_containers(
+        &self,
+        network: &NetworkRecord,
+        sources: &[Arc<OwnSandbox>],
+        services: &[Service],
+        pairs: usize,
+    ) -> Result<BTreeMap<EndpointId, ProbedContainer>, ControllerError> {
+        let mut rows = self.parts.handle.rows(ENDPOINTS.of(network.id)).await?;
+        rows.retain(|row| !is_host(row.owner, row.record.id));
+        let mut chosen = BTreeMap::new();
+        let unprobed = |index: usize| ProbedContainer {
+            record: rows[index].record.clone(),
+            node: rows[index].owner,
+            clients: Vec::new(),
+            published: BTreeSet::new(),
+        };
+        for (source, target) in sample_pairs(sources.len(), rows.len(), pairs, entropy().random()) {
+            if sources[source].endpoint != rows[target].record.id {
+                let container = chosen
+                    .entry(rows[target].record.id)
+                    .or_insert_with(|| unprobed(target));
+                container.clients.push(sources[source].clone());
+            }
+        }
+        for service in services {
+            let published = service
+                .spec
+                .publish
+                .iter()
+                .filter(|mapping| mapping.port.protocol == PortProtocol::Tcp);
+            let mut ready: Vec<_> = service.ready_backends().collect();
+            ready.shuffle(&mut entropy());
+            for backend in ready.iter().take(BACKENDS_MAX.min(pairs)) {
+                if let Some(index) = rows.iter().position(|row| row.record.id == backend.id) {
+                    let container = chosen.entry(backend.id).or_insert_with(|| unprobed(index));
+                    if self.services.serves_ports(network.id) {
+                        container
+                            .published
+                            .extend(published.clone().map(|mapping| mapping.target));
+                    }
+                }
+            }
+        }
+        Ok(chosen)
+    }
+
+    fn local_probes(&self, network: &Arc<NetworkRecord>, source: &Arc<OwnSandbox>) -> Vec<Probe> {
+        let addresses = &source.expected.addresses;
+        // Without IPv4, no rule leads an address outside of the network to the DNS process.
+        let gateways = network
+            .subnets
+            .iter()
+            .filter(|subnet| addresses.iter().any(|own| subnet.prefix.0.contains(own)));
+        let reachable = if addresses.iter().any(IpAddr::is_ipv4) {
+            Some(OUTSIDE_V4.into())
+        } else {
+            gateways.map(|subnet| subnet.gateway).next()
+        };
+        let server =
+            reachable.and_then(|address| self.sandbox_dns.server(source.endpoint, address));
+        let name = format!("{}.{}{DOMAIN}", source.expected.endpoint, network.name);
+        let is_valid = name
+            .split('.')
+            .all(|label| !label.is_empty() && !label.starts_with('-'));
+        let query = server
+            .filter(|_| is_valid)
+            .map(|server| ProbeKind::Name { server, name });
+        let kinds = [ProbeKind::Interface].into_iter().chain(query);
+        kinds.map(|kind| source.probe(network, kind)).collect()
+    }
+
+    /// Probes containers of one node. Also returns those that answer probes.
+    async fn probe_node(
+        &self,
+        members: &AskedMembers,
+        network: &Arc<NetworkRecord>,
+        node: NodeId,
+        containers: &[&ProbedContainer],
+    ) -> (FirstAttempts, Vec<ProbeTarget>) {
+        let endpoints = containers
+            .iter()
+            .map(|container| container.record.id)
+            .collect();
+        let targets = match self
+            .request_servers(members, network, node, endpoints)
+            .await
+        {
+            Ok(targets) => targets,
+            Err(error) => return (FirstAttempts::unasked(members, node, &error), Vec::new()),
+        };
+        let has_published = containers
+            .iter()
+            .any(|container| !container.published.is_empty());
+        let mut ports = None;
+        if has_published {
+            ports = self
+                .open_network(network.id)
+                .await
+                .map(|(_, inspector)| ProbeSource::Ports(Arc::new(inspector)));
+        }
+        let mut probes = Vec::new();
+        for target in &targets {
+            let container = containers
+                .iter()
+                .find(|container| container.record.id == target.endpoint);
+            probes.extend(
+                container
+                    .into_iter()
+                    .flat_map(|container| container.probes(network, target, ports.as_ref())),
+            );
+        }
+        (FirstAttempts::of(probes).await, targets)
+    }
+
+    async fn request_servers(
+        &self,
+        members: &AskedMembers,
+        network: &NetworkRecord,
+        node: NodeId,
+        endpoints: Vec<EndpointId>,
+    ) -> Result<Vec<ProbeTarget>, AskError> {
+        const { assert!(BRIEF_ANSWER_WITHIN.as_secs() * 2 <= SERVED_FOR.as_secs()) };
+        let query = DiagnosisQuery::Serve {
+            network: network.id,
+            endpoints,
+        };
+        let member = members.get(&node).ok_or(AskError::Down)?;
+        self.ask_within(member, &query, BRIEF_ANSWER_WITHIN).await
+    }
+
+    /// Repeats the failed probes. Returns those that fail again, each with the node of its destination.
+    pub(super) async fn explain_connections(
+        &self,
+        members: &AskedMembers,
+        attempts: &FirstAttempts,
+    ) -> Vec<(Option<NodeId>, ProbeFailure)> {
+        let mut failed: Vec<_> = attempts.failed.iter().collect();
+        failed.sort_by_key(|(probe, _)| priority(probe));
+        // Probes with a common end probably have the same cause.
+        let mut observed: Vec<&Probe> = Vec::new();
+        let mut repeated = Vec::new();
+        for (probe, error) in failed {
+            let is_observed = observed.len() < EXPLAINED_MAX
+                && !observed.iter().any(|other| shares_end(probe, other));
+            observed.extend(is_observed.then_some(probe));
+            repeated.push(async move {
+                let probe = self.renewed(members, probe).await?;
+                let cause = if is_observed {
+                    self.explain_probe(members, &probe, error).await?
+                } else {
+                    self.unknown_cause(probe.attempt().await.err()?.to_string())
+                };
+                // A container that has just ended is no fault.
+                self.renewed(members, &probe).await?;
+                Some((is_observed, probe, cause))
+            });
+        }
+        let confirmed: Vec<_> = join_all(repeated).await.into_iter().flatten().collect();
+        let mut failures = Vec::new();
+        let mut has_cause = false;
+        for (is_observed, probe, mut cause) in confirmed {
+            let has_own_port = matches!(
+                probe.kind,
+                ProbeKind::Connection {
+                    server: ProbeServer::OwnPort,
+                    ..
+                }
+            );
+            let has_open_port = attempts
+                .passed
+                .iter()
+                .any(|other| is_other_port(&probe, other));
+            let is_deliberate = cause.is_of_container || !is_observed;
+            if (has_own_port && is_deliberate) || (!is_observed && has_cause) {
+                continue;
+            }
+            let severity = if has_open_port && is_deliberate {
+                Severity::Warning
+            } else {
+                Severity::Problem
+            };
+            has_cause |= is_observed && severity == Severity::Problem;
+            if cause.is_of_container {
+                cause.text +=
+                    &format!("; if that is intended, give the container the label {PROBE}=false");
+            }
+            let effect = probe.effect(self.context.own_name(), members);
+            let failure = ProbeFailure {
+                severity,
+                effect,
+                cause,
+                explains: Vec::new(),
+            };
+            failures.push((probe.target().map(|(node, _)| node), failure));
+        }
+        failures
+    }
+
+    /// Lets the server of a probe answer for longer. Returns `None` if one of its ends no longer exists.
+    async fn renewed(&self, members: &AskedMembers, probe: &Probe) -> Option<Probe> {
+        if let Some(source) = probe.sandbox() {
+            let now = self
+                .open_sandbox(&probe.network, source.endpoint)
+                .await
+                .ok()??;
+            (now.expected.addresses == source.expected.addresses).then_some(())?;
+        }
+        let mut probe = probe.clone();
+        if let ProbeKind::Connection {
+            target,
+            node,
+            to,
+            server,
+        } = &mut probe.kind
+        {
+            let served = self.request_servers(members, &probe.network, *node, vec![target.id]);
+            let served = served.await.ok()?.pop()?;
+            if *server == ProbeServer::OwnPort {
+                to.set_port(served.own_port);
+            } else if !served.is_redirected
+                || served.ports_at(to.ip()).all(|port| port != to.port())
+            {
+                return None;
+            }
+        }
+        Some(probe)
+    }
+}
+
+impl FirstAttempts {
+    async fn of(probes: Vec<Probe>) -> Self {
+        let results = join_all(probes.iter().map(Probe::attempt)).await;
+        let mut attempts = Self::default();
+        for (probe, result) in probes.into_iter().zip(results) {
+            match result {
+                Ok(()) => attempts.passed.push(probe),
+                Err(error) => attempts.failed.push((probe, error)),
+            }
+        }
+        attempts
+    }
+
+    /// Returns the result for a member that has not started its servers.
+    fn unasked(members: &AskedMembers, node: NodeId, error: &AskError) -> Self {
+        let mut attempts = Self::default();
+        if let Some(member) = members.get(&node) {
+            let reason = format!(
+                "no connection to the containers of {} was probed: {}",
+                member.name,
+                member.explain(error)
+            );
+            attempts.diagnosis.skip(Check::Dataplane, reason);
+        }
+        attempts
+            .unreachable
+            .extend(error.is_of_network().then_some(node));
+        attempts
+    }
+
+    fn append(&mut self, other: Self) {
+        self.passed.extend(other.passed);
+        self.failed.extend(other.failed);
+        self.unreachable.extend(other.unreachable);
+        self.diagnosis.findings.extend(other.diagnosis.findings);
+        self.diagnosis.skipped.extend(other.diagnosis.skipped);
+    }
+}
+
+impl ProbedContainer {
+    /// `ports` is the source of the connections of published ports.
+    fn probes(
+        &self,
+        network: &Arc<NetworkRecord>,
+        target: &ProbeTarget,
+        ports: Option<&ProbeSource>,
+    ) -> Vec<Probe> {
+        let mut probes = Vec::new();
+        for address in self.record.addresses().map(|prefix| prefix.0.addr()) {
+            let redirected = target.ports_at(address).filter(|_| target.is_redirected);
+            let redirected: BTreeSet<u16> = redirected.collect();
+            let mut add = |source: ProbeSource, port, server| {
+                let target = Box::new(self.record.clone());
+                let kind = ProbeKind::Connection {
+                    target,
+                    node: self.node,
+                    to: (address, port).into(),
+                    server,
+                };
+                probes.push(Probe {
+                    network: network.clone(),
+                    source,
+                    kind,
+                });
+            };
+            for client in self
+                .clients
+                .iter()
+                .filter(|client| client.has_family_of(address))
+            {
+                let source = || ProbeSource::Container(client.clone());
+                for port in redirected.iter().take(PORTS_MAX) {
+                    add(source(), *port, ProbeServer::Redirected);
+                }
+                if redirected.is_empty() {
+                    add(source(), target.own_port, ProbeServer::OwnPort);
+                }
+            }
+            for (port, source) in self
+                .published
+                .intersection(&redirected)
+                .take(PORTS_MAX)
+                .zip(ports.into_iter().cycle())
+            {
+                add(source.clone(), *port, ProbeServer::Redirected);
+            }
+        }
+        probes
+    }
+}
+
+impl OwnSandbox {
+    fn has_family_of(&self, other: IpAddr) -> bool {
+        let mut addresses = self.expected.addresses.iter();
+        addresses.any(|own| own.is_ipv4() == other.is_ipv4())
+    }
+
+    fn probe(self: &Arc<Self>, network: &Arc<NetworkRecord>, kind: ProbeKind) -> Probe {
+        Probe {
+            network: network.clone(),
+            source: ProbeSource::Container(self.clone()),
+            kind,
+        }
+    }
+}
+
+/// Returns the probes for the TCP ports of a service on which its probed backends listen, and notes the other ports.
+fn service_probes(
+    service: &Service,
+    targets: &BTreeMap<EndpointId, ProbeTarget>,
+    diagnosis: &mut Diagnosis,
+) -> Vec<ProbeKind> {
+    let Service {
+        name,
+        network,
+        spec,
+        ..
+    } = service;
+    if service.ready_backends().next().is_none() {
+        let text = format!("service {name} of network {network} has no ready backend");
+        diagnosis.findings.push(Check::Services.warning(text));
+    }
+    let backends = service
+        .ready_backends()
+        .filter_map(|backend| Some((backend, targets.get(&backend.id)?)));
+    let backends: Vec<_> = backends.collect();
+    let mappings = spec.ports.iter().chain(&spec.publish);
+    for mapping in mappings.filter(|mapping| {
+        mapping.port.protocol == PortProtocol::Tcp && ProbeTarget::can_probe(mapping.target)
+    }) {
+        for (backend, target) in &backends {
+            if !backend
+                .addresses
+                .iter()
+                .any(|address| target.ports_at(*address).any(|port| port == mapping.target))
+            {
+                diagnosis.findings.push(Check::Services.warning(format!(
+                    "{} on {} is a ready backend of service {name}, but does not listen on port {}",
+                    backend.name, backend.node, mapping.target
+                )));
+            }
+        }
+    }
+    let mut kinds = Vec::new();
+    for address in &service.addresses {
+        let listening = backends.iter().filter_map(|(backend, target)| {
+            let own = backend
+                .addresses
+                .iter()
+                .find(|own| own.is_ipv4() == address.is_ipv4())?;
+            Some(target.ports_at(*own).collect::<BTreeSet<u16>>())
+        });
+        let common = listening
+            .reduce(|one, other| &one & &other)
+            .unwrap_or_default();
+        let listed = spec.ports.iter().filter(|mapping| {
+            mapping.port.protocol == PortProtocol::Tcp && common.contains(&mapping.target)
+        });
+        let all = common
+            .iter()
+            .filter(|_| spec.ports.is_empty())
+            .map(|port| (*port, *port));
+        let ports = listed
+            .map(|mapping| (mapping.port.number, mapping.target))
+            .chain(all);
+        kinds.extend(
+            ports
+                .filter(|(port, _)| ProbeTarget::can_probe(*port))
+                .take(PORTS_MAX)
+                .map(|(port, target_port)| ProbeKind::Service {
+                    name: name.clone(),
+                    to: (*address, port).into(),
+                    target_port,
+                }),
+        );
+    }
+    kinds
+}
+
+/// Orders probes from causes to their effects.
+fn priority(probe: &Probe) -> u8 {
+    match &probe.kind {
+        ProbeKind::Interface => 0,
+        ProbeKind::Connection {
+            server: ProbeServer::OwnPort,
+            ..
+        } => 5,
+        ProbeKind::Connection { .. } if probe.sandbox().is_some() => 1,
+        ProbeKind::Connection { .. } => 2,
+        ProbeKind::Name { .. } => 3,
+        ProbeKind::Service { .. } => 4,
+    }
+}
+
+fn ends(probe: &Probe) -> impl Iterator<Item = EndpointId> {
+    let source = probe.sandbox().map(|sandbox| sandbox.endpoint);
+    source
+        .into_iter()
+        .chain(probe.target().map(|(_, endpoint)| endpoint))
+}
+
+fn shares_end(one: &Probe, other: &Probe) -> bool {
+    ends(one).any(|end| ends(other).any(|theirs| theirs == end))
+}
+
+/// Returns whether two probes connect the same containers at the same address.
+fn is_other_port(one: &Probe, other: &Probe) -> bool {
+    let address = |probe: &Probe| match &probe.kind {
+        ProbeKind::Connection { to, .. } => Some(to.ip()),
+        ProbeKind::Interface | ProbeKind::Name { .. } | ProbeKind::Service { .. } => None,
+    };
+    one.sandbox().is_some()
+        && address(one).is_some()
+        && address(one) == address(other)
+        && ends(one).eq(ends(other))
+}

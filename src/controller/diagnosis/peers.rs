@@ -1,0 +1,196 @@
+//! Faults between this node and others: tunnels, streams and datagrams that fail, and members that are down.
+
+use std::{collections::BTreeMap, io, net::SocketAddr};
+
+use futures_util::future::join_all;
+use tokio::{net::TcpStream, time::timeout};
+use weft_core::{
+    diagnosis::{
+        Check, Severity,
+        absence::{AbsentMember, AddressAnswer},
+        evidence::Cause,
+        failures::ProbeFailure,
+        host::UNREACHABLE,
+    },
+    model::NodeId,
+    overlay::TunnelResult,
+};
+use weft_transport::streams::StreamError;
+
+use super::{
+    calls::AskedMembers,
+    host_flows::{HostFlow, HostSubject},
+    observation::Observation,
+    probe::PROBE_WITHIN,
+};
+use crate::Controller;
+
+/// Number of members that are down and are contacted. Further ones are only listed.
+const CONTACTED_MAX: usize = 8;
+
+impl Controller {
+    /// Observes a faulty tunnel. Without an exact cause, the check of the result is `Tunnels`.
+    pub(super) async fn explain_tunnel(
+        &self,
+        members: &AskedMembers,
+        tunnel: &TunnelResult,
+    ) -> Option<ProbeFailure> {
+        let subject = HostSubject::Tunnel {
+            port: tunnel.port,
+            is_encrypted: tunnel.wireguard_port.is_some(),
+        };
+        let mut cause = self
+            .observe_hosts(members, tunnel.node, subject, true)
+            .await?;
+        if !cause.is_exact() {
+            cause.check = Check::Tunnels;
+        }
+        let port = tunnel.wireguard_port.unwrap_or(tunnel.port);
+        self.between(
+            members,
+            tunnel.node,
+            &format!("tunnel packets to {port}/udp"),
+            cause,
+            &[Check::Tunnels],
+        )
+    }
+
+    /// Observes the datagrams of gossip, which do not arrive.
+    pub(super) async fn explain_datagrams(
+        &self,
+        members: &AskedMembers,
+        peer: NodeId,
+    ) -> Option<ProbeFailure> {
+        let cause = self
+            .observe_hosts(members, peer, HostSubject::Datagrams, true)
+            .await?;
+        self.between(
+            members,
+            peer,
+            "the datagrams of gossip",
+            cause,
+            &[Check::Gossip],
+        )
+    }
+
+    /// Observes the connections to a member that has not answered. Returns `None` if it accepts one now, and for a member that is
+    /// down unless this host has the cause.
+    pub(super) async fn explain_streams(
+        &self,
+        members: &AskedMembers,
+        peer: NodeId,
+    ) -> Option<ProbeFailure> {
+        let member = members.get(&peer)?;
+        let address = member.listed.as_ref()?.member.addr;
+        let observed = self.observe_hosts(members, peer, HostSubject::Streams, false);
+        let (cause, answer) = tokio::join!(observed, self.contact(peer, address));
+        let cause = cause.filter(|_| answer != AddressAnswer::Member);
+        let cause = match cause.filter(|cause| cause.is_exact() || answer == AddressAnswer::None) {
+            Some(cause) if cause.is_exact() || member.is_alive() => cause,
+            _ if answer == AddressAnswer::Member || !member.is_alive() => return None,
+            _ => self.unknown_cause(format!("{}: {answer}", member.name)),
+        };
+        let explains = if cause.is_exact() {
+            &UNREACHABLE[..]
+        } else {
+            &[]
+        };
+        self.between(
+            members,
+            peer,
+            &format!("connections to {}/tcp", address.port()),
+            cause,
+            explains,
+        )
+    }
+
+    /// Connects to the members that are down.
+    pub(super) async fn contact_absent(
+        &self,
+        members: &AskedMembers,
+    ) -> BTreeMap<NodeId, AbsentMember> {
+        let absent = members
+            .iter()
+            .filter(|(node, member)| !member.is_alive() && **node != self.context.node());
+        let contacted = absent.enumerate().map(async |(number, (node, member))| {
+            let mut answer = None;
+            if let Some(listed) = member.listed.as_ref().filter(|_| number < CONTACTED_MAX) {
+                answer = Some(self.contact(*node, listed.member.addr).await);
+            }
+            (
+                *node,
+                AbsentMember {
+                    name: member.name.clone(),
+                    answer,
+                },
+            )
+        });
+        join_all(contacted.collect::<Vec<_>>())
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    pub(super) async fn contact(&self, node: NodeId, address: SocketAddr) -> AddressAnswer {
+        let connected = timeout(PROBE_WITHIN, TcpStream::connect(address));
+        match tokio::join!(connected, self.parts.tls.node_at(address, PROBE_WITHIN)) {
+            (_, Ok(found)) if found == node => AddressAnswer::Member,
+            (_, Ok(_)) => AddressAnswer::OtherNode,
+            (_, Err(StreamError::ForeignCluster { .. })) => AddressAnswer::OtherCluster,
+            (Ok(Ok(_)), Err(StreamError::NotSent { .. })) => AddressAnswer::Hangs,
+            (Ok(Ok(_)), Err(_)) => AddressAnswer::OtherProgram,
+            (Ok(Err(error)), _) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                AddressAnswer::Refused
+            }
+            (Ok(Err(_)) | Err(_), _) => AddressAnswer::None,
+        }
+    }
+
+    async fn observe_hosts(
+        &self,
+        members: &AskedMembers,
+        peer: NodeId,
+        subject: HostSubject,
+        asks_peer: bool,
+    ) -> Option<Cause> {
+        let observation = |peer, is_client| Observation {
+            is_client,
+            inner: None,
+            host: Some(HostFlow {
+                peer,
+                subject,
+                is_active: true,
+            }),
+        };
+        let there = observation(self.context.node(), false);
+        self.find_cause(
+            members,
+            &observation(peer, true),
+            asks_peer.then_some((peer, &there)),
+        )
+        .await
+    }
+
+    fn between(
+        &self,
+        members: &AskedMembers,
+        peer: NodeId,
+        what: &str,
+        cause: Cause,
+        explains: &[Check],
+    ) -> Option<ProbeFailure> {
+        let mut names = [self.context.own_name(), &members.get(&peer)?.name];
+        names.sort();
+        let [one, other] = names;
+        Some(ProbeFailure {
+            severity: Severity::Problem,
+            effect: format!("{what} fail between {one} and {other}"),
+            explains: if cause.is_exact() {
+                explains.to_vec()
+            } else {
+                Vec::new()
+            },
+            cause,
+        })
+    }
+}

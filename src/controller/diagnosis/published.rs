@@ -1,0 +1,362 @@
+//! Checks the published ports of this host from outside: other members send SYNs through its firewall, and the rules show what happens
+//! to other senders.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use rand::seq::SliceRandom;
+use tokio::time::timeout;
+use weft_core::{
+    diagnosis::{
+        Check, Finding, Severity,
+        evidence::{CauseKind, HostRole},
+        failures::ProbeFailure,
+        firewall::{Firewall, FirewallOwner, IncomingPacket, Opening},
+        list,
+    },
+    model::{Family, NetworkId, NodeId, Port, PortProtocol},
+};
+use weft_dataplane::{Inspector, send_syn};
+use weft_transport::clock::entropy;
+
+use super::{
+    calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
+    host::OwnHost,
+    host_flows::{HostFlow, HostSubject},
+    observation::{Observation, repeat_during},
+    probe::{PROBE_WITHIN, outside},
+};
+use crate::{Controller, ControllerError, Service};
+
+/// Numbers of the ports that are probed, and of the members that send.
+const PORTS_MAX: usize = 16;
+const SENDERS: usize = 2;
+/// Time limit for the answer of the process.
+const PROCESS_WITHIN: Duration = Duration::from_secs(3);
+
+/// A port that this host serves.
+pub(super) struct PublishedPort {
+    pub(super) port: Port,
+    /// What it is, in a sentence.
+    title: String,
+    /// Whether it is open at the address of this node, so that members can probe it.
+    is_at_node: bool,
+    /// The members that reach it, and those that do not.
+    pub(super) reached_by: Vec<NodeId>,
+    closed_to: Vec<NodeId>,
+}
+
+impl Controller {
+    /// Returns those ports of these services on which this host listens for other hosts, after the members have probed them.
+    pub(super) async fn probe_ports(
+        &self,
+        members: &AskedMembers,
+        host: &OwnHost,
+        services: &[Service],
+    ) -> Vec<PublishedPort> {
+        let mut ports = open_ports(host, services, self.context.own_name().as_str()).await;
+        ports.shuffle(&mut entropy());
+        ports.truncate(PORTS_MAX);
+        let mut probed: Vec<_> = ports
+            .iter_mut()
+            .filter(|open| open.is_at_node && open.port.protocol == PortProtocol::Tcp)
+            .collect();
+        let numbers: Vec<u16> = probed.iter().map(|open| open.port.number).collect();
+        let mut senders: Vec<NodeId> = members
+            .iter()
+            .filter(|(node, member)| {
+                member.is_alive() && **node != self.context.node() && !numbers.is_empty()
+            })
+            .map(|(node, _)| *node)
+            .collect();
+        senders.shuffle(&mut entropy());
+        senders.truncate(SENDERS);
+        let answers = senders
+            .iter()
+            .map(|sender| self.request_syns(members, *sender, numbers.clone()));
+        for (sender, answers) in senders.iter().zip(join_all(answers).await) {
+            for (open, is_reached) in probed.iter_mut().zip(answers.into_iter().flatten()) {
+                let senders = if is_reached {
+                    &mut open.reached_by
+                } else {
+                    &mut open.closed_to
+                };
+                senders.push(*sender);
+            }
+        }
+        ports
+    }
+
+    /// Returns `None` if the member cannot be asked.
+    async fn request_syns(
+        &self,
+        members: &AskedMembers,
+        sender: NodeId,
+        ports: Vec<u16>,
+    ) -> Option<Vec<bool>> {
+        let query = DiagnosisQuery::SendSyns {
+            node: self.context.node(),
+            ports,
+        };
+        self.ask_within(members.get(&sender)?, &query, BRIEF_ANSWER_WITHIN)
+            .await
+            .ok()
+    }
+
+    /// Returns for each port whether it answers at the address of a member.
+    pub(super) async fn send_syns(
+        &self,
+        node: NodeId,
+        ports: &[u16],
+    ) -> Result<Vec<bool>, ControllerError> {
+        let (Some(address), Ok(host)) = (
+            self.parts.handle.address(node).await?,
+            Inspector::open(None).await,
+        ) else {
+            return Ok(Vec::new());
+        };
+        let sent = ports
+            .iter()
+            .take(PORTS_MAX)
+            .map(|port| send_syn(&host, SocketAddr::new(address.ip(), *port), PROBE_WITHIN));
+        // A daemon without privileges cannot send them.
+        let results = join_all(sent).await.into_iter();
+        let known =
+            results.take_while(|result| self.services.dataplane().is_some() || result.is_ok());
+        Ok(known.map(|result| result.is_ok()).collect())
+    }
+
+    /// Observes the probes of the ports that a member does not reach. Ports with the same result as the first are not observed again.
+    pub(super) async fn explain_ports(
+        &self,
+        members: &AskedMembers,
+        ports: &[PublishedPort],
+    ) -> Vec<ProbeFailure> {
+        let closed = ports.iter().filter(|open| !open.closed_to.is_empty());
+        let (to_all, to_some): (Vec<_>, Vec<_>) =
+            closed.partition(|open| open.reached_by.is_empty());
+        let observed = to_all.iter().chain(&to_some).take(SENDERS);
+        let explained = join_all(observed.map(|open| self.explain_port(members, open))).await;
+        explained.into_iter().flatten().collect()
+    }
+
+    async fn explain_port(
+        &self,
+        members: &AskedMembers,
+        open: &PublishedPort,
+    ) -> Option<ProbeFailure> {
+        let own = self.context.node();
+        let sender = *open.closed_to.first()?;
+        let observation = |peer, is_client| {
+            let flow = HostFlow {
+                peer,
+                subject: HostSubject::Published(open.port),
+                is_active: false,
+            };
+            Observation {
+                is_client,
+                inner: None,
+                host: Some(flow),
+            }
+        };
+        let (here, there) = (observation(sender, false), observation(own, true));
+        let found = self.find_cause(members, &here, Some((sender, &there)));
+        let attempt = async || {
+            self.request_syns(members, sender, vec![open.port.number])
+                .await
+                == Some(vec![true])
+        };
+        let (cause, has_succeeded) = repeat_during(found, attempt).await;
+        let mut cause = cause.unwrap_or_else(|| {
+            self.unknown_cause("the packets arrive, but the port does not accept them".to_owned())
+        });
+        // A firewall between the hosts may admit only a load balancer.
+        let has_clients = cause.kind == CauseKind::Unknown && has_connections(open.port).await;
+        let is_of_sender = cause.is_exact() && cause.node != own;
+        let is_partial =
+            !open.reached_by.is_empty() || cause.selects_peers || is_of_sender || has_clients;
+        let senders = open
+            .closed_to
+            .iter()
+            .filter_map(|node| Some(&members.get(node)?.name));
+        if cause.check == Check::Dataplane {
+            cause.check = Check::Services;
+        }
+        (!has_succeeded).then(|| ProbeFailure {
+            severity: if is_partial {
+                Severity::Warning
+            } else {
+                Severity::Problem
+            },
+            effect: format!("{} is closed to {}", open.title, list(senders)),
+            cause,
+            explains: Vec::new(),
+        })
+    }
+
+    /// Returns the problem if the process of the published ports of a network does not respond.
+    pub(super) async fn check_port_process(&self, network: NetworkId) -> Option<Finding> {
+        let ports = self.services.hosts.ports.clone();
+        let answered = self
+            .context
+            .run_to_completion(async move { Ok(ports.is_served(network).await) });
+        // Its failures are in the status.
+        timeout(PROCESS_WITHIN, answered).await.err()?;
+        let text = "the published ports do not work, because the process weft-ports does not respond; it will be replaced";
+        Some(Check::Services.problem(text))
+    }
+}
+
+impl OwnHost {
+    /// Returns what the rules of the firewall show about a port for which no member has reported a failure.
+    pub(super) async fn predict_port(
+        &self,
+        firewall: &Firewall,
+        open: &PublishedPort,
+    ) -> Option<Finding> {
+        if !open.closed_to.is_empty() || !open.is_at_node {
+            return None;
+        }
+        let title = &open.title;
+        if open.reached_by.is_empty()
+            && let Some(owner) = self.dropping(firewall, open.port, None).await
+        {
+            return Some(closed_port(&owner, title, open.port));
+        }
+        let owner = self
+            .dropping(firewall, open.port, Some(outside(self.setup.address?)))
+            .await?;
+        Some(Check::Firewall.warning(format!(
+            "{title} is open only to some senders in {}",
+            owner.describe()
+        )))
+    }
+
+    /// Returns what a firewall must accept for a published port. `firewall` is `None` on the host of the client.
+    pub(super) async fn published_role(
+        &self,
+        firewall: Option<&Firewall>,
+        port: Port,
+        peer: IpAddr,
+    ) -> HostRole {
+        let Some(firewall) = firewall else {
+            return HostRole::default();
+        };
+        let opening = |is_reply| {
+            vec![Opening {
+                port,
+                peers: Vec::new(),
+                is_reply,
+            }]
+        };
+        let of_peer = self.dropping(firewall, port, Some(peer)).await;
+        HostRole {
+            openings: vec![(port, opening(false), opening(true))],
+            closed: Vec::new(),
+            may_accept_others: of_peer.is_some()
+                && self.dropping(firewall, port, None).await.is_none(),
+            predicted: of_peer
+                .into_iter()
+                .map(|owner| (owner.clone(), closed_port(&owner, "it", port)))
+                .collect(),
+        }
+    }
+
+    /// Returns the chain that drops the packets of a sender, or of all, at the interface of this node and at that of the default route.
+    async fn dropping(
+        &self,
+        firewall: &Firewall,
+        port: Port,
+        source: Option<IpAddr>,
+    ) -> Option<FirewallOwner> {
+        let own = self.setup.address?;
+        let host = Inspector::open(None).await.ok()?;
+        let of_node = host
+            .find_interface(&[own], None)
+            .await
+            .ok()?
+            .map(|link| link.name);
+        let mut interfaces: BTreeSet<_> = of_node
+            .into_iter()
+            .filter(|name| name != "lo")
+            .map(Some)
+            .collect();
+        match source.filter(|source| self.setup.peers.contains(source)) {
+            Some(peer) => interfaces = [host.route(peer, None).await].into(),
+            None => interfaces.extend(host.route(outside(own), None).await.map(Some)),
+        }
+        let owners = interfaces.into_iter().map(|interface| {
+            let packet = IncomingPacket {
+                port,
+                family: Family::of(own),
+                interface,
+                source,
+                destination: None,
+            };
+            firewall.dropping(&packet).pop()
+        });
+        owners.collect::<Option<Vec<_>>>()?.pop()
+    }
+}
+
+fn closed_port(owner: &FirewallOwner, title: &str, port: Port) -> Finding {
+    let finding = Check::Firewall.problem(format!("{} closes {title}", owner.describe()));
+    finding.fixed_by(owner.command([port].into_iter()))
+}
+
+async fn open_ports(host: &OwnHost, services: &[Service], node: &str) -> Vec<PublishedPort> {
+    let mut ports = Vec::new();
+    for protocol in [PortProtocol::Tcp, PortProtocol::Udp] {
+        let published = services.iter().flat_map(|service| {
+            service
+                .spec
+                .publish
+                .iter()
+                .map(move |mapping| (service, mapping.port))
+        });
+        let published: Vec<_> = published
+            .filter(|(_, port)| port.protocol == protocol)
+            .collect();
+        if published.is_empty() {
+            continue;
+        }
+        let listening = async { Inspector::open(None).await?.listening(protocol).await };
+        let listening: BTreeSet<u16> = listening
+            .await
+            .iter()
+            .flatten()
+            .map(SocketAddr::port)
+            .collect();
+        for (service, port) in published
+            .into_iter()
+            .filter(|(_, port)| listening.contains(&port.number))
+        {
+            let on = &service.spec.on;
+            ports.push(PublishedPort {
+                port,
+                title: format!("port {port} of service {} on {node}", service.name),
+                is_at_node: host
+                    .setup
+                    .address
+                    .is_some_and(|own| on.is_empty() || on.contains(&own)),
+                reached_by: Vec::new(),
+                closed_to: Vec::new(),
+            });
+        }
+    }
+    ports
+}
+
+async fn has_connections(port: Port) -> bool {
+    let found = async {
+        Inspector::open(None)
+            .await?
+            .has_connections(port.number)
+            .await
+    };
+    found.await.unwrap_or(false)
+}

@@ -1,0 +1,230 @@
+//! The containers of this node in probes: their namespaces, and the servers that answer there for a few seconds after a request.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Mutex, watch},
+    task::JoinSet,
+    time::{Instant, sleep_until},
+};
+use weft_core::{
+    diagnosis::evidence::{ContainerInterface, ExpectedInterface},
+    model::{EndpointId, Name, NetworkId, NetworkRecord, PortProtocol},
+    services::labels,
+    tables::CONTAINER_LABELS,
+};
+use weft_dataplane::{Inspector, OpenSandbox, TransferServer};
+
+use crate::{Controller, ControllerError, endpoints::properties::record};
+
+/// How long a server answers after a request. A client starts its probes well before that, or they would reach the application.
+pub(super) const SERVED_FOR: Duration = Duration::from_secs(6);
+/// A server that ends sooner is not used again.
+const REMAINING_MIN: Duration = Duration::from_secs(1);
+/// Maximum number of servers. Further containers are not probed.
+const SERVERS_MAX: usize = 256;
+/// The ports of applications. The resolvers of the engine and of Weft listen on higher ones.
+const APPLICATION_PORTS: std::ops::Range<u16> = 1..32_768;
+/// The DNS process in the client would take a connection to this port.
+const DNS_PORT: u16 = 53;
+/// Number of listening sockets of a container that are used.
+const SOCKETS_MAX: usize = 64;
+
+/// The namespace of a joined endpoint.
+pub(super) struct OwnSandbox {
+    pub(super) endpoint: EndpointId,
+    /// `None` for the host.
+    pub(super) path: Option<String>,
+    pub(super) inspector: Inspector,
+    pub(super) expected: ExpectedInterface,
+}
+
+/// Where a container answers probes.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ProbeTarget {
+    pub(super) endpoint: EndpointId,
+    /// The TCP sockets of its application.
+    pub(super) listening: Vec<SocketAddr>,
+    /// Whether Weft receives the probes to their ports.
+    pub(super) is_redirected: bool,
+    /// The port of Weft's server.
+    pub(super) own_port: u16,
+}
+
+/// The running servers.
+#[derive(Default)]
+pub(super) struct ProbeServers(Mutex<BTreeMap<EndpointId, RunningServer>>);
+
+struct RunningServer {
+    target: ProbeTarget,
+    end: watch::Sender<Instant>,
+    _task: JoinSet<()>,
+}
+
+impl Controller {
+    /// Returns `None` unless the endpoint has joined in a namespace that can be entered, and permits probes.
+    pub(super) async fn open_sandbox(
+        &self,
+        network: &NetworkRecord,
+        id: EndpointId,
+    ) -> Result<Option<OwnSandbox>, ControllerError> {
+        let stored = self.store.own_endpoint_by_id(network.id, id).await?;
+        let sandbox = self.store.access(move |store| store.sandbox(id)).await?;
+        let Some((stored, sandbox)) = stored.filter(|stored| stored.joined).zip(sandbox) else {
+            return Ok(None);
+        };
+        let of_container = record(&stored, CONTAINER_LABELS).unwrap_or_default();
+        let is_excluded = of_container
+            .get(labels::PROBE)
+            .is_some_and(|value| value.eq_ignore_ascii_case("false"));
+        // The sandbox of a virtual machine is not a path.
+        let path = Some(Path::new(&sandbox.path)).filter(|path| path.is_absolute() && !is_excluded);
+        let Some(open) = path.and_then(|path| OpenSandbox::at(path).ok()?) else {
+            return Ok(None);
+        };
+        let missing = self.publisher.missing_address(id);
+        let addresses = stored.record.addresses().map(|prefix| prefix.0.addr());
+        let expected = ExpectedInterface {
+            network: network.name.clone(),
+            addresses: addresses
+                .filter(|address| Some(*address) != missing)
+                .collect(),
+            endpoint: stored.record.name,
+            mac: stored.record.mac,
+            peer_mac: None,
+        };
+        let path = (!open.is_host()).then_some(sandbox.path);
+        let opened = Inspector::open(Some(open)).await.ok();
+        Ok(opened.map(|inspector| OwnSandbox {
+            endpoint: id,
+            path,
+            inspector,
+            expected,
+        }))
+    }
+
+    /// Returns the namespace of a network with its path; `None` if this host has no endpoint in it.
+    pub(super) async fn open_network(&self, network: NetworkId) -> Option<(String, Inspector)> {
+        let dataplane = self.services.dataplane()?;
+        let path = dataplane.namespace_path(network)?.display().to_string();
+        let inspector = Inspector::open(Some(dataplane.namespace(network).ok()??)).await;
+        Some((path, inspector.ok()?))
+    }
+
+    /// Lets these containers answer probes for [`SERVED_FOR`]. Returns those that do.
+    pub(super) async fn serve_probes(
+        &self,
+        network: NetworkId,
+        endpoints: &[EndpointId],
+    ) -> Result<Vec<ProbeTarget>, ControllerError> {
+        let network = self.context.network_by_id(network).await?;
+        let mut targets = Vec::new();
+        for id in endpoints {
+            // A host accepts no connections from containers.
+            let sandbox = self.open_sandbox(&network, *id).await?;
+            if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.path.is_some()) {
+                match self.diagnosis.servers.serve(&sandbox).await {
+                    Ok(target) => targets.push(target),
+                    Err(error) => {
+                        tracing::debug!(endpoint = %id, %error, "cannot answer probes in a container, skipped");
+                    }
+                }
+            }
+        }
+        Ok(targets)
+    }
+}
+
+impl OwnSandbox {
+    pub(super) fn describe(&self, node: &Name) -> String {
+        match self.path {
+            Some(_) => format!("{} on {node}", self.expected.endpoint),
+            None => format!("the host {node}"),
+        }
+    }
+
+    pub(super) async fn interface(&self) -> io::Result<Option<ContainerInterface>> {
+        let ExpectedInterface { addresses, mac, .. } = &self.expected;
+        self.inspector.find_interface(addresses, Some(*mac)).await
+    }
+}
+
+impl ProbeTarget {
+    /// Returns the ports at which the application accepts connections to one of its addresses.
+    pub(super) fn ports_at(&self, address: IpAddr) -> impl Iterator<Item = u16> {
+        let accepts = move |socket: &&SocketAddr| {
+            let ip = socket.ip().to_canonical();
+            ip == address || (ip.is_unspecified() && (ip.is_ipv6() || address.is_ipv4()))
+        };
+        self.listening.iter().filter(accepts).map(SocketAddr::port)
+    }
+
+    /// Returns whether a probe can use a port of the application.
+    pub(super) fn can_probe(port: u16) -> bool {
+        APPLICATION_PORTS.contains(&port) && port != DNS_PORT
+    }
+}
+
+impl ProbeServers {
+    async fn serve(&self, sandbox: &OwnSandbox) -> io::Result<ProbeTarget> {
+        let mut listening = sandbox.inspector.listening(PortProtocol::Tcp).await?;
+        listening.retain(|socket| ProbeTarget::can_probe(socket.port()));
+        listening.sort_by_key(SocketAddr::port);
+        listening.dedup();
+        listening.truncate(SOCKETS_MAX);
+        let mut running = self.0.lock().await;
+        let now = Instant::now();
+        running.retain(|_, server| *server.end.borrow() > now + REMAINING_MIN);
+        let former = running.get(&sandbox.endpoint);
+        if let Some(server) =
+            former.filter(|server| server.target.listening == listening && !server.end.is_closed())
+        {
+            server.end.send_replace(now + SERVED_FOR);
+            return Ok(server.target.clone());
+        }
+        if running.len() >= SERVERS_MAX {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        let ports: Vec<u16> = listening.iter().map(SocketAddr::port).collect();
+        let addresses = sandbox.expected.addresses.clone();
+        let server = TransferServer::open(&sandbox.inspector, addresses, &ports).await?;
+        let target = ProbeTarget {
+            endpoint: sandbox.endpoint,
+            listening,
+            is_redirected: server.has_other_ports(),
+            own_port: server.own_port()?,
+        };
+        let (end, ends) = watch::channel(now + SERVED_FOR);
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            tokio::select! {
+                _failed = server.serve() => {}
+                () = until_ended(ends) => {}
+            }
+        });
+        let server = RunningServer {
+            target: target.clone(),
+            end,
+            _task: task,
+        };
+        running.insert(sandbox.endpoint, server);
+        Ok(target)
+    }
+}
+
+async fn until_ended(ends: watch::Receiver<Instant>) {
+    loop {
+        let end = *ends.borrow();
+        if end <= Instant::now() {
+            return;
+        }
+        sleep_until(end).await;
+    }
+}
