@@ -63,6 +63,23 @@ async fn page_shows_faults_and_changes_and_passes_on_no_secret() -> anyhow::Resu
         .until_shown(&["Endpoints (1 of 2)", "db\tapp"])
         .await?;
 
+    let follow =
+        |text: &str| format!("[...document.links].find((link) => link.text === '{text}').click()");
+    browser.evaluate(&follow("db")).await?;
+    browser.until_shown(&["Endpoint db", "Backend of"]).await?;
+    weft(&cluster[0], "service create app db").await?;
+    browser.until_shown(&["db\t✓ ready"]).await?;
+    browser.evaluate(&follow("db")).await?;
+    browser.until_shown(&["Service db", "db\tn2"]).await?;
+    browser.evaluate(&follow("db")).await?;
+    browser.until_shown(&["Endpoint db"]).await?;
+    browser.evaluate(&follow("n2")).await?;
+    browser.until_shown(&["Node n2", "Round trip"]).await?;
+    browser.evaluate(&follow("Trace")).await?;
+    let fill = "[source, destination, port].forEach((field, at) => field.value = ['web', 'db', '9'][at]); tracer.requestSubmit()";
+    browser.evaluate(fill).await?;
+    browser.until_shown(&["socket\t✗ failed"]).await?;
+
     // The name of a table is a user's text in a finding.
     let host = cluster.underlay()?.host(1).path();
     let chain = r#"{"family": "ip", "table": "<b>x", "name": "in", "type": "filter", "hook": "input", "prio": 0}"#;
@@ -88,6 +105,9 @@ async fn page_shows_faults_and_changes_and_passes_on_no_secret() -> anyhow::Resu
         .await?;
     cluster[2].kill().await?;
     browser.until_shown(&["node n3\t✗ down"]).await?;
+    browser.evaluate("location.hash = '#/nodes'").await?;
+    browser.until_shown(&["n3\t✗ no answer"]).await?;
+    browser.evaluate("location.hash = '#/events'").await?;
     cluster[2].start()?;
     browser.until_shown(&["node n3\treturned"]).await?;
     cluster[2].until_ready().await?;

@@ -2,15 +2,16 @@
 
 /**
  * @typedef {{node: string, name: ?string, address: string, state: string, since_ms: number, version: ?string, leader: boolean,
- *     voter: boolean, labels: Object<string, string>, away?: object}} Member
+ *     voter: boolean, labels: Object<string, string>, away?: {endpoints: number}}} Member
  * @typedef {{id: number, name: string, driver: string, options: Object<string, string>, subnets: {prefix: string}[]}} Network
  * @typedef {{id: string, name: string, network: number, node: string, address: ?string, second_address?: string, mac: string}} Endpoint
- * @typedef {{name: string, network: string, addresses: string[], publish: string[],
- *     backends: {healthy: boolean, draining: boolean}[]}} Service
+ * @typedef {{name: string, network: string, addresses: string[], ports: string[], publish: string[], sticky: boolean,
+ *     backends: {id: string, name: string, node: string, addresses: string[], healthy: boolean, draining: boolean}[]}} Service
  * @typedef {{node: string, rtt_us: ?number, loss_percent: number, mtu: number, path_mtu?: number, wireguard_port?: number}} Tunnel
  * @typedef {{severity: string, check: string, text: string, command?: string, nodes: string[]}} Finding
  * @typedef {{findings: Finding[], silent: {node: string, name: string, reason: string}[],
  *     nodes: {node: string, name: string, tunnels: Tunnel[]}[]}} Report
+ * @typedef {{steps?: {step: string, result: string, text: string, command?: string}[], error?: string}} Trace
  * @typedef {{id: string, nodes: number, last_us: number, last_node: string}} Spread
  * @typedef {{at: number, id: string, subject: string, what: string, spread?: Spread}} Change
  */
@@ -53,6 +54,8 @@ export class Cluster {
         this.checkedAt = 0;
         /** @type {Change[]} */
         this.changes = [];
+        /** @type {?Trace} The last one that the user has started. */
+        this.trace = null;
         this.loadMembers = this.throttled("nodes", 200, async () => {
             this.members = index(await this.get("members"), "node");
         });
@@ -163,6 +166,25 @@ export class Cluster {
     /** @param {string} id */
     nodeName(id) {
         return (this.members.get(id) || { name: null }).name || id;
+    }
+
+    /** @param {number} id */
+    networkName(id) {
+        return (this.networks.get(id) || { name: "" }).name;
+    }
+
+    /** @param {URLSearchParams} query */
+    async runTrace(query) {
+        /** @type {Trace} */
+        const trace = {};
+        this.trace = trace;
+        this.changed();
+        try {
+            trace.steps = (await this.get(`trace?${query}`)).steps;
+        } catch (error) {
+            trace.error = String(error);
+        }
+        this.changed();
     }
 
     /** @param {string} route @returns {Promise<any>} */

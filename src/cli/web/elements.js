@@ -29,6 +29,23 @@ export function marked(tone, text) {
     return element(`span.${tone}`, `${{ good: "✓", warn: "!", bad: "✗" }[tone]} ${text}`);
 }
 
+/**
+ * A link to a view of the page.
+ * @param {string} text @param {...string} path
+ */
+export function link(text, ...path) {
+    const made = element("a", text);
+    made.setAttribute("href", `#/${path.map(encodeURIComponent).join("/")}`);
+    return made;
+}
+
+/** @param {import("./cluster.js").Finding} finding */
+export function findingCard(finding) {
+    const title = marked(finding.severity === "problem" ? "bad" : "warn", `${finding.check} — ${names(finding.nodes)}`);
+    const command = finding.command ? element("pre", finding.command) : "";
+    return element(`article.${finding.severity}`, element("h2", title), element("p", finding.text), command);
+}
+
 /** @param {number} microseconds */
 export function duration(microseconds) {
     const ms = microseconds / 1000;

@@ -1,12 +1,16 @@
 // Reads the token, and draws the view that the address names.
 
 import { Cluster } from "./cluster.js";
+import { endpoint, node, service, trace } from "./details.js";
 import { events, faults, networks, nodes, problems } from "./views.js";
 
 /** Minimum time between two drawings after changes, in milliseconds. */
 const DRAW_EVERY = 100;
-/** @type {Map<string, (cluster: Cluster, search: string) => HTMLElement[]>} */
-const VIEWS = new Map(Object.entries({ problems, nodes, networks, events }));
+/** @type {Map<string, (cluster: Cluster, path: string[]) => HTMLElement[]>} */
+const VIEWS = new Map(Object.entries({ problems, nodes, events, node, service, endpoint, trace }));
+VIEWS.set("networks", (cluster) => networks(cluster, byId("search").value));
+/** The fields of the form for a trace. */
+const TRACE_FIELDS = ["source", "destination", "port"];
 
 const byId = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
 const cluster = new Cluster("", changed);
@@ -21,21 +25,31 @@ function changed() {
     }, DRAW_EVERY);
 }
 
+/** Returns the name of the view in the address, and its arguments. */
+function currentPath() {
+    try {
+        return location.hash.slice("#/".length).split("/").map(decodeURIComponent);
+    } catch (error) {
+        return ["problems"];
+    }
+}
+
 function draw() {
-    const name = location.hash.slice("#/".length);
+    const [name, ...path] = currentPath();
     document.querySelectorAll("nav a").forEach((link) => {
-        if (link.getAttribute("href") === location.hash) link.setAttribute("aria-current", "page");
+        if (link.getAttribute("href") === `#/${name}`) link.setAttribute("aria-current", "page");
         else link.removeAttribute("aria-current");
     });
     const count = faults(cluster).length;
     byId("count").textContent = count > 0 ? `(${count})` : "";
     const checked = cluster.report ? `, checked at ${new Date(cluster.checkedAt).toLocaleTimeString()}` : "";
-    byId("source").textContent = cluster.isLoaded ? `as seen by ${cluster.name}${checked}` : "";
+    byId("origin").textContent = cluster.isLoaded ? `as seen by ${cluster.name}${checked}` : "";
     byId("error").textContent = `✗ ${cluster.warning()}`;
     byId("error").hidden = cluster.warning() === "";
     byId("finder").hidden = name !== "networks";
+    byId("tracer").hidden = name !== "trace";
     const shown = document.createElement("div");
-    if (cluster.isLoaded) shown.append(...(VIEWS.get(name) || problems)(cluster, byId("search").value));
+    if (cluster.isLoaded) shown.append(...(VIEWS.get(name) || problems)(cluster, path));
     // An unchanged view keeps the text that the user has selected.
     if (!shown.isEqualNode(byId("view").firstChild)) byId("view").replaceChildren(shown);
 }
@@ -46,17 +60,24 @@ function navigate() {
         history.replaceState(null, "", "#/problems");
     }
     cluster.token = sessionStorage.getItem("token") || "";
+    const [name, source] = currentPath();
+    if (name === "trace" && source) TRACE_FIELDS.forEach((field) => (byId(field).value = field === "source" ? source : ""));
     draw();
 }
 
 addEventListener("hashchange", navigate);
 addEventListener("keydown", (event) => {
-    if (event.key !== "/" || event.target === byId("search")) return;
+    if (event.key !== "/" || event.target instanceof HTMLInputElement) return;
     event.preventDefault();
     location.hash = "#/networks";
     draw();
     byId("search").focus();
 });
 byId("search").addEventListener("input", draw);
+byId("tracer").addEventListener("submit", (event) => {
+    event.preventDefault();
+    const values = TRACE_FIELDS.map((field) => [field, byId(field).value.trim()]);
+    cluster.runTrace(new URLSearchParams(values.filter(([, value]) => value !== "")));
+});
 navigate();
 cluster.run();

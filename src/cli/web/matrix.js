@@ -12,6 +12,9 @@ const GROUPS_MAX = 8;
 export function matrix(cluster) {
     const reports = (cluster.report ? cluster.report.nodes : []).filter((it) => it.tunnels.length > 0);
     if (reports.length === 0) return [element("p.faint", "No measurements: tunnels exist between nodes with containers in one network.")];
+    const silent = (cluster.report ? cluster.report.silent : []).map((member) => ({ ...member, tunnels: [] }));
+    const absent = new Set(silent.map((member) => member.node));
+    reports.push(...silent);
     reports.sort((one, other) => byName(one.name, other.name));
     const size = reports.length > ROWS_MAX ? Math.ceil(reports.length / GROUPS_MAX) : 1;
     const groupOf = new Map(reports.map((it, at) => [it.node, Math.floor(at / size)]));
@@ -19,7 +22,12 @@ export function matrix(cluster) {
     const titles = groups.map((it) => (it.length > 1 ? `${it[0].name}–${it[it.length - 1].name}` : it[0].name));
     const rows = groups.map((group, row) => {
         const tunnels = group.flatMap((it) => it.tunnels);
-        const cells = groups.map((_, column) => summary(tunnels.filter((it) => groupOf.get(it.node) === column)));
+        const cells = groups.map((other, column) => {
+            const count = new Set([...group, ...other].map((member) => member.node).filter((node) => absent.has(node))).size;
+            const measured = tunnels.filter((it) => groupOf.get(it.node) === column);
+            if (count === 0 || measured.some(fault)) return summary(measured);
+            return marked("bad", size > 1 ? `${count} silent` : "no answer");
+        });
         return element("tr", element("th", titles[row]), ...cells.map((it) => element("td", it)));
     });
     const head = element("tr", element("th", "from ↓ to →"), ...titles.map((it) => element("th", it)));

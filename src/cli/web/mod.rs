@@ -29,8 +29,11 @@ use weft_transport::clock;
 
 use super::{args::WebArgs, error::CliError, output::Output};
 
-/// The routes that are passed on, without their query.
-const ROUTES: [&str; 9] = [
+/// The only route that keeps its query.
+const TRACE: &str = "/v1/trace";
+/// The routes that are passed on.
+const ROUTES: [&str; 10] = [
+    TRACE,
     "/v1/status",
     "/v1/members",
     "/v1/networks",
@@ -42,7 +45,8 @@ const ROUTES: [&str; 9] = [
     "/v1/watch/cluster",
 ];
 /// The files of the page, which contain no data: path, type and content.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 8] = [
+    ("/details.js", "text/javascript", include_str!("details.js")),
     ("/", "text/html; charset=utf-8", include_str!("index.html")),
     ("/style.css", "text/css", include_str!("style.css")),
     ("/main.js", "text/javascript", include_str!("main.js")),
@@ -131,7 +135,7 @@ async fn respond(State(server): State<Arc<WebServer>>, request: Request) -> Resp
         Ok(Requested::File(kind, content)) => {
             ([(header::CONTENT_TYPE, kind)], content).into_response()
         }
-        Ok(Requested::Route(route)) => server.pass_on(route).await,
+        Ok(Requested::Route(route)) => server.pass_on(&route).await,
         Err(refusal) => refusal.into_response(),
     };
     for (name, value) in [
@@ -146,7 +150,7 @@ async fn respond(State(server): State<Arc<WebServer>>, request: Request) -> Resp
 
 enum Requested {
     File(&'static str, &'static str),
-    Route(&'static str),
+    Route(String),
 }
 
 impl WebServer {
@@ -185,7 +189,9 @@ impl WebServer {
             ));
         }
         let route = ROUTES.into_iter().find(|route| *route == path);
+        let query = request.uri().query().filter(|_| path == TRACE);
         route
+            .map(|route| query.map_or_else(|| route.to_owned(), |query| format!("{route}?{query}")))
             .map(Requested::Route)
             .ok_or((StatusCode::NOT_FOUND, "the page has no such route"))
     }
@@ -199,7 +205,7 @@ impl WebServer {
         let parts = stream::unfold(answer, |mut answer| async {
             Some((answer.next().await?, answer))
         });
-        let kind = if route.contains("watch") {
+        let kind = if route.starts_with("/v1/watch") {
             "text/event-stream"
         } else {
             "application/json"

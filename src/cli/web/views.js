@@ -1,6 +1,6 @@
-// The four views. Each returns its elements.
+// The views with lists. Each returns its elements.
 
-import { byName, duration, element, marked, names, table } from "./elements.js";
+import { byName, duration, element, findingCard, link, marked, table } from "./elements.js";
 import { matrix } from "./matrix.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
@@ -15,7 +15,7 @@ export function faults(cluster) {
     const absent = [...new Set(silent.map((it) => it.reason))].map((reason) => ({
         severity: "problem",
         check: "no answer",
-        text: `The node cannot be checked: ${reason}. Start its daemon, or run this there:`,
+        text: `The node cannot be checked: ${reason}. Run this there:`,
         command: "weft doctor",
         nodes: silent.filter((it) => it.reason === reason).map((it) => it.name),
     }));
@@ -33,15 +33,13 @@ export function problems(cluster) {
         counted(cluster.services.length, "service"),
         counted(cluster.endpoints.size, "endpoint"),
     ];
-    const cards = found.map((it) => {
-        const title = marked(it.severity === "problem" ? "bad" : "warn", `${it.check} — ${names(it.nodes)}`);
-        return element(`article.${it.severity}`, element("h2", title), element("p", it.text), it.command ? element("pre", it.command) : "");
-    });
-    const verdict = found.length > 0 ? marked("bad", `Faults: ${found.length}`) : marked("good", "No faults found");
+    const count = found.filter((finding) => finding.severity === "problem").length;
+    const warnings = found.length > count ? `; warnings: ${found.length - count}` : "";
+    const verdict = count > 0 ? marked("bad", `Faults: ${count}${warnings}`) : marked("good", `No faults found${warnings}`);
     return [
         element("h1", cluster.report ? verdict : "Checking all nodes…"),
         element("div.tiles", ...tiles.map(([value, name]) => element("div.tile", element("b", String(value)), String(name)))),
-        ...cards,
+        ...found.map(findingCard),
     ];
 }
 
@@ -52,8 +50,8 @@ export function nodes(cluster) {
     const members = present(cluster);
     members.sort((one, other) => Number(one.state === "alive") - Number(other.state === "alive") || byName(one.name || "", other.name || ""));
     const listed = table(["Node", "State", "Since", "Address", "Role", "Version", "Endpoints", "Labels"], members, (it) => [
-        it.name || it.node,
-        marked(it.state === "alive" ? "good" : it.state === "suspect" ? "warn" : "bad", it.away ? "daemon away" : it.state),
+        link(it.name || it.node, "node", it.node),
+        marked(it.state === "alive" ? "good" : it.state === "suspect" ? "warn" : "bad", it.away && it.away.endpoints > 0 ? "daemon away" : it.state),
         new Date(it.since_ms).toLocaleString(),
         it.address,
         it.leader ? "leader" : it.voter ? "voter" : "",
@@ -67,33 +65,36 @@ export function nodes(cluster) {
 /** @param {Cluster} cluster @param {string} search */
 export function networks(cluster, search) {
     const words = search.toLowerCase().split(/\s+/);
-    /** @param {string} title @param {string[]} columns @param {string[][]} rows */
+    /** @param {string} title @param {string[]} columns @param {{path?: string[], cells: string[]}[]} rows */
     const section = (title, columns, rows) => {
         const found = rows.filter((row) => {
-            const text = row.join(" ").toLowerCase();
+            const text = row.cells.join(" ").toLowerCase();
             return words.every((word) => text.includes(word));
         });
         const count = found.length < rows.length ? `${found.length} of ${rows.length}` : rows.length;
-        return [element("h2", `${title} (${count})`), table(columns, found, (row) => row)];
+        return [element("h2", `${title} (${count})`), table(columns, found, ({ path, cells }) => {
+            return [path ? link(cells[0], ...path) : cells[0], ...cells.slice(1)];
+        })];
     };
-    const ofNetworks = [...cluster.networks.values()].map((it) => [
+    const ofNetworks = [...cluster.networks.values()].map((it) => ({ cells: [
         it.name,
         it.driver,
         it.subnets.map((subnet) => subnet.prefix).join(" "),
         it.options.encrypted === "true" ? "yes" : "no",
         cluster.pools.filter((pool) => pool.network === it.id).map((pool) => `${pool.percent} %`).join(" "),
-    ]);
+    ] }));
     const ofServices = cluster.services.map((it) => {
         const ready = it.backends.filter((backend) => backend.healthy && !backend.draining).length;
-        return [it.name, it.network, it.addresses.join(" "), it.publish.join(" "), `${ready > 0 ? "✓" : "✗"} ${ready} of ${it.backends.length}`];
+        const backends = `${ready > 0 ? "✓" : "✗"} ${ready} of ${it.backends.length}`;
+        return { path: ["service", it.network, it.name], cells: [it.name, it.network, it.addresses.join(" "), it.publish.join(" "), backends] };
     });
-    const ofEndpoints = [...cluster.endpoints.values()].map((it) => [
+    const ofEndpoints = [...cluster.endpoints.values()].map((it) => ({ path: ["endpoint", it.id], cells: [
         it.name,
-        (cluster.networks.get(it.network) || { name: "" }).name,
+        cluster.networkName(it.network),
         [it.address, it.second_address].join(" "),
         it.mac,
         cluster.nodeName(it.node),
-    ]);
+    ] }));
     return [
         ...section("Networks", ["Network", "Driver", "Subnets", "Encrypted", "Addresses in use"], ofNetworks),
         ...section("Services", ["Service", "Network", "Addresses", "Published", "Ready backends"], ofServices),
