@@ -33,6 +33,12 @@ impl DaemonProcess {
         (!ends_container).then_some(Self { pid, started })
     }
 
+    /// Returns the id of that process if a signal has stopped it.
+    pub(super) async fn stopped(client: &Client) -> Option<i32> {
+        let pid = client.daemon_pid().await?;
+        ProcStat::read(pid)?.is_stopped.then_some(pid)
+    }
+
     /// Waits until the process has ended and its sockets are closed.
     pub(super) async fn until_ended(self) -> anyhow::Result<()> {
         let deadline = Instant::now() + ENDED_WITHIN;
@@ -87,6 +93,7 @@ fn has_container_init() -> bool {
 struct ProcStat {
     /// The process has ended; its parent has not read the exit code yet.
     has_ended: bool,
+    is_stopped: bool,
     parent: i32,
     started: u64,
 }
@@ -104,6 +111,7 @@ impl ProcStat {
         Some(Self {
             // The first thread of a process may end before the others.
             has_ended: matches!(state, "Z" | "X") && matches!(threads, "0" | "1"),
+            is_stopped: state == "T",
             parent: fields.get(1)?.parse().ok()?,
             started: fields.get(19)?.parse().ok()?,
         })

@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::Path, time::Duration};
 use futures_util::future::OptionFuture;
 use weft_api::{
     client::{Client, ClientError},
-    http::Exit,
+    http::{Exit, types::Status},
 };
 use weft_containers::docker::engine;
 use weft_controller::{HostSetup, check_host, engine_findings, kernel_finding, port_users};
@@ -16,16 +16,19 @@ use weft_core::{
 };
 use weft_daemon::{
     config::{Config, HostDefaults, Layer, is_docker_expected},
-    default_source,
+    default_source, last_error,
 };
 use weft_dataplane::Kernel;
 use weft_store::FILE_NAME;
 
 use super::{
+    daemon_process::DaemonProcess,
     error::CliError,
     output::{Output, Tone},
 };
 
+/// Time after which a daemon that has not sent its status counts as frozen. It may wait 5 s for a helper process.
+const STATUS_WITHIN: Duration = Duration::from_secs(7);
 /// Time limit for the answers of the Docker engine.
 const ENGINE_WITHIN: Duration = Duration::from_secs(2);
 
@@ -46,12 +49,17 @@ pub(super) async fn run(
     }
 }
 
+/// Fails soon if the daemon is frozen.
+pub(super) async fn brief_status(client: &Client) -> Result<Status, ClientError> {
+    client.clone().with_deadline(STATUS_WITHIN).status().await
+}
+
 pub(super) async fn diagnose(
     client: &Client,
     config: Option<&Path>,
 ) -> Result<Diagnosis, CliError> {
     // Only the status is answered while the daemon starts.
-    let (version, error) = match client.status().await {
+    let (version, error) = match brief_status(client).await {
         Ok(status) => match client.diagnosis().await {
             Ok(diagnosis) => return Ok(diagnosis),
             Err(error) => (Some(status.version), error),
@@ -66,23 +74,47 @@ pub(super) async fn diagnose(
     diagnosis.findings.extend(match version {
         Some(version) if version != own => {
             let text = format!("the daemon runs another release, and its checks need weft {own}");
-            Some(
-                Check::State
-                    .warning(text)
-                    .fixed_by("systemctl restart weft"),
-            )
+            Some(with_systemctl(Check::State.warning(text), "restart"))
         }
-        _ if has_daemon => {
-            Some(Check::State.problem(format!("the daemon cannot run its checks: {error}")))
-        }
-        _ => config.data_dir.join(FILE_NAME).exists().then(|| {
-            let (data, socket) = (config.data_dir.display(), client.socket().display());
-            let text = format!("{data} has the data of a node, but no daemon answers at {socket}");
-            Check::State.problem(text).fixed_by("systemctl start weft")
+        _ if has_daemon => Some(match DaemonProcess::stopped(client).await {
+            Some(pid) => Check::State
+                .problem(format!(
+                    "the daemon does not respond, because a signal has stopped its process {pid}"
+                ))
+                .fixed_by(format!("kill -CONT {pid}")),
+            None => Check::State.problem(format!("the daemon cannot run its checks: {error}")),
         }),
+        _ => missing_daemon(&config.data_dir, client.socket()),
     });
     diagnosis.findings.sort();
     Ok(diagnosis)
+}
+
+/// Returns the problem of a host that has been a member.
+fn missing_daemon(data: &Path, socket: &Path) -> Option<Finding> {
+    if let Some(reason) = last_error::read(data) {
+        return Some(Check::State.problem(format!("the last daemon has ended: {reason}")));
+    }
+    data.join(FILE_NAME).exists().then(|| {
+        let text = format!(
+            "{} has the data of a node, but no daemon answers at {}",
+            data.display(),
+            socket.display()
+        );
+        with_systemctl(Check::State.problem(text), "start")
+    })
+}
+
+/// Adds the command if systemd runs, and has the unit.
+fn with_systemctl(finding: Finding, verb: &str) -> Finding {
+    let has_unit = ["/etc", "/lib", "/usr/lib"]
+        .iter()
+        .any(|base| Path::new(base).join("systemd/system/weft.service").exists());
+    Finding {
+        command: (has_unit && Path::new("/run/systemd/system").exists())
+            .then(|| format!("systemctl {verb} weft")),
+        ..finding
+    }
 }
 
 async fn check_without_daemon(config: &Config, host: &HostDefaults, has_daemon: bool) -> Diagnosis {

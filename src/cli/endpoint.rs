@@ -90,6 +90,10 @@ pub(super) async fn run(
             )
             .await;
         }
+        EndpointCommand::Repair(EndpointName { network, endpoint }) => {
+            let repair = async |name: &str| client.endpoint_repair(&network, name).await;
+            request(client, &network, &endpoint, repair).await?
+        }
         EndpointCommand::Inspect(EndpointNames { network, endpoints }) => {
             return for_each(output, endpoints, async |endpoint| {
                 let inspect = async |it: &str| client.endpoint(&network, it).await;

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use weft_api::{client::Client, http::Exit};
 use weft_core::{
     diagnosis::{
-        Severity,
+        Check, DEPENDENT, Severity, SkippedCheck,
         cluster::{ClusterStatus, SilentMember},
-        list,
+        label, list,
     },
     model::printable,
 };
 
 use super::{
-    doctor::show_finding,
+    doctor::{brief_status, show_finding},
     error::CliError,
     output::{Listing, Output, Tone},
 };
@@ -22,6 +22,7 @@ use super::{
 const TUNNELS_MAX: usize = 20;
 
 pub(super) async fn run(client: &Client, output: Output, check: bool) -> Result<(), CliError> {
+    brief_status(client).await?;
     let status = client.cluster_status().await?;
     output.answer(&status, show)?;
     let mut findings = status.findings.iter();
@@ -34,12 +35,20 @@ pub(super) async fn run(client: &Client, output: Output, check: bool) -> Result<
 
 fn show(status: &ClusterStatus) -> String {
     let (answered, all) = (status.nodes.len(), status.nodes.len() + status.silent.len());
-    let verdict = match status.findings.len() {
+    let findings = status.findings.iter();
+    let problems = findings
+        .filter(|found| found.finding.severity == Severity::Problem)
+        .count();
+    let mut verdict = match problems + status.silent.len() {
         0 => Tone::Good.paint("no faults found"),
         count => Tone::Bad.paint(&format!("faults: {count}")),
     };
+    if status.findings.len() > problems {
+        verdict += &format!("; warnings: {}", status.findings.len() - problems);
+    }
     let mut text = format!("{answered} of {all} members have answered; {verdict}\n");
     text += &show_silent(&status.silent);
+    text += &show_skipped(status);
     for found in &status.findings {
         text += "\n";
         text += &show_finding(&found.finding, &format!(" on {}", list(&found.nodes)));
@@ -59,6 +68,31 @@ pub(super) fn show_silent(silent: &[SilentMember]) -> String {
     let lines = reasons.into_iter().map(|(reason, names)| {
         let line = format!("no answer from {}: {}", names.join(", "), printable(reason));
         Tone::Bad.paint(&line) + "\n"
+    });
+    lines.collect()
+}
+
+/// Shows the checks that could not run, except those that do not apply to a node.
+fn show_skipped(status: &ClusterStatus) -> String {
+    let mut reasons = BTreeMap::<_, Vec<_>>::new();
+    for report in &status.nodes {
+        for SkippedCheck { check, reason } in &report.diagnosis.skipped {
+            if ![Check::Engine, Check::Swarm].contains(check) && reason != DEPENDENT {
+                reasons
+                    .entry((check, reason))
+                    .or_default()
+                    .push(&report.name);
+            }
+        }
+    }
+    let lines = reasons.into_iter().map(|((check, reason), nodes)| {
+        let line = format!(
+            "not checked: {} on {}: {}",
+            label(check),
+            list(nodes),
+            printable(reason)
+        );
+        Tone::Warning.paint(&line) + "\n"
     });
     lines.collect()
 }

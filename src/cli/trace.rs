@@ -16,9 +16,15 @@ use super::{
 };
 
 pub(super) async fn run(client: &Client, output: Output, args: TraceArgs) -> Result<(), CliError> {
+    let is_published = args.source.matches(':').count() == 1;
+    if is_published == (args.destination.is_some() || (is_published && args.port.is_some())) {
+        let usage =
+            "name a source and a destination, or only a published port such as :8080 or n2:8080";
+        return Err(CliError::Usage(usage.to_owned()));
+    }
     let query = TraceQuery {
         source: args.source,
-        destination: args.destination,
+        destination: args.destination.unwrap_or_default(),
         port: args.port,
     };
     let trace = client.trace(&query).await?;

@@ -6,19 +6,21 @@ use weft_core::model::Port;
 
 pub(super) const TRACE_EXAMPLES: &str = "\
 Works on any node. A container is NAME[.NETWORK][@NODE], an alias, the id of its endpoint, or its address. With a TCP port, the \
-source opens a connection and closes it without data; otherwise it sends pings.
+source opens a connection and closes it without data; otherwise it sends pings. A source of the form [NODE]:PORT is a published \
+port, which is followed to its backends.
 
 Examples:
   weft trace web db --port 5432
   weft trace web@n2 10.0.1.7
-  weft trace web dns --port 53/udp";
+  weft trace web dns --port 53/udp
+  weft trace n2:8080";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TraceArgs {
-    /// The container that connects
+    /// The container that connects, or a published port
     pub(crate) source: String,
     /// The container or service that it connects to
-    pub(crate) destination: String,
+    pub(crate) destination: Option<String>,
     /// The port of the destination
     #[arg(long, value_name = "PORT[/udp]")]
     pub(crate) port: Option<Port>,

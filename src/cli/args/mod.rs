@@ -211,7 +211,7 @@ Examples:
         #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
         config: Option<PathBuf>,
     },
-    /// Follow a connection between two containers; if a step fails, mark it and exit 1
+    /// Follow a connection from a container or a published port; if a step fails, mark it and exit 1
     #[command(after_help = diagnosis::TRACE_EXAMPLES)]
     Trace(TraceArgs),
     /// Serve a read-only web page of the cluster on this host, until ctrl-C

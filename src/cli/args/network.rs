@@ -287,6 +287,13 @@ Examples:
         #[arg(long, conflicts_with = "wait")]
         undo: bool,
     },
+    /// Restore the state, the MAC address, the addresses and the routes of the interface in a container of this node
+    #[command(after_help = "\
+`weft doctor` prints this command if another program has changed the interface.
+
+Examples:
+  weft endpoint repair app web")]
+    Repair(EndpointName),
     /// Show an endpoint, its table entries with owner and meaning, and the members that may not have them yet
     #[command(after_help = "\
 Examples:

@@ -122,14 +122,15 @@ async fn collect(client: &Client) -> Vec<(String, String)> {
 }
 
 async fn read_sources(client: &Client) -> Vec<(String, anyhow::Result<BundleContent>)> {
-    let diagnosis = doctor::diagnose(client, None).await;
+    let (diagnosis, status) =
+        tokio::join!(doctor::diagnose(client, None), doctor::brief_status(client));
     let diagnosis = diagnosis.map(|diagnosis| BundleContent::Json(json!(diagnosis)));
     let mut results = vec![(
         "doctor.json".to_owned(),
         diagnosis.map_err(|error| anyhow::anyhow!("{error}")),
     )];
     // Other requests would wait for a daemon that is starting.
-    match client.status().await {
+    match status {
         Ok(_) => {
             let routes = ROUTES.map(|route| async move {
                 let name = format!("{}.json", route.replace('/', "-"));
