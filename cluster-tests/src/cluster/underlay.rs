@@ -127,6 +127,11 @@ impl Underlay {
         Ok(())
     }
 
+    /// Returns the namespace with the bridge between the hosts. The port of each is `p` and its number.
+    pub fn switch(&self) -> &Namespace {
+        &self.bridge
+    }
+
     /// Returns a host.
     pub fn host(&self, at: usize) -> &Namespace {
         &self.hosts[at]

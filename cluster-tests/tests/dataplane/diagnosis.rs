@@ -169,7 +169,7 @@ async fn trace_names_faults_of_containers_and_services() -> anyhow::Result<()> {
     };
     tokio::select! {
         () = delete => anyhow::bail!("bridge has ended"),
-        reported = reported => reported?,
+        reported = reported => drop(reported?),
     }
     until_printed(asked, "debug verify", 0, &["3 nodes have the same"]).await?;
 
@@ -228,20 +228,22 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
     .await?;
 
     // On the wire, where no check can read the rule.
+    let switch = cluster.underlay()?.switch().path();
     for (condition, cause) in [
-        ("", "from n1 do not arrive at n2"),
+        ("", "leave n1, and do not arrive at n2"),
         ("meta length gt 1400", "an MTU of 1350"),
         ("numgen inc mod 2 0", "probes between"),
     ] {
-        let chain = "add chain netdev wire in { type filter hook ingress device u0 priority 0; }";
-        let rule = format!("add rule netdev wire in udp dport 4789 {condition} drop");
+        let chain = "add chain bridge wire all { type filter hook forward priority 0; }";
+        let rule = format!("add rule bridge wire all oifname p1 udp dport 4789 {condition} drop");
         shell(
-            &second.path(),
-            &format!("nft 'add table netdev wire; {chain}; {rule}'"),
+            &switch,
+            &format!("nft 'add table bridge wire; {chain}; {rule}'"),
         )?;
         until_failed(asked, TO_SERVER, "tunnel", cause).await?;
-        until_only(asked, "status --all", "tunnels", cause).await?;
-        shell(&second.path(), "nft delete table netdev wire")?;
+        let fix = until_only(asked, "status --all", "tunnels", cause).await?;
+        assert_eq!(fix, "");
+        shell(&switch, "nft delete table bridge wire")?;
     }
 
     let nftables = "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }; add rule inet own in udp dport 4000-5000 drop'";
@@ -544,12 +546,19 @@ async fn before_release_healthy_cluster_under_load_reports_no_fault() -> anyhow:
     cluster.end().await
 }
 
-async fn until_passed(node: &Node, line: &str) -> anyhow::Result<()> {
-    until_printed(node, &format!("trace {line}"), 0, &["ok      probe"]).await
+pub(super) async fn until_passed(node: &Node, line: &str) -> anyhow::Result<()> {
+    until_printed(node, &format!("trace {line}"), 0, &["ok      probe"])
+        .await
+        .map(drop)
 }
 
 /// Waits until a trace fails at a step, for a cause. Returns the command that it suggests.
-async fn until_failed(node: &Node, line: &str, step: &str, cause: &str) -> anyhow::Result<String> {
+pub(super) async fn until_failed(
+    node: &Node,
+    line: &str,
+    step: &str,
+    cause: &str,
+) -> anyhow::Result<String> {
     until(
         &format!("trace {line} fails at {step}: {cause}"),
         async || {
@@ -567,7 +576,12 @@ async fn until_failed(node: &Node, line: &str, step: &str, cause: &str) -> anyho
 }
 
 /// Waits until a command has exactly one finding. Returns the command that it suggests.
-async fn until_only(node: &Node, line: &str, check: &str, cause: &str) -> anyhow::Result<String> {
+pub(super) async fn until_only(
+    node: &Node,
+    line: &str,
+    check: &str,
+    cause: &str,
+) -> anyhow::Result<String> {
     until(&format!("{line} finds only {check}: {cause}"), async || {
         let ran = node.run_line(&format!("--json {line}")).await?;
         let found = &serde_json::from_str::<Value>(&ran.stdout).context(ran.stderr)?["findings"];
@@ -587,13 +601,24 @@ fn command_for(found: &Value, cause: &str) -> anyhow::Result<Observation<String>
     ))
 }
 
-async fn until_printed(node: &Node, line: &str, code: i32, parts: &[&str]) -> anyhow::Result<()> {
+/// Returns the output.
+pub(super) async fn until_printed(
+    node: &Node,
+    line: &str,
+    code: i32,
+    parts: &[&str],
+) -> anyhow::Result<String> {
     until(&format!("{line} prints {parts:?}"), async || {
         let ran = node.run_line(line).await?;
         let has_all = parts.iter().all(|part| ran.stdout.contains(part));
-        Ok(Observation::when(ran.code == Some(code) && has_all, || {
-            ran.stdout + &ran.stderr
-        }))
+        ensure!(
+            ran.code == Some(code) && has_all,
+            "{:?}: {}{}",
+            ran.code,
+            ran.stdout,
+            ran.stderr
+        );
+        Ok(Observation::Satisfied(ran.stdout))
     })
     .await
 }

@@ -275,7 +275,7 @@ async fn nodes_behind_nat_are_connected_if_one_of_them_is_reachable() -> anyhow:
         async || {
             let shown = cluster[1].run(&["status"]).await?.stdout;
             Ok(Observation::when(
-                shown.contains("n2 ↔ n3: tunnel packets do not arrive, open UDP port 9339"),
+                shown.contains("n2 ↔ n3: tunnel packets do not arrive, on UDP port 9339"),
                 || shown,
             ))
         },

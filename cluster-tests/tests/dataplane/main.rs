@@ -3,11 +3,13 @@
 mod away;
 mod backends;
 mod blocked;
+mod changed_hosts;
 mod changes;
 mod conntrack;
 mod diagnosis;
 mod encryption;
 mod families;
+mod generated;
 mod host_server;
 mod hosts;
 mod names;
@@ -23,6 +25,7 @@ mod underlays;
 mod update;
 mod upgrade;
 mod userspace_wireguard;
+mod verdict;
 mod warnings;
 mod web;
 

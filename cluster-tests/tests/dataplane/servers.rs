@@ -31,7 +31,7 @@ const UNEXPECTED: Duration = Duration::from_millis(500);
 pub(super) struct Backend {
     pub(super) sandbox: Namespace,
     pub(super) addresses: Vec<IpAddr>,
-    _server: JoinSet<()>,
+    pub(super) server: JoinSet<()>,
 }
 
 /// The first line of a server.
@@ -70,7 +70,7 @@ impl Backend {
         Ok(Self {
             sandbox,
             addresses: addresses.map(|it| it.0.addr()).collect(),
-            _server: server,
+            server,
         })
     }
 }

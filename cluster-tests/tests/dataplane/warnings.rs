@@ -41,7 +41,7 @@ async fn status_reports_blocked_tunnels_small_path_mtus_and_overlapping_routes()
     };
 
     let expected = [
-        format!("{n0} → {n2}: tunnel packets do not arrive, open UDP port 4789 on {n2}"),
+        format!("{n0} → {n2}: tunnel packets do not arrive, on UDP port 4789"),
         format!("{n0} → {n3}: tunnel packets of more than 1400 bytes do not arrive"),
         format!(
             "subnet {subnet} of network app overlaps the route of this host to {subnet} over vpn0"

@@ -1,0 +1,200 @@
+//! What the diagnosis reports about published ports, applications, absent members and the needs of a node.
+
+use std::{io::ErrorKind, net::TcpListener};
+
+use anyhow::ensure;
+use cluster_tests::cluster::{Cluster, Observation, Underlay, open_in};
+use nix::sys::signal::Signal;
+
+use super::{
+    WEFT,
+    diagnosis::{shell, until_failed, until_only, until_passed, until_printed},
+    join,
+    servers::{Backend, create_network, set_labels, until_served_by, weft},
+};
+
+const CHECK: &str = "status --all --check";
+const INPUT: &str =
+    "add table inet own; add chain inet own in { type filter hook input priority 0; }";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn published_port_is_probed_through_the_firewall_and_only_trace_connects()
+-> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    create_network(&cluster, "").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    let server = join(&cluster, 1, "app", "server").await?;
+    let application = open_in(server.sandbox.path(), || TcpListener::bind("0.0.0.0:80"))?;
+    application.set_nonblocking(true)?;
+    weft(&cluster[0], "service create app server --publish 8080:80").await?;
+    let asked = &cluster[2];
+    let host = cluster.underlay()?.host(0).path();
+
+    shell(
+        &host,
+        &format!("nft '{INPUT}; add rule inet own in tcp dport 8080 drop'"),
+    )?;
+    let closed = "port 8080/tcp of service server on n1 is closed to n2, n3";
+    until_printed(asked, CHECK, 6, &[closed, "1 fault"]).await?;
+    let fix = until_failed(asked, "n1:8080", "filter", closed).await?;
+    ensure!(application.accept().is_ok());
+    shell(&host, &fix)?;
+    until_passed(asked, "n1:8080").await?;
+    while application.accept().is_ok() {}
+
+    shell(
+        &host,
+        "nft insert rule inet own in ip saddr 192.0.2.2 tcp dport 8080 drop",
+    )?;
+    until_printed(asked, CHECK, 0, &["is closed to n2:", "warnings: 1"]).await?;
+    weft(&cluster[1], "doctor").await?;
+    let accepted = application.accept().map(drop).map_err(|error| error.kind());
+    assert_eq!(accepted, Err(ErrorKind::WouldBlock));
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn container_with_a_deliberate_firewall_or_a_changed_interface_is_named() -> anyhow::Result<()>
+{
+    let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let client = join(&cluster, 0, "app", "client").await?;
+    let server = Backend::start(&cluster[1], "server").await?;
+    let inside = server.sandbox.path();
+
+    shell(&inside, "ip address flush dev eth0")?;
+    let fix = until_only(
+        &cluster[0],
+        "status --all",
+        "dataplane",
+        "does not have its address",
+    )
+    .await?;
+    assert_eq!(fix, "weft endpoint repair app server");
+    weft(&cluster[1], "endpoint repair app server").await?;
+    until_served_by(&client.sandbox, (server.addresses[0], 80), &["server"]).await?;
+
+    shell(
+        &inside,
+        &format!("nft '{INPUT}; add rule inet own in tcp dport 80 drop'"),
+    )?;
+    until_printed(
+        &cluster[0],
+        CHECK,
+        6,
+        &["table inet own", "weft.probe=false"],
+    )
+    .await?;
+    set_labels(&cluster[1], "app", "server", &[("weft.probe", "false")]).await?;
+    until_printed(&cluster[0], CHECK, 0, &["no faults found"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn absent_members_get_advice_that_applies() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 3).await?;
+    create_network(&cluster, "").await?;
+    cluster
+        .until_on(&[0], "three voters", async |node| {
+            let voters = node.client().status().await?.raft.voters.len();
+            Ok(Observation::when(voters == 3, String::new))
+        })
+        .await?;
+
+    cluster.underlay()?.plug(2, false)?;
+    let alone = ["u0", "no carrier", "partitioned", "the quorum is lost"];
+    let shown = until_printed(&cluster[2], "doctor", 1, &alone).await?;
+    ensure!(
+        !shown.contains("--join") && !shown.contains("node rm"),
+        "{shown}"
+    );
+    let shown = until_printed(&cluster[0], CHECK, 6, &["weft node rm n3"]).await?;
+    ensure!(!shown.contains("no faults found"), "{shown}");
+
+    cluster[2].stop().await?;
+    cluster.until_leader().await?;
+    weft(&cluster[0], "node rm n3").await?;
+    cluster.underlay()?.plug(2, true)?;
+    cluster[2].start()?;
+    cluster[2].until_ended().await?;
+    let mut doctor = cluster[2].on_host(WEFT);
+    doctor
+        .env("WEFT_DATA_DIR", cluster[2].data_dir())
+        .env("WEFT_DOCKER", "off");
+    doctor.arg("--socket").arg(cluster[2].client().socket());
+    let shown = String::from_utf8(doctor.arg("doctor").output()?.stdout)?;
+    ensure!(
+        shown.contains("removed") && !shown.contains("systemctl"),
+        "{shown}"
+    );
+
+    cluster[1].stop().await?;
+    cluster[1].lose_data()?;
+    cluster.init_at(1).await?;
+    until_printed(
+        &cluster[0],
+        CHECK,
+        6,
+        &["a second cluster answers at the address of n2"],
+    )
+    .await?;
+    cluster.stop_quietly();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn full_network_lost_data_file_and_frozen_daemon_are_named() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "--subnet 10.5.0.0/29").await?;
+    let node = &cluster[0];
+
+    for number in 0..5 {
+        weft(node, &format!("endpoint create app e{number}")).await?;
+    }
+    until_printed(node, CHECK, 6, &["network app has no free IPv4 address"]).await?;
+    weft(node, "endpoint rm app e0").await?;
+    until_printed(node, CHECK, 0, &["no faults found"]).await?;
+
+    node.signal(Signal::SIGSTOP)?;
+    let file = cluster.place().join("bundle.tar.gz");
+    let bundle = format!("debug bundle {}", file.display());
+    let (doctor, bundled) = tokio::join!(node.run_line("doctor"), node.run_line(&bundle));
+    bundled?.done()?;
+    let shown = doctor?.stdout;
+    let fix = shown
+        .lines()
+        .find_map(|line| line.strip_prefix("  fix: kill -CONT "));
+    assert_eq!(
+        fix,
+        node.pid().map(|pid| pid.to_string()).as_deref(),
+        "{shown}"
+    );
+    node.signal(Signal::SIGCONT)?;
+
+    std::fs::remove_file(node.data_dir().join("weft.redb"))?;
+    until_printed(node, CHECK, 6, &["weft.redb was removed"]).await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and ip"]
+async fn narrow_path_of_an_encrypted_network_is_named() -> anyhow::Result<()> {
+    let cluster = super::encryption::start(Underlay::create(2)?, 2).await?;
+    create_network(&cluster, "--encrypted").await?;
+    let _client = join(&cluster, 0, "app", "client").await?;
+    let _server = Backend::start(&cluster[1], "server").await?;
+    let underlay = cluster.underlay()?;
+
+    for at in 0..2 {
+        underlay
+            .host(at)
+            .ip(&["link", "set", "u0", "mtu", "9000"])?;
+    }
+
+    until_printed(&cluster[0], CHECK, 6, &["large packets between"]).await?;
+    cluster.end().await
+}
