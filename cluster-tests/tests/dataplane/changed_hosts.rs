@@ -193,18 +193,22 @@ async fn links_are_recognised_after_another_program_has_changed_them() -> anyhow
     until_served_by(host, (service, 80), &["server"]).await?;
     let network = cluster[1].namespaces().join("1");
 
-    for (place, link) in [
-        (&host.path(), "weft-app"),
-        (
-            &network,
-            "$(ip -o link | grep -o 'weft[0-9a-f]*' | head -1)",
-        ),
-    ] {
-        let set = format!("ip link set {link}");
-        shell(
-            place,
-            &format!("{set} address 02:11:22:33:44:55; {set} down"),
-        )?;
+    let endpoint = cluster[1]
+        .client()
+        .endpoint("app", "server")
+        .await?
+        .endpoint;
+    let link = weft::dataplane::link_name(endpoint.id);
+    let changes = [
+        (host.path(), "weft-app", "address 02:11:22:33:44:55"),
+        (network.clone(), "vx-4096", "name other"),
+        (network, &link, "name other"),
+    ];
+
+    for (place, link, change) in changes {
+        // One process, so that the daemon does not set the link up in between.
+        let lines = format!("link set {link} down\nlink set {link} {change}");
+        shell(&place, &format!("echo '{lines}' | ip -batch -"))?;
 
         until_served_by(host, (service, 80), &["server"]).await?;
     }

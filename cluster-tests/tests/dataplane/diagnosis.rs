@@ -234,8 +234,9 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
         ("meta length gt 1400", "an MTU of 1350"),
         ("numgen inc mod 2 0", "probes between"),
     ] {
-        let chain = "add chain bridge wire all { type filter hook forward priority 0; }";
-        let rule = format!("add rule bridge wire all oifname p1 udp dport 4789 {condition} drop");
+        let chain = "add chain bridge wire through { type filter hook forward priority 0; }";
+        let rule =
+            format!("add rule bridge wire through oifname p1 udp dport 4789 {condition} drop");
         shell(
             &switch,
             &format!("nft 'add table bridge wire; {chain}; {rule}'"),
@@ -411,14 +412,15 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
     let prepare = WITH_FIREWALLS.to_owned()
         + r#"
         export WEFT_SOCKET=/run/none WEFT_CONFIG=/run/weft.toml
-        printf 'docker = "off"\ndata-dir = "/run/data/weft"\n' >$WEFT_CONFIG
+        printf 'join = ["192.0.2.2"]\ndocker = "off"\ndata-dir = "/run/data/weft"\n' >$WEFT_CONFIG
         # Replaces nft with a script. `$nft` is the real program.
         nft=$(command -v nft)
         replace_nft() { mkdir /run/bin; printf '#!/bin/sh\n%s\n' "$1" >/run/bin/nft; chmod +x /run/bin/nft; PATH=/run/bin:$PATH; }
         fix() { "$WEFT" doctor >/run/shown || true; cat /run/shown; sed -n 's/^  fix: //p' /run/shown | sh -e; "$WEFT" doctor; }"#;
     let ufw = &*format!("{START_UFW}; fix");
     let firewalld = &*format!("{START_FIREWALLD}\nfix");
-    let host = "ip link set u0 mtu 1300; mount -t tmpfs -o ro lab /run/data; echo 'listen = \"192.0.2.1:9338\"' >>$WEFT_CONFIG; fix; [ ! -e /run/data/weft ]";
+    let disk = "mount -t tmpfs -o ro lab /run/data; fix; [ ! -e /run/data/weft ]";
+    let mtu = "ip link set u0 mtu 1300; echo 'listen = \"192.0.2.1:9338\"' >>$WEFT_CONFIG; \"$WEFT\" doctor";
     let port = "busybox nc -l -p 9338 -e true & until grep -q :247A /proc/net/tcp*; do sleep 0.1; done; ! \"$WEFT\" doctor";
     let stopped = r#"mkdir /run/data/weft; touch /run/data/weft/weft.redb; ! "$WEFT" doctor"#;
     // iptables cannot list the first rule, and is not asked for the second.
@@ -436,7 +438,8 @@ async fn doctor_without_a_daemon_names_ufw_firewalld_and_faults_of_the_host() ->
     for (script, causes) in [
         (ufw, &[&*format!("ufw {ports}")][..]),
         (firewalld, &[&format!("firewalld {ports}")]),
-        (host, &["u0 has MTU 1300", "/run/data is read-only"]),
+        (disk, &["/run/data is read-only"]),
+        (mtu, &["u0 has MTU 1300"]),
         (port, &["uses port 9338/tcp"]),
         (stopped, &["no daemon answers"]),
         (mixed, &["to 4789/udp"]),

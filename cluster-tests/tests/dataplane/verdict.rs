@@ -36,7 +36,7 @@ async fn published_port_is_probed_through_the_firewall_and_only_trace_connects()
         &format!("nft '{INPUT}; add rule inet own in tcp dport 8080 drop'"),
     )?;
     let closed = "port 8080/tcp of service server on n1 is closed to n2, n3";
-    until_printed(asked, CHECK, 6, &[closed, "1 fault"]).await?;
+    until_printed(asked, CHECK, 6, &[closed, "faults: 1"]).await?;
     let fix = until_failed(asked, "n1:8080", "filter", closed).await?;
     ensure!(application.accept().is_ok());
     shell(&host, &fix)?;
@@ -104,9 +104,14 @@ async fn absent_members_get_advice_that_applies() -> anyhow::Result<()> {
         })
         .await?;
 
-    cluster.underlay()?.plug(2, false)?;
-    let alone = ["u0", "no carrier", "partitioned", "the quorum is lost"];
+    let switch = cluster.underlay()?.switch().path();
+    shell(&switch, "ip link set p2 nomaster")?;
+    let alone = ["partitioned between n3 and n", "the quorum is lost"];
     let shown = until_printed(&cluster[2], "doctor", 1, &alone).await?;
+    ensure!(!shown.contains("node rm"), "{shown}");
+    shell(&switch, "ip link set p2 down master br0")?;
+    let shown = until_printed(&cluster[2], "doctor", 1, &["u0", "no carrier"]).await?;
+    assert_eq!(shown.matches("problem: ").count(), 1, "{shown}");
     ensure!(
         !shown.contains("--join") && !shown.contains("node rm"),
         "{shown}"
@@ -115,7 +120,6 @@ async fn absent_members_get_advice_that_applies() -> anyhow::Result<()> {
     ensure!(!shown.contains("no faults found"), "{shown}");
 
     cluster[2].stop().await?;
-    cluster.until_leader().await?;
     weft(&cluster[0], "node rm n3").await?;
     cluster.underlay()?.plug(2, true)?;
     cluster[2].start()?;
@@ -195,6 +199,6 @@ async fn narrow_path_of_an_encrypted_network_is_named() -> anyhow::Result<()> {
             .ip(&["link", "set", "u0", "mtu", "9000"])?;
     }
 
-    until_printed(&cluster[0], CHECK, 6, &["large packets between"]).await?;
+    until_printed(&cluster[0], CHECK, 6, &["large packets"]).await?;
     cluster.end().await
 }

@@ -38,8 +38,12 @@ pub(super) enum DiagnosisQuery {
         network: NetworkId,
         endpoints: Vec<EndpointId>,
     },
-    /// Probe TCP ports of a member.
-    SendSyns { node: NodeId, ports: Vec<u16> },
+    /// Probe TCP ports of a member, also with a connection if it receives those itself.
+    ProbePorts {
+        node: NodeId,
+        ports: Vec<u16>,
+        is_redirected: bool,
+    },
     /// The evidence for a probe that is being repeated.
     Observe(Box<Observation>),
     /// The steps from a published port to its backends.
@@ -214,9 +218,11 @@ impl Controller {
                 DiagnosisQuery::Serve { network, endpoints } => {
                     encode(self.serve_probes(network, &endpoints).await)
                 }
-                DiagnosisQuery::SendSyns { node, ports } => {
-                    encode(self.send_syns(node, &ports).await)
-                }
+                DiagnosisQuery::ProbePorts {
+                    node,
+                    ports,
+                    is_redirected,
+                } => encode(self.probe_member(node, &ports, is_redirected).await),
                 DiagnosisQuery::Observe(observation) => {
                     encode(Box::pin(self.observe(&observation)).await)
                 }

@@ -1,6 +1,6 @@
 //! The findings of all nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use rand::RngExt;
@@ -128,6 +128,10 @@ fn place_failures(
     let mut reports = BTreeMap::new();
     let mut located: Vec<ProbeFailure> = Vec::new();
     let mut hints = BTreeMap::new();
+    // A tunnel may fail in one direction, so only its other end may know it.
+    let tunnels = answers.values().flat_map(|answer| &answer.report.tunnels);
+    let faulty = tunnels.filter(|tunnel| !tunnel.is_healthy());
+    let behind: BTreeSet<NodeId> = faulty.map(|tunnel| tunnel.node).collect();
     for (
         node,
         ProbedReport {
@@ -145,7 +149,11 @@ fn place_failures(
                 hints.extend(
                     [node, failure.cause.node].map(|end| (end, failure.cause.text.clone())),
                 );
-            } else {
+            } else if failure.cause.is_exact() || !behind.contains(&node) {
+                if failure.explains.contains(&Check::Gossip) {
+                    let findings = &mut report.diagnosis.findings;
+                    findings.retain(|finding| finding.check != Check::Gossip);
+                }
                 located.push(failure);
             }
         }

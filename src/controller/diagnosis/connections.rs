@@ -276,12 +276,12 @@ impl Controller {
         self.ask_within(member, &query, BRIEF_ANSWER_WITHIN).await
     }
 
-    /// Repeats the failed probes. Returns those that fail again, each with the node of its destination.
+    /// Repeats the failed probes. Returns those that fail again.
     pub(super) async fn explain_connections(
         &self,
         members: &AskedMembers,
         attempts: &FirstAttempts,
-    ) -> Vec<(Option<NodeId>, ProbeFailure)> {
+    ) -> Vec<ProbeFailure> {
         let mut failed: Vec<_> = attempts.failed.iter().collect();
         failed.sort_by_key(|(probe, _)| priority(probe));
         // Probes with a common end probably have the same cause.
@@ -339,7 +339,7 @@ impl Controller {
                 cause,
                 explains: Vec::new(),
             };
-            failures.push((probe.target().map(|(node, _)| node), failure));
+            failures.push(failure);
         }
         failures
     }
@@ -376,6 +376,15 @@ impl Controller {
 }
 
 impl FirstAttempts {
+    /// Leaves out the failed probes that may have passed a faulty tunnel to one of these nodes.
+    pub(super) fn forget_paths_to(&mut self, nodes: &BTreeSet<NodeId>) {
+        self.failed.retain(|(probe, _)| match &probe.kind {
+            ProbeKind::Connection { node, .. } => !nodes.contains(node),
+            ProbeKind::Service { .. } => nodes.is_empty(),
+            ProbeKind::Interface | ProbeKind::Name { .. } => true,
+        });
+    }
+
     async fn of(probes: Vec<Probe>) -> Self {
         let results = join_all(probes.iter().map(Probe::attempt)).await;
         let mut attempts = Self::default();

@@ -306,16 +306,16 @@ impl Controller {
             .flat_map(|blocked| blocked.to.iter().chain(&blocked.from))
             .copied()
             .collect();
+        // The observation of a tunnel covers all ports between two hosts.
+        let behind: BTreeSet<NodeId> = faulty.iter().map(|tunnel| tunnel.node).collect();
+        attempts.forget_paths_to(&behind);
+        let unobserved = blocked.iter().filter(|_| behind.is_disjoint(&blocked));
         let (of_tunnels, of_datagrams, of_streams, of_connections, mut failures) = tokio::join!(
+            join_all(faulty.iter().take(limit).map(|tunnel| {
+                self.explain_tunnel(members, tunnel, blocked.contains(&tunnel.node))
+            })),
             join_all(
-                faulty
-                    .iter()
-                    .take(limit)
-                    .map(|tunnel| self.explain_tunnel(members, tunnel))
-            ),
-            join_all(
-                blocked
-                    .iter()
+                unobserved
                     .take(1)
                     .map(|node| self.explain_datagrams(members, *node))
             ),
@@ -329,19 +329,8 @@ impl Controller {
             Box::pin(self.explain_connections(members, &attempts)),
             Box::pin(self.explain_ports(members, &ports)),
         );
-        failures.extend(
-            [of_tunnels, of_datagrams, of_streams]
-                .into_iter()
-                .flatten()
-                .flatten(),
-        );
-        for (node, failure) in of_connections {
-            // A faulty tunnel is the better explanation.
-            let has_tunnel_fault = faulty
-                .iter()
-                .any(|tunnel| node.is_none_or(|node| node == tunnel.node));
-            failures.extend((failure.cause.is_exact() || !has_tunnel_fault).then_some(failure));
-        }
+        let of_hosts = [of_tunnels, of_datagrams, of_streams].into_iter();
+        failures.extend(of_hosts.flatten().flatten().chain(of_connections));
         attempts
             .diagnosis
             .findings

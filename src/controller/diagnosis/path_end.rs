@@ -121,7 +121,7 @@ impl Controller {
         }
         let members = self.asked_members().await.ok()?;
         if let Some(tunnel) = tunnel {
-            return Some(self.explain_tunnel(&members, tunnel).await?.cause);
+            return Some(self.explain_tunnel(&members, tunnel, false).await?.cause);
         }
         let probe = Probe {
             source: ProbeSource::Container(

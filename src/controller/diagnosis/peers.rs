@@ -34,6 +34,7 @@ impl Controller {
         &self,
         members: &AskedMembers,
         tunnel: &TunnelResult,
+        lacks_datagrams: bool,
     ) -> Option<ProbeFailure> {
         let subject = HostSubject::Tunnel {
             port: tunnel.port,
@@ -46,12 +47,17 @@ impl Controller {
             cause.check = Check::Tunnels;
         }
         let port = tunnel.wireguard_port.unwrap_or(tunnel.port);
+        let explains: &[Check] = if lacks_datagrams {
+            &[Check::Tunnels, Check::Gossip]
+        } else {
+            &[Check::Tunnels]
+        };
         self.between(
             members,
             tunnel.node,
             &format!("tunnel packets to {port}/udp"),
             cause,
-            &[Check::Tunnels],
+            explains,
         )
     }
 

@@ -1,15 +1,17 @@
-//! Checks the published ports of this host from outside: other members send SYNs through its firewall, and the rules show what happens
+//! Checks the published ports of this host from outside: other members send probes through its firewall, and the rules show what happens
 //! to other senders.
 
 use std::{
     collections::BTreeSet,
+    io,
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use rand::seq::SliceRandom;
-use tokio::time::timeout;
+use tokio::{task::JoinSet, time::timeout};
 use weft_core::{
     diagnosis::{
         Check, Finding, Severity,
@@ -20,8 +22,8 @@ use weft_core::{
     },
     model::{Family, NetworkId, NodeId, Port, PortProtocol},
 };
-use weft_dataplane::{Inspector, send_syn};
-use weft_transport::clock::entropy;
+use weft_dataplane::{Inspector, TransferServer, send_syn, transfer};
+use weft_transport::{clock::entropy, host_address::is_own};
 
 use super::{
     calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
@@ -48,6 +50,24 @@ pub(super) struct PublishedPort {
     /// The members that reach it, and those that do not.
     pub(super) reached_by: Vec<NodeId>,
     closed_to: Vec<NodeId>,
+    server: Option<Arc<PortServer>>,
+}
+
+/// Receives the connections of probes to published ports, until it is dropped.
+struct PortServer {
+    _task: JoinSet<io::Result<()>>,
+}
+
+impl PortServer {
+    /// Returns `None` if the kernel cannot redirect them.
+    async fn start(ports: &[u16], address: IpAddr) -> Option<Arc<Self>> {
+        let host = Inspector::open(None).await.ok()?;
+        let server = TransferServer::open(&host, vec![address], ports).await;
+        let server = server.ok().filter(TransferServer::has_other_ports)?;
+        let mut task = JoinSet::new();
+        task.spawn(async move { server.serve().await });
+        Some(Arc::new(Self { _task: task }))
+    }
 }
 
 impl Controller {
@@ -75,9 +95,16 @@ impl Controller {
             .collect();
         senders.shuffle(&mut entropy());
         senders.truncate(SENDERS);
+        // Behind NAT, the router may change the time to live.
+        let address = host
+            .setup
+            .address
+            .filter(|own| is_own(*own) && !senders.is_empty());
+        let server = address.map(|own| PortServer::start(&numbers, own));
+        let server = OptionFuture::from(server).await.flatten();
         let answers = senders
             .iter()
-            .map(|sender| self.request_syns(members, *sender, numbers.clone()));
+            .map(|sender| self.request_probes(members, *sender, numbers.clone(), server.is_some()));
         for (sender, answers) in senders.iter().zip(join_all(answers).await) {
             for (open, is_reached) in probed.iter_mut().zip(answers.into_iter().flatten()) {
                 let senders = if is_reached {
@@ -86,21 +113,24 @@ impl Controller {
                     &mut open.closed_to
                 };
                 senders.push(*sender);
+                open.server.clone_from(&server);
             }
         }
         ports
     }
 
     /// Returns `None` if the member cannot be asked.
-    async fn request_syns(
+    async fn request_probes(
         &self,
         members: &AskedMembers,
         sender: NodeId,
         ports: Vec<u16>,
+        is_redirected: bool,
     ) -> Option<Vec<bool>> {
-        let query = DiagnosisQuery::SendSyns {
+        let query = DiagnosisQuery::ProbePorts {
             node: self.context.node(),
             ports,
+            is_redirected,
         };
         self.ask_within(members.get(&sender)?, &query, BRIEF_ANSWER_WITHIN)
             .await
@@ -108,10 +138,11 @@ impl Controller {
     }
 
     /// Returns for each port whether it answers at the address of a member.
-    pub(super) async fn send_syns(
+    pub(super) async fn probe_member(
         &self,
         node: NodeId,
         ports: &[u16],
+        is_redirected: bool,
     ) -> Result<Vec<bool>, ControllerError> {
         let (Some(address), Ok(host)) = (
             self.parts.handle.address(node).await?,
@@ -119,10 +150,17 @@ impl Controller {
         ) else {
             return Ok(Vec::new());
         };
-        let sent = ports
-            .iter()
-            .take(PORTS_MAX)
-            .map(|port| send_syn(&host, SocketAddr::new(address.ip(), *port), PROBE_WITHIN));
+        let sent = ports.iter().take(PORTS_MAX).map(|port| {
+            let to = SocketAddr::new(address.ip(), *port);
+            let host = &host;
+            // Only the SYN reaches the real socket, and only the connection has large packets.
+            async move {
+                let large = is_redirected.then(|| transfer(host, None, to, PROBE_WITHIN));
+                let (small, large) =
+                    tokio::join!(send_syn(host, to, PROBE_WITHIN), OptionFuture::from(large));
+                small.and(large.unwrap_or(Ok(())))
+            }
+        });
         // A daemon without privileges cannot send them.
         let results = join_all(sent).await.into_iter();
         let known =
@@ -166,8 +204,13 @@ impl Controller {
         let (here, there) = (observation(sender, false), observation(own, true));
         let found = self.find_cause(members, &here, Some((sender, &there)));
         let attempt = async || {
-            self.request_syns(members, sender, vec![open.port.number])
-                .await
+            self.request_probes(
+                members,
+                sender,
+                vec![open.port.number],
+                open.server.is_some(),
+            )
+            .await
                 == Some(vec![true])
         };
         let (cause, has_succeeded) = repeat_during(found, attempt).await;
@@ -345,6 +388,7 @@ async fn open_ports(host: &OwnHost, services: &[Service], node: &str) -> Vec<Pub
                     .is_some_and(|own| on.is_empty() || on.contains(&own)),
                 reached_by: Vec::new(),
                 closed_to: Vec::new(),
+                server: None,
             });
         }
     }

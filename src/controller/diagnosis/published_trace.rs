@@ -106,7 +106,7 @@ impl Controller {
                 .iter()
                 .filter_map(|node| Some(&members.get(node)?.name)),
         );
-        let reached = format!("it answers the SYNs of {senders}");
+        let reached = format!("it answers the probes of {senders}");
         Ok(match finding {
             Some(found) if found.severity == Severity::Problem => TraceStage::Filter
                 .failed(found.text)

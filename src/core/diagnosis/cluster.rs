@@ -82,7 +82,12 @@ impl NodeReport {
                     || other.command.is_none()
             });
         }
-        findings.push(cause);
+        let is_without_link = findings
+            .iter()
+            .any(|other| other.check == Check::Address && other.explains.contains(&Check::Members));
+        if cause.check != Check::Address || !is_without_link {
+            findings.push(cause);
+        }
     }
 }
 

@@ -24,9 +24,9 @@ use super::{
 };
 use crate::core::model::Family;
 
-/// The time to live of a probe. The rule ignores its last three bits, because the namespace of a network may route it.
-const TIME_TO_LIVE: u8 = 207;
-const TIME_TO_LIVE_MASK: u8 = 0xf8;
+/// The time to live of a probe. The rule permits 31 routers, and the usual values 64, 128 and 255 stay out of its range.
+const TIME_TO_LIVE: u8 = 191;
+const TIME_TO_LIVE_MASK: u8 = 0xe0;
 /// The server speaks first, so that a client never sends data to an application.
 const GREETING: &[u8; 11] = b"weft probe\n";
 /// Number of segments in the second message, which the offloads of a network card handle.

@@ -312,7 +312,7 @@ fn wire(rng: &mut StdRng, node: usize) -> Change {
     let number = pick(rng, &PORTS);
     let rule = |condition: &str| {
         format!(
-            "nft 'add table bridge wire; add chain bridge wire all {{ type filter hook forward priority 0; }}; add rule bridge wire all {side} {port} {condition} drop'"
+            "nft 'add table bridge wire; add chain bridge wire through {{ type filter hook forward priority 0; }}; add rule bridge wire through {side} {port} {condition} drop'"
         )
     };
     let missing = &[

@@ -16,7 +16,7 @@ use nix::{
 use rtnetlink::sys::{
     self, AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_NETFILTER,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use super::{
     Address, Chain, Hook, Protocol, Rule, Set, Table, TableFamily, Transaction,
@@ -51,6 +51,8 @@ const RATE: u32 = 25;
 const EVENTS_MAX: usize = 20_000;
 /// Each event takes a page of it until it is read.
 const RECEIVE_BUFFER: usize = 32 << 20;
+/// Size of the longest message with an event.
+const MESSAGE_MAX: usize = 16 << 10;
 /// Size above which a packet counts as large: the minimum MTU of IPv6, less the overhead of the tunnels.
 const LARGE_ABOVE: u16 = 1_100;
 /// Each hook with the names of its first and its last chain.
@@ -141,14 +143,17 @@ impl PacketTrace {
 
     /// Returns the events of the next `duration`. Fails if some were lost.
     pub async fn record(&mut self, duration: Duration) -> io::Result<Vec<PacketEvent>> {
-        let end = Instant::now() + duration;
         let mut events = Vec::new();
-        while events.len() < EVENTS_MAX
-            && let Ok(received) = timeout_at(end, self.socket.recv_from_full()).await
-        {
-            let (bytes, _kernel) = received?;
-            events.extend(netlink::messages(&bytes).filter_map(|message| self.read(&message)));
-        }
+        let mut bytes = Vec::with_capacity(MESSAGE_MAX);
+        let received = async {
+            while events.len() < EVENTS_MAX {
+                bytes.clear();
+                self.socket.recv(&mut bytes).await?;
+                events.extend(netlink::messages(&bytes).filter_map(|message| self.read(&message)));
+            }
+            io::Result::Ok(())
+        };
+        timeout(duration, received).await.unwrap_or(Ok(()))?;
         Ok(events)
     }
 
@@ -185,6 +190,10 @@ impl PacketTrace {
     /// Returns `None` for the events of other traces, and for other packets than those of TCP and UDP.
     fn read(&mut self, message: &ReceivedMessage<'_>) -> Option<PacketEvent> {
         let attributes = message.attributes();
+        let table = netlink::text(attributes, NFTA_TRACE_TABLE)?;
+        if table.starts_with(PREFIX) && table != self.name {
+            return None;
+        }
         let find = |kind| netlink::attribute(attributes, kind);
         let id = u32::from_be_bytes(*find(NFTA_TRACE_ID)?.first_chunk()?);
         if let Some(network) = find(NFTA_TRACE_NETWORK_HEADER) {
@@ -192,7 +201,6 @@ impl PacketTrace {
             let packet = read_packet(network, find(NFTA_TRACE_TRANSPORT_HEADER)?)?;
             self.headers.insert(id, packet);
         }
-        let table = netlink::text(attributes, NFTA_TRACE_TABLE)?;
         let chain = netlink::text(attributes, NFTA_TRACE_CHAIN)?;
         let verdict = find(NFTA_TRACE_VERDICT);
         let verdict = verdict.and_then(|verdict| netlink::attribute(verdict, NFTA_VERDICT_CODE));
@@ -209,7 +217,7 @@ impl PacketTrace {
         // The upper bits of a verdict may have an error number.
         let step = match (verdict >= 0).then_some(verdict & libc::NF_VERDICT_MASK) {
             Some(libc::NF_ACCEPT) if table == self.name => own_step(chain),
-            _ if table.starts_with(PREFIX) => return None,
+            _ if table == self.name => return None,
             Some(libc::NF_ACCEPT) => PacketStep::Accepted(rule),
             Some(libc::NF_DROP) => PacketStep::Dropped(rule),
             Some(_) | None => PacketStep::Continues(rule),
