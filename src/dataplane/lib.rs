@@ -33,7 +33,7 @@ pub use linux::{
 #[doc(hidden)]
 pub use linux::{
     DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, PacketTrace, QueryFlow, ReplyRoutes,
-    TransferServer, connect_from, masquerade_tunnels, send_syn, transfer,
+    TransferServer, connect_from, ends_in_weft, masquerade_tunnels, send_syn, transfer,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};

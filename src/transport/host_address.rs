@@ -5,6 +5,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
 };
 
+use ipnet::IpNet;
+use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags, sys::socket::SockaddrStorage};
+
+/// Names of interfaces that container engines and hypervisors create, by their beginning.
+const VIRTUAL: [&str; 10] = [
+    "weft", "docker", "br-", "veth", "cni", "podman", "virbr", "lxc", "flannel", "cali",
+];
 /// Any port: connecting a UDP socket only selects a route.
 const PORT: u16 = 9;
 
@@ -25,6 +32,40 @@ pub fn source_towards(destination: IpAddr) -> io::Result<IpAddr> {
 pub fn is_own(address: IpAddr) -> bool {
     // The source address towards all of 127.0.0.0/8 is 127.0.0.1.
     address.is_loopback() || source_towards(address).is_ok_and(|source| source == address)
+}
+
+/// Returns `false` if the interface with an address is down, or has no carrier.
+#[doc(hidden)]
+pub fn has_link(address: IpAddr) -> bool {
+    let mut interfaces = getifaddrs().into_iter().flatten();
+    let found = interfaces.find(|interface| interface.address.and_then(ip_of) == Some(address));
+    found.is_none_or(|interface| interface.flags.contains(InterfaceFlags::IFF_RUNNING))
+}
+
+/// Lists the addresses at which other hosts may reach this one, with their interfaces. Addresses for containers are omitted.
+#[doc(hidden)]
+pub fn host_addresses() -> Vec<(IpNet, String)> {
+    let Ok(interfaces) = getifaddrs() else {
+        return Vec::new();
+    };
+    let is_usable = |ip: &IpAddr| match ip {
+        IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
+    };
+    let addresses = interfaces.filter_map(|interface| {
+        let ip = ip_of(interface.address?)?;
+        let net = IpNet::with_netmask(ip, ip_of(interface.netmask?)?).ok()?;
+        let name = interface.interface_name;
+        let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
+        let is_up = interface.flags.contains(InterfaceFlags::IFF_UP);
+        (is_up && !is_virtual && is_usable(&ip)).then_some((net, name))
+    });
+    addresses.collect()
+}
+
+fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
+    let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+    v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
 }
 
 #[cfg(test)]

@@ -248,6 +248,7 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
     }
 
     let nftables = "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }; add rule inet own in udp dport 4000-5000 drop'";
+    let both = "nft insert rule inet own in udp dport 4789 drop; iptables-nft -I INPUT -p udp --dport 4789 -j DROP";
     for (fault, cause) in [
         (nftables, "nftables (table inet own, chain in)"),
         (
@@ -267,6 +268,11 @@ async fn faults_between_hosts_are_named_once() -> anyhow::Result<()> {
         shell(&second.path(), &fix)?;
         until_passed(asked, TO_SERVER).await?;
     }
+
+    shell(&second.path(), both)?;
+    let fix = until_only(asked, "status --all", "firewall", "4789/udp").await?;
+    shell(&second.path(), &fix)?;
+    until_passed(asked, TO_SERVER).await?;
 
     shell(&first.path(), "ip route add 10.0.0.0/25 dev u0 table 52")?;
     until_only(asked, "doctor", "routes", "overlaps the route").await?;

@@ -10,7 +10,7 @@ use super::{
     WEFT,
     diagnosis::{shell, until_failed, until_only, until_passed, until_printed},
     join,
-    servers::{Backend, create_network, set_labels, until_served_by, weft},
+    servers::{Backend, create_network, failure, set_labels, until_served_by, weft},
 };
 
 const CHECK: &str = "status --all --check";
@@ -51,6 +51,128 @@ async fn published_port_is_probed_through_the_firewall_and_only_trace_connects()
     weft(&cluster[1], "doctor").await?;
     let accepted = application.accept().map(drop).map_err(|error| error.kind());
     assert_eq!(accepted, Err(ErrorKind::WouldBlock));
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, nft and iptables"]
+async fn published_port_is_a_problem_only_if_no_client_can_use_it() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
+    create_network(&cluster, "").await?;
+    let _server = Backend::start(&cluster[1], "server").await?;
+    weft(&cluster[0], "service create app web --publish 8080:80").await?;
+    let underlay = cluster.underlay()?;
+    let host = underlay.host(0).path();
+    let other = open_in(host.clone(), || TcpListener::bind("0.0.0.0:81"))?;
+    other.set_nonblocking(true)?;
+    let input = |rule: &str| format!("{INPUT}; add rule inet own in {rule}");
+    let nat =
+        "add table inet own; add chain inet own nat { type nat hook prerouting priority -100; }";
+
+    for (rules, code, cause) in [
+        (
+            input("tcp dport 8080 meta length gt 1200 drop"),
+            6,
+            "meta length",
+        ),
+        (
+            input("tcp dport 8080 ct state established drop"),
+            6,
+            "ct state",
+        ),
+        (
+            format!("{nat}; add rule inet own nat tcp dport 8080 redirect to 81"),
+            6,
+            "redirect to",
+        ),
+        (
+            input("ip saddr 192.0.2.3 accept; add rule inet own in tcp dport 8080 drop"),
+            0,
+            "warning: firewall",
+        ),
+    ] {
+        shell(&host, &format!("nft '{rules}'"))?;
+        until_printed(&cluster[1], CHECK, code, &["8080/tcp", cause]).await?;
+        shell(&host, "nft delete table inet own")?;
+    }
+    ensure!(
+        other.accept().is_err(),
+        "a probe has reached another program"
+    );
+
+    let wire = "table bridge wire { chain through { type filter hook forward priority 0; iifname p1 tcp dport 8080 drop; }; }";
+    shell(&underlay.switch().path(), &format!("nft '{wire}'"))?;
+    until_printed(
+        &cluster[1],
+        CHECK,
+        0,
+        &["leave n2, and do not arrive at n1"],
+    )
+    .await?;
+    shell(&underlay.switch().path(), "nft delete table bridge wire")?;
+
+    // The command leaves an earlier ban in force.
+    for program in ["iptables-nft", "iptables-legacy"] {
+        let add = format!("{program} -A INPUT");
+        shell(
+            &host,
+            &format!("{add} -s 192.0.2.3 -j DROP; {add} -p tcp --dport 8080 -j DROP"),
+        )?;
+        let fix = until_only(&cluster[1], "status --all", "firewall", "8080/tcp").await?;
+        shell(&host, &fix)?;
+        let port = (underlay.address(0), 8080);
+        until_served_by(underlay.host(1), port, &["server"]).await?;
+        assert_eq!(failure(underlay.host(2), port)?, Some(ErrorKind::TimedOut));
+        shell(&host, &format!("{program} -F"))?;
+    }
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn probes_end_in_weft_with_two_networks_a_proxy_or_another_time_to_live() -> anyhow::Result<()>
+{
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "").await?;
+    cluster.create_network(0, "other").await?;
+    let client = join(&cluster, 0, "app", "client").await?;
+    let server = join(&cluster, 0, "app", "server").await?;
+    for (name, member) in [("client", &client), ("server", &server)] {
+        let path = member.sandbox.path().display().to_string();
+        let line = format!("endpoint create other {name} --join --netns {path} --no-default-route");
+        weft(&cluster[0], &line).await?;
+    }
+    let application = open_in(server.sandbox.path(), || TcpListener::bind("0.0.0.0:80"))?;
+    let proxy = open_in(client.sandbox.path(), || {
+        TcpListener::bind("127.0.0.1:15001")
+    })?;
+
+    for (kind, action) in [
+        ("filter", "accept"),
+        ("filter", "ip ttl set 64"),
+        ("nat", "tcp flags syn redirect to 15001"),
+    ] {
+        let chain = format!("type {kind} hook output priority 0; {action};");
+        shell(
+            &client.sandbox.path(),
+            &format!("nft 'table ip own {{ chain out {{ {chain} }}; }}'"),
+        )?;
+        cluster[0].run_line(CHECK).await?.done()?;
+        shell(&client.sandbox.path(), "nft delete table ip own")?;
+    }
+
+    for listener in [application, proxy] {
+        listener.set_nonblocking(true)?;
+        ensure!(
+            listener.accept().is_err(),
+            "a probe has reached {listener:?}"
+        );
+    }
+    weft(&cluster[0], "service create app client --port 15001").await?;
+    let _local = open_in(client.sandbox.path(), || {
+        TcpListener::bind("127.0.0.1:15001")
+    })?;
+    until_printed(&cluster[0], CHECK, 6, &["listens only on 127.0.0.1:15001"]).await?;
     cluster.end().await
 }
 

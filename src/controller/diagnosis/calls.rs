@@ -1,6 +1,6 @@
 //! The questions of a diagnosis between members. They are JSON, so that versions can add fields.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -8,8 +8,9 @@ use weft_core::{
     diagnosis::{cluster::SilentMember, replicas::TableId, trace::EndQuery},
     model::{EndpointId, Name, NetworkId, NodeId, Port},
     overlay::ProbeDepth,
+    wire::codec,
 };
-use weft_transport::streams::StreamError;
+use weft_transport::streams::{Dialer, Service, StreamError};
 
 use super::observation::Observation;
 use crate::{
@@ -44,6 +45,8 @@ pub(super) enum DiagnosisQuery {
         ports: Vec<u16>,
         is_redirected: bool,
     },
+    /// The address at which the containers of a member answer without its daemon.
+    AwayAt(NodeId),
     /// The evidence for a probe that is being repeated.
     Observe(Box<Observation>),
     /// The steps from a published port to its backends.
@@ -91,6 +94,18 @@ impl AskedMember {
         let listed = self.listed.as_ref();
         listed.filter(|listed| listed.member.ours || listed.member.state.is_alive())
     }
+}
+
+/// Asks a member at which address the containers of this node answer without a daemon. `None` also if it does not answer.
+pub async fn ask_for_containers(
+    dialer: &Dialer,
+    member: NodeId,
+    address: SocketAddr,
+) -> Option<SocketAddr> {
+    let query = serde_json::to_vec(&DiagnosisQuery::AwayAt(dialer.tls().node())).ok()?;
+    let request = codec::encode(&MemberRequest::Diagnose(query)).into();
+    let answer = dialer.call(member, address, Service::Keys, request, BRIEF_ANSWER_WITHIN);
+    serde_json::from_slice(&answer.await.ok()?).ok()?
 }
 
 impl Controller {
@@ -223,6 +238,10 @@ impl Controller {
                     ports,
                     is_redirected,
                 } => encode(self.probe_member(node, &ports, is_redirected).await),
+                DiagnosisQuery::AwayAt(node) => encode(self.asked_members().await.map(|members| {
+                    let away = members.get(&node).filter(|member| member.is_away());
+                    away.and_then(|member| Some(member.listed.as_ref()?.member.addr))
+                })),
                 DiagnosisQuery::Observe(observation) => {
                     encode(Box::pin(self.observe(&observation)).await)
                 }

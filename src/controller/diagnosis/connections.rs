@@ -31,7 +31,7 @@ use crate::{Controller, ControllerError, Service, cluster::AskError, status::OVE
 /// For each pair of the budget, the number of own containers with a checked interface and name.
 const CONTAINERS_PER_PAIR: usize = 4;
 /// Numbers of the ports of a container or a service that are probed, and of the backends and the clients of a service.
-const PORTS_MAX: usize = 3;
+const PORTS_MAX: usize = 4;
 const BACKENDS_MAX: usize = 4;
 const CLIENTS_MAX: usize = 4;
 /// Number of failed probes that are observed. Further ones are only repeated.
@@ -55,6 +55,8 @@ struct ProbedContainer {
     clients: Vec<Arc<OwnSandbox>>,
     /// The ports to which published ports lead.
     published: BTreeSet<u16>,
+    /// The ports to which its services lead.
+    of_services: BTreeSet<u16>,
 }
 
 impl Controller {
@@ -161,6 +163,7 @@ impl Controller {
             node: rows[index].owner,
             clients: Vec::new(),
             published: BTreeSet::new(),
+            of_services: BTreeSet::new(),
         };
         for (source, target) in sample_pairs(sources.len(), rows.len(), pairs, entropy().random()) {
             if sources[source].endpoint != rows[target].record.id {
@@ -181,6 +184,10 @@ impl Controller {
             for backend in ready.iter().take(BACKENDS_MAX.min(pairs)) {
                 if let Some(index) = rows.iter().position(|row| row.record.id == backend.id) {
                     let container = chosen.entry(backend.id).or_insert_with(|| unprobed(index));
+                    let listed = service.spec.ports.iter().chain(&service.spec.publish);
+                    container
+                        .of_services
+                        .extend(listed.map(|mapping| mapping.target));
                     if self.services.serves_ports(network.id) {
                         container
                             .published
@@ -310,7 +317,7 @@ impl Controller {
             let has_own_port = matches!(
                 probe.kind,
                 ProbeKind::Connection {
-                    server: ProbeServer::OwnPort,
+                    server: ProbeServer::OwnPort { .. },
                     ..
                 }
             );
@@ -319,10 +326,14 @@ impl Controller {
                 .iter()
                 .any(|other| is_other_port(&probe, other));
             let is_deliberate = cause.is_of_container || !is_observed;
-            if (has_own_port && is_deliberate) || (!is_observed && has_cause) {
+            if (has_own_port && is_deliberate) || (has_cause && !cause.is_exact()) {
                 continue;
             }
-            let severity = if has_open_port && is_deliberate {
+            let is_of_service = attempts
+                .failed
+                .iter()
+                .any(|(other, _)| leads_to(other, &probe));
+            let severity = if has_open_port && is_deliberate && !is_of_service {
                 Severity::Warning
             } else {
                 Severity::Problem
@@ -363,13 +374,16 @@ impl Controller {
         {
             let served = self.request_servers(members, &probe.network, *node, vec![target.id]);
             let served = served.await.ok()?.pop()?;
-            if *server == ProbeServer::OwnPort {
+            let closed_port = served.closed_port;
+            *server = if matches!(server, ProbeServer::OwnPort { .. }) {
                 to.set_port(served.own_port);
-            } else if !served.is_redirected
-                || served.ports_at(to.ip()).all(|port| port != to.port())
-            {
-                return None;
-            }
+                ProbeServer::OwnPort { closed_port }
+            } else {
+                served.ports_at(to.ip()).find(|port| *port == to.port())?;
+                ProbeServer::Redirected {
+                    closed_port: closed_port?,
+                }
+            };
         }
         Some(probe)
     }
@@ -433,9 +447,23 @@ impl ProbedContainer {
     ) -> Vec<Probe> {
         let mut probes = Vec::new();
         for address in self.record.addresses().map(|prefix| prefix.0.addr()) {
-            let redirected = target.ports_at(address).filter(|_| target.is_redirected);
+            let redirected = target
+                .ports_at(address)
+                .filter(|_| target.closed_port.is_some());
             let redirected: BTreeSet<u16> = redirected.collect();
-            let mut add = |source: ProbeSource, port, server| {
+            let mut sample: Vec<u16> = redirected.iter().copied().collect();
+            sample.shuffle(&mut entropy());
+            sample.sort_by_key(|port| !self.of_services.contains(port));
+            sample.truncate(PORTS_MAX);
+            let closed_port = target.closed_port;
+            let server = match closed_port.filter(|_| !sample.is_empty()) {
+                Some(closed_port) => ProbeServer::Redirected { closed_port },
+                None => {
+                    sample.push(target.own_port);
+                    ProbeServer::OwnPort { closed_port }
+                }
+            };
+            let mut add = |source: ProbeSource, port| {
                 let target = Box::new(self.record.clone());
                 let kind = ProbeKind::Connection {
                     target,
@@ -454,12 +482,8 @@ impl ProbedContainer {
                 .iter()
                 .filter(|client| client.has_family_of(address))
             {
-                let source = || ProbeSource::Container(client.clone());
-                for port in redirected.iter().take(PORTS_MAX) {
-                    add(source(), *port, ProbeServer::Redirected);
-                }
-                if redirected.is_empty() {
-                    add(source(), target.own_port, ProbeServer::OwnPort);
+                for port in &sample {
+                    add(ProbeSource::Container(client.clone()), *port);
                 }
             }
             for (port, source) in self
@@ -468,7 +492,7 @@ impl ProbedContainer {
                 .take(PORTS_MAX)
                 .zip(ports.into_iter().cycle())
             {
-                add(source.clone(), *port, ProbeServer::Redirected);
+                add(source.clone(), *port);
             }
         }
         probes
@@ -520,9 +544,14 @@ fn service_probes(
                 .iter()
                 .any(|address| target.ports_at(*address).any(|port| port == mapping.target))
             {
-                diagnosis.findings.push(Check::Services.warning(format!(
-                    "{} on {} is a ready backend of service {name}, but does not listen on port {}",
-                    backend.name, backend.node, mapping.target
+                let mut sockets = target.listening.iter();
+                let state = match sockets.find(|socket| socket.port() == mapping.target) {
+                    Some(socket) => format!("listens only on {socket}"),
+                    None => format!("does not listen on port {}", mapping.target),
+                };
+                diagnosis.findings.push(Check::Services.problem(format!(
+                    "{} on {} is a ready backend of service {name}, but {state}",
+                    backend.name, backend.node
                 )));
             }
         }
@@ -568,7 +597,7 @@ fn priority(probe: &Probe) -> u8 {
     match &probe.kind {
         ProbeKind::Interface => 0,
         ProbeKind::Connection {
-            server: ProbeServer::OwnPort,
+            server: ProbeServer::OwnPort { .. },
             ..
         } => 5,
         ProbeKind::Connection { .. } if probe.sandbox().is_some() => 1,
@@ -587,6 +616,14 @@ fn ends(probe: &Probe) -> impl Iterator<Item = EndpointId> {
 
 fn shares_end(one: &Probe, other: &Probe) -> bool {
     ends(one).any(|end| ends(other).any(|theirs| theirs == end))
+}
+
+/// Returns whether the first probe is that of a service for the port of the second.
+fn leads_to(service: &Probe, connection: &Probe) -> bool {
+    matches!(
+        (&service.kind, &connection.kind),
+        (ProbeKind::Service { target_port, .. }, ProbeKind::Connection { to, .. }) if to.port() == *target_port
+    )
 }
 
 /// Returns whether two probes connect the same containers at the same address.

@@ -30,7 +30,7 @@ use super::{
 use crate::{Controller, ControllerError, networks::encryption, status::OVERLAY};
 
 /// Time after which the process of WireGuard counts as hung.
-const WIREGUARD_WITHIN: Duration = Duration::from_secs(1);
+const WIREGUARD_WITHIN: Duration = Duration::from_secs(2);
 /// Shorter than the first round of a measurement, so that it sends one small and one large probe.
 const ONE_ROUND: Duration = Duration::from_millis(150);
 

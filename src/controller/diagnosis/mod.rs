@@ -43,6 +43,7 @@ pub use self::{
     changes::{ClusterChange, ClusterChanges},
 };
 pub use self::{
+    calls::ask_for_containers,
     firewall::run_program,
     host::{HostSetup, check_host},
     node::{engine_findings, kernel_finding},

@@ -120,7 +120,8 @@ impl Controller {
         let hung = OptionFuture::from(host.map(|flow| self.hung_wireguard(flow)));
         let ((mut reports, _), hung) = tokio::join!(repeat_during(traced, stimulus), hung);
         if let Some((report, cause)) = reports.last_mut().zip(hung.flatten()) {
-            report.cause = Some(cause);
+            report.cause.take_if(|other| other.kind > cause.kind);
+            report.cause.get_or_insert(cause);
         }
         Ok(reports)
     }

@@ -17,7 +17,7 @@ use weft_core::{
     model::{EndpointId, EndpointRecord, Family, Name, NetworkRecord, NodeId},
     overlay::{TunnelSettings, is_encrypted},
 };
-use weft_dataplane::{Inspector, connect_from, send_syn, transfer};
+use weft_dataplane::{Inspector, connect_from, ends_in_weft, send_syn, transfer};
 use weft_dns as dns;
 
 use super::{
@@ -76,9 +76,13 @@ pub(super) enum ProbeKind {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeServer {
     /// Weft, at a port of the application.
-    Redirected,
+    Redirected {
+        closed_port: u16,
+    },
     /// Weft, at its own port, which the firewall of a container need not permit.
-    OwnPort,
+    OwnPort {
+        closed_port: Option<u16>,
+    },
     Application,
 }
 
@@ -115,7 +119,16 @@ impl Probe {
                     .await
                     .map_err(late("the connection is not answered"))?
             }
-            ProbeKind::Connection { to, .. } => {
+            ProbeKind::Connection { to, server, .. } => {
+                if let ProbeServer::Redirected { closed_port }
+                | ProbeServer::OwnPort {
+                    closed_port: Some(closed_port),
+                } = *server
+                    && self.sandbox().is_some()
+                    && !ends_in_weft(inspector, (to.ip(), closed_port).into()).await
+                {
+                    return send_syn(inspector, *to, PROBE_WITHIN).await;
+                }
                 transfer(inspector, client(to), *to, PROBE_WITHIN).await
             }
             ProbeKind::Service { to, .. } => send_syn(inspector, *to, PROBE_WITHIN).await,
@@ -183,8 +196,8 @@ impl Probe {
             } => {
                 let node = members.get(node).map_or(own, |member| &member.name);
                 let place = match server {
-                    ProbeServer::OwnPort => to.ip().to_string(),
-                    ProbeServer::Redirected | ProbeServer::Application => to.to_string(),
+                    ProbeServer::OwnPort { .. } => to.ip().to_string(),
+                    ProbeServer::Redirected { .. } | ProbeServer::Application => to.to_string(),
                 };
                 format!(
                     "{source} does not reach {} on {node} at {place}",

@@ -11,6 +11,7 @@ use std::{
 
 use futures_util::future::{OptionFuture, join_all};
 use rand::seq::SliceRandom;
+use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::timeout};
 use weft_core::{
     diagnosis::{
@@ -23,7 +24,10 @@ use weft_core::{
     model::{Family, NetworkId, NodeId, Port, PortProtocol},
 };
 use weft_dataplane::{Inspector, TransferServer, send_syn, transfer};
-use weft_transport::{clock::entropy, host_address::is_own};
+use weft_transport::{
+    clock::entropy,
+    host_address::{host_addresses, is_own},
+};
 
 use super::{
     calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
@@ -50,7 +54,18 @@ pub(super) struct PublishedPort {
     /// The members that reach it, and those that do not.
     pub(super) reached_by: Vec<NodeId>,
     closed_to: Vec<NodeId>,
+    /// Whether a connection has opened, and failed later.
+    has_stalled: bool,
     server: Option<Arc<PortServer>>,
+}
+
+/// The result of the probes of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum PortAnswer {
+    Open,
+    Closed,
+    Stalls,
 }
 
 /// Receives the connections of probes to published ports, until it is dropped.
@@ -63,7 +78,8 @@ impl PortServer {
     async fn start(ports: &[u16], address: IpAddr) -> Option<Arc<Self>> {
         let host = Inspector::open(None).await.ok()?;
         let server = TransferServer::open(&host, vec![address], ports).await;
-        let server = server.ok().filter(TransferServer::has_other_ports)?;
+        let server = server.ok()?;
+        server.drop_translated().await.ok()?;
         let mut task = JoinSet::new();
         task.spawn(async move { server.serve().await });
         Some(Arc::new(Self { _task: task }))
@@ -106,8 +122,9 @@ impl Controller {
             .iter()
             .map(|sender| self.request_probes(members, *sender, numbers.clone(), server.is_some()));
         for (sender, answers) in senders.iter().zip(join_all(answers).await) {
-            for (open, is_reached) in probed.iter_mut().zip(answers.into_iter().flatten()) {
-                let senders = if is_reached {
+            for (open, answer) in probed.iter_mut().zip(answers.into_iter().flatten()) {
+                open.has_stalled |= answer == PortAnswer::Stalls;
+                let senders = if answer == PortAnswer::Open {
                     &mut open.reached_by
                 } else {
                     &mut open.closed_to
@@ -126,7 +143,7 @@ impl Controller {
         sender: NodeId,
         ports: Vec<u16>,
         is_redirected: bool,
-    ) -> Option<Vec<bool>> {
+    ) -> Option<Vec<PortAnswer>> {
         let query = DiagnosisQuery::ProbePorts {
             node: self.context.node(),
             ports,
@@ -137,13 +154,13 @@ impl Controller {
             .ok()
     }
 
-    /// Returns for each port whether it answers at the address of a member.
+    /// Probes ports at the address of a member.
     pub(super) async fn probe_member(
         &self,
         node: NodeId,
         ports: &[u16],
         is_redirected: bool,
-    ) -> Result<Vec<bool>, ControllerError> {
+    ) -> Result<Vec<PortAnswer>, ControllerError> {
         let (Some(address), Ok(host)) = (
             self.parts.handle.address(node).await?,
             Inspector::open(None).await,
@@ -158,14 +175,22 @@ impl Controller {
                 let large = is_redirected.then(|| transfer(host, None, to, PROBE_WITHIN));
                 let (small, large) =
                     tokio::join!(send_syn(host, to, PROBE_WITHIN), OptionFuture::from(large));
-                small.and(large.unwrap_or(Ok(())))
+                small.map(|()| match large {
+                    Some(Err(error)) if error.kind() == io::ErrorKind::TimedOut => {
+                        PortAnswer::Stalls
+                    }
+                    Some(Err(_)) => PortAnswer::Closed,
+                    Some(Ok(())) | None => PortAnswer::Open,
+                })
             }
         });
         // A daemon without privileges cannot send them.
         let results = join_all(sent).await.into_iter();
         let known =
             results.take_while(|result| self.services.dataplane().is_some() || result.is_ok());
-        Ok(known.map(|result| result.is_ok()).collect())
+        Ok(known
+            .map(|result| result.unwrap_or(PortAnswer::Closed))
+            .collect())
     }
 
     /// Observes the probes of the ports that a member does not reach. Ports with the same result as the first are not observed again.
@@ -211,17 +236,18 @@ impl Controller {
                 open.server.is_some(),
             )
             .await
-                == Some(vec![true])
+                == Some(vec![PortAnswer::Open])
         };
         let (cause, has_succeeded) = repeat_during(found, attempt).await;
+        // The members stand in for clients, and a firewall between the hosts may admit only a load balancer.
+        let may_spare_clients = cause.as_ref().is_some_and(|cause| {
+            let is_elsewhere = cause.kind == CauseKind::Unknown || cause.node != own;
+            is_elsewhere || (cause.selects_peers && !open.has_stalled)
+        });
+        let is_partial = !open.reached_by.is_empty() || may_spare_clients;
         let mut cause = cause.unwrap_or_else(|| {
             self.unknown_cause("the packets arrive, but the port does not accept them".to_owned())
         });
-        // A firewall between the hosts may admit only a load balancer.
-        let has_clients = cause.kind == CauseKind::Unknown && has_connections(open.port).await;
-        let is_of_sender = cause.is_exact() && cause.node != own;
-        let is_partial =
-            !open.reached_by.is_empty() || cause.selects_peers || is_of_sender || has_clients;
         let senders = open
             .closed_to
             .iter()
@@ -265,14 +291,16 @@ impl OwnHost {
             return None;
         }
         let title = &open.title;
+        let own = self.setup.address?;
         if open.reached_by.is_empty()
-            && let Some(owner) = self.dropping(firewall, open.port, None).await
+            && let Some(owner) = closed_to_all(firewall, open.port, own)
         {
             return Some(closed_port(&owner, title, open.port));
         }
-        let owner = self
-            .dropping(firewall, open.port, Some(outside(self.setup.address?)))
-            .await?;
+        let host = Inspector::open(None).await.ok()?;
+        let interface = host.route(outside(own), None).await;
+        let interface = interface.or_else(|| outer_interfaces(own).pop_first());
+        let owner = dropping(firewall, open.port, own, interface, Some(outside(own)))?;
         Some(Check::Firewall.warning(format!(
             "{title} is open only to some senders in {}",
             owner.describe()
@@ -296,54 +324,54 @@ impl OwnHost {
                 is_reply,
             }]
         };
-        let of_peer = self.dropping(firewall, port, Some(peer)).await;
+        let interface = match Inspector::open(None).await {
+            Ok(host) => host.route(peer, None).await,
+            Err(_) => None,
+        };
+        let of_peer = dropping(firewall, port, peer, interface, Some(peer));
         HostRole {
             openings: vec![(port, opening(false), opening(true))],
             closed: Vec::new(),
-            may_accept_others: of_peer.is_some()
-                && self.dropping(firewall, port, None).await.is_none(),
+            may_accept_others: closed_to_all(firewall, port, peer).is_none(),
             predicted: of_peer
                 .into_iter()
                 .map(|owner| (owner.clone(), closed_port(&owner, "it", port)))
                 .collect(),
         }
     }
+}
 
-    /// Returns the chain that drops the packets of a sender, or of all, at the interface of this node and at that of the default route.
-    async fn dropping(
-        &self,
-        firewall: &Firewall,
-        port: Port,
-        source: Option<IpAddr>,
-    ) -> Option<FirewallOwner> {
-        let own = self.setup.address?;
-        let host = Inspector::open(None).await.ok()?;
-        let of_node = host
-            .find_interface(&[own], None)
-            .await
-            .ok()?
-            .map(|link| link.name);
-        let mut interfaces: BTreeSet<_> = of_node
-            .into_iter()
-            .filter(|name| name != "lo")
-            .map(Some)
-            .collect();
-        match source.filter(|source| self.setup.peers.contains(source)) {
-            Some(peer) => interfaces = [host.route(peer, None).await].into(),
-            None => interfaces.extend(host.route(outside(own), None).await.map(Some)),
-        }
-        let owners = interfaces.into_iter().map(|interface| {
-            let packet = IncomingPacket {
-                port,
-                family: Family::of(own),
-                interface,
-                source,
-                destination: None,
-            };
-            firewall.dropping(&packet).pop()
-        });
-        owners.collect::<Option<Vec<_>>>()?.pop()
-    }
+/// Returns a chain that drops the packets of all senders, if one does at each interface. `family` is any address.
+fn closed_to_all(firewall: &Firewall, port: Port, family: IpAddr) -> Option<FirewallOwner> {
+    let interfaces = outer_interfaces(family).into_iter();
+    let owners = interfaces.map(|name| dropping(firewall, port, family, Some(name), None));
+    owners.collect::<Option<Vec<_>>>()?.pop()
+}
+
+fn dropping(
+    firewall: &Firewall,
+    port: Port,
+    family: IpAddr,
+    interface: Option<String>,
+    source: Option<IpAddr>,
+) -> Option<FirewallOwner> {
+    let packet = IncomingPacket {
+        port,
+        family: Family::of(family),
+        interface,
+        source,
+        destination: None,
+    };
+    firewall.dropping(&packet).pop()
+}
+
+/// Returns the interfaces at which clients may arrive.
+fn outer_interfaces(family: IpAddr) -> BTreeSet<String> {
+    let addresses = host_addresses().into_iter();
+    addresses
+        .filter(|(net, name)| net.addr().is_ipv4() == family.is_ipv4() && name != "lo")
+        .map(|(_, name)| name)
+        .collect()
 }
 
 fn closed_port(owner: &FirewallOwner, title: &str, port: Port) -> Finding {
@@ -388,19 +416,10 @@ async fn open_ports(host: &OwnHost, services: &[Service], node: &str) -> Vec<Pub
                     .is_some_and(|own| on.is_empty() || on.contains(&own)),
                 reached_by: Vec::new(),
                 closed_to: Vec::new(),
+                has_stalled: false,
                 server: None,
             });
         }
     }
     ports
-}
-
-async fn has_connections(port: Port) -> bool {
-    let found = async {
-        Inspector::open(None)
-            .await?
-            .has_connections(port.number)
-            .await
-    };
-    found.await.unwrap_or(false)
 }

@@ -72,15 +72,17 @@ pub(super) async fn add(
                 chains.insert(key.clone(), list_chain(inspector, &key).await);
             }
             let suffix = format!(" # handle {handle}");
-            let mut lines = chains
+            let lines = chains
                 .get(&key)
                 .into_iter()
                 .flat_map(|listed| listed.lines());
-            let text = lines.find_map(|line| {
-                line.trim()
-                    .strip_suffix(&suffix)
-                    .filter(|text| !text.ends_with('{'))
-            });
+            let listed =
+                lines.filter(|line| line.contains(" # handle ") && !line.contains("{ # handle "));
+            let mut listed = listed.zip(1..);
+            let found = listed
+                .find_map(|(line, number)| Some((line.trim().strip_suffix(&suffix)?, number)));
+            let (text, number) = found.unzip();
+            rule.number = number;
             rule.text = text.map(|text| {
                 text.replace("counter ", "")
                     .chars()

@@ -52,10 +52,10 @@ pub(super) struct ProbeTarget {
     pub(super) endpoint: EndpointId,
     /// The TCP sockets of its application.
     pub(super) listening: Vec<SocketAddr>,
-    /// Whether Weft receives the probes to their ports.
-    pub(super) is_redirected: bool,
     /// The port of Weft's server.
     pub(super) own_port: u16,
+    /// See [`TransferServer::closed_port`].
+    pub(super) closed_port: Option<u16>,
 }
 
 /// The running servers.
@@ -198,8 +198,8 @@ impl ProbeServers {
         let target = ProbeTarget {
             endpoint: sandbox.endpoint,
             listening,
-            is_redirected: server.has_other_ports(),
             own_port: server.own_port()?,
+            closed_port: server.closed_port(),
         };
         let (end, ends) = watch::channel(now + SERVED_FOR);
         let mut task = JoinSet::new();

@@ -58,6 +58,8 @@ pub struct TracedRule {
     pub handle: Option<u64>,
     /// `None` for a policy, and if no program can list the rule.
     pub text: Option<String>,
+    /// Its position in its chain, from 1, if its text is known.
+    pub number: Option<usize>,
     pub is_legacy: bool,
 }
 
@@ -271,9 +273,16 @@ impl OpenPassage {
 pub fn counted_rules(family: Family, before: &str, after: &str) -> Vec<TracedRule> {
     let mut rules = Vec::new();
     let mut table = "";
+    let mut lengths = BTreeMap::<(&str, &str), usize>::new();
     for (former, line) in before.lines().zip(after.lines()) {
         table = line.strip_prefix('*').unwrap_or(table);
         let words: Vec<&str> = line.split(' ').collect();
+        let mut number = None;
+        if let [_counters, "-A", chain, ..] = words.as_slice() {
+            let length = lengths.entry((table, chain)).or_default();
+            *length += 1;
+            number = Some(*length);
+        }
         let ends = |word: &&str| ["DROP", "REJECT"].contains(word) || TRANSLATING.contains(word);
         let (chain, text) = match words.as_slice() {
             _ if line == former => continue,
@@ -288,6 +297,7 @@ pub fn counted_rules(family: Family, before: &str, after: &str) -> Vec<TracedRul
             table: table.to_owned(),
             chain: chain.to_owned(),
             text,
+            number,
             is_legacy: true,
             ..TracedRule::default()
         });

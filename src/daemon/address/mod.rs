@@ -17,7 +17,6 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use ipnet::IpNet;
-use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags, sys::socket::SockaddrStorage};
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -28,7 +27,7 @@ use weft_core::{
 };
 use weft_transport::{
     RetryLog,
-    host_address::{is_own, source_towards},
+    host_address::{host_addresses, is_own, source_towards},
 };
 
 use super::member;
@@ -41,10 +40,6 @@ const FAR: [IpAddr; 2] = [
 ];
 /// Maximum number of members to which the routes are compared.
 const MEMBERS_MAX: usize = 64;
-/// Names of interfaces that container engines and hypervisors create, by their beginning.
-const VIRTUAL: [&str; 10] = [
-    "weft", "docker", "br-", "veth", "cni", "podman", "virbr", "lxc", "flannel", "cali",
-];
 /// Interval of the checks.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Time limit of a connection that shows whether members are reached from a new address.
@@ -292,31 +287,6 @@ fn most_frequent(addresses: impl Iterator<Item = IpAddr>) -> Option<IpAddr> {
     }
     let most = counts.into_iter().max_by_key(|(_, count)| *count);
     most.map(|(address, _)| address)
-}
-
-/// Lists the addresses at which other hosts may reach this one, with their interfaces. Addresses for containers are omitted.
-fn host_addresses() -> Vec<(IpNet, String)> {
-    let Ok(interfaces) = getifaddrs() else {
-        return Vec::new();
-    };
-    let is_usable = |ip: &IpAddr| match ip {
-        IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
-        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
-    };
-    let addresses = interfaces.filter_map(|interface| {
-        let ip = ip_of(interface.address?)?;
-        let net = IpNet::with_netmask(ip, ip_of(interface.netmask?)?).ok()?;
-        let name = interface.interface_name;
-        let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
-        let is_up = interface.flags.contains(InterfaceFlags::IFF_UP);
-        (is_up && !is_virtual && is_usable(&ip)).then_some((net, name))
-    });
-    addresses.collect()
-}
-
-fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-    v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
 }
 
 /// Logs the other addresses of this host: the first node of a cluster cannot know from where the others will connect.

@@ -19,16 +19,15 @@ use weft_core::{
 use weft_transport::{
     Handle, RetryLog, Stopped,
     clock::next_tick,
-    host_address::{is_own, source_towards},
+    host_address::{has_link, is_own, source_towards},
     streams::StreamError,
 };
 
-use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, ip_of, resolve_name};
+use super::{Advertised, CHECK_EVERY, RouteTargets, default_source, resolve_name};
 use crate::{
     config::{AdvertisedName, Seed},
     member,
 };
-use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
 
 /// Interval at which the advertised name is resolved, and the routes to the members are compared.
 const FOLLOW_EVERY: Duration = Duration::from_secs(5);
@@ -317,13 +316,6 @@ impl AddressMonitor {
         let message = format!("no interface of this host has the address {address} of this node");
         problem(message, remedy)
     }
-}
-
-/// Returns `false` if the interface with an address is down, or has no carrier.
-fn has_link(address: IpAddr) -> bool {
-    let mut interfaces = getifaddrs().into_iter().flatten();
-    let found = interfaces.find(|interface| interface.address.and_then(ip_of) == Some(address));
-    found.is_none_or(|interface| interface.flags.contains(InterfaceFlags::IFF_RUNNING))
 }
 
 fn problem(message: String, remedy: String) -> AddressFinding {

@@ -218,23 +218,6 @@ impl Inspector {
         .await
     }
 
-    /// Returns whether a TCP connection to a local port is open.
-    #[doc(hidden)]
-    pub async fn has_connections(&self, port: u16) -> io::Result<bool> {
-        self.run(move || {
-            let files = ["tcp", "tcp6"].map(|name| File::open(format!("{NET}/{name}")));
-            let mut lines = files
-                .into_iter()
-                .flatten()
-                .flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
-            Ok(lines.any(|line| {
-                line.split_whitespace().nth(3) == Some(OPEN_STATES[0])
-                    && read_socket(&line).is_some_and(|(local, _)| local.port() == port)
-            }))
-        })
-        .await
-    }
-
     async fn link_with(&self, address: IpAddr) -> io::Result<Option<KernelLink>> {
         let listed = address::list(&self.netlink)
             .await

@@ -77,7 +77,7 @@ pub use probe::Missing;
 pub use sandbox_path::{MountChanges, OpenSandbox, sandboxes_with_processes};
 pub use services::{BalancerLayout, DivertedReplies, KernelBalancer, ReplyRoutes, route_replies};
 pub use syn_probe::send_syn;
-pub use transfer_probe::{TransferServer, connect_from, transfer};
+pub use transfer_probe::{TransferServer, connect_from, ends_in_weft, transfer};
 pub use tunnel_guard::TunnelGuard;
 pub use uplink::{Ipv6Uplink, masquerade_tunnels};
 pub use virtual_hosts::VirtualHost;

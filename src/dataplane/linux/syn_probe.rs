@@ -22,7 +22,19 @@ const TCP: u8 = 6;
 
 /// Fails with `ConnectionRefused` after a reset, and with `TimedOut` without an answer.
 pub async fn send_syn(sandbox: &Inspector, to: SocketAddr, limit: Duration) -> io::Result<()> {
+    send_syn_with(sandbox, to, None, limit).await
+}
+
+pub(super) async fn send_syn_with(
+    sandbox: &Inspector,
+    to: SocketAddr,
+    time_to_live: Option<u8>,
+    limit: Duration,
+) -> io::Result<()> {
     let (reserved, raw) = sandbox.visit(|| open(to))?;
+    if let Some(value) = time_to_live {
+        set_time_to_live(&raw, to, value)?;
+    }
     let from = local_address(&reserved)?;
     // It sends and receives like a UDP socket, so the same type serves for it.
     let raw = UdpSocket::from_std(raw.into())?;
@@ -65,7 +77,14 @@ fn open(to: SocketAddr) -> io::Result<(Socket, Socket)> {
     Ok((reserved, raw))
 }
 
-fn local_address(socket: &Socket) -> io::Result<SocketAddr> {
+pub(super) fn set_time_to_live(socket: &Socket, to: SocketAddr, value: u8) -> io::Result<()> {
+    match to {
+        SocketAddr::V4(_) => socket.set_ttl_v4(value.into()),
+        SocketAddr::V6(_) => socket.set_unicast_hops_v6(value.into()),
+    }
+}
+
+pub(super) fn local_address(socket: &Socket) -> io::Result<SocketAddr> {
     let address = socket.local_addr()?.as_socket();
     address.ok_or(io::ErrorKind::InvalidData.into())
 }

@@ -18,6 +18,7 @@ use tokio::{
     time::timeout,
 };
 
+use super::syn_probe::{local_address, send_syn_with, set_time_to_live};
 use super::{
     Inspector, namespace,
     nft::{Chain, Hook, Protocol, Rule, Set, Table, TableFamily, operand},
@@ -34,12 +35,16 @@ const BURST: usize = 4;
 /// Limits of a server. It closes further connections, and ends a longer one.
 const CONNECTIONS_MAX: usize = 256;
 const BYTES_MAX: u64 = 512 << 10;
+/// Time for the answers at the closed port. A firewall may drop them, which shows no fault.
+const CLOSED_PORT_WITHIN: Duration = Duration::from_millis(200);
 /// After the NAT rules of the sandbox, so that their effect counts.
 const PREROUTING: Chain = Chain::filter("prerouting", Hook::Prerouting, 300);
 
 /// Answers the probes to one sandbox, which it keeps alive.
 pub struct TransferServer {
     listener: TcpListener,
+    /// It does not listen. See [`ends_in_weft`].
+    closed: Socket,
     addresses: Vec<IpAddr>,
     /// `None` if it receives only the connections to its own port.
     table: Option<Table>,
@@ -73,27 +78,39 @@ impl TransferServer {
         setsockopt(&socket, IpTransparent, &true)?;
         socket.bind(&SocketAddr::new(any, 0).into())?;
         socket.listen(CONNECTIONS_MAX as i32)?;
+        let closed = stream_socket(sandbox, any)?;
+        closed.bind(&SocketAddr::new(any, 0).into())?;
         let mut server = Self {
+            closed,
             listener: TcpListener::from_std(socket.into())?,
             addresses,
             table: None,
         };
-        if !ports.is_empty() {
-            server.table = redirect(sandbox, ports, server.own_port()?, has_ipv6)
-                .await
-                .ok();
-        }
+        server.table = server.redirect(sandbox, ports).await.ok();
         Ok(server)
-    }
-
-    /// Returns whether it receives the probes to the ports of the application.
-    pub fn has_other_ports(&self) -> bool {
-        self.table.is_some()
     }
 
     /// Returns the port at which it listens.
     pub fn own_port(&self) -> io::Result<u16> {
         Ok(self.listener.local_addr()?.port())
+    }
+
+    /// Returns a port at which it receives probes, and which refuses other connections. `None` if it receives only the connections
+    /// to its own port.
+    pub fn closed_port(&self) -> Option<u16> {
+        let address = local_address(&self.closed).ok()?;
+        self.table.as_ref().map(|_| address.port())
+    }
+
+    /// Drops the probes that NAT has led to another destination, so that they reach no other program.
+    pub async fn drop_translated(&self) -> io::Result<()> {
+        let table = self.table.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        let mut transaction = table.transaction();
+        for family in Family::BOTH {
+            let rule = probe_rule(family).if_destination_was_translated();
+            transaction.add_rule(&PREROUTING, rule.drop());
+        }
+        transaction.commit().await
     }
 
     /// Repeats what each client sends. Returns only after an error.
@@ -119,41 +136,61 @@ impl TransferServer {
             }
         }
     }
+
+    async fn redirect(&self, sandbox: &Inspector, ports: &[u16]) -> io::Result<Table> {
+        let own = self.own_port()?;
+        let name = format!("weft-probe-{own}");
+        let table = Table::temporary(sandbox.namespace.try_clone()?, TableFamily::Inet, name);
+        let set = Set::<u16>::new("ports");
+        let mut transaction = table.transaction();
+        transaction.add_owned_table().add_chain(&PREROUTING);
+        let ports = ports
+            .iter()
+            .copied()
+            .chain([local_address(&self.closed)?.port()]);
+        transaction.add_set(&set).add_elements(&set, ports);
+        // The sandbox may have another server for each of its networks.
+        for address in &self.addresses {
+            let rule = probe_rule(Family::of(*address)).if_in(operand::destination_port(), &set);
+            let rule = match *address {
+                IpAddr::V4(address) => rule
+                    .if_equal(operand::destination(), address)
+                    .transparent_proxy(Ipv4Addr::LOCALHOST, own),
+                IpAddr::V6(address) => rule
+                    .if_equal(operand::destination(), address)
+                    .transparent_proxy(Ipv6Addr::LOCALHOST, own),
+            };
+            transaction.add_rule(&PREROUTING, rule);
+        }
+        transaction.commit().await?;
+        Ok(table)
+    }
 }
 
-async fn redirect(
-    sandbox: &Inspector,
-    ports: &[u16],
-    own: u16,
-    has_ipv6: bool,
-) -> io::Result<Table> {
-    let name = format!("weft-probe-{own}");
-    let table = Table::temporary(sandbox.namespace.try_clone()?, TableFamily::Inet, name);
-    let set = Set::<u16>::new("ports");
-    let probe = |family, offset| {
-        let time_to_live = operand::network_header(family, offset).masked([TIME_TO_LIVE_MASK]);
-        Rule::new()
-            .if_equal(time_to_live, [TIME_TO_LIVE & TIME_TO_LIVE_MASK])
-            .if_equal(operand::protocol(), Protocol::TCP)
-            .if_in(operand::destination_port(), &set)
-            .if_destination_is_local()
+fn probe_rule(family: Family) -> Rule {
+    let offset = match family {
+        Family::V4 => 8,
+        Family::V6 => 7,
     };
-    let mut transaction = table.transaction();
-    transaction.add_owned_table().add_chain(&PREROUTING);
-    transaction
-        .add_set(&set)
-        .add_elements(&set, ports.iter().copied());
-    let rule = probe(Family::V4, 8).transparent_proxy(Ipv4Addr::LOCALHOST, own);
-    transaction.add_rule(&PREROUTING, rule);
-    if has_ipv6 {
-        let rule = probe(Family::V6, 7).transparent_proxy(Ipv6Addr::LOCALHOST, own);
-        transaction.add_rule(&PREROUTING, rule);
-    }
-    transaction.commit().await?;
-    Ok(table)
+    let time_to_live = operand::network_header(family, offset).masked([TIME_TO_LIVE_MASK]);
+    Rule::new()
+        .if_equal(time_to_live, [TIME_TO_LIVE & TIME_TO_LIVE_MASK])
+        .if_equal(operand::protocol(), Protocol::TCP)
+}
+
+/// Returns `false` if the closed port of a [`TransferServer`] shows that a connection would reach another program: it refuses a
+/// probe if a rule changes the time to live, and accepts other connections if a proxy takes them.
+pub async fn ends_in_weft(sandbox: &Inspector, closed: SocketAddr) -> bool {
+    let (probe, other) = tokio::join!(
+        send_syn_with(sandbox, closed, Some(TIME_TO_LIVE), CLOSED_PORT_WITHIN),
+        send_syn_with(sandbox, closed, None, CLOSED_PORT_WITHIN),
+    );
+    other.is_err() && !probe.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Exchanges one segment of full size, and then several, with a [`TransferServer`]. `client` need not be an address of the sandbox.
+///
+/// Fails with `TimedOut` only if the connection has opened.
 pub async fn transfer(
     sandbox: &Inspector,
     client: Option<IpAddr>,
@@ -161,15 +198,14 @@ pub async fn transfer(
     limit: Duration,
 ) -> io::Result<()> {
     let socket = client_socket(sandbox, client, to)?;
-    match to {
-        SocketAddr::V4(_) => socket.set_ttl_v4(TIME_TO_LIVE.into())?,
-        SocketAddr::V6(_) => socket.set_unicast_hops_v6(TIME_TO_LIVE.into())?,
-    }
+    set_time_to_live(&socket, to, TIME_TO_LIVE)?;
+    let mut kind = io::ErrorKind::NotConnected;
     let mut failure = "the connection is not answered";
     let exchange = async {
         let mut stream = TcpSocket::from_std_stream(socket.into())
             .connect(to)
             .await?;
+        kind = io::ErrorKind::TimedOut;
         failure = "the connection opens, but carries no data";
         let mut greeting = [0; GREETING.len()];
         stream.read_exact(&mut greeting).await?;
@@ -183,7 +219,7 @@ pub async fn transfer(
         echo(&mut stream, segment * BURST).await
     };
     let exchanged = timeout(limit, exchange).await;
-    exchanged.unwrap_or_else(|_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, failure)))
+    exchanged.unwrap_or_else(|_elapsed| Err(io::Error::new(kind, failure)))
 }
 
 /// Opens a connection to an application, and closes it without data.

@@ -310,6 +310,8 @@ fn wire(rng: &mut StdRng, node: usize) -> Change {
     let port = format!("p{node}");
     let side = pick(rng, &["iifname", "oifname"]);
     let number = pick(rng, &PORTS);
+    // Weft cannot know whether a firewall outside of its hosts admits the clients of a published port.
+    let between_nodes = format!("iifname != p{NODES}");
     let rule = |condition: &str| {
         format!(
             "nft 'add table bridge wire; add chain bridge wire through {{ type filter hook forward priority 0; }}; add rule bridge wire through {side} {port} {condition} drop'"
@@ -333,7 +335,9 @@ fn wire(rng: &mut StdRng, node: usize) -> Change {
             missing,
         ),
         (
-            rule(&format!("meta l4proto {{ tcp, udp }} th dport {number}")),
+            rule(&format!(
+                "{between_nodes} meta l4proto {{ tcp, udp }} th dport {number}"
+            )),
             missing,
         ),
         (rule("meta length gt 1400"), &["large packets"]),

@@ -24,13 +24,13 @@ use crate::model::NodeId;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CauseKind {
-    /// A process of Weft does not respond.
-    Process,
     Interface,
     /// A rule that translates leads to drops and wrong routes later on.
     Translation,
     Rule,
     Route,
+    /// A process of Weft does not respond. It may only be slow.
+    Process,
     /// A packet has not left a hook, and no rule shows why.
     UnknownRule,
     Setting,
@@ -54,7 +54,7 @@ pub struct Cause {
     pub command: Option<String>,
     /// Whether it is a rule of a container's own firewall.
     pub is_of_container: bool,
-    /// Whether it is a rule that selects packets by the address of the other host.
+    /// Whether it is a rule that may let the packets of other hosts pass.
     pub selects_peers: bool,
 }
 

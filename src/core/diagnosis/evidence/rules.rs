@@ -6,7 +6,7 @@ use super::{Cause, CauseKind, HostRole, PlaceFacts, PlaceKind};
 use crate::{
     diagnosis::{
         Check,
-        firewall::{FirewallOwner, Opening},
+        firewall::{FirewallOwner, Opening, command_before},
         packets::{PacketHook, Passage, PassageEnd, TracedRule},
         quote,
     },
@@ -48,7 +48,9 @@ impl PlaceFacts {
         let command = match &self.kind {
             PlaceKind::Container(..) => None,
             PlaceKind::Network => self.removal(&rule),
-            PlaceKind::Host(host) => self.opening(host, hook, &rule),
+            PlaceKind::Host(host) => self
+                .opening(host, hook, &rule)
+                .map(|first| with_later_chains(first, host, hook, &rule)),
         };
         let of_peer = if hook.is_incoming() {
             SOURCE_MATCHES
@@ -58,7 +60,8 @@ impl PlaceFacts {
         let mut words = rule.text.iter().flat_map(|text| text.split(' '));
         Some(Cause {
             is_of_container: matches!(self.kind, PlaceKind::Container(..)),
-            selects_peers: may_accept_others || words.any(|word| of_peer.contains(&word)),
+            selects_peers: (may_accept_others && hook == PacketHook::Input)
+                || words.any(|word| of_peer.contains(&word)),
             ..(self.cause(CauseKind::Rule, Check::Firewall, text)).fixed_by(command)
         })
     }
@@ -66,8 +69,10 @@ impl PlaceFacts {
     /// It has no command on a host, because the kernel keeps the translation of each flow after a change of the rules.
     pub(super) fn translation_cause(&self) -> Option<Cause> {
         let is_host = self.host().is_some();
-        let mut passages = self.own_passages().map(|(passage, _)| passage);
-        passages.find_map(|passage| {
+        let mut passages: Vec<_> = self.own_passages().map(|(passage, _)| passage).collect();
+        // Only the first packet of a flow passes the rule.
+        passages.sort_by_key(|passage| matches!(passage.translated, Some((_, None))));
+        passages.into_iter().find_map(|passage| {
             let (changed, rule) = passage.translated.as_ref()?;
             let rule = rule
                 .clone()
@@ -111,6 +116,14 @@ impl PlaceFacts {
             return None;
         }
         let hook = lost.clone().next()?.0.hook;
+        if let Some(rule) = self.legacy_rule(hook, true) {
+            let text = format!(
+                "{} leads them to an address without a route{}",
+                self.describe(&rule),
+                quoted(&rule)
+            );
+            return Some(self.cause(CauseKind::Translation, Check::Firewall, text));
+        }
         let text = format!(
             "they are dropped in the hook {hook} of {}, but not by a rule of nftables",
             self.name
@@ -211,17 +224,38 @@ impl PlaceFacts {
         {
             return None;
         }
-        let owner = match rule.iptables() {
-            Some(program) => FirewallOwner::Iptables {
-                program,
-                table: rule.table.clone(),
-            },
-            None => FirewallOwner::Nftables {
-                chain: [&rule.family, &rule.table, &rule.base_chain].map(String::clone),
-            },
-        };
-        Some(owner.command_for(hook, &Vec::from_iter(openings)))
+        let openings = Vec::from_iter(openings);
+        // An opening for all senders must not precede the rules that ban some.
+        if openings.iter().all(|opening| opening.peers.is_empty()) {
+            return command_before(rule, hook, &openings);
+        }
+        Some(owner_of(rule).command_for(hook, &openings))
     }
+}
+
+fn owner_of(rule: &TracedRule) -> FirewallOwner {
+    match rule.iptables() {
+        Some(program) => FirewallOwner::Iptables {
+            program,
+            table: rule.table.clone(),
+        },
+        None => FirewallOwner::Nftables {
+            chain: [&rule.family, &rule.table, &rule.base_chain].map(String::clone),
+        },
+    }
+}
+
+/// Adds the commands for the other input chains that drop the packets according to their rules. A trace ends at the first one.
+fn with_later_chains(
+    first: String,
+    host: &HostRole,
+    hook: PacketHook,
+    rule: &TracedRule,
+) -> String {
+    let others = host.predicted.iter();
+    let others = others.filter(|(owner, _)| hook != PacketHook::Input || *owner != owner_of(rule));
+    let commands = others.filter_map(|(_, finding)| finding.command.clone());
+    Vec::from_iter([first].into_iter().chain(commands)).join(" && ")
 }
 
 fn quoted(rule: &TracedRule) -> String {

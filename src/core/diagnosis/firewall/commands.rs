@@ -4,7 +4,10 @@ use ipnet::IpNet;
 
 use super::FirewallOwner;
 use crate::{
-    diagnosis::{packets::PacketHook, quote},
+    diagnosis::{
+        packets::{PacketHook, TracedRule},
+        quote,
+    },
     model::Port,
 };
 
@@ -39,9 +42,17 @@ impl FirewallOwner {
                 Self::Ufw => commands.extend(opening.for_ufw()),
                 Self::Firewalld { zone } => commands.extend(opening.for_firewalld(zone.as_deref())),
                 Self::Iptables { program, table } => {
-                    commands.push(opening.for_iptables(program, table, hook));
+                    let chain = hook.to_string().to_ascii_uppercase();
+                    let start = format!("{program} -t {} -I {chain}", quote(table));
+                    commands.push(start + &opening.for_iptables(hook));
                 }
-                Self::Nftables { chain } => commands.push(opening.for_nftables(chain, hook)),
+                Self::Nftables { chain } => {
+                    let chain = chain.each_ref().map(|word| quote(word)).join(" ");
+                    commands.push(format!(
+                        "nft insert rule {chain}{}",
+                        opening.for_nftables(hook)
+                    ));
+                }
             }
         }
         if matches!(self, Self::Firewalld { .. }) {
@@ -49,6 +60,30 @@ impl FirewallOwner {
         }
         commands.join(" && ")
     }
+}
+
+/// Returns the command that accepts packets just before the rule or the policy that drops them. `None` if its position is unknown.
+pub(in crate::diagnosis) fn command_before(
+    rule: &TracedRule,
+    hook: PacketHook,
+    openings: &[Opening],
+) -> Option<String> {
+    let [family, table, chain] = [&rule.family, &rule.table, &rule.chain].map(|word| quote(word));
+    let is_policy = rule.handle.is_none() && rule.text.is_none();
+    let program = rule.iptables();
+    let start = match (&program, rule.handle) {
+        (Some(program), _) if is_policy => format!("{program} -t {table} -A {chain}"),
+        (Some(program), _) => format!("{program} -t {table} -I {chain} {}", rule.number?),
+        (None, None) => format!("nft add rule {family} {table} {chain}"),
+        (None, Some(handle)) => {
+            format!("nft insert rule {family} {table} {chain} position {handle}")
+        }
+    };
+    let commands = openings.iter().map(|opening| match program {
+        Some(_) => start.clone() + &opening.for_iptables(hook),
+        None => start.clone() + &opening.for_nftables(hook),
+    });
+    Some(Vec::from_iter(commands).join(" && "))
 }
 
 impl Opening {
@@ -78,9 +113,8 @@ impl Opening {
         self.peer_texts().into_iter().map(allow).collect()
     }
 
-    fn for_iptables(&self, program: &str, table: &str, hook: PacketHook) -> String {
+    fn for_iptables(&self, hook: PacketHook) -> String {
         let Port { protocol, number } = self.port;
-        let chain = hook.to_string().to_ascii_uppercase();
         let peers = match self.peer_texts().join(",") {
             peers if peers.is_empty() => peers,
             peers if hook.is_incoming() => format!(" -s {peers}"),
@@ -91,11 +125,10 @@ impl Opening {
         } else {
             format!("--dport {number}")
         };
-        let table = quote(table);
-        format!("{program} -t {table} -I {chain}{peers} -p {protocol} {port} -j ACCEPT")
+        format!("{peers} -p {protocol} {port} -j ACCEPT")
     }
 
-    fn for_nftables(&self, chain: &[String; 3], hook: PacketHook) -> String {
+    fn for_nftables(&self, hook: PacketHook) -> String {
         let Port { protocol, number } = self.port;
         let ip = if self.is_ipv6() { "ip6" } else { "ip" };
         let side = if hook.is_incoming() { "saddr" } else { "daddr" };
@@ -109,8 +142,7 @@ impl Opening {
         } else {
             format!("dport {number}")
         };
-        let chain = chain.each_ref().map(|word| quote(word)).join(" ");
-        format!("nft insert rule {chain}{peers} {protocol} {port} accept")
+        format!("{peers} {protocol} {port} accept")
     }
 
     fn is_ipv6(&self) -> bool {

@@ -15,6 +15,7 @@ use ipnet::IpNet;
 
 #[doc(hidden)]
 pub use self::commands::Opening;
+pub(super) use self::commands::command_before;
 use crate::model::{Family, Port};
 
 /// Maximum depth of jumps; the kernel has a lower one. A deeper chain counts as accepting.
