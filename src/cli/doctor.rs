@@ -35,9 +35,10 @@ const ENGINE_WITHIN: Duration = Duration::from_secs(2);
 pub(super) async fn run(
     client: &Client,
     output: Output,
+    given: Layer,
     config: Option<&Path>,
 ) -> Result<(), CliError> {
-    let diagnosis = diagnose(client, config).await?;
+    let diagnosis = diagnose(client, given, config).await?;
     output.answer(&diagnosis, show)?;
     match diagnosis
         .findings
@@ -56,6 +57,7 @@ pub(super) async fn brief_status(client: &Client) -> Result<Status, ClientError>
 
 pub(super) async fn diagnose(
     client: &Client,
+    given: Layer,
     config: Option<&Path>,
 ) -> Result<Diagnosis, CliError> {
     // Only the status is answered while the daemon starts.
@@ -67,7 +69,7 @@ pub(super) async fn diagnose(
         Err(error) => (None, error),
     };
     let host = HostDefaults::here();
-    let config = Config::resolve(Layer::default().with_file(config, &host)?, &host)?;
+    let config = Config::resolve(given.with_file(config, &host)?, &host)?;
     let has_daemon = !matches!(error, ClientError::NoDaemon { .. });
     let mut diagnosis = check_without_daemon(&config, &host, has_daemon).await;
     let own = env!("CARGO_PKG_VERSION");

@@ -38,7 +38,7 @@ use std::{io, path::PathBuf, process::ExitCode};
 use clap::CommandFactory;
 use weft_api::client::Client;
 use weft_containers::podman_health as podman;
-use weft_daemon::config::HostDefaults;
+use weft_daemon::config::{HostDefaults, Layer};
 use weft_dns as dns;
 use weft_lab::{chaos, conformance, local, sim};
 use weft_output as output;
@@ -150,7 +150,18 @@ async fn dispatch(
         Command::Token { rotate } => status::token(&client(), output, rotate).await,
         Command::Status { check, all: true } => status_all::run(&client(), output, check).await,
         Command::Status { check, all: false } => status::status(&client(), output, check).await,
-        Command::Doctor { config } => doctor::run(&client(), output, config.as_deref()).await,
+        Command::Doctor {
+            config,
+            data_dir,
+            docker,
+        } => {
+            let given = Layer {
+                data_dir,
+                docker,
+                ..Layer::default()
+            };
+            doctor::run(&client(), output, given, config.as_deref()).await
+        }
         Command::Trace(args) => trace::run(&client(), output, args).await,
         Command::Web(args) => web::run(client().with_wait_notice(None), output, args).await,
         Command::Members { watch: true, from } => transitions::watch(&client(), output, from).await,

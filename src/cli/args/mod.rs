@@ -210,6 +210,17 @@ Examples:
         /// Settings of the node, if no daemon runs [default: /etc/weft.toml]
         #[arg(long, env = "WEFT_CONFIG", hide_env_values = true, value_name = "FILE")]
         config: Option<PathBuf>,
+        /// Data directory of the node, if no daemon runs
+        #[arg(
+            long,
+            env = "WEFT_DATA_DIR",
+            hide_env_values = true,
+            value_name = "DIR"
+        )]
+        data_dir: Option<PathBuf>,
+        /// Whether the node serves the Docker engine, if no daemon runs [default: auto]
+        #[arg(long, env = "WEFT_DOCKER", hide_env_values = true, value_parser = docker(), ignore_case = true)]
+        docker: Option<DockerMode>,
     },
     /// Follow a connection from a container or a published port; if a step fails, mark it and exit 1
     #[command(after_help = diagnosis::TRACE_EXAMPLES)]

@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use weft_api::client::Client;
 use weft_controller::run_program;
+use weft_daemon::config::Layer;
 use weft_transport::clock;
 
 use self::redaction::Redaction;
@@ -122,8 +123,10 @@ async fn collect(client: &Client) -> Vec<(String, String)> {
 }
 
 async fn read_sources(client: &Client) -> Vec<(String, anyhow::Result<BundleContent>)> {
-    let (diagnosis, status) =
-        tokio::join!(doctor::diagnose(client, None), doctor::brief_status(client));
+    let (diagnosis, status) = tokio::join!(
+        doctor::diagnose(client, Layer::default(), None),
+        doctor::brief_status(client)
+    );
     let diagnosis = diagnosis.map(|diagnosis| BundleContent::Json(json!(diagnosis)));
     let mut results = vec![(
         "doctor.json".to_owned(),
