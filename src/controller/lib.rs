@@ -71,7 +71,8 @@ pub use decode::{MessageDirection, decode_any};
 pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges};
 #[doc(hidden)]
 pub use diagnosis::{
-    DaemonListeners, HostSetup, check_host, engine_findings, kernel_finding, run_program,
+    DaemonListeners, HostSetup, ask_for_containers, check_host, engine_findings, kernel_finding,
+    run_program,
 };
 #[doc(hidden)]
 pub use drivers::warnings::is_warning_of_network;

@@ -1,21 +1,24 @@
 //! Keeps a copy of a data directory from taking the identity of the running original.
 //!
-//! A starting node asks the members for the address of its id, and looks for a daemon there. If none answers and its address has
+//! A starting node asks the members for the address of its id, and looks for a daemon or its containers there. If none answers and its address has
 //! changed, it may be a clone whose link is not up yet. It then serves its own containers, but sends no datagram and no request until it
 //! has repeated the check.
 
 use std::{
     collections::BTreeSet,
-    fs,
+    fs, io,
     net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
 use weft_api::http::types::{Code, Failure};
-use weft_controller::{Faults, is_removal_error};
+use weft_controller::{Faults, ask_for_containers, is_removal_error};
 use weft_core::{model::NodeId, node::decode_member_list};
 use weft_transport::{
     RetryLog,
@@ -35,6 +38,11 @@ const UNCHECKED_FILE: &str = "unchecked";
 const ASKED_MAX: usize = 8;
 /// Interval at which a waiting node looks for a member.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);
+
+/// Time limit for a connection to the former address.
+const HOST_ANSWERS_WITHIN: Duration = Duration::from_millis(500);
+/// Time in which the members notice that a daemon has stopped, or that a host has lost its address.
+const CHANGE_NOTICED_WITHIN: Duration = Duration::from_secs(8);
 
 /// A check that is still to be done.
 pub(super) struct PendingCheck {
@@ -60,8 +68,9 @@ pub(super) async fn reject(
     // Nodes that start together ask different members.
     let others = others.iter().filter(|(other, _)| *other != node);
     let (lower, higher): (Vec<_>, Vec<_>) = others.partition(|(other, _)| *other < node);
-    let asked = higher.into_iter().chain(lower).take(ASKED_MAX);
-    let asked = asked.map(
+    let members: Vec<(NodeId, SocketAddr)> =
+        higher.into_iter().chain(lower).take(ASKED_MAX).collect();
+    let asked = members.iter().map(
         async |&(other, addr)| match ask(dialer, other, addr).await {
             Ok(reply) => Ok(Some(address_in(&reply))),
             Err(error) if is_removal_error(&error) => Err(removed()),
@@ -79,15 +88,57 @@ pub(super) async fn reject(
     let reported: Vec<_> = reported.into_iter().collect::<Result<_, DaemonError>>()?;
     let is_answered = reported.iter().any(Option::is_some);
     let reported: BTreeSet<SocketAddr> = reported.into_iter().flatten().flatten().collect();
+    let is_foreign = |addr: &SocketAddr| elsewhere(addr) && !is_own(addr.ip());
+    let left = reported
+        .iter()
+        .chain(&advertised.former)
+        .copied()
+        .find(is_foreign);
     let new = reported
         .into_iter()
         .filter(|addr| elsewhere(addr) && Some(*addr) != advertised.former);
     let at_reported = join_all(new.map(answer).collect::<Vec<_>>()).await;
     let Some(addr) = at_former.into_iter().chain(at_reported).flatten().next() else {
+        if let Some(left) = left.filter(|_| is_answered && !advertised.may_be_translated()) {
+            reject_if_containers_run(dialer, &members, left).await?;
+        }
         return Ok(is_answered);
     };
     let message = format!(
         "a daemon with the id {node} of this node already runs at {addr}; if the data directory was copied, stop that daemon, or join with an empty --data-dir"
+    );
+    Err(Failure::new(Code::NameTaken, message).into())
+}
+
+/// Returns an error if the containers of this node answer at the address that it has `left`.
+async fn reject_if_containers_run(
+    dialer: &Dialer,
+    members: &[(NodeId, SocketAddr)],
+    left: SocketAddr,
+) -> Result<(), DaemonError> {
+    let are_running = async || {
+        let asked = members
+            .iter()
+            .map(|(member, addr)| ask_for_containers(dialer, *member, *addr));
+        join_all(Vec::from_iter(asked)).await.contains(&Some(left))
+    };
+    let connected = timeout(HOST_ANSWERS_WITHIN, TcpStream::connect(left));
+    let (connected, is_away) = tokio::join!(connected, are_running());
+    let has_host = connected.is_ok_and(|connected| {
+        connected
+            .err()
+            .is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    });
+    if !has_host && !is_away {
+        return Ok(());
+    }
+    sleep(CHANGE_NOTICED_WITHIN).await;
+    if !are_running().await {
+        return Ok(());
+    }
+    let message = format!(
+        "the containers of this node run at {}, where its daemon is away; if the data directory was copied, stop that host, or join with an empty --data-dir",
+        left.ip()
     );
     Err(Failure::new(Code::NameTaken, message).into())
 }

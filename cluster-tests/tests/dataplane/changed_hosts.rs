@@ -14,10 +14,13 @@ use super::{
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and ip"]
-async fn clone_that_boots_without_a_link_leaves_the_identity_to_the_original() -> anyhow::Result<()>
-{
+async fn clone_leaves_the_identity_to_the_original() -> anyhow::Result<()> {
     let mut cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
     let copy = cluster.add()?;
+    create_network(&cluster, "").await?;
+    let here = Sandbox::join(&cluster[0], "app", "here").await?;
+    let there = Sandbox::join(&cluster[1], "app", "there").await?;
+    until_connected(&here, &there).await?;
     cluster[1].stop().await?;
     let [from, to] = [1, copy].map(|at| cluster[at].data_dir());
     ensure!(
@@ -27,6 +30,10 @@ async fn clone_that_boots_without_a_link_leaves_the_identity_to_the_original() -
             .status()?
             .success()
     );
+    let command = cluster[copy].up_as("n2");
+    cluster[copy].start_as(command)?;
+    ensure!(!cluster[copy].until_ended().await?.success());
+    ensure!(cluster[copy].logged().contains("where its daemon is away"));
     cluster[1].start()?;
     let address = cluster[1].until_ready().await?.address;
     let switch = cluster.underlay()?.switch().path();
@@ -43,7 +50,7 @@ async fn clone_that_boots_without_a_link_leaves_the_identity_to_the_original() -
     until_reported(&cluster[1], "has started with a copy of the data directory").await?;
     let members = cluster[0].client().members().await?;
     ensure!(members.iter().any(|member| member.address == address));
-    cluster.until_members(2).await?;
+    until_connected(&here, &there).await?;
     cluster.end().await
 }
 
@@ -55,19 +62,27 @@ async fn restart_finds_namespaces_that_have_lost_their_paths() -> anyhow::Result
     let here = Sandbox::join(&cluster[0], "app", "here").await?;
     let there = Sandbox::join(&cluster[1], "app", "there").await?;
     until_connected(&here, &there).await?;
+    let _server = Backend::start(&cluster[0], "server").await?;
     let network = cluster[1].namespaces().join("1");
     let host = cluster.underlay()?.host(1).path();
 
     // The mounts of a daemon with a mount namespace of its own end with it.
     let directory = cluster[1].namespaces();
+    let ports = directory.with_file_name("ports-1.sock");
+    weft(&cluster[0], "service create app server --publish 8080:80").await?;
     for removed in [&network, &directory] {
         cluster[1].stop().await?;
-        let [network, removed] = [&network, removed].map(|path| path.display());
-        shell(&host, &format!("umount -l {network}; rm -r {removed}"))?;
+        let [network, removed, ports] = [&network, removed, &ports].map(|path| path.display());
+        shell(
+            &host,
+            &format!("umount -l {network}; rm -r {removed} {ports}"),
+        )?;
         cluster[1].start()?;
         cluster[1].until_ready().await?;
 
         until_connected(&here, &there).await?;
+        let underlay = cluster.underlay()?;
+        until_served_by(underlay.host(0), (underlay.address(1), 8080), &["server"]).await?;
     }
     until_printed(&cluster[0], "status --all --check", 0, &[]).await?;
     cluster.end().await

@@ -135,6 +135,13 @@ impl PortGuard {
         }
         let user = spawn_blocking(move || port_users::find(port)).await;
         let user = user.ok().flatten();
+        // It is left from a daemon with another runtime directory, and ends by itself.
+        if user
+            .as_ref()
+            .is_some_and(|user| user.starts_with("weft-ports "))
+        {
+            return PortRefusal::Socket(port, error);
+        }
         let user = user.unwrap_or_else(|| "an unknown program".to_owned());
         self.used.insert(port, user.clone());
         PortRefusal::InUse(port, user)
