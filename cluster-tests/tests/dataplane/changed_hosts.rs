@@ -68,11 +68,11 @@ async fn restart_finds_namespaces_that_have_lost_their_paths() -> anyhow::Result
 
     // The mounts of a daemon with a mount namespace of its own end with it.
     let directory = cluster[1].namespaces();
-    let ports = directory.with_file_name("ports-1.sock");
+    let socket = directory.with_file_name("ports-1.sock");
     weft(&cluster[0], "service create app server --publish 8080:80").await?;
     for removed in [&network, &directory] {
         cluster[1].stop().await?;
-        let [network, removed, ports] = [&network, removed, &ports].map(|path| path.display());
+        let [network, removed, ports] = [&network, removed, &socket].map(|path| path.display());
         shell(
             &host,
             &format!("umount -l {network}; rm -r {removed} {ports}"),
@@ -81,6 +81,10 @@ async fn restart_finds_namespaces_that_have_lost_their_paths() -> anyhow::Result
         cluster[1].until_ready().await?;
 
         until_connected(&here, &there).await?;
+        until("a new process has the port", async || {
+            Ok(Observation::when(socket.exists(), String::new))
+        })
+        .await?;
         let underlay = cluster.underlay()?;
         until_served_by(underlay.host(0), (underlay.address(1), 8080), &["server"]).await?;
     }

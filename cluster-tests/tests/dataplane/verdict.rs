@@ -139,7 +139,7 @@ async fn probes_end_in_weft_with_two_networks_a_proxy_or_another_time_to_live() 
     let server = join(&cluster, 0, "app", "server").await?;
     for (name, member) in [("client", &client), ("server", &server)] {
         let path = member.sandbox.path().display().to_string();
-        let line = format!("endpoint create other {name} --join --netns {path} --no-default-route");
+        let line = format!("endpoint create other {name} --join --netns {path}");
         weft(&cluster[0], &line).await?;
     }
     let application = open_in(server.sandbox.path(), || TcpListener::bind("0.0.0.0:80"))?;

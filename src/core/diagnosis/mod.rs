@@ -245,6 +245,12 @@ impl Diagnosis {
         let explained = self.findings.iter().flat_map(|it| it.explains.clone());
         let explained: BTreeSet<Check> = explained.collect();
         self.findings.retain(|it| !explained.contains(&it.check));
+        if explained.contains(&Check::Members) {
+            // They only suspect the address, because no member answers.
+            self.findings.retain(|finding| {
+                finding.check != Check::Address || finding.severity == Severity::Problem
+            });
+        }
         self.findings.sort();
         self.findings.dedup();
         self.skipped
