@@ -143,7 +143,12 @@ impl MemberSearch {
         turn: usize,
     ) -> Result<Vec<(NodeId, SocketAddr)>, Stopped> {
         let mut addresses = member::resolve(&self.seeds, log).await;
-        addresses.extend(self.remembered(&self.handle.members().await?, turn));
+        let members = self.handle.members().await?;
+        addresses.extend(self.remembered(&members, turn));
+        // If all addresses have changed, another member may have found this node.
+        let nodes = members.iter().map(|member| member.node).collect();
+        let claimed = self.handle.claimed_addresses(nodes).await?;
+        addresses.extend(claimed.into_iter().take(CONCURRENT_REQUESTS_MAX));
         addresses.retain(|address| !self.advertised.reaches_this_daemon(*address));
         let found = addresses.into_iter().map(async |addr| {
             Some((

@@ -354,6 +354,21 @@ impl Handle {
         self.ask(move |node, _| node.membership().address(of)).await
     }
 
+    /// Returns the new addresses that these nodes claim, while they are being verified.
+    #[doc(hidden)]
+    pub async fn claimed_addresses(&self, nodes: Vec<NodeId>) -> Result<Vec<SocketAddr>, Stopped> {
+        self.ask(move |node, _| {
+            let membership = node.membership();
+            let claimed = |of| {
+                membership
+                    .stream_address(of)
+                    .filter(|addr| Some(*addr) != membership.address(of))
+            };
+            nodes.into_iter().filter_map(claimed).collect()
+        })
+        .await
+    }
+
     /// Returns the number of datagrams that other members have sent to this node's current address.
     pub fn datagrams_received(&self) -> u64 {
         self.received.load(Ordering::Relaxed)
