@@ -59,8 +59,12 @@ async fn published_port_is_probed_through_the_firewall_and_only_trace_connects()
 async fn published_port_is_a_problem_only_if_no_client_can_use_it() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(3)?, 2).await?;
     create_network(&cluster, "").await?;
-    let _server = Backend::start(&cluster[1], "server").await?;
-    weft(&cluster[0], "service create app web --publish 8080:80").await?;
+    let server = Backend::start(&cluster[1], "server").await?;
+    weft(
+        &cluster[0],
+        "service create app web --publish 8080:80 --publish 8082:80 --publish 8084:80",
+    )
+    .await?;
     let underlay = cluster.underlay()?;
     let host = underlay.host(0).path();
     let other = open_in(host.clone(), || TcpListener::bind("0.0.0.0:81"))?;
@@ -99,6 +103,25 @@ async fn published_port_is_a_problem_only_if_no_client_can_use_it() -> anyhow::R
         other.accept().is_err(),
         "a probe has reached another program"
     );
+
+    shell(
+        &host,
+        &format!("nft '{}'", input("tcp dport 8080-8084 drop")),
+    )?;
+    let fix = until_only(&cluster[1], "status --all", "firewall", "8084/tcp").await?;
+    shell(&host, &fix)?;
+    cluster[1].run_line(CHECK).await?.done()?;
+    shell(
+        &host,
+        "nft delete table inet own; ip address add 2001:db8::1/64 dev u0 nodad",
+    )?;
+    shell(&host, "ip6tables-nft -A INPUT -p tcp --dport 8080 -j DROP")?;
+    until_printed(&cluster[1], CHECK, 0, &["on n1 for IPv6"]).await?;
+    shell(&host, "ip6tables-nft -F")?;
+    let private = input("ip saddr != 10.0.0.0/8 tcp dport 80 drop");
+    shell(&server.sandbox.path(), &format!("nft '{private}'"))?;
+    until_printed(&cluster[1], CHECK, 0, &["an outside client"]).await?;
+    shell(&server.sandbox.path(), "nft delete table inet own")?;
 
     let wire = "table bridge wire { chain through { type filter hook forward priority 0; iifname p1 tcp dport 8080 drop; }; }";
     shell(&underlay.switch().path(), &format!("nft '{wire}'"))?;
@@ -169,10 +192,38 @@ async fn probes_end_in_weft_with_two_networks_a_proxy_or_another_time_to_live() 
         );
     }
     weft(&cluster[0], "service create app client --port 15001").await?;
+    weft(
+        &cluster[0],
+        "service create app server --port 81 --port 30000-30009",
+    )
+    .await?;
+    let _other = open_in(server.sandbox.path(), || TcpListener::bind("0.0.0.0:8000"))?;
+    let redirect = "table ip own { chain in { type nat hook prerouting priority 0; tcp dport 81 redirect to 8000; }; }";
+    shell(&server.sandbox.path(), &format!("nft '{redirect}'"))?;
     let _local = open_in(client.sandbox.path(), || {
         TcpListener::bind("127.0.0.1:15001")
     })?;
-    until_printed(&cluster[0], CHECK, 6, &["listens only on 127.0.0.1:15001"]).await?;
+    until_printed(
+        &cluster[0],
+        CHECK,
+        6,
+        &["faults: 1", "listens only on 127.0.0.1:15001"],
+    )
+    .await?;
+    cluster.end().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip and nft"]
+async fn backend_with_one_of_two_families_is_a_warning() -> anyhow::Result<()> {
+    let cluster = Cluster::start_on(WEFT, Underlay::create(1)?, 1).await?;
+    create_network(&cluster, "--ipv6").await?;
+    let server = join(&cluster, 0, "app", "server").await?;
+    let _listener = open_in(server.sandbox.path(), || TcpListener::bind("0.0.0.0:50051"))?;
+
+    weft(&cluster[0], "service create app server --port 50051").await?;
+
+    until_printed(&cluster[0], CHECK, 0, &["port 50051 only over IPv4"]).await?;
     cluster.end().await
 }
 

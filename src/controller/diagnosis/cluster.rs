@@ -16,7 +16,7 @@ use weft_transport::clock::entropy;
 
 use super::{
     calls::{AskedMembers, DiagnosisQuery},
-    node::{ProbedReport, add_hints, depth},
+    node::{ProbedReport, add_hint, depth},
 };
 use crate::{Controller, ControllerError};
 
@@ -69,13 +69,7 @@ impl Controller {
         let (reports, hints) = place_failures(reports, self.context.node());
         let mut status = ClusterStatus::new(reports, silent);
         for found in &mut status.findings {
-            let nodes = members
-                .iter()
-                .filter(|(_, member)| found.nodes.contains(&member.name));
-            add_hints(
-                &mut found.finding,
-                nodes.filter_map(|(node, _)| hints.get(node)),
-            );
+            add_hint(&mut found.finding, &hints, &members);
         }
         Ok(status)
     }
@@ -119,15 +113,15 @@ impl Controller {
     }
 }
 
-/// Adds each failure to the report of the node with its cause, or else to that of `own`. Also returns for each node where the packets
-/// of a faulty tunnel were last seen.
+/// Adds each failure to the report of the node with its cause, or else to that of `own`. Also returns where the packets of
+/// faulty tunnels were last seen.
 fn place_failures(
     answers: BTreeMap<NodeId, ProbedReport>,
     own: NodeId,
-) -> (Vec<NodeReport>, BTreeMap<NodeId, String>) {
+) -> (Vec<NodeReport>, Vec<String>) {
     let mut reports = BTreeMap::new();
     let mut located: Vec<ProbeFailure> = Vec::new();
-    let mut hints = BTreeMap::new();
+    let mut hints = Vec::new();
     // A tunnel may fail in one direction, so only its other end may know it.
     let tunnels = answers.values().flat_map(|answer| &answer.report.tunnels);
     let faulty = tunnels.filter(|tunnel| !tunnel.is_healthy());
@@ -146,9 +140,7 @@ fn place_failures(
         }
         for failure in failures.into_iter().flatten() {
             if failure.cause.check == Check::Tunnels {
-                hints.extend(
-                    [node, failure.cause.node].map(|end| (end, failure.cause.text.clone())),
-                );
+                hints.push(failure.cause.text);
             } else if failure.cause.is_exact() || !behind.contains(&node) {
                 if failure.explains.contains(&Check::Gossip) {
                     let findings = &mut report.diagnosis.findings;

@@ -22,6 +22,7 @@ use weft_core::{
 use weft_transport::clock::entropy;
 
 use super::{
+    backends,
     calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
     probe::{OUTSIDE_V4, Probe, ProbeKind, ProbeServer, ProbeSource},
     sandboxes::{OwnSandbox, ProbeTarget, SERVED_FOR},
@@ -130,9 +131,15 @@ impl Controller {
             all.append(attempts);
             targets.extend(answered.into_iter().map(|target| (target.endpoint, target)));
         }
+        let checked = services
+            .iter()
+            .map(|service| backends::check(service, &targets, &sources));
+        all.diagnosis
+            .findings
+            .extend(join_all(checked).await.into_iter().flatten());
         let mut to_services = Vec::new();
         for service in &services {
-            let kinds = service_probes(service, &targets, &mut all.diagnosis);
+            let kinds = service_probes(service, &targets);
             for source in sources.iter().take(CLIENTS_MAX) {
                 let has_family = |kind: &&ProbeKind| matches!(kind, ProbeKind::Service { to, .. } if source.has_family_of(to.ip()));
                 to_services.extend(
@@ -333,7 +340,9 @@ impl Controller {
                 .failed
                 .iter()
                 .any(|(other, _)| leads_to(other, &probe));
-            let severity = if has_open_port && is_deliberate && !is_of_service {
+            let severity = if probe.may_spare_clients(&cause)
+                || (has_open_port && is_deliberate && !is_of_service)
+            {
                 Severity::Warning
             } else {
                 Severity::Problem
@@ -446,7 +455,8 @@ impl ProbedContainer {
         ports: Option<&ProbeSource>,
     ) -> Vec<Probe> {
         let mut probes = Vec::new();
-        for address in self.record.addresses().map(|prefix| prefix.0.addr()) {
+        let published = self.record.addresses().map(|prefix| prefix.0.addr());
+        for address in published.filter(|address| target.addresses.contains(address)) {
             let redirected = target
                 .ports_at(address)
                 .filter(|_| target.closed_port.is_some());
@@ -500,7 +510,7 @@ impl ProbedContainer {
 }
 
 impl OwnSandbox {
-    fn has_family_of(&self, other: IpAddr) -> bool {
+    pub(super) fn has_family_of(&self, other: IpAddr) -> bool {
         let mut addresses = self.expected.addresses.iter();
         addresses.any(|own| own.is_ipv4() == other.is_ipv4())
     }
@@ -514,48 +524,16 @@ impl OwnSandbox {
     }
 }
 
-/// Returns the probes for the TCP ports of a service on which its probed backends listen, and notes the other ports.
+/// Returns the probes for the TCP ports of a service on which its probed backends listen.
 fn service_probes(
     service: &Service,
     targets: &BTreeMap<EndpointId, ProbeTarget>,
-    diagnosis: &mut Diagnosis,
 ) -> Vec<ProbeKind> {
-    let Service {
-        name,
-        network,
-        spec,
-        ..
-    } = service;
-    if service.ready_backends().next().is_none() {
-        let text = format!("service {name} of network {network} has no ready backend");
-        diagnosis.findings.push(Check::Services.warning(text));
-    }
+    let Service { name, spec, .. } = service;
     let backends = service
         .ready_backends()
         .filter_map(|backend| Some((backend, targets.get(&backend.id)?)));
     let backends: Vec<_> = backends.collect();
-    let mappings = spec.ports.iter().chain(&spec.publish);
-    for mapping in mappings.filter(|mapping| {
-        mapping.port.protocol == PortProtocol::Tcp && ProbeTarget::can_probe(mapping.target)
-    }) {
-        for (backend, target) in &backends {
-            if !backend
-                .addresses
-                .iter()
-                .any(|address| target.ports_at(*address).any(|port| port == mapping.target))
-            {
-                let mut sockets = target.listening.iter();
-                let state = match sockets.find(|socket| socket.port() == mapping.target) {
-                    Some(socket) => format!("listens only on {socket}"),
-                    None => format!("does not listen on port {}", mapping.target),
-                };
-                diagnosis.findings.push(Check::Services.problem(format!(
-                    "{} on {} is a ready backend of service {name}, but {state}",
-                    backend.name, backend.node
-                )));
-            }
-        }
-    }
     let mut kinds = Vec::new();
     for address in &service.addresses {
         let listening = backends.iter().filter_map(|(backend, target)| {

@@ -196,13 +196,17 @@ async fn gather(
             .extend(link_finding(&link.name, link.is_up, link.has_carrier));
     }
     let packets = setup.packets(underlay.as_ref().map(|it| &it.interface));
-    let mut families = Vec::from(Family::BOTH);
-    families.retain(|family| packets.iter().any(|it| it.family == *family));
+    // Published ports have both families.
+    let families: &[Family] = if packets.is_empty() {
+        &[]
+    } else {
+        &Family::BOTH
+    };
     let limit = match purpose {
         HostCheckPurpose::Status => firewall::BRIEF_LIMIT,
         HostCheckPurpose::Doctor => DOCTOR_LIMIT,
     };
-    let (firewall, unread) = firewall::read(&inspector, &families, limit).await;
+    let (firewall, unread) = firewall::read(&inspector, families, limit).await;
     if let Some(error) = unread {
         let is_fault = matches!(error, FirewallError::TimedOut(_) | FirewallError::Chains(_));
         if is_fault && purpose == HostCheckPurpose::Doctor {

@@ -1,6 +1,7 @@
 //! Gathers the facts for [`core::diagnosis`](weft_core::diagnosis), on this node and from the others. It works only on request.
 
 mod arrivals;
+mod backends;
 mod calls;
 mod changes;
 mod cluster;

@@ -104,7 +104,7 @@ impl Controller {
             .collect();
         let results = tunnels.iter().map(|tunnel| (node, tunnel));
         for mut found in tunnel_findings(results, &names) {
-            add_hints(&mut found.finding, hints.iter());
+            add_hint(&mut found.finding, &hints, &members);
             diagnosis.findings.push(found.finding);
         }
         if tunnels.is_empty() {
@@ -470,8 +470,17 @@ impl ProbedReport {
 }
 
 /// Adds to the finding of a faulty tunnel where its packets were last seen.
-pub(super) fn add_hints<'a>(finding: &mut Finding, mut hints: impl Iterator<Item = &'a String>) {
-    if let Some(hint) = hints.next().filter(|_| finding.check == Check::Tunnels) {
+pub(super) fn add_hint(finding: &mut Finding, hints: &[String], members: &AskedMembers) {
+    let nodes_in = |text: &str| -> BTreeSet<&Name> {
+        let words: BTreeSet<&str> = text.split([' ', ',', ';']).collect();
+        let names = members.values().map(|member| &member.name);
+        names.filter(|name| words.contains(name.as_str())).collect()
+    };
+    if finding.check != Check::Tunnels {
+        return;
+    }
+    let nodes = nodes_in(&finding.text);
+    if let Some(hint) = hints.iter().find(|hint| nodes_in(hint).is_subset(&nodes)) {
         finding.text += &format!("; {hint}");
     }
 }

@@ -153,6 +153,11 @@ impl Probe {
         }
     }
 
+    /// Returns whether a container has refused only the invented client of a published port.
+    pub(super) fn may_spare_clients(&self, cause: &Cause) -> bool {
+        self.sandbox().is_none() && cause.is_of_container && cause.selects_peers
+    }
+
     /// Returns the destination, if it is a container.
     pub(super) fn target(&self) -> Option<(NodeId, EndpointId)> {
         let ProbeKind::Connection { target, node, .. } = &self.kind else {
@@ -178,7 +183,7 @@ impl Probe {
     pub(super) fn effect(&self, own: &Name, members: &AskedMembers) -> String {
         let source = match self.sandbox() {
             Some(sandbox) => sandbox.describe(own),
-            None => format!("a published port of {own}"),
+            None => format!("an outside client of a published port of {own}"),
         };
         match &self.kind {
             ProbeKind::Interface => {

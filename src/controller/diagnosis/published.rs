@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -41,6 +41,8 @@ use crate::{Controller, ControllerError, Service};
 /// Numbers of the ports that are probed, and of the members that send.
 const PORTS_MAX: usize = 16;
 const SENDERS: usize = 2;
+/// Number of closed ports that are observed and reported. The next request finds further ones.
+const OBSERVED_MAX: usize = 8;
 /// Time limit for the answer of the process.
 const PROCESS_WITHIN: Duration = Duration::from_secs(3);
 
@@ -193,7 +195,7 @@ impl Controller {
             .collect())
     }
 
-    /// Observes the probes of the ports that a member does not reach. Ports with the same result as the first are not observed again.
+    /// Observes the probes of the ports that a member does not reach.
     pub(super) async fn explain_ports(
         &self,
         members: &AskedMembers,
@@ -202,7 +204,7 @@ impl Controller {
         let closed = ports.iter().filter(|open| !open.closed_to.is_empty());
         let (to_all, to_some): (Vec<_>, Vec<_>) =
             closed.partition(|open| open.reached_by.is_empty());
-        let observed = to_all.iter().chain(&to_some).take(SENDERS);
+        let observed = to_all.iter().chain(&to_some).take(OBSERVED_MAX);
         let explained = join_all(observed.map(|open| self.explain_port(members, open))).await;
         explained.into_iter().flatten().collect()
     }
@@ -296,6 +298,15 @@ impl OwnHost {
             && let Some(owner) = closed_to_all(firewall, open.port, own)
         {
             return Some(closed_port(&owner, title, open.port));
+        }
+        let (other, version) = if own.is_ipv4() {
+            (Ipv6Addr::UNSPECIFIED.into(), 6)
+        } else {
+            (Ipv4Addr::UNSPECIFIED.into(), 4)
+        };
+        if let Some(owner) = closed_to_all(firewall, open.port, other) {
+            let text = format!("{} closes {title} for IPv{version}", owner.describe());
+            return Some(Check::Firewall.warning(text));
         }
         let host = Inspector::open(None).await.ok()?;
         let interface = host.route(outside(own), None).await;

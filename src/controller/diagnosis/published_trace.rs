@@ -170,9 +170,12 @@ impl Controller {
                 && let Some(cause) = self.explain_probe(members, probe, &error).await
             {
                 let effect = probe.effect(self.context.own_name(), members);
-                return Ok(TraceStage::Probe
-                    .failed(format!("{effect}: {}", cause.text))
-                    .fixed_by(cause.command));
+                let text = format!("{effect}: {}", cause.text);
+                return Ok(if probe.may_spare_clients(&cause) {
+                    TraceStage::Probe.skipped(text)
+                } else {
+                    TraceStage::Probe.failed(text).fixed_by(cause.command)
+                });
             }
         }
         Ok(match probes.len() {

@@ -50,6 +50,7 @@ pub(super) struct OwnSandbox {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProbeTarget {
     pub(super) endpoint: EndpointId,
+    pub(super) addresses: Vec<IpAddr>,
     /// The TCP sockets of its application.
     pub(super) listening: Vec<SocketAddr>,
     /// The port of Weft's server.
@@ -64,6 +65,7 @@ pub(super) struct ProbeServers(Mutex<BTreeMap<EndpointId, RunningServer>>);
 
 struct RunningServer {
     target: ProbeTarget,
+    ports: Vec<u16>,
     end: watch::Sender<Instant>,
     _task: JoinSet<()>,
 }
@@ -90,11 +92,13 @@ impl Controller {
             return Ok(None);
         };
         let missing = self.publisher.missing_address(id);
+        // With both families, it may have just disabled IPv6 on purpose.
+        let lacks_ipv6 = stored.record.addresses().count() > 1 && open.has_disabled_ipv6();
         let addresses = stored.record.addresses().map(|prefix| prefix.0.addr());
         let expected = ExpectedInterface {
             network: network.name.clone(),
             addresses: addresses
-                .filter(|address| Some(*address) != missing)
+                .filter(|address| Some(*address) != missing && !(lacks_ipv6 && address.is_ipv6()))
                 .collect(),
             endpoint: stored.record.name,
             mac: stored.record.mac,
@@ -157,8 +161,14 @@ impl OwnSandbox {
 }
 
 impl ProbeTarget {
-    /// Returns the ports at which the application accepts connections to one of its addresses.
+    /// Returns those of [`Self::all_ports_at`] that a probe can use.
     pub(super) fn ports_at(&self, address: IpAddr) -> impl Iterator<Item = u16> {
+        self.all_ports_at(address)
+            .filter(|port| Self::can_probe(*port))
+    }
+
+    /// Returns the ports at which the application accepts connections to one of its addresses.
+    pub(super) fn all_ports_at(&self, address: IpAddr) -> impl Iterator<Item = u16> {
         let accepts = move |socket: &&SocketAddr| {
             let ip = socket.ip().to_canonical();
             ip == address || (ip.is_unspecified() && (ip.is_ipv6() || address.is_ipv4()))
@@ -175,28 +185,34 @@ impl ProbeTarget {
 impl ProbeServers {
     async fn serve(&self, sandbox: &OwnSandbox) -> io::Result<ProbeTarget> {
         let mut listening = sandbox.inspector.listening(PortProtocol::Tcp).await?;
-        listening.retain(|socket| ProbeTarget::can_probe(socket.port()));
         listening.sort_by_key(SocketAddr::port);
         listening.dedup();
         listening.truncate(SOCKETS_MAX);
         let mut running = self.0.lock().await;
         let now = Instant::now();
         running.retain(|_, server| *server.end.borrow() > now + REMAINING_MIN);
-        let former = running.get(&sandbox.endpoint);
-        if let Some(server) =
-            former.filter(|server| server.target.listening == listening && !server.end.is_closed())
-        {
+        let addresses = &sandbox.expected.addresses;
+        let ports = listening.iter().map(SocketAddr::port);
+        let ports: Vec<u16> = ports.filter(|port| ProbeTarget::can_probe(*port)).collect();
+        let is_current = |server: &&RunningServer| {
+            server.ports == ports
+                && server.target.addresses == *addresses
+                && !server.end.is_closed()
+        };
+        if let Some(server) = running.get(&sandbox.endpoint).filter(is_current) {
             server.end.send_replace(now + SERVED_FOR);
-            return Ok(server.target.clone());
+            return Ok(ProbeTarget {
+                listening,
+                ..server.target.clone()
+            });
         }
         if running.len() >= SERVERS_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
-        let ports: Vec<u16> = listening.iter().map(SocketAddr::port).collect();
-        let addresses = sandbox.expected.addresses.clone();
-        let server = TransferServer::open(&sandbox.inspector, addresses, &ports).await?;
+        let server = TransferServer::open(&sandbox.inspector, addresses.clone(), &ports).await?;
         let target = ProbeTarget {
             endpoint: sandbox.endpoint,
+            addresses: addresses.clone(),
             listening,
             own_port: server.own_port()?,
             closed_port: server.closed_port(),
@@ -211,6 +227,7 @@ impl ProbeServers {
         });
         let server = RunningServer {
             target: target.clone(),
+            ports,
             end,
             _task: task,
         };

@@ -16,7 +16,7 @@ use weft_core::{
 };
 
 use super::calls::{AskedMembers, DiagnosisQuery};
-use crate::{Controller, ControllerError};
+use crate::{Controller, ControllerError, cluster::AskError};
 
 impl Controller {
     /// Follows a connection. If the destination has several containers, returns the first path that fails. A source of the form
@@ -74,9 +74,12 @@ impl Controller {
         let answer = self.ask(member, &DiagnosisQuery::TracePort(port)).await;
         Ok(answer.unwrap_or_else(|error| {
             let text = format!("{name} cannot be asked: {}", member.explain(&error));
-            Trace {
-                steps: vec![TraceStage::Node.failed(text)],
-            }
+            let step = if matches!(error, AskError::TooOld(_)) {
+                TraceStage::Node.skipped(text)
+            } else {
+                TraceStage::Node.failed(text)
+            };
+            Trace { steps: vec![step] }
         }))
     }
 

@@ -1,3 +1,5 @@
+//! Tests of the causes that the facts of a path show.
+
 use std::collections::BTreeMap;
 
 use super::*;

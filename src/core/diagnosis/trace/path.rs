@@ -200,6 +200,8 @@ impl TracedPath<'_> {
                 let commands = command.split(" && ").map(|it| sandbox.enter(it));
                 let text = format!("{firewall} inside {} drops the port", target.describe());
                 let commands = commands.collect::<Vec<_>>().join(" && ");
+                // On a host, it would also open the port at the other interfaces.
+                let commands = (!target.is_host()).then_some(commands);
                 Stage::Container.failed(text).fixed_by(commands)
             }
             Some(_) | None => match unread_firewall(facts) {

@@ -453,7 +453,7 @@ impl KnownContainer {
         self.record.addresses().map(|it| it.0.addr())
     }
 
-    fn is_host(&self) -> bool {
+    pub(super) fn is_host(&self) -> bool {
         is_host(self.node, self.record.id)
     }
 
