@@ -164,7 +164,9 @@ async fn judge(seed: u64, lab: &Lab, fault: &Fault, asked: usize) -> anyhow::Res
 
     let mut findings = compared.status.findings;
     let mut silent = compared.status.silent.iter();
-    if silent.any(|member| member.name.as_str() == node.name()) && !fault.hides_daemon {
+    let is_cut_off =
+        silent.any(|member| member.name.as_str() == node.name()) && !fault.hides_daemon;
+    if is_cut_off {
         findings.extend(doctor(node).await?);
     }
     let shown = describe(&findings, &compared.status.silent);
@@ -174,6 +176,12 @@ async fn judge(seed: u64, lab: &Lab, fault: &Fault, asked: usize) -> anyhow::Res
     }
 
     let has_remedy = run_remedies(lab, &findings).context(shown.clone())?;
+    if has_remedy && is_cut_off {
+        // Only now can the members probe its published port.
+        lab.cluster.until_members(NODES).await?;
+        lab.cluster.until_leader().await?;
+        run_remedies(lab, &doctor(node).await?)?;
+    }
     if has_remedy {
         let cured = until_within(CURED_WITHIN, "the remedy cures the fault", async || {
             let failures = prober::all(lab, fault.node).await?;
