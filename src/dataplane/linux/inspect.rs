@@ -49,7 +49,6 @@ pub struct Inspector {
 
 impl Inspector {
     /// Opens a sandbox, or else the namespace of this process.
-    #[expect(clippy::unused_async, reason = "the signature is released")]
     pub async fn open(sandbox: Option<OpenSandbox>) -> io::Result<Self> {
         let Some(OpenSandbox { file, .. }) = sandbox else {
             return Ok(Self {
@@ -58,7 +57,7 @@ impl Inspector {
             });
         };
         Ok(Self {
-            netlink: namespace::visit(&file, Netlink::open)?,
+            netlink: namespace::inside(file.try_clone()?, Netlink::open).await?,
             namespace: file,
         })
     }

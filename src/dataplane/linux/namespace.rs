@@ -59,6 +59,8 @@ pub async fn inside<T: Send + 'static>(
 /// If the thread cannot return to its namespace.
 pub(super) fn visit<T>(namespace: &File, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let own = File::open(THREAD_NAMESPACE)?;
+    // In a user namespace, the thread may lack the permission to return.
+    setns(&own, CloneFlags::CLONE_NEWNET)?;
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
     let done = work();
     let returned = setns(&own, CloneFlags::CLONE_NEWNET);

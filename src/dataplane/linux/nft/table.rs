@@ -33,7 +33,7 @@ use super::{
     },
     transaction::{NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_HOOK_HOOKNUM},
 };
-use crate::linux::namespace;
+use crate::run_in_namespace;
 
 /// Maximum size of a transaction in bytes: enough for the slots of ten thousand services. A larger one fails.
 const TRANSACTION_MAX: usize = 64 << 20;
@@ -154,9 +154,8 @@ impl Table {
     /// Notifies `changed` after each change that was not made through this value, until the returned set is dropped.
     ///
     /// Notifications are lost if there are too many, so the caller also needs a periodic check.
-    #[expect(clippy::unused_async, reason = "the signature is released")]
     pub async fn listen(&self, changed: Arc<Notify>) -> io::Result<JoinSet<()>> {
-        let mut socket = self.open_socket()?;
+        let mut socket = self.open_socket().await?;
         let groups = 1 << (libc::NFNLGRP_NFTABLES - 1);
         socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
         socket.socket_ref().set_no_enobufs(true)?;
@@ -207,7 +206,7 @@ impl Table {
         let mut idle = self.socket.lock().await;
         let socket = match idle.take() {
             Some(socket) => socket,
-            None => self.open_request_socket()?,
+            None => self.open_request_socket().await?,
         };
         let response = netlink::exchange(&socket, request).await?;
         *idle = Some(socket);
@@ -219,7 +218,7 @@ impl Table {
         let mut idle = self.socket.lock().await;
         let socket = match idle.take() {
             Some(socket) => socket,
-            None => self.open_request_socket()?,
+            None => self.open_request_socket().await?,
         };
         let found = match netlink::exchange(&socket, request).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -244,8 +243,8 @@ impl Table {
         self.exchange(&request).await
     }
 
-    fn open_request_socket(&self) -> io::Result<TokioSocket> {
-        let mut socket = self.open_socket()?;
+    async fn open_request_socket(&self) -> io::Result<TokioSocket> {
+        let mut socket = self.open_socket().await?;
         let port = socket.socket_mut().bind_auto()?.port_number();
         self.port.store(port, Ordering::Relaxed);
         if setsockopt(socket.socket_ref(), SndBufForce, &TRANSACTION_MAX).is_err() {
@@ -255,10 +254,10 @@ impl Table {
         Ok(socket)
     }
 
-    fn open_socket(&self) -> io::Result<TokioSocket> {
+    async fn open_socket(&self) -> io::Result<TokioSocket> {
         let open = || TokioSocket::new(NETLINK_NETFILTER);
         match &self.namespace {
-            Some(namespace) => namespace::visit(namespace, open),
+            Some(namespace) => run_in_namespace(namespace.try_clone()?, open).await,
             None => open(),
         }
     }
