@@ -12,7 +12,10 @@ use std::{
 use futures_util::future::{OptionFuture, join_all};
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
-use tokio::{task::JoinSet, time::timeout};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 use weft_core::{
     diagnosis::{
         Check, Finding, Severity,
@@ -241,6 +244,8 @@ impl Controller {
                 == Some(vec![PortAnswer::Open])
         };
         let (cause, has_succeeded) = repeat_during(found, attempt).await;
+        // The member may still repeat a SYN. Without the server, it would reach the application once the port is open.
+        sleep(PROBE_WITHIN).await;
         // The members stand in for clients, and a firewall between the hosts may admit only a load balancer.
         let may_spare_clients = cause.as_ref().is_some_and(|cause| {
             let is_elsewhere = cause.kind == CauseKind::Unknown || cause.node != own;
