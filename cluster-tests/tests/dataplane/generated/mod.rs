@@ -70,10 +70,7 @@ fn before_release_status_names_most_causes_in_time() -> anyhow::Result<()> {
     let outcomes = run_seeds(100..200, 8)?;
 
     let broken = outcomes.iter().filter(|outcome| outcome.is_broken);
-    let exact = broken
-        .clone()
-        .filter(|outcome| outcome.is_named_on_host)
-        .count();
+    let exact = broken.clone().filter(|outcome| outcome.is_exact).count();
     ensure!(exact * 5 >= broken.count() * 4, "too few exact causes");
     Ok(())
 }
