@@ -66,6 +66,7 @@
 //! | [`core::prevote`] | leader election: when a voter becomes a candidate, and the pre-vote |
 //! | [`core::overlay`] | peer records → desired links, forwarding entries, neighbours |
 //! | [`core::services`] | index of names, services, their backends and ports → desired balancing rules |
+//! | `core::policy` | labels and names → permissions in the kernel; denied flows |
 //! | [`core::stale`] | entries that are kept for members that are away |
 //! | [`core::diagnosis`] | facts of hosts, tunnels and sandboxes → causes of faults |
 //! | [`core::node`] | connects the modules above |

@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The modules of `core`, in order. A module uses only modules before it, so there are no cycles.
-const CORE_MODULES: [&str; 13] = [
+const CORE_MODULES: [&str; 14] = [
     "model",
     "wire",
     "membership",
@@ -20,6 +20,7 @@ const CORE_MODULES: [&str; 13] = [
     "overlay",
     "tables",
     "services",
+    "policy",
     "diagnosis",
     "allocator",
     "node",

@@ -11,6 +11,8 @@ pub mod model;
 pub mod netdb;
 pub mod node;
 pub mod overlay;
+#[doc(hidden)]
+pub mod policy;
 pub mod prevote;
 pub mod services;
 pub mod stale;

@@ -48,6 +48,8 @@ pub enum FaultCode {
     InvalidLabels,
     /// A service from labels is not in effect.
     LabelsNotApplied,
+    /// The policy of a network is not in effect, or a label for it is invalid.
+    Policy,
     /// Labels or options of a container runtime have no effect.
     IgnoredInput,
     /// Endpoints were disconnected without a request.
@@ -160,6 +162,7 @@ impl FaultCode {
             | Self::NameHidden
             | Self::InvalidLabels
             | Self::LabelsNotApplied => Check::Services,
+            Self::Policy => Check::Firewall,
             Self::Wireguard | Self::NotRouted => Check::Kernel,
             Self::UdpBlocked => Check::Gossip,
             Self::Clock | Self::TimeDisputed => Check::Clock,

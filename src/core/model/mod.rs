@@ -26,10 +26,11 @@ pub use net::{Family, Mac, MacError, Prefix, Vni, Vtep};
 pub use printable::{controls_terminal, printable};
 pub use record::{
     BlockRecord, CapabilitiesRecord, DnsNamesRecord, EndpointRecord, LabelsRecord, LeaderRecord,
-    MemberRecord, NamesRecord, NetworkRecord, NodeRecord, OwnedLogEntry, PeerRecord, Subnet,
-    TableEntry,
+    MemberRecord, NamesRecord, NetworkRecord, NodeRecord, OwnedLogEntry, PeerRecord, PolicyRecord,
+    Subnet, TableEntry,
 };
 pub(crate) use revisions::RevisedEvents;
+pub(crate) use schema::{as_text, strings};
 pub use service::{
     ContainerLabels, HostRecord, PORTS_MAX, Port, PortError, PortMapping, PortProtocol,
     ReadinessRecord, ServiceRecord, ServiceSpec,

@@ -88,6 +88,18 @@ pub struct DnsNamesRecord {
     pub names: Vec<DnsName>,
 }
 
+/// What the labels of an endpoint's container mean for the policy of its network.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+#[non_exhaustive]
+pub struct PolicyRecord {
+    /// The label `weft.allow`. Each node parses it.
+    pub allow: String,
+    /// A name that counts as a source, and is not in DNS: the service of a container from `docker compose run`.
+    pub alias: Option<DnsName>,
+    /// Whether its runtime has not reported its labels yet.
+    pub is_pending: bool,
+}
+
 impl NetworkRecord {
     /// Returns whether both records describe one network, whatever its options are. The id alone is not enough: a state that was
     /// rolled back can assign it again.

@@ -1,9 +1,5 @@
 //! The types that are written as strings in JSON: their conversion and their schemas.
 
-use std::borrow::Cow;
-
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
-
 use super::{
     ClusterId, DnsName, EndpointId, LabelChange, Mac, Name, NodeId, Port, PortMapping, Prefix,
     TableName,
@@ -27,21 +23,23 @@ macro_rules! as_text {
         }
     )*};
 }
-pub(super) use as_text;
+pub(crate) use as_text;
 
+/// Describes types as strings with a pattern.
 macro_rules! strings {
     ($($name:ident: $description:literal, $pattern:expr;)*) => {$(
-        impl JsonSchema for $name {
-            fn schema_name() -> Cow<'static, str> {
+        impl schemars::JsonSchema for $name {
+            fn schema_name() -> std::borrow::Cow<'static, str> {
                 stringify!($name).into()
             }
 
-            fn json_schema(_generator: &mut SchemaGenerator) -> Schema {
-                json_schema!({ "type": "string", "description": $description, "pattern": $pattern })
+            fn json_schema(_generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                schemars::json_schema!({ "type": "string", "description": $description, "pattern": $pattern })
             }
         }
     )*};
 }
+pub(crate) use strings;
 
 strings! {
     NodeId: "The id of a node.", "^[0-9a-fA-F]{16}$";

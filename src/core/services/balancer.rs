@@ -10,7 +10,7 @@ use super::{
     choice::{BackendChoice, BackendDistance, NodeLocality},
     claims::ServiceClaim,
     hosts::{is_host, ports_name},
-    names::{ALL_NETWORKS, AliasKind, EndpointNameIndex, IndexedEndpoint},
+    names::{ALL_NETWORKS, EndpointNameIndex, IndexedEndpoint},
     slots,
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
         EndpointId, EndpointRecord, Family, Key, Mac, Name, NodeId, PortMapping, PortProtocol,
         ReadinessRecord, ServiceRecord, ServiceSpec, TableName, Value,
     },
-    tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS, TableKey},
+    tables::{ENDPOINTS, TableKey},
 };
 
 /// An entry of a set or map in the kernel.
@@ -137,26 +137,16 @@ impl Balancer {
         let Some(id) = EndpointId::from_bytes(key.as_bytes()) else {
             return;
         };
-        if ENDPOINTS.is(table) {
-            let record = value.and_then(|value| ENDPOINTS.read_record(value).ok());
-            self.handle_record(owner, id, record.filter(|record| record.id == id));
-        } else if NAMES.is(table) {
-            let record = value.and_then(|value| NAMES.read_record(value).ok());
-            let names = record.map(|record| record.names).unwrap_or_default();
-            self.update(id, |index| index.set_aliases(id, AliasKind::Short, &names));
-        } else if DNS_NAMES.is(table) {
-            let record = value.and_then(|value| DNS_NAMES.read_record(value).ok());
-            let names = record.map(|record| record.names).unwrap_or_default();
-            self.update(id, |index| index.set_aliases(id, AliasKind::Long, &names));
-        } else if READINESS.is(table) {
-            let record = value.and_then(|value| READINESS.read_record(value).ok());
-            self.update(id, |index| {
-                index.set_readiness(id, record.unwrap_or_default());
-            });
-        } else if CONTAINER_LABELS.is(table) {
-            let labels = value.and_then(|value| CONTAINER_LABELS.read_record(value).ok());
-            let claim = labels.as_ref().and_then(ServiceClaim::read);
-            self.update(id, |index| index.set_claim(id, claim));
+        if !EndpointNameIndex::reads(table) {
+            return;
+        }
+        self.update(id, |index| index.handle_entry(owner, table, id, value));
+        if ENDPOINTS.is(table) && is_host(owner, id) {
+            match self.endpoints.get(id) {
+                Some(host) => self.hosts.insert(owner, host.record.clone()),
+                None => self.hosts.remove(&owner),
+            };
+            self.have_hosts_changed = true;
         }
     }
 
@@ -306,20 +296,6 @@ impl Balancer {
 
     fn named(&self, name: &Name) -> Vec<IndexedEndpoint<'_>> {
         self.endpoints.containers(name.as_str(), ALL_NETWORKS)
-    }
-
-    fn handle_record(&mut self, owner: NodeId, id: EndpointId, record: Option<EndpointRecord>) {
-        if is_host(owner, id) {
-            match &record {
-                Some(record) => self.hosts.insert(owner, record.clone()),
-                None => self.hosts.remove(&owner),
-            };
-            self.have_hosts_changed = true;
-        }
-        self.update(id, |index| match record {
-            Some(record) => index.put_record(Some(owner), record),
-            None => index.remove_record(id),
-        });
     }
 
     /// Changes an endpoint, and marks the services with its former and its new names as changed.

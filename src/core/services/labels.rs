@@ -110,10 +110,9 @@ pub enum LabelStep<'a> {
 /// Returns the labels of a container that the nodes of a network receive.
 pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -> ContainerLabels {
     let is_excluding = |(key, value): (&String, &String)| {
-        (key.eq_ignore_ascii_case(NETWORK) && value.trim() != network.name.as_str())
-            || (key == COMPOSE_ONE_OFF && value.eq_ignore_ascii_case("true"))
+        key.eq_ignore_ascii_case(NETWORK) && value.trim() != network.name.as_str()
     };
-    if all.iter().any(is_excluding) {
+    if all.iter().any(is_excluding) || is_one_off(all) {
         return ContainerLabels::new();
     }
     let prefixes = network.options.get(LABELS_OPTION).into_iter();
@@ -155,6 +154,16 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
         chosen.extend(has_default_name.then(|| (DEFAULT_NAME.to_owned(), String::new())));
     }
     chosen
+}
+
+/// Returns the service in the Compose file of a container from `docker compose run`.
+pub(crate) fn one_off_service(all: &ContainerLabels) -> Option<&String> {
+    all.get(COMPOSE_SERVICE).filter(|_| is_one_off(all))
+}
+
+fn is_one_off(all: &ContainerLabels) -> bool {
+    let value = all.get(COMPOSE_ONE_OFF);
+    value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
 /// Replaces valid ranges by their ports, because release 0.3.0 reads no ranges.
@@ -296,7 +305,7 @@ pub(super) fn is_plain(labelled: &ServiceSpec) -> bool {
 }
 
 /// Splits a value at commas and white space.
-pub(super) fn list(value: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn list(value: &str) -> impl Iterator<Item = &str> {
     let parts = value.split(|c: char| c == ',' || c.is_whitespace());
     parts.filter(|part| !part.is_empty())
 }

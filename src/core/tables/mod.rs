@@ -30,8 +30,8 @@ use crate::{
     model::{
         BlockRecord, CapabilitiesRecord, ContainerLabels, DnsNamesRecord, EndpointId,
         EndpointRecord, Hlc, HostRecord, LabelsRecord, LeaderRecord, MemberRecord, Name,
-        NamesRecord, NetworkId, NetworkRecord, NodeId, NodeRecord, PeerRecord, Prefix,
-        ReadinessRecord, ServiceRecord, TableName,
+        NamesRecord, NetworkId, NetworkRecord, NodeId, NodeRecord, PeerRecord, PolicyRecord,
+        Prefix, ReadinessRecord, ServiceRecord, TableName,
     },
     overlay::{UnderlayRecord, WireguardRecord},
 };
@@ -111,6 +111,9 @@ pub const CONTAINER_LABELS: Table<EndpointId, ContainerLabels> =
 /// The endpoints of hosts that a user has joined.
 pub const HOSTS: Table<EndpointId, HostRecord> = Table::new("weft-7c1e94b2.hosts", Networks);
 
+/// The permissions in the labels of containers.
+pub const POLICY: Table<EndpointId, PolicyRecord> = Table::new("weft-7c1e94b2.policy", Networks);
+
 /// The locations of endpoints. This table belongs to the overlay driver.
 pub const OVERLAY_PEERS: Table<EndpointId, PeerRecord> = Table::released("overlay_peers", Networks);
 
@@ -121,6 +124,7 @@ pub fn describes_endpoints(table: &TableName) -> bool {
         || READINESS.is(table)
         || CONTAINER_LABELS.is(table)
         || HOSTS.is(table)
+        || POLICY.is(table)
 }
 
 /// Returns whether a table of a network is Weft's own, so that users cannot write it.

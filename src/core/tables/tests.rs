@@ -139,6 +139,19 @@ fn host_addresses_keep_their_bytes() {
 }
 
 #[test]
+fn policy_records_keep_their_bytes() {
+    let record = PolicyRecord {
+        allow: "a".to_owned(),
+        alias: DnsName::new("b").ok(),
+        is_pending: true,
+    };
+
+    let entry = POLICY.entry(&ENDPOINT, &record);
+
+    assert_eq!(entry.value.as_bytes(), [1, b'a', 1, 1, b'b', 1]);
+}
+
+#[test]
 fn entry_of_another_owner_is_no_row() {
     let key = MEMBERS.key(&NODE);
 

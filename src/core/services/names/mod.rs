@@ -1,4 +1,4 @@
-//! The index of endpoints by name, alias and address, with their readiness. DNS, services and `weft trace` select endpoints with it.
+//! The index of endpoints by name, alias and address, with their readiness. DNS, services, policies and `weft trace` select endpoints with it.
 //!
 //! Names compare without regard to ASCII case (RFC 4343). The entries of an endpoint may arrive in any order; it is found while its
 //! record exists. A change costs work only for the names and addresses of its endpoint.
@@ -18,11 +18,15 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    model::{EndpointId, EndpointRecord, NetworkId, NodeId, ReadinessRecord, ServiceRecord},
+    model::{
+        EndpointId, EndpointRecord, NetworkId, NodeId, ReadinessRecord, ServiceRecord, TableName,
+        Value,
+    },
     services::{
         claims::{self, ServiceClaim},
         hosts::is_host,
     },
+    tables::{CONTAINER_LABELS, DNS_NAMES, ENDPOINTS, NAMES, READINESS},
 };
 
 /// The ids of all networks.
@@ -91,6 +95,46 @@ struct EndpointEntries {
 }
 
 impl EndpointNameIndex {
+    /// Returns whether the index has the entries of a table.
+    pub(crate) fn reads(table: &TableName) -> bool {
+        ENDPOINTS.is(table)
+            || NAMES.is(table)
+            || DNS_NAMES.is(table)
+            || READINESS.is(table)
+            || CONTAINER_LABELS.is(table)
+    }
+
+    /// Handles the entry of an endpoint in a table; `value` is `None` after its removal. An invalid entry counts as removed.
+    pub(crate) fn handle_entry(
+        &mut self,
+        owner: NodeId,
+        table: &TableName,
+        id: EndpointId,
+        value: Option<&Value>,
+    ) {
+        if ENDPOINTS.is(table) {
+            let record = value.and_then(|value| ENDPOINTS.read_record(value).ok());
+            match record.filter(|record| record.id == id) {
+                Some(record) => self.put_record(Some(owner), record),
+                None => self.remove_record(id),
+            }
+        } else if NAMES.is(table) {
+            let record = value.and_then(|value| NAMES.read_record(value).ok());
+            let names = record.map(|record| record.names).unwrap_or_default();
+            self.set_aliases(id, AliasKind::Short, &names);
+        } else if DNS_NAMES.is(table) {
+            let record = value.and_then(|value| DNS_NAMES.read_record(value).ok());
+            let names = record.map(|record| record.names).unwrap_or_default();
+            self.set_aliases(id, AliasKind::Long, &names);
+        } else if READINESS.is(table) {
+            let record = value.and_then(|value| READINESS.read_record(value).ok());
+            self.set_readiness(id, record.unwrap_or_default());
+        } else if CONTAINER_LABELS.is(table) {
+            let labels = value.and_then(|value| CONTAINER_LABELS.read_record(value).ok());
+            self.set_claim(id, labels.as_ref().and_then(ServiceClaim::read));
+        }
+    }
+
     /// Adds or updates the record of an endpoint.
     pub fn put_record(&mut self, node: Option<NodeId>, record: EndpointRecord) {
         self.update(record.id, |entries| {

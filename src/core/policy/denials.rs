@@ -1,0 +1,331 @@
+//! The flows without a permission, with the names of their ends.
+//!
+//! The kernel records addresses. Each node names them while their containers exist, so a job that ran last night is still listed. The
+//! node that a user asks merges the logs, and leaves out the flows that are permitted by now.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    AllowList, NetworkPolicy, Permission, PolicyElements, PolicyEndpoint, PolicyMode,
+    PolicySnapshot, PolicySource,
+    verdict::{has_permission, permits},
+};
+use crate::{
+    model::{EndpointId, Name, NetworkRecord, Port, PortProtocol, UnixMillis},
+    services::names::ALL_NETWORKS,
+};
+
+/// Maximum number of flows in a set of the kernel, and in a log. The log then evicts the oldest, and both count as incomplete.
+pub const DENIED_FLOWS_MAX: usize = 4_096;
+/// Milliseconds for which a flow waits for the names of its ends, and for which it is kept after its last packet.
+const NAMED_WITHIN: u64 = 10_000;
+const KEPT_FOR: u64 = 7 * 24 * 3_600_000;
+/// Number of denied ports of one client and server above which the suggested label has the client without ports.
+const SUGGESTED_PORTS_MAX: usize = 16;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// A flow as the kernel has recorded it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct DeniedFlow {
+    /// The local sender, if no label can permit its packets: they have another source than its own, or no endpoint as their destination.
+    pub stray_sender: Option<EndpointId>,
+    /// The address of the client.
+    pub client: IpAddr,
+    /// The address of the server.
+    pub server: IpAddr,
+    /// The number of the protocol.
+    pub protocol: u8,
+    /// The port of the server.
+    pub port: u16,
+}
+
+/// Flows from the containers with one name to one port of a container.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Denial {
+    /// The container or host that has sent the last packet.
+    pub client: Name,
+    /// The sources that include it.
+    pub sources: BTreeSet<PolicySource>,
+    /// The name of the container, or the address if no label can permit the flow.
+    pub server: String,
+    /// The name under which a successor of that container would be found.
+    pub server_alias: Option<PolicySource>,
+    /// The source address, if no label can permit the flow.
+    pub address: Option<IpAddr>,
+    /// The number of the protocol: 6 for TCP, 17 for UDP.
+    pub protocol: u8,
+    /// The port of the server; `None` for other protocols.
+    pub port: Option<Port>,
+    /// Number of packets.
+    pub packets: u64,
+    /// When the last one was noticed, in milliseconds since 1970.
+    pub last_ms: u64,
+    /// The permission that it lacks; `None` if no label can permit it.
+    pub allow: Option<Permission>,
+}
+
+/// The denied flows of one network.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct NetworkDenials {
+    /// The name of the network.
+    pub network: Name,
+    /// Its mode. With `audit`, the flows have passed.
+    pub mode: PolicyMode,
+    /// The time since which all nodes have recorded, in milliseconds since 1970.
+    pub since_ms: u64,
+    /// How often a node has had more flows than it can keep.
+    pub overflows: u64,
+    /// The flows.
+    pub denials: Vec<Denial>,
+    /// For each of their servers, the label `weft.allow` that would permit them all.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// What distinguishes the rows: the server, the client, the protocol and the port.
+type DenialKey = (String, String, u8, Option<Port>);
+
+/// The denied flows of one network on one node.
+#[derive(Debug)]
+pub struct DenialLog {
+    since: UnixMillis,
+    /// The flows with an end that is not known yet: their packets, and when they were first read.
+    unnamed: BTreeMap<DeniedFlow, (u64, UnixMillis)>,
+    named: BTreeMap<DenialKey, Denial>,
+    overflows: u64,
+}
+
+impl DenialLog {
+    /// Creates an empty log.
+    pub fn new(since: UnixMillis) -> Self {
+        Self {
+            since,
+            unnamed: BTreeMap::new(),
+            named: BTreeMap::new(),
+            overflows: 0,
+        }
+    }
+
+    /// Handles the flows and their packets that the kernel has recorded since the last call.
+    pub fn handle_flows(&mut self, flows: Vec<(DeniedFlow, u64)>, now: UnixMillis) {
+        self.overflows += u64::from(flows.len() + self.unnamed.len() >= DENIED_FLOWS_MAX);
+        let room = DENIED_FLOWS_MAX.saturating_sub(self.unnamed.len());
+        for (flow, packets) in flows.into_iter().take(room) {
+            self.unnamed.entry(flow).or_insert((0, now)).0 += packets;
+        }
+    }
+
+    /// Names the flows whose ends are known, or will not become known. `departures` are about to lose their endpoints.
+    pub fn name_flows(
+        &mut self,
+        policy: &NetworkPolicy,
+        elements: &PolicyElements,
+        departures: &BTreeSet<IpAddr>,
+        now: UnixMillis,
+    ) {
+        for (flow, (packets, first)) in std::mem::take(&mut self.unnamed) {
+            let client = match flow.stray_sender {
+                Some(sender) => elements.local(sender),
+                None => elements.at(flow.client),
+            };
+            let server = elements.at(flow.server);
+            let is_known = |end: Option<&PolicyEndpoint>| end.is_some_and(|end| !end.is_pending);
+            let is_due = (is_known(client) && (flow.stray_sender.is_some() || is_known(server)))
+                || now.0.abs_diff(first.0) > NAMED_WITHIN
+                || departures.contains(&flow.client)
+                || departures.contains(&flow.server);
+            if !is_due {
+                self.unnamed.insert(flow, (packets, first));
+                continue;
+            }
+            // With `audit`, the nodes of both ends see each packet.
+            let client = client.filter(|end| policy.is_enforced() || end.node == elements.node());
+            let denial = client.and_then(|client| name(flow, client, server, elements));
+            if let Some(denial) = denial {
+                let denial = Denial {
+                    packets,
+                    last_ms: now.0,
+                    ..denial
+                };
+                merge(&mut self.named, denial);
+            }
+        }
+        self.evict(now);
+    }
+
+    /// Returns the flows with names.
+    pub fn report(&self, network: &NetworkRecord) -> NetworkDenials {
+        NetworkDenials {
+            since_ms: self.since.0,
+            overflows: self.overflows,
+            denials: self.named.values().cloned().collect(),
+            ..NetworkDenials::empty(network)
+        }
+    }
+
+    fn evict(&mut self, now: UnixMillis) {
+        self.named
+            .retain(|_, denial| now.0.saturating_sub(denial.last_ms) < KEPT_FOR);
+        let excess = self.named.len().saturating_sub(DENIED_FLOWS_MAX);
+        if excess > 0 {
+            self.overflows += 1;
+            let mut all: Vec<_> = std::mem::take(&mut self.named).into_iter().collect();
+            all.sort_by_key(|(_, denial)| denial.last_ms);
+            self.named.extend(all.into_iter().skip(excess));
+        }
+    }
+}
+
+impl NetworkDenials {
+    fn empty(network: &NetworkRecord) -> Self {
+        Self {
+            network: network.name.clone(),
+            mode: NetworkPolicy::of(network).mode,
+            since_ms: 0,
+            overflows: 0,
+            denials: Vec::new(),
+            labels: BTreeMap::new(),
+        }
+    }
+}
+
+impl PolicySnapshot {
+    /// Merges the reports of the nodes for a network, without the flows that have a permission by now.
+    pub fn merge_denials(
+        &self,
+        network: &NetworkRecord,
+        reports: Vec<NetworkDenials>,
+    ) -> NetworkDenials {
+        let mut merged = NetworkDenials::empty(network);
+        let mut all = BTreeMap::new();
+        for report in reports {
+            merged.since_ms = merged.since_ms.max(report.since_ms);
+            merged.overflows += report.overflows;
+            for denial in report.denials {
+                merge(&mut all, denial);
+            }
+        }
+        let mut lacking = BTreeMap::<String, (AllowList, Vec<Permission>)>::new();
+        for mut denial in all.into_values() {
+            let servers = self.servers(&denial);
+            if let [client] = &self.named(denial.client.as_str())[..] {
+                denial.sources.clone_from(&client.sources);
+            }
+            let of_network = &self.policy.allow;
+            let is_permitted = |server| permits(of_network, &denial.sources, server, denial.port);
+            if denial.address.is_none()
+                && (has_permission(of_network, &denial.sources, denial.port)
+                    || (!servers.is_empty() && servers.iter().all(is_permitted)))
+            {
+                continue;
+            }
+            if let Some(permission) = &denial.allow {
+                let (_, items) = lacking.entry(denial.server.clone()).or_insert_with(|| {
+                    let label = servers.first().and_then(|server| server.allow.clone().ok());
+                    (label.unwrap_or_default(), Vec::new())
+                });
+                items.push(permission.clone());
+            }
+            merged.denials.push(denial);
+        }
+        let labels = lacking.into_iter();
+        merged.labels = labels
+            .map(|(server, (label, items))| (server, extended(&label, &items).to_string()))
+            .collect();
+        merged
+    }
+
+    /// Returns the containers with the name of the server, or else its successors.
+    fn servers(&self, denial: &Denial) -> Vec<PolicyEndpoint> {
+        let alias = denial.server_alias.as_ref().map(PolicySource::to_string);
+        let names = [denial.server.clone()].into_iter().chain(alias);
+        let mut found = names.map(|name| self.named(&name));
+        found.find(|named| !named.is_empty()).unwrap_or_default()
+    }
+
+    fn named(&self, name: &str) -> Vec<PolicyEndpoint> {
+        let found = self.endpoints.index.containers(name, ALL_NETWORKS);
+        let ids = found.iter().map(|container| container.record.id);
+        ids.filter_map(|id| self.endpoints.get(id)).collect()
+    }
+}
+
+/// Returns `None` if the flow has lacked only the knowledge of a new container, or leads to a former one.
+fn name(
+    flow: DeniedFlow,
+    client: &PolicyEndpoint,
+    server: Option<&PolicyEndpoint>,
+    elements: &PolicyElements,
+) -> Option<Denial> {
+    let protocol = match flow.protocol {
+        TCP => Some(PortProtocol::Tcp),
+        UDP => Some(PortProtocol::Udp),
+        _ => None,
+    };
+    let number = flow.port;
+    let port = protocol.map(|protocol| Port { protocol, number });
+    // A label cannot have the port zero.
+    let port = port.filter(|_| number != 0);
+    let stray = Denial {
+        client: client.record.name.clone(),
+        sources: client.sources.clone(),
+        server: flow.server.to_string(),
+        server_alias: None,
+        address: Some(flow.client),
+        protocol: flow.protocol,
+        port,
+        packets: 0,
+        last_ms: 0,
+        allow: None,
+    };
+    if flow.stray_sender.is_some() {
+        return Some(stray);
+    }
+    let server =
+        server.filter(|end| !permits(elements.of_network(), &client.sources, end, port))?;
+    let source = client.preferred_source();
+    Some(Denial {
+        server: server.record.name.to_string(),
+        server_alias: server.preferred_source(),
+        address: None,
+        allow: source.map(|source| Permission::new(source, port)),
+        ..stray
+    })
+}
+
+fn merge(all: &mut BTreeMap<DenialKey, Denial>, mut denial: Denial) {
+    let source = denial.allow.as_ref().map(|item| item.source.to_string());
+    let client = source.unwrap_or(denial.client.to_string());
+    let key = (denial.server.clone(), client, denial.protocol, denial.port);
+    if let Some(other) = all.remove(&key) {
+        let packets = denial.packets.saturating_add(other.packets);
+        if other.last_ms > denial.last_ms {
+            denial = other;
+        }
+        denial.packets = packets;
+    }
+    all.insert(key, denial);
+}
+
+/// Adds permissions to a label. A source with many ports gets all, as for a server that opens ports on demand.
+fn extended(label: &AllowList, items: &[Permission]) -> AllowList {
+    let mut counts = BTreeMap::<&PolicySource, usize>::new();
+    for item in items {
+        *counts.entry(&item.source).or_default() += 1;
+    }
+    let items = items.iter().map(|item| Permission {
+        source: item.source.clone(),
+        ports: item
+            .ports
+            .filter(|_| counts[&item.source] <= SUGGESTED_PORTS_MAX),
+    });
+    items.chain(label.iter().cloned()).collect()
+}

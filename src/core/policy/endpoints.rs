@@ -1,0 +1,167 @@
+//! The endpoints of one network, as clients and as servers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use super::{ALLOW, AllowError, AllowList, NetworkPolicy, PolicySource, label::LENGTH_MAX};
+use crate::{
+    model::{
+        ContainerLabels, DnsName, EndpointId, EndpointRecord, Key, NodeId, PolicyRecord, TableName,
+        Value,
+    },
+    services::{labels, names::EndpointNameIndex},
+    tables::{POLICY, TableKey},
+};
+
+/// The only label of a container until its runtime reports the real ones.
+pub const PENDING_LABEL: &str = "weft.pending";
+/// Number of hexadecimal digits in a name that an engine derives from an id.
+const SHORT_ID: usize = 12;
+
+/// The entries of the endpoints. Its size is proportional to their number.
+#[derive(Debug, Default)]
+pub struct PolicyEndpoints {
+    pub(super) index: EndpointNameIndex,
+    records: BTreeMap<EndpointId, PolicyRecord>,
+    /// The nodes that do not apply policies, so that their containers can use any address.
+    outdated_nodes: BTreeSet<NodeId>,
+}
+
+/// One container or host.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct PolicyEndpoint {
+    /// Its record.
+    pub record: EndpointRecord,
+    /// Its node.
+    pub node: NodeId,
+    /// Whether it is a host, which has its own list of ports.
+    pub is_host: bool,
+    /// The sources that include it, except for `any`.
+    pub sources: BTreeSet<PolicySource>,
+    /// Its label.
+    pub allow: Result<AllowList, AllowError>,
+    /// Whether its names and its label are not known yet.
+    pub is_pending: bool,
+}
+
+/// Returns the entry of a container with these labels; `None` if it needs none.
+pub fn record_of_labels(policy: &NetworkPolicy, all: &ContainerLabels) -> Option<PolicyRecord> {
+    let values = all
+        .iter()
+        .filter(|(key, _)| key.eq_ignore_ascii_case(ALLOW));
+    let values: Vec<&str> = values.map(|(_, value)| value.trim()).collect();
+    let alias = labels::one_off_service(all).and_then(|name| DnsName::new(name).ok());
+    let record = PolicyRecord {
+        // A label that is too long must stay too long.
+        allow: values.join(",").chars().take(LENGTH_MAX + 1).collect(),
+        alias: alias.filter(|_| policy.is_active()),
+        is_pending: all.contains_key(PENDING_LABEL) && policy.is_active(),
+    };
+    (record != PolicyRecord::default()).then_some(record)
+}
+
+impl PolicyEndpoints {
+    /// Handles an entry of any table of the network; `value` is `None` after its removal. Returns the addresses that it may affect.
+    pub fn handle_entry(
+        &mut self,
+        owner: NodeId,
+        table: &TableName,
+        key: &Key,
+        value: Option<&Value>,
+    ) -> Vec<IpAddr> {
+        let id = EndpointId::from_bytes(key.as_bytes());
+        let Some(id) = id.filter(|_| POLICY.is(table) || EndpointNameIndex::reads(table)) else {
+            return Vec::new();
+        };
+        let before = self.addresses(id);
+        if !POLICY.is(table) {
+            self.index.handle_entry(owner, table, id, value);
+        } else if let Some(record) = value.and_then(|value| POLICY.read_record(value).ok()) {
+            self.records.insert(id, record);
+        } else {
+            self.records.remove(&id);
+        }
+        [before, self.addresses(id)].concat()
+    }
+
+    /// Removes all entries, before they are listed again.
+    pub(super) fn clear(&mut self) {
+        self.index = EndpointNameIndex::default();
+        self.records.clear();
+    }
+
+    /// Sets whether a node lacks the capability. Returns whether that is a change.
+    pub fn set_outdated(&mut self, node: NodeId, is_outdated: bool) -> bool {
+        if is_outdated {
+            self.outdated_nodes.insert(node)
+        } else {
+            self.outdated_nodes.remove(&node)
+        }
+    }
+
+    /// Returns an endpoint; `None` until its record has arrived.
+    pub fn get(&self, id: EndpointId) -> Option<PolicyEndpoint> {
+        let indexed = self.index.get(id)?;
+        let node = indexed.node?;
+        let record = self.records.get(&id).cloned().unwrap_or_default();
+        let alias = record.alias.map(|name| name.as_str().to_ascii_lowercase());
+        let names = self.index.names(id).into_iter().chain(alias);
+        let sources = if self.outdated_nodes.contains(&node) {
+            BTreeSet::new()
+        } else if indexed.is_host() {
+            [PolicySource::Host].into()
+        } else {
+            // A container that is named like a keyword is no host.
+            let is_name = |source: &PolicySource| matches!(source, PolicySource::Name(_));
+            let sources = names.filter_map(|name| name.parse().ok());
+            sources.filter(is_name).collect()
+        };
+        Some(PolicyEndpoint {
+            record: indexed.record.clone(),
+            node,
+            is_host: indexed.is_host(),
+            sources,
+            allow: record.allow.parse(),
+            is_pending: record.is_pending,
+        })
+    }
+
+    /// Returns all endpoints.
+    pub fn all(&self) -> impl Iterator<Item = PolicyEndpoint> {
+        self.index.ids().into_iter().filter_map(|id| self.get(id))
+    }
+
+    /// Returns the endpoint with an address. Of several, only that of `own` counts.
+    pub(super) fn at(&self, address: IpAddr, own: NodeId) -> Option<PolicyEndpoint> {
+        let mut found = self.index.with_address(address);
+        if found.len() > 1 {
+            found.retain(|endpoint| endpoint.node == Some(own));
+        }
+        self.get(found.first()?.record.id)
+    }
+
+    pub(super) fn addresses(&self, id: EndpointId) -> Vec<IpAddr> {
+        let endpoint = self.index.get(id);
+        endpoint
+            .iter()
+            .flat_map(|found| found.addresses())
+            .collect()
+    }
+}
+
+impl PolicyEndpoint {
+    /// Returns the source that a label should name for it. An alias outlives the container, and includes its replicas.
+    pub(super) fn preferred_source(&self) -> Option<PolicySource> {
+        let own = self.record.name.as_str().to_ascii_lowercase();
+        let rank = |source: &&PolicySource| {
+            let name = source.to_string();
+            let is_id = name.len() == SHORT_ID && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+            // Compose makes the name of a service a part of the names of its containers.
+            (is_id, name == own, !own.contains(&name), name.len())
+        };
+        self.sources.iter().min_by_key(rank).cloned()
+    }
+}

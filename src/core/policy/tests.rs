@@ -1,0 +1,288 @@
+//! The label, the elements against a model of the kernel, and the log of denials.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+use super::*;
+use crate::{
+    model::{
+        ContainerLabels, EndpointId, EndpointRecord, Mac, Name, NamesRecord, NetworkId,
+        NetworkRecord, NodeId, PolicyRecord, Port, Prefix, TableEntry, UnixMillis,
+    },
+    tables::{ENDPOINTS, NAMES, POLICY},
+};
+
+const OWN: NodeId = NodeId(1);
+
+#[test]
+fn label_is_read_in_any_letter_case_and_with_any_separator() {
+    let clean: AllowList = "backup, web:53/udp, web:5432, any:80-81".parse().unwrap();
+
+    let other = "WEB:5432/TCP\r\n backup,,Web:53/UDP\tANY:80-81,".parse();
+
+    assert_eq!(other, Ok(clean.clone()));
+    assert_eq!(clean.to_string().parse(), Ok(clean));
+}
+
+#[test]
+fn invalid_label_names_its_cause() {
+    for (text, cause) in [
+        ("web:", "is not a port"),
+        ("web: 80", "is not a port"),
+        ("web:0", "is not a port"),
+        ("web:81-80", "is not a port"),
+        ("web:80/sctp", "is not a port"),
+        ("web:80:81", "is not a port"),
+        ("web:80,443", "has no source"),
+        ("*", "is not a source"),
+        ("\u{feff}web", "is not a source"),
+        ("10.0.0.7", "is not a source"),
+        ("10.0.0.0/24", "is not a source"),
+        ("fd00::7", "is not a source"),
+        ("web:1-2000", "more than"),
+        (&"a,".repeat(3_000), "more than"),
+    ] {
+        let error = text.parse::<AllowList>().unwrap_err().to_string();
+        assert!(error.contains(cause), "{text}: {error}");
+    }
+}
+
+#[test]
+fn oversized_label_is_not_cut_to_a_valid_one() {
+    let labels = ContainerLabels::from([("Weft.Allow".to_owned(), "web,".repeat(100_000))]);
+
+    let record = record_of_labels(&NetworkPolicy::default(), &labels).unwrap();
+
+    assert_eq!(record.allow.parse::<AllowList>(), Err(AllowError::TooLarge));
+}
+
+#[test]
+fn invalid_options_of_an_older_node_close_the_network() {
+    let record = network(&[(MODE_OPTION, "enforced"), (ALLOW, "any, web:0")]);
+
+    let policy = NetworkPolicy::of(&record);
+
+    assert!(policy.is_enforced() && policy.allow == AllowList::default());
+    assert!(check_options(&record.driver, &record.options).is_err());
+}
+
+#[test]
+fn changes_of_the_elements_permit_what_the_labels_permit() {
+    let names = ["web", "db", "host"];
+    let items = [
+        "web",
+        "db:80",
+        "web:80-81",
+        "c1:80/udp",
+        "any:81",
+        "host",
+        "x:0",
+    ];
+    let ports = ["80", "81", "80/udp"].map(|port| port.parse::<Port>().unwrap());
+    for seed in 0..50 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut lab = PolicyLab::new(items[rng.random_range(0..4)]);
+        for _ in 0..40 {
+            let number = rng.random_range(1..6);
+            let aliases = names.into_iter().filter(|_| rng.random_bool(0.4));
+            let aliases: Vec<_> = aliases.collect();
+            let label = items.into_iter().filter(|_| rng.random_bool(0.25));
+            let label = label.collect::<Vec<_>>().join(",");
+            let entry = &entries(number, &aliases, &label)[rng.random_range(0..3)];
+            lab.handle(number, entry, rng.random_bool(0.8));
+            if rng.random_bool(0.5) {
+                continue;
+            }
+
+            lab.apply();
+
+            assert_eq!(lab.kernel, lab.elements.elements(), "seed {seed}");
+            let ids: Vec<_> = lab
+                .snapshot
+                .endpoints
+                .all()
+                .map(|end| end.record.id)
+                .collect();
+            for (client, server) in ids
+                .iter()
+                .flat_map(|one| ids.iter().map(move |id| (*one, *id)))
+            {
+                for port in ports {
+                    let expected = lab.snapshot.permits(client, server, Some(port));
+                    assert_eq!(lab.passes(client, server, port), expected, "seed {seed}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn new_replica_costs_the_same_among_many() {
+    let mut lab = PolicyLab::new("");
+    for number in 1..200 {
+        lab.start(number, &["web"], "proxy:80, web:7946");
+    }
+
+    for entry in entries(200, &["web"], "web:7946, proxy:80") {
+        lab.handle(200, &entry, true);
+    }
+    let change = lab.elements.take_change();
+
+    assert_eq!((change.added.len(), change.removed.len()), (2, 0));
+}
+
+#[test]
+fn containers_of_an_older_node_have_no_permission() {
+    let mut lab = PolicyLab::new("");
+    lab.start(1, &[], "web");
+    lab.start(2, &["web"], "");
+    let port = "80".parse().unwrap();
+    assert!(lab.passes(EndpointId(2), EndpointId(1), port));
+
+    lab.elements.set_outdated(node_of(2), true);
+    lab.apply();
+
+    assert!(!lab.passes(EndpointId(2), EndpointId(1), port));
+}
+
+#[test]
+fn denial_keeps_its_names_after_the_client_and_ends_with_the_permission() {
+    let record = network(&[(MODE_OPTION, "audit")]);
+    let mut lab = PolicyLab::new("");
+    let mut log = DenialLog::new(UnixMillis(0));
+    let mut name_flows = |lab: &PolicyLab, flows| {
+        log.handle_flows(flows, UnixMillis(1));
+        let departures = lab.elements.departures();
+        log.name_flows(
+            &NetworkPolicy::of(&record),
+            &lab.elements,
+            &departures,
+            UnixMillis(1),
+        );
+        lab.snapshot
+            .merge_denials(&record, vec![log.report(&record)])
+    };
+    lab.start(2, &["db"], "backup");
+    let flow = DeniedFlow {
+        stray_sender: None,
+        client: address(1),
+        server: address(2),
+        protocol: 6,
+        port: 5_432,
+    };
+
+    let unknown_client = name_flows(&lab, vec![(flow, 3)]);
+    lab.start(1, &["0123456789ab", "job"], "");
+    lab.handle(1, &entries(1, &[], "")[0], false);
+    let ended_client = name_flows(&lab, Vec::new());
+    lab.start(2, &["db"], &ended_client.labels["c2"]);
+    let permitted = name_flows(&lab, Vec::new());
+
+    assert_eq!(unknown_client.denials, []);
+    assert_eq!(ended_client.labels["c2"], "backup, job:5432");
+    assert_eq!(ended_client.denials[0].packets, 3);
+    assert_eq!(permitted.denials, []);
+}
+
+/// The elements of one node, and the sets of its kernel.
+struct PolicyLab {
+    elements: PolicyElements,
+    snapshot: PolicySnapshot,
+    kernel: BTreeSet<PolicyElement>,
+}
+
+impl PolicyLab {
+    fn new(of_network: &str) -> Self {
+        let policy = NetworkPolicy::of(&network(&[(MODE_OPTION, "enforce"), (ALLOW, of_network)]));
+        Self {
+            elements: PolicyElements::new(OWN, policy.allow.clone()),
+            snapshot: PolicySnapshot {
+                policy,
+                ..PolicySnapshot::default()
+            },
+            kernel: BTreeSet::new(),
+        }
+    }
+
+    fn start(&mut self, number: u8, aliases: &[&str], label: &str) {
+        for entry in entries(number, aliases, label) {
+            self.handle(number, &entry, true);
+        }
+        self.apply();
+    }
+
+    fn handle(&mut self, number: u8, entry: &TableEntry, exists: bool) {
+        let TableEntry { table, key, value } = entry;
+        let value = exists.then_some(value);
+        self.elements
+            .handle_entry(node_of(number), table, key, value);
+        (self.snapshot.endpoints).handle_entry(node_of(number), table, key, value);
+    }
+
+    fn apply(&mut self) {
+        let change = self.elements.take_change();
+        assert!(change.removed.iter().all(|old| self.kernel.remove(old)));
+        assert!(change.added.iter().all(|new| self.kernel.insert(*new)));
+    }
+
+    /// Looks up a connection as the rules do.
+    fn passes(&self, client: EndpointId, server: EndpointId, port: Port) -> bool {
+        let [client, server] = [client, server].map(|id| address(id.0 as u8));
+        let has_class = |class| {
+            class == PolicyClass::NETWORK
+                || self.kernel.contains(&PolicyElement::Class(server, class))
+        };
+        self.kernel.iter().any(|element| {
+            matches!(*element, PolicyElement::Grant { client: from, class, port: to }
+                if has_class(class) && from.is_none_or(|from| from == client) && to.is_none_or(|to| to == port))
+        })
+    }
+}
+
+fn node_of(number: u8) -> NodeId {
+    NodeId(2 - u64::from(number % 2))
+}
+
+fn address(number: u8) -> IpAddr {
+    [10, 0, 0, number].into()
+}
+
+/// Returns the record, the aliases and the label of the container `cNUMBER`.
+fn entries(number: u8, aliases: &[&str], label: &str) -> [TableEntry; 3] {
+    let id = EndpointId(number.into());
+    let record = EndpointRecord {
+        id,
+        network: NetworkId(1),
+        name: Name::new(&format!("c{number}")).unwrap(),
+        address: Some(Prefix(address(number).into())),
+        second: None,
+        mac: Mac::from_ip(address(number)),
+    };
+    let names = aliases
+        .iter()
+        .map(|name| Name::new(name).unwrap())
+        .collect();
+    let policy = PolicyRecord {
+        allow: label.to_owned(),
+        ..PolicyRecord::default()
+    };
+    [
+        ENDPOINTS.entry(&id, &record),
+        NAMES.entry(&id, &NamesRecord { names }),
+        POLICY.entry(&id, &policy),
+    ]
+}
+
+fn network(options: &[(&str, &str)]) -> NetworkRecord {
+    let options = options.iter();
+    NetworkRecord {
+        id: NetworkId(1),
+        name: Name::new("app").unwrap(),
+        driver: Name::new("overlay").unwrap(),
+        options: options
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .collect(),
+        subnets: Vec::new(),
+    }
+}
