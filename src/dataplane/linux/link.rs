@@ -94,6 +94,13 @@ pub(super) async fn list(netlink: &Netlink) -> Result<Vec<KernelLink>, Dataplane
     Ok(found)
 }
 
+/// Finds the bridge in the namespace of a network, and returns it with its MAC address.
+pub(super) async fn find_bridge(netlink: &Netlink) -> io::Result<Option<(Mac, KernelLink)>> {
+    let mut links = list(netlink).await.map_err(io::Error::other)?;
+    links.retain(|link| matches!(name::id_of(&link.name), Some(LinkId::Bridge(_))));
+    Ok(links.pop().and_then(|link| Some((link.mac?, link))))
+}
+
 /// Finds a link by name.
 pub(super) async fn find(
     netlink: &Netlink,

@@ -168,11 +168,7 @@ impl TransferServer {
 }
 
 fn probe_rule(family: Family) -> Rule {
-    let offset = match family {
-        Family::V4 => 8,
-        Family::V6 => 7,
-    };
-    let time_to_live = operand::network_header(family, offset).masked([TIME_TO_LIVE_MASK]);
+    let time_to_live = operand::time_to_live(family).masked([TIME_TO_LIVE_MASK]);
     Rule::new()
         .if_equal(time_to_live, [TIME_TO_LIVE & TIME_TO_LIVE_MASK])
         .if_equal(operand::protocol(), Protocol::TCP)

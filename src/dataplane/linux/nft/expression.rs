@@ -20,14 +20,17 @@ const NFTA_CT_KEY: u16 = 2;
 const NFTA_CT_DIRECTION: u16 = 3;
 const NFTA_CT_SREG: u16 = 4;
 const NFT_CT_ZONE: u32 = 17;
+pub(super) const NFT_CT_SRC_IP: i32 = 19;
+pub(super) const NFT_CT_SRC_IP6: i32 = 21;
 const NFTA_DATA_VERDICT: u16 = 2;
 const NFTA_DUP_SREG_ADDR: u16 = 1;
 const NFTA_DUP_SREG_DEV: u16 = 2;
 const NFTA_DYNSET_SET_NAME: u16 = 1;
 const NFTA_DYNSET_OP: u16 = 3;
 const NFTA_DYNSET_SREG_KEY: u16 = 4;
+const NFTA_DYNSET_EXPR: u16 = 7;
 const NFTA_EXPR_NAME: u16 = 1;
-const NFTA_EXPR_DATA: u16 = 2;
+pub(super) const NFTA_EXPR_DATA: u16 = 2;
 const NFTA_FIB_DREG: u16 = 1;
 const NFTA_FIB_RESULT: u16 = 2;
 const NFTA_FIB_FLAGS: u16 = 3;
@@ -74,6 +77,8 @@ const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
 const NFTA_PAYLOAD_CSUM_FLAGS: u16 = 8;
 const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+const NFTA_REJECT_TYPE: u16 = 1;
+const NFTA_REJECT_ICMP_CODE: u16 = 2;
 const NFTA_TARGET_NAME: u16 = 1;
 const NFTA_TARGET_REV: u16 = 2;
 const NFTA_TARGET_INFO: u16 = 3;
@@ -112,6 +117,11 @@ pub(super) enum Source {
     Payload(Field),
     /// One of `NFT_CT_*`.
     Connection(i32),
+    /// The same for one direction of the connection.
+    Tuple {
+        key: i32,
+        is_reply: bool,
+    },
     /// The route type, one of `RTN_*`, of the address that one of `NFTA_FIB_F_*` selects.
     AddressType(u32),
     /// The index of the input interface if the route to the address that one of `NFTA_FIB_F_*` selects uses it, otherwise zero.
@@ -140,6 +150,10 @@ pub(super) enum Expression {
     },
     /// Adds the key in the register to a set.
     AddToSet(String),
+    /// The same with a counter for each key.
+    CountInSet(String),
+    /// One of `NFT_REJECT_*`. An ICMP error has the code "administratively prohibited".
+    Reject(i32),
     Counter,
     /// True for this many packets per second.
     Limit(u32),
@@ -242,12 +256,20 @@ impl Expression {
                     .number(NFTA_LOOKUP_FLAGS, flags);
                 ("lookup", data)
             }
-            Self::AddToSet(set) => {
-                let data = data
+            Self::AddToSet(set) | Self::CountInSet(set) => {
+                let mut data = data
                     .text(NFTA_DYNSET_SET_NAME, set)
                     .number(NFTA_DYNSET_OP, libc::NFT_DYNSET_OP_ADD as u32)
                     .number(NFTA_DYNSET_SREG_KEY, first);
+                if matches!(self, Self::CountInSet(_)) {
+                    data = data.nested(NFTA_DYNSET_EXPR, &Self::Counter.encode());
+                }
                 ("dynset", data)
+            }
+            Self::Reject(kind) => {
+                let code = libc::NFT_REJECT_ICMPX_ADMIN_PROHIBITED as u8;
+                let data = data.number(NFTA_REJECT_TYPE, *kind as u32);
+                ("reject", data.bytes(NFTA_REJECT_ICMP_CODE, &[code]))
             }
             Self::Counter => ("counter", data),
             Self::Limit(rate) => {
@@ -355,6 +377,12 @@ impl Source {
             Self::Connection(key) => {
                 let data = data.number(NFTA_CT_DREG, register);
                 ("ct", data.number(NFTA_CT_KEY, *key as u32))
+            }
+            Self::Tuple { key, is_reply } => {
+                let data = data
+                    .number(NFTA_CT_DREG, register)
+                    .number(NFTA_CT_KEY, *key as u32);
+                ("ct", data.bytes(NFTA_CT_DIRECTION, &[u8::from(*is_reply)]))
             }
             Self::AddressType(address) => {
                 let data = data

@@ -23,6 +23,7 @@
 //! ```
 
 pub(super) mod conntrack;
+mod edit;
 mod expression;
 mod netlink;
 pub mod operand;
@@ -34,6 +35,7 @@ mod transaction;
 mod value;
 pub(super) mod vtep_allowlist;
 
+pub(super) use edit::Edit;
 pub use operand::Operand;
 pub use rule::Rule;
 pub(super) use rule::tcp_flag;

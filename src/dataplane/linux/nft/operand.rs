@@ -1,12 +1,14 @@
 //! The values with which a rule works: fields and properties of a packet, constants, and entries of maps.
 
-use std::{marker::PhantomData, ops::Range};
+use std::{marker::PhantomData, net::Ipv4Addr, ops::Range};
 
 use nix::libc;
 
 use super::{
     Address, InterfaceName, Map, Protocol, Value,
-    expression::{Field, Header, NFT_META_IIFKIND, Register, Source},
+    expression::{
+        Field, Header, NFT_CT_SRC_IP, NFT_CT_SRC_IP6, NFT_META_IIFKIND, Register, Source,
+    },
     value::padded_length,
 };
 use crate::core::model::{Family, Mac};
@@ -101,6 +103,33 @@ pub fn connection_mark() -> Operand<u32> {
     Operand::new(Source::Connection(libc::NFT_CT_MARK))
 }
 
+/// `ct label`: 128 bits. The rule skips packets without a connection.
+pub(in crate::linux) fn connection_labels() -> Operand<[u8; 16]> {
+    Operand::new(Source::Connection(libc::NFT_CT_LABELS))
+}
+
+/// `ct reply ip saddr` or `ct original ip saddr`, or the same for IPv6. The rule skips packets of other families.
+pub(in crate::linux) fn connection_source<A: Address>(is_reply: bool) -> Operand<A> {
+    let key = match A::FAMILY {
+        Family::V4 => NFT_CT_SRC_IP,
+        Family::V6 => NFT_CT_SRC_IP6,
+    };
+    let mut operand = Operand::new(Source::Tuple { key, is_reply });
+    operand.headers.push(Header::Ip(A::FAMILY));
+    operand
+}
+
+/// `ct reply proto-src` or `ct original proto-src`
+pub(in crate::linux) fn connection_source_port(is_reply: bool) -> Operand<u16> {
+    let key = libc::NFT_CT_PROTO_SRC;
+    Operand::new(Source::Tuple { key, is_reply })
+}
+
+/// `arp saddr ip`. The rule must also check the Ethertype.
+pub(in crate::linux) fn arp_sender() -> Operand<Ipv4Addr> {
+    payload(libc::NFT_PAYLOAD_NETWORK_HEADER, 14)
+}
+
 /// `iifname`, for a comparison such as `"prefix*"`.
 pub fn input_interface_prefix<const N: usize>() -> Operand<[u8; N]> {
     Operand::new(Source::Meta(libc::NFT_META_IIFNAME))
@@ -176,6 +205,15 @@ pub fn source<A: Address>() -> Operand<A> {
 /// `ip daddr` or `ip6 daddr`. The rule skips packets of other families.
 pub fn destination<A: Address>() -> Operand<A> {
     network_header(A::FAMILY, source_offset(A::FAMILY) + A::LENGTH as u32)
+}
+
+/// `ip ttl` or `ip6 hoplimit`. The rule skips packets of other families.
+pub(in crate::linux) fn time_to_live(family: Family) -> Operand<[u8; 1]> {
+    let offset = match family {
+        Family::V4 => 8,
+        Family::V6 => 7,
+    };
+    network_header(family, offset)
 }
 
 /// `meta l4proto`

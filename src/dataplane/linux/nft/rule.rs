@@ -161,6 +161,23 @@ impl Rule {
         loaded.then(Expression::AddToSet(set.name.clone()))
     }
 
+    /// `add @set { operand counter }`, for such a set.
+    pub(in crate::linux) fn count_in<T: Value>(self, set: &Set<T>, operand: Operand<T>) -> Self {
+        let loaded = self.load(operand);
+        loaded.then(Expression::CountInSet(set.name.clone()))
+    }
+
+    /// `meta l4proto tcp reject with tcp reset`
+    pub(in crate::linux) fn reset_tcp(self) -> Self {
+        self.if_equal(operand::protocol(), Protocol::TCP)
+            .then(Expression::Reject(libc::NFT_REJECT_TCP_RST))
+    }
+
+    /// `reject with icmpx admin-prohibited`, in a table of the family `inet`.
+    pub(in crate::linux) fn prohibit(self) -> Self {
+        self.then(Expression::Reject(libc::NFT_REJECT_ICMPX_UNREACH))
+    }
+
     /// `counter`
     pub fn count(self) -> Self {
         self.then(Expression::Counter)
@@ -239,8 +256,19 @@ impl Rule {
 
     /// `meta mark set mark`
     pub fn set_mark(self, mark: u32) -> Self {
-        let loaded = self.load(constant(mark));
+        self.set_mark_to(constant(mark))
+    }
+
+    /// `meta mark set operand`
+    pub(in crate::linux) fn set_mark_to(self, mark: Operand<u32>) -> Self {
+        let loaded = self.load(mark);
         loaded.then(Expression::SetMeta(libc::NFT_META_MARK))
+    }
+
+    /// `ct label set labels`
+    pub(in crate::linux) fn add_connection_labels(self, labels: [u8; 16]) -> Self {
+        let loaded = self.load(constant(labels));
+        loaded.then(Expression::SetConnection(libc::NFT_CT_LABELS))
     }
 
     /// `meta priority set priority`

@@ -26,7 +26,8 @@ use tokio::{
 };
 
 use super::{
-    Map, Transaction, Value,
+    Map, Set, Transaction, Value,
+    expression::NFTA_EXPR_DATA,
     netlink::{
         self, Attributes, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_LIST_ELEMENTS,
         NFTA_SET_ELEM_LIST_SET, NFTA_SET_NAME, NFTA_TABLE,
@@ -34,6 +35,9 @@ use super::{
     transaction::{NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_HOOK_HOOKNUM},
 };
 use crate::run_in_namespace;
+
+const NFTA_SET_ELEM_EXPR: u16 = 7;
+const NFTA_COUNTER_PACKETS: u16 = 2;
 
 /// Maximum size of a transaction in bytes: enough for the slots of ten thousand services. A larger one fails.
 const TRANSACTION_MAX: usize = 64 << 20;
@@ -129,17 +133,50 @@ impl Table {
     /// Returns the entries of a set or map, in no particular order. Fails with `NotFound` if it does not exist, and with
     /// `InvalidData` if its entries have other types.
     pub async fn entries<K: Value, V: Value>(&self, map: &Map<K, V>) -> io::Result<Vec<(K, V)>> {
-        let of_map = self.attributes().text(NFTA_SET_ELEM_LIST_SET, &map.name);
-        let parts = self.dump(libc::NFT_MSG_GETSETELEM, &of_map).await?;
-        let lists = parts
-            .iter()
-            .filter_map(|part| netlink::attribute(part, NFTA_SET_ELEM_LIST_ELEMENTS));
-        let entries = lists.flat_map(netlink::attributes).map(|(_, element)| {
+        self.read_elements(&map.name, |element| {
             let key = netlink::value(element, NFTA_SET_ELEM_KEY)?;
             let data = netlink::value(element, NFTA_SET_ELEM_DATA).unwrap_or_default();
             Some((K::decode(key)?, V::decode(data)?))
+        })
+        .await
+    }
+
+    /// Removes the elements from a set with counters, and returns each with its packets. Empty if the set does not exist.
+    pub(in crate::linux) async fn take_counted<K: Value + Copy>(
+        &self,
+        set: &Set<K>,
+    ) -> io::Result<Vec<(K, u64)>> {
+        let read = self.read_elements(&set.name, |element| {
+            let key = K::decode(netlink::value(element, NFTA_SET_ELEM_KEY)?)?;
+            let path = [NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS];
+            let packets = path.into_iter().try_fold(element, netlink::attribute)?;
+            Some((key, u64::from_be_bytes(packets.try_into().ok()?)))
         });
-        let entries: Option<_> = entries.collect();
+        let mut counted = match read.await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            counted => counted?,
+        };
+        // The kernel may list an element twice while the set grows.
+        counted.sort_by_cached_key(|(key, _)| key.encode());
+        counted.dedup_by_key(|(key, _)| key.encode());
+        let mut transaction = self.transaction();
+        transaction.delete_elements(set, counted.iter().map(|(key, _)| *key));
+        transaction.commit().await?;
+        Ok(counted)
+    }
+
+    async fn read_elements<T>(
+        &self,
+        set: &str,
+        read: impl Fn(&[u8]) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        let of_set = self.attributes().text(NFTA_SET_ELEM_LIST_SET, set);
+        let parts = self.dump(libc::NFT_MSG_GETSETELEM, &of_set).await?;
+        let lists = parts
+            .iter()
+            .filter_map(|part| netlink::attribute(part, NFTA_SET_ELEM_LIST_ELEMENTS));
+        let elements = lists.flat_map(netlink::attributes);
+        let entries: Option<_> = elements.map(|(_, element)| read(element)).collect();
         entries.ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 

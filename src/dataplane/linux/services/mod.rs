@@ -4,8 +4,8 @@ mod host_echoes;
 mod port_rules;
 mod reply_routes;
 pub(super) mod routes;
-mod rules;
-mod settings;
+pub(super) mod rules;
+pub(super) mod settings;
 mod udp_calls;
 mod udp_flows;
 
@@ -24,20 +24,19 @@ pub use self::{
     rules::BalancerLayout,
 };
 use self::{
-    rules::{BridgeLink, Edit, FamilyMaps},
+    rules::{BridgeLink, FamilyMaps},
     settings::BalancerSettings,
 };
 use super::{
-    OpenSandbox, link, name, namespace,
+    OpenSandbox, link, namespace,
     netlink::{Netlink, NetlinkChange},
     nft::{
-        Address, Protocol, Table, TableFamily, Transaction,
+        Address, Edit, Protocol, Table, TableFamily, Transaction,
         conntrack::{self, TrackedConnection},
     },
 };
 use crate::core::{
     model::{Family, PortProtocol},
-    overlay::LinkId,
     services::{BalancerChange, BalancerEntry, flows::FlowTargets},
 };
 
@@ -69,9 +68,7 @@ impl KernelBalancer {
     pub async fn open(namespace: OpenSandbox) -> io::Result<Option<Self>> {
         let namespace = namespace.file;
         let netlink = namespace::inside(namespace.try_clone()?, Netlink::open).await?;
-        let mut links = link::list(&netlink).await.map_err(io::Error::other)?;
-        links.retain(|link| matches!(name::id_of(&link.name), Some(LinkId::Bridge(_))));
-        let Some((mac, bridge)) = links.pop().and_then(|link| Some((link.mac?, link))) else {
+        let Some((mac, bridge)) = link::find_bridge(&netlink).await? else {
             return Ok(None);
         };
         let table = |family| Ok(Table::in_namespace(namespace.try_clone()?, family, TABLE));

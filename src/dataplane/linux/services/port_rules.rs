@@ -6,11 +6,11 @@
 
 use std::io;
 
-use super::rules::{BalancerLayout, Edit, OUTPUT, REPLIES};
+use super::rules::{BalancerLayout, OUTPUT, REPLIES};
 use crate::{
     core::model::Mac,
     linux::nft::{
-        Address, Chain, Hook, Map, Rule, Set, Transaction,
+        Address, Chain, Edit, Hook, Map, Rule, Set, Transaction,
         operand::{self, connection_mark, constant, source, source_mac},
         tcp_flag::SYN,
         typed,

@@ -12,7 +12,7 @@ use crate::{
         services::{BalancerEntry, SlotRange},
     },
     linux::nft::{
-        Address, Chain, Hook, Map, Operand, Protocol, Rule, Set, Table, Transaction, Value,
+        Address, Chain, Edit, Hook, Map, Operand, Protocol, Rule, Set, Transaction,
         operand::{self, constant, destination, source},
         port_key,
         tcp_flag::{ACK, RST, SYN},
@@ -21,8 +21,8 @@ use crate::{
 };
 
 /// Types of ICMPv6: neighbour solicitation and advertisement, and redirect.
-const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
-const REDIRECT: u8 = 137;
+pub(in crate::linux) const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
+pub(in crate::linux) const REDIRECT: u8 = 137;
 
 /// How long a client's port is remembered after a dropped refusal. The client repeats its SYN after a second.
 const REFUSAL_KEPT: Duration = Duration::from_secs(5);
@@ -47,16 +47,6 @@ pub struct BalancerLayout {
 
 /// The index and the MAC address of the bridge.
 pub(super) type BridgeLink = (u32, Mac);
-
-/// What to do with the elements of each set.
-pub(super) enum Edit<'a, 't> {
-    /// Creates the set, and adds them.
-    Create(&'a mut Transaction<'t>),
-    Add(&'a mut Transaction<'t>),
-    Delete(&'a mut Transaction<'t>),
-    /// Counts the elements that only they or only the kernel's set have.
-    Compare(&'a Table, &'a mut usize),
-}
 
 /// The sets and maps of one address family.
 pub(super) struct FamilyMaps<A> {
@@ -223,40 +213,6 @@ fn add_retry_rules<A: Address + Copy>(transaction: &mut Transaction<'_>) {
 /// Returns the set with the protocols of all connections since the table of a family was installed.
 pub(super) fn used_protocols() -> Set<Protocol> {
     Set::new("used_protocols")
-}
-
-impl Edit<'_, '_> {
-    pub(super) async fn apply<K: Value, V: Value>(
-        &mut self,
-        map: &Map<K, V>,
-        entries: Vec<(K, V)>,
-    ) -> io::Result<()> {
-        match self {
-            Self::Create(transaction) => {
-                transaction.add_set(map).add_entries(map, entries);
-            }
-            Self::Add(transaction) => {
-                transaction.add_entries(map, entries);
-            }
-            Self::Delete(transaction) => {
-                transaction.delete_elements(map, entries.into_iter().map(|(key, _)| key));
-            }
-            Self::Compare(table, differing) => {
-                let actual = match table.entries(map).await {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                    actual => actual?,
-                };
-                let [desired, actual] = [entries, actual].map(|all| {
-                    let all = all
-                        .iter()
-                        .map(|(key, value)| (key.encode(), value.encode()));
-                    all.collect::<BTreeSet<_>>()
-                });
-                **differing += desired.symmetric_difference(&actual).count();
-            }
-        }
-        Ok(())
-    }
 }
 
 fn slot<A: Address>(range: SlotRange) -> Operand<u32> {

@@ -1,4 +1,4 @@
-//! The settings that services need in the namespace of a network.
+//! The settings that the namespace of a network needs to route packets, for services or a policy.
 
 use std::{fs::File, io, net::IpAddr};
 
@@ -39,10 +39,10 @@ const PORTS_SYSCTLS: [(&str, &str); 3] = [
 ];
 
 /// Names under `/proc/sys/net`, with their desired values.
-pub(super) struct BalancerSettings(Vec<(String, &'static str)>);
+pub(in crate::linux) struct BalancerSettings(Vec<(String, &'static str)>);
 
 impl BalancerSettings {
-    pub(super) fn new(layout: &BalancerLayout, bridge: &str) -> Self {
+    pub(in crate::linux) fn new(layout: &BalancerLayout, bridge: &str) -> Self {
         let mut settings = Vec::from(SYSCTLS.map(|(path, value)| (path.to_owned(), value)));
         for (name, value) in NEIGHBOUR_SYSCTLS {
             let paths = ["ipv4", "ipv6"].map(|family| format!("{family}/neigh/{bridge}/{name}"));
@@ -60,7 +60,7 @@ impl BalancerSettings {
         Self(settings)
     }
 
-    pub(super) async fn apply(self, namespace: &File) -> io::Result<()> {
+    pub(in crate::linux) async fn apply(self, namespace: &File) -> io::Result<()> {
         namespace::inside(namespace.try_clone()?, move || {
             let mut settings = self.0.iter();
             settings.try_for_each(|(name, value)| sysctls::set(name, value))
@@ -68,7 +68,7 @@ impl BalancerSettings {
         .await
     }
 
-    pub(super) async fn count_differences(self, namespace: &File) -> io::Result<usize> {
+    pub(in crate::linux) async fn count_differences(self, namespace: &File) -> io::Result<usize> {
         namespace::inside(namespace.try_clone()?, move || {
             let settings = self.0.iter();
             settings

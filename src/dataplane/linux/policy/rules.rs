@@ -1,0 +1,447 @@
+//! The nftables rules and sets of a network's policy. The rules depend only on the mode and the subnets.
+//!
+//! ```text
+//! bridge  sources   a local endpoint sends only with its own MAC address and addresses
+//!         route     unicast packets for the network pass the IP layer, which tracks their connections
+//!         forward   the bridge itself forwards only ARP, neighbour discovery and echoes
+//! inet    forward   each packet needs a permission for the client, the server and the port of its connection
+//! ```
+//!
+//! The server and its port come from the reply direction of the connection, so the address of a service needs no rule. No rule accepts
+//! a packet because its connection is established, so a removed permission ends it. With `audit`, the rules only record.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{Ipv4Addr, Ipv6Addr},
+};
+
+use crate::{
+    core::{
+        model::{EndpointId, Family, Mac, Prefix},
+        policy::{DENIED_FLOWS_MAX, PolicyClass, PolicyElement},
+    },
+    linux::{
+        address::LINK_LOCAL,
+        announce::ETHERTYPE_ARP,
+        echoes::{AT_ETHERTYPE, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION},
+        name::TUNNEL_PREFIX,
+        nft::{
+            Address, Chain, Edit, Hook, InterfaceName, Map, Operand, Protocol, Rule, Set,
+            Transaction,
+            operand::{
+                self, connection_source, connection_source_port, constant, destination,
+                input_interface, mark, protocol, source, source_mac,
+            },
+            port_key,
+            tcp_flag::SYN,
+            typed,
+        },
+        services::rules::{NEIGHBOUR_DISCOVERY, REDIRECT},
+        tunnel_probes::ETHERTYPE,
+    },
+};
+
+/// Before the rules of services.
+const SOURCES: Chain = Chain::filter("sources", Hook::Prerouting, -320);
+const ROUTE: Chain = Chain::filter("route", Hook::Prerouting, -310);
+/// In the bridge, after the replies to echoes have got their Ethertype.
+const FORWARD: Chain = Chain::filter("forward", Hook::Forward, 10);
+const OUTPUT: Chain = Chain::filter("output", Hook::Output, 0);
+
+/// The value `related` of `ct state`.
+const RELATED: u32 = 4;
+/// The types of ICMP and ICMPv6 for `ping`.
+const PINGS: [(Family, u8); 4] = [
+    (Family::V4, 8),
+    (Family::V4, 0),
+    (Family::V6, 128),
+    (Family::V6, 129),
+];
+/// The bit of the ports that the kernel chooses for clients.
+const EPHEMERAL: u16 = 0x8000;
+/// The label of a TCP connection that was open before it was tracked, and whose first tracked packet probably came from its server.
+const REVERSED: [u8; 16] = 1_u128.to_le_bytes();
+
+/// The properties of a network that the rules depend on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PolicyLayout {
+    /// `false` if the rules only record.
+    pub is_enforced: bool,
+    /// The subnets.
+    pub subnets: Vec<Prefix>,
+}
+
+/// The client, the server, the protocol and the port.
+pub(super) type FlowKey<A> = (((A, A), Protocol), u16);
+
+/// The client, the class of the server, the protocol and the port.
+type PortGrant<A> = (((A, u32), Protocol), u16);
+
+/// The sets and maps of one address family.
+pub(super) struct PolicySets<A> {
+    /// In the table of the bridge.
+    sources: Set<(InterfaceName, A)>,
+    pub(super) stray: Set<(FlowKey<A>, InterfaceName)>,
+    /// In the other table.
+    classes: Map<A, u32>,
+    hosts: Set<A>,
+    host_macs: Set<(A, Mac)>,
+    allowed: Set<(A, u32)>,
+    allowed_ports: Set<PortGrant<A>>,
+    pub(super) denied: Set<FlowKey<A>>,
+}
+
+/// Which end of a tracked connection counts as its client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Orientation {
+    Tracked,
+    Reversed,
+}
+
+/// The sets of both families: the ports of the bridge, and the classes that permit any client.
+fn macs() -> Set<(InterfaceName, Mac)> {
+    Set::new("macs")
+}
+
+fn open() -> Set<u32> {
+    Set::new("open")
+}
+
+fn open_ports() -> Set<((u32, Protocol), u16)> {
+    Set::new("open_ports")
+}
+
+/// Applies elements to the table of the family `inet`.
+pub(super) async fn edit_inet(
+    mut edit: Edit<'_, '_>,
+    elements: &BTreeSet<PolicyElement>,
+) -> io::Result<()> {
+    let mut all = Vec::new();
+    let mut ports = Vec::new();
+    for element in elements {
+        if let PolicyElement::Grant {
+            client: None,
+            class,
+            port,
+        } = *element
+        {
+            match port.map(port_key) {
+                Some((protocol, port)) => ports.push((((class.0, protocol), port), ())),
+                None => all.push((class.0, ())),
+            }
+        }
+    }
+    edit.apply(&open(), all).await?;
+    edit.apply(&open_ports(), ports).await?;
+    PolicySets::<Ipv4Addr>::new()
+        .edit(&mut edit, elements)
+        .await?;
+    PolicySets::<Ipv6Addr>::new()
+        .edit(&mut edit, elements)
+        .await
+}
+
+/// Applies elements to the table of the bridge. `links` has the port of each local endpoint.
+pub(super) async fn edit_bridge(
+    mut edit: Edit<'_, '_>,
+    elements: &BTreeSet<PolicyElement>,
+    links: &BTreeMap<EndpointId, InterfaceName>,
+) -> io::Result<()> {
+    let mut of_ports = Vec::new();
+    let mut v4 = Vec::new();
+    let mut v6 = Vec::new();
+    for element in elements {
+        if let PolicyElement::Mac(endpoint, mac) = element {
+            of_ports.extend(links.get(endpoint).map(|link| ((*link, *mac), ())));
+        } else if let PolicyElement::Address(endpoint, address) = element
+            && let Some(link) = links.get(endpoint)
+        {
+            v4.extend(typed::<Ipv4Addr>(*address).map(|address| ((*link, address), ())));
+            v6.extend(typed::<Ipv6Addr>(*address).map(|address| ((*link, address), ())));
+        }
+    }
+    edit.apply(&macs(), of_ports).await?;
+    edit.apply(&PolicySets::new().sources, v4).await?;
+    edit.apply(&PolicySets::new().sources, v6).await
+}
+
+/// Adds the chains of the bridge's table.
+pub(super) fn add_bridge_rules(
+    transaction: &mut Transaction<'_>,
+    layout: &PolicyLayout,
+    bridge: Mac,
+) {
+    let v4 = PolicySets::<Ipv4Addr>::new();
+    let v6 = PolicySets::<Ipv6Addr>::new();
+    let arp = || Rule::new().if_equal(operand::link_header(AT_ETHERTYPE), ETHERTYPE_ARP);
+    let icmpv6 = |kind| Rule::new().if_icmp(Family::V6, kind);
+    let from_tunnel = Rule::new().if_equal(operand::input_interface_prefix(), TUNNEL_PREFIX);
+    let foreign_mac = Rule::new().if_not_in(input_interface().and(source_mac()), &macs());
+    let foreign_target = icmpv6(NEIGHBOUR_ADVERTISEMENT).if_not_in(
+        input_interface().and(operand::transport_header(8)),
+        &v6.sources,
+    );
+    let link_local = icmpv6(NEIGHBOUR_SOLICITATION)
+        .if_equal(operand::network_header(Family::V6, 8), [0xfe, 0x80])
+        .if_not_equal(
+            source(),
+            typed(LINK_LOCAL.0.addr()).unwrap_or(Ipv6Addr::UNSPECIFIED),
+        );
+    let refuse = |rule: Rule| {
+        let recorded = [v4.record_stray(&rule), v6.record_stray(&rule)].concat();
+        recorded.into_iter().chain([layout.deny(rule)])
+    };
+
+    let mut sources = vec![from_tunnel.clone().accept()];
+    sources.extend(refuse(foreign_mac));
+    sources.push(layout.deny(foreign_target));
+    let permitted = [
+        Rule::new().if_in(input_interface().and(source()), &v4.sources),
+        Rule::new().if_in(input_interface().and(source()), &v6.sources),
+        arp().if_in(input_interface().and(operand::arp_sender()), &v4.sources),
+        arp().if_equal(operand::arp_sender(), Ipv4Addr::UNSPECIFIED),
+        icmpv6(NEIGHBOUR_SOLICITATION).if_equal(source(), Ipv6Addr::UNSPECIFIED),
+        link_local,
+    ];
+    sources.extend(permitted.map(Rule::accept));
+    sources.extend(refuse(Rule::new()));
+
+    let discovery = NEIGHBOUR_DISCOVERY.map(|kind| icmpv6(kind).accept());
+    let mut route = discovery.to_vec();
+    route.extend(v4.route(layout, bridge));
+    route.extend(v6.route(layout, bridge));
+
+    let mut forward = discovery.to_vec();
+    let echo = Rule::new().if_equal(operand::link_header(AT_ETHERTYPE), ETHERTYPE);
+    forward.extend([arp().accept(), echo.accept(), layout.deny(from_tunnel)]);
+    forward.extend(refuse(Rule::new()));
+
+    (transaction.add_limited_set(&v4.stray, DENIED_FLOWS_MAX as u32))
+        .add_limited_set(&v6.stray, DENIED_FLOWS_MAX as u32);
+    for (chain, rules) in [(SOURCES, sources), (ROUTE, route), (FORWARD, forward)] {
+        add_chain(transaction, &chain, rules);
+    }
+}
+
+/// Adds the chains of the table of the family `inet`. They keep the class of the server in the mark of the packet, and clear it again.
+pub(super) fn add_inet_rules(transaction: &mut Transaction<'_>, layout: &PolicyLayout) {
+    let v4 = PolicySets::<Ipv4Addr>::new();
+    let v6 = PolicySets::<Ipv6Addr>::new();
+    let related = Rule::new().if_equal(operand::connection_state(), RELATED);
+    let mut rules = vec![related.accept()];
+    rules.extend(PINGS.map(|(family, kind)| Rule::new().if_icmp(family, kind).accept()));
+    rules.extend(v4.accept_published(layout));
+    rules.extend(v6.accept_published(layout));
+    let reversed = Rule::new()
+        .if_new_connection()
+        .if_tcp_flags(SYN, 0)
+        .if_not_equal(operand::destination_port().masked(EPHEMERAL), 0);
+    rules.push(reversed.add_connection_labels(REVERSED));
+
+    for orientation in [Orientation::Reversed, Orientation::Tracked] {
+        let rule = || orientation.condition();
+        let port = || connection_source_port(!orientation.is_client_reply());
+        let accept = |rule: Rule| rule.set_mark(0).accept();
+        let mut lookups = vec![
+            accept(rule().if_in(mark(), &open())),
+            accept(rule().if_in(mark().and(protocol()).and(port()), &open_ports())),
+        ];
+        lookups.extend(v4.permitted(orientation).map(accept));
+        lookups.extend(v6.permitted(orientation).map(accept));
+        rules.push(rule().set_mark(0));
+        rules.push(v4.load_class(rule(), !orientation.is_client_reply()));
+        rules.push(v6.load_class(rule(), !orientation.is_client_reply()));
+        rules.extend(lookups.clone());
+        rules.push(rule().set_mark(PolicyClass::NETWORK.0));
+        rules.extend(lookups);
+
+        // Between two high ports, either end may be the server.
+        let denied = match orientation {
+            Orientation::Reversed => rule().if_equal(port().masked(EPHEMERAL), 0),
+            Orientation::Tracked => rule(),
+        };
+        rules.extend(v4.refuse(&denied, orientation, layout));
+        rules.extend(v6.refuse(&denied, orientation, layout));
+        rules.push(layout.deny(denied.set_mark(0)));
+    }
+
+    (transaction.add_limited_set(&v4.denied, DENIED_FLOWS_MAX as u32))
+        .add_limited_set(&v6.denied, DENIED_FLOWS_MAX as u32);
+    add_chain(transaction, &FORWARD, rules);
+    // IPv6 has no setting for this.
+    let redirect = Rule::new().if_icmp(Family::V6, REDIRECT);
+    add_chain(transaction, &OUTPUT, vec![redirect.drop()]);
+}
+
+impl<A: Address + Copy> PolicySets<A> {
+    pub(super) fn new() -> Self {
+        let name = |name| match A::FAMILY {
+            Family::V4 => format!("{name}4"),
+            Family::V6 => format!("{name}6"),
+        };
+        Self {
+            sources: Set::new(name("sources")),
+            stray: Set::new(name("stray")),
+            classes: Map::new(name("classes")),
+            hosts: Set::new(name("hosts")),
+            host_macs: Set::new(name("host_macs")),
+            allowed: Set::new(name("allowed")),
+            allowed_ports: Set::new(name("allowed_ports")),
+            denied: Set::new(name("denied")),
+        }
+    }
+
+    async fn edit(
+        &self,
+        edit: &mut Edit<'_, '_>,
+        elements: &BTreeSet<PolicyElement>,
+    ) -> io::Result<()> {
+        let mut classes = Vec::new();
+        let mut hosts = Vec::new();
+        let mut allowed = Vec::new();
+        let mut ports = Vec::new();
+        for element in elements {
+            match *element {
+                PolicyElement::Class(address, class) => {
+                    classes.extend(typed(address).map(|address| (address, class.0)));
+                }
+                PolicyElement::RemoteHost(address, mac) => {
+                    hosts.extend(typed::<A>(address).map(|address| ((address, mac), ())));
+                }
+                PolicyElement::Grant {
+                    client,
+                    class,
+                    port,
+                } => match (client.and_then(typed), port.map(port_key)) {
+                    (Some(client), Some((protocol, port))) => {
+                        ports.push(((((client, class.0), protocol), port), ()));
+                    }
+                    (Some(client), None) => allowed.push(((client, class.0), ())),
+                    (None, _) => {}
+                },
+                PolicyElement::Mac(..) | PolicyElement::Address(..) => {}
+            }
+        }
+        let addresses = hosts.iter().map(|((address, _), ())| (*address, ()));
+        edit.apply(&self.hosts, addresses.collect()).await?;
+        edit.apply(&self.host_macs, hosts).await?;
+        edit.apply(&self.classes, classes).await?;
+        edit.apply(&self.allowed, allowed).await?;
+        edit.apply(&self.allowed_ports, ports).await
+    }
+
+    /// Returns the address and the mask of each subnet of the family.
+    fn subnets(layout: &PolicyLayout) -> impl Iterator<Item = (A, A)> {
+        let subnets = layout.subnets.iter();
+        subnets.filter_map(|subnet| typed(subnet.0.network()).zip(typed(subnet.0.netmask())))
+    }
+
+    /// Records the TCP and UDP packets that match a rule of the bridge.
+    fn record_stray(&self, rule: &Rule) -> [Rule; 2] {
+        [Protocol::TCP, Protocol::UDP].map(|kind| {
+            let flow = source::<A>().and(destination()).and(protocol());
+            let key = flow.and(operand::destination_port()).and(input_interface());
+            let rule = rule.clone().if_equal(protocol(), kind);
+            rule.count_in(&self.stray, key)
+        })
+    }
+
+    fn route(&self, layout: &PolicyLayout, bridge: Mac) -> Vec<Rule> {
+        let rules = Self::subnets(layout).map(|(subnet, mask)| {
+            let mut rule = Rule::new()
+                .if_for_other_host()
+                .if_equal(destination().masked(mask), subnet);
+            if !layout.is_enforced {
+                // The routers of both nodes would use up a time to live below four.
+                rule = rule.if_not_equal(operand::time_to_live(A::FAMILY).masked([!3]), [0]);
+            }
+            rule.set_destination_mac(constant(bridge))
+                .set_packet_type_host()
+        });
+        rules.collect()
+    }
+
+    /// Accepts the connections that come through the published port of another node. Those of this node do not pass this chain.
+    ///
+    /// An outside client has a mark. A client on that host has the host's address, and its packets have not passed that node's router,
+    /// which replaces the MAC address. The replies to a host's own connections are checked by its node.
+    fn accept_published(&self, layout: &PolicyLayout) -> [Rule; 3] {
+        let marked = Rule::new().if_not_equal(operand::connection_mark(), 0);
+        let client = || connection_source::<A>(false);
+        let from_outside = Self::subnets(layout).fold(marked, |rule, (subnet, mask)| {
+            rule.if_not_equal(client().masked(mask), subnet)
+        });
+        let rules = [
+            // The last condition selects the family, also if it has no subnet.
+            from_outside.if_not_in(client(), &self.hosts),
+            Rule::new().if_in(source().and(source_mac()), &self.host_macs),
+            Rule::new().if_reply(true).if_in(client(), &self.hosts),
+        ];
+        rules.map(Rule::accept)
+    }
+
+    /// Loads the class of one end of the connection. The rule ends if that end is unknown or pending.
+    fn load_class(&self, rule: Rule, is_reply: bool) -> Rule {
+        rule.set_mark_to(connection_source(is_reply).map(&self.classes))
+    }
+
+    fn permitted(&self, orientation: Orientation) -> [Rule; 2] {
+        let is_reply = orientation.is_client_reply();
+        let ends = || connection_source::<A>(is_reply).and(mark());
+        let with_port = ends().and(protocol());
+        let with_port = with_port.and(connection_source_port(!is_reply));
+        [
+            (orientation.condition()).if_in(with_port, &self.allowed_ports),
+            orientation.condition().if_in(ends(), &self.allowed),
+        ]
+    }
+
+    /// Records a packet, and refuses it if both ends are known. Otherwise TCP repeats it, and may then have a permission.
+    fn refuse(&self, rule: &Rule, orientation: Orientation, layout: &PolicyLayout) -> Vec<Rule> {
+        let is_reply = orientation.is_client_reply();
+        let ends: Operand<(A, A)> = connection_source(is_reply).and(connection_source(!is_reply));
+        let key = ends.and(protocol()).and(connection_source_port(!is_reply));
+        let mut rules = vec![rule.clone().count_in(&self.denied, key)];
+        if layout.is_enforced {
+            let known = self.load_class(self.load_class(rule.clone(), false), true);
+            let known = known.set_mark(0);
+            rules.extend([known.clone().reset_tcp(), known.prohibit()]);
+        }
+        rules
+    }
+}
+
+impl Orientation {
+    fn is_client_reply(self) -> bool {
+        self == Self::Reversed
+    }
+
+    /// Returns the condition for the packets that are checked this way. A SYN never is reversed, so this opens no connection.
+    fn condition(self) -> Rule {
+        match self {
+            Self::Tracked => Rule::new(),
+            Self::Reversed => Rule::new()
+                .if_not_equal(operand::connection_labels().masked(REVERSED), [0; 16])
+                .if_tcp_flags(SYN, 0),
+        }
+    }
+}
+
+impl PolicyLayout {
+    /// Ends a chain for a packet without a permission.
+    fn deny(&self, rule: Rule) -> Rule {
+        if self.is_enforced {
+            rule.drop()
+        } else {
+            rule.accept()
+        }
+    }
+}
+
+fn add_chain(transaction: &mut Transaction<'_>, chain: &Chain, rules: Vec<Rule>) {
+    transaction.add_chain(chain);
+    for rule in rules {
+        transaction.add_rule(chain, rule);
+    }
+}
