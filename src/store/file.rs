@@ -32,6 +32,8 @@ const MAGIC: [u8; 9] = *b"redb\x1a\x0a\xa9\x0d\x0a";
 
 /// Format version of the tables and their content.
 const FORMAT: u16 = 1;
+/// The format while a network has a policy. Only its number differs: earlier releases would ignore the policy, and must not start.
+const FORMAT_WITH_POLICY: u16 = 2;
 
 /// Single values by name: format, identity, start counter, members, labels.
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("weft_meta");
@@ -256,15 +258,28 @@ fn create(directory: &Path, path: &Path) -> Result<(), StorageFault> {
     options.open(&unfinished).map_err(StorageFault::Io)?;
     let database = Database::builder().create(&unfinished)?;
     let transaction = database.begin_write()?;
-    transaction
-        .open_table(META)?
-        .insert("format", FORMAT.to_be_bytes().as_slice())?;
+    set_format(&transaction, false)?;
     transaction.commit()?;
     drop(database);
     fs::rename(&unfinished, path).map_err(StorageFault::Io)?;
     File::open(directory)
         .and_then(|directory| directory.sync_all())
         .map_err(StorageFault::Io)
+}
+
+/// Stores the lowest format that fits the content.
+pub(super) fn set_format(
+    transaction: &WriteTransaction,
+    has_policy: bool,
+) -> Result<(), StorageFault> {
+    let format = if has_policy {
+        FORMAT_WITH_POLICY
+    } else {
+        FORMAT
+    };
+    let mut table = transaction.open_table(META)?;
+    table.insert("format", format.to_be_bytes().as_slice())?;
+    Ok(())
 }
 
 fn open(
@@ -293,7 +308,7 @@ fn open(
         Err(_panic) => return Err(at(StorageFault::Corrupt("inconsistent pages".into()))),
     };
     match format {
-        Some(FORMAT) => Ok(database),
+        Some(FORMAT | FORMAT_WITH_POLICY) => Ok(database),
         Some(found) => Err(StoreError::Format {
             path: path.to_owned(),
             found,

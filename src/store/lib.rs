@@ -17,6 +17,7 @@ mod host_memberships;
 mod intent;
 mod medium;
 mod own_label_keys;
+mod policies;
 mod record;
 mod used_ports;
 
@@ -236,11 +237,13 @@ impl Store {
                 transaction.delete_table(name)?;
             }
             create_tables(transaction)?;
+            file::set_format(transaction, false)?;
             let mut meta = transaction.open_table(META)?;
             meta.remove(IDENTITY)?;
             meta.remove(MEMBERS)?;
             meta.remove(LABELS)?;
             meta.remove(CREATED)?;
+            meta.remove(policies::POLICIES)?;
             Ok(())
         });
         self.endpoint_index.invalidate();
