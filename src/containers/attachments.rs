@@ -8,9 +8,12 @@ use std::net::IpAddr;
 use aws_lc_rs::digest::{SHA256, digest};
 use weft_api::{
     client::{Client, ClientError},
-    http::types::{Code, CreateEndpoint, Endpoint, EndpointState, JoinQuery, Status},
+    http::{
+        services::UpdateEndpoint,
+        types::{Code, CreateEndpoint, Endpoint, EndpointState, JoinQuery, Network, Status},
+    },
 };
-use weft_core::model::{DnsName, EndpointId, Mac, Name, NodeId, is_internal};
+use weft_core::model::{ContainerLabels, DnsName, EndpointId, Mac, Name, NodeId, is_internal};
 
 /// The attachments of one of the runtime's networks on this node.
 pub(super) struct Attachments {
@@ -41,6 +44,8 @@ pub(super) struct AttachmentSpec {
     pub(super) mac: Option<Mac>,
     /// Whether the container has its default route through another network.
     pub(super) no_default_route: bool,
+    /// The labels that a new endpoint has before its first packet.
+    pub(super) labels: ContainerLabels,
 }
 
 impl Attachments {
@@ -63,11 +68,16 @@ impl Attachments {
 
     /// Returns whether the network is internal, so that its containers must not get an uplink.
     pub(super) async fn is_internal(&self) -> Result<bool, ClientError> {
-        let listed = self.client.networks().await?;
-        let own = listed.iter().find(|network| {
-            network.name.as_str() == self.network || network.id.to_string() == self.network
-        });
+        let own = self.record().await?;
         Ok(own.is_some_and(|network| is_internal(&network.options)))
+    }
+
+    /// Returns the network; `None` if the daemon does not know it yet.
+    pub(super) async fn record(&self) -> Result<Option<Network>, ClientError> {
+        let mut listed = self.client.networks().await?.into_iter();
+        Ok(listed.find(|network| {
+            network.name.as_str() == self.network || network.id.to_string() == self.network
+        }))
     }
 
     /// Returns the id of an attachment's endpoint.
@@ -97,7 +107,19 @@ impl Attachments {
             tap: None,
         };
         let id = id.to_string();
-        let joined = self.client.endpoint_enter(&self.network, &id, &place).await;
+        let joined = async {
+            if is_new && !wanted.labels.is_empty() {
+                let update = UpdateEndpoint {
+                    labels: Some(wanted.labels.clone()),
+                    ..UpdateEndpoint::default()
+                };
+                self.client
+                    .endpoint_update(&self.network, &id, &update)
+                    .await?;
+            }
+            self.client.endpoint_enter(&self.network, &id, &place).await
+        };
+        let joined = joined.await;
         if joined.is_err() && is_new {
             // The error of the join is reported, not that of the cleanup.
             let _ = self.client.endpoint_remove(&self.network, &id).await;

@@ -27,6 +27,7 @@ use weft_core::{
         is_internal,
     },
     overlay::is_encrypted,
+    policy::{PENDING_LABEL, any_active, differing_option},
 };
 use weft_dns::{PODMAN_DOMAIN, second_resolver};
 use weft_driver::{DriverError, bridge_options};
@@ -96,6 +97,10 @@ enum PluginError {
         has: Vec<Prefix>,
         asked: Prefix,
     },
+    #[error(
+        "network {network} does not have the option {option}: leave it out, or change the network with `weft network update`"
+    )]
+    OtherPolicy { network: Name, option: String },
     #[error("leave --ip-range out: `weft network create --ip-range` sets it for all hosts")]
     Range,
     #[error("{0}")]
@@ -227,6 +232,10 @@ async fn create(client: &Client, input: impl Read) -> Result<Value, PluginError>
                 &added,
                 described.is_internal() || is_internal(&network.options),
             )?;
+            if let Some(option) = differing_option(&network, &described.options) {
+                let network = network.name;
+                return Err(PluginError::OtherPolicy { network, option });
+            }
             network
         }
         Err(error) if has_code(&error, Code::NoSuchNetwork) => {
@@ -304,6 +313,13 @@ async fn setup(client: Client, input: impl Read, netns: &str) -> Result<Value, P
     let wanted = wanted(&container)?;
     let attach = async || {
         let attachments = attachments(client.clone(), &container.network).await?;
+        let mut wanted = wanted.clone();
+        // Podman shows the labels only after the start.
+        if any_active(&attachments.record().await?) {
+            wanted
+                .labels
+                .insert(PENDING_LABEL.to_owned(), String::new());
+        }
         let endpoint = attachments
             .attach(&interface(&container), netns, &wanted)
             .await?;
@@ -421,6 +437,7 @@ fn wanted(container: &PodmanContainer) -> Result<AttachmentSpec, PluginError> {
         mac,
         // The container gets it from a network of the driver `bridge`.
         no_default_route: true,
+        labels: Default::default(),
     })
 }
 

@@ -20,6 +20,7 @@ mod error;
 mod ipam;
 mod members;
 mod networks;
+mod policy;
 mod relay;
 mod restores;
 mod run;
@@ -68,7 +69,7 @@ pub use bench::{
 pub use context::barrier::{Applied, Freshness, LaggingMember, LogPosition};
 pub use context::faults::Faults;
 pub use decode::{MessageDirection, decode_any};
-pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges};
+pub use diagnosis::{ChangeSpread, ClusterChange, ClusterChanges, DenialReport, PolicyTrace};
 #[doc(hidden)]
 pub use diagnosis::{
     DaemonListeners, HostSetup, ask_for_containers, check_host, engine_findings, kernel_finding,
@@ -92,6 +93,8 @@ pub use networks::default_pools::PoolInUse;
 pub use networks::update::PLUGIN_UPDATE_CAPABILITY;
 pub use networks::update::{OutdatedNode, UpdateNetwork, UpdatedNetwork};
 pub use networks::usage::{BlockUsage, SubnetUsage};
+#[doc(hidden)]
+pub use policy::Policies;
 #[doc(hidden)]
 pub use restores::backup::Backup;
 #[doc(hidden)]
@@ -189,6 +192,9 @@ pub struct Controller {
     pub attachments: NetworkAttachments,
     /// Services, and this host as a member of networks.
     pub services: Services,
+    /// The policies of networks.
+    #[doc(hidden)]
+    pub policies: Arc<Policies>,
     /// Drivers and plugins.
     pub drivers: DriverReports,
     /// Benchmarks.
@@ -216,7 +222,16 @@ impl Controller {
         let ipam = IpamDrivers::new(&parts, &context, &locks);
         let allocators = NetworkAllocators::new(&parts, &context, &locks);
         let host_guard = HostGuard::default();
-        let networks = Networks::new(&parts, &context, &members, &ipam, &allocators, &host_guard);
+        let policies = Policies::new(&parts, &context, &members);
+        let networks = Networks::new(
+            &parts,
+            &context,
+            &members,
+            &ipam,
+            &allocators,
+            &host_guard,
+            &policies,
+        );
         let addresses = AddressLeases::new(&parts, &context, &locks, &members);
         let endpoints = Endpoints::new(
             &parts,
@@ -227,6 +242,7 @@ impl Controller {
             &addresses,
             &sandbox_dns,
             &host_guard,
+            &policies,
         );
         let tables = NetworkTables::new(&parts, &context, &locks, &removals);
         let reachability = PeerReachability::new(&parts, &context);
@@ -243,6 +259,7 @@ impl Controller {
             &endpoints,
             &networks,
             &tables,
+            &policies,
         );
         let services = Services::new(
             &parts,
@@ -272,6 +289,7 @@ impl Controller {
             &addresses,
             &endpoints,
             &attachments,
+            &policies,
         );
         let diagnosis = diagnosis::DiagnosisState::new(&parts, &sandbox_dns);
         let diagnosis = context.faults().register(diagnosis);
@@ -287,6 +305,7 @@ impl Controller {
             engine,
             attachments,
             services,
+            policies,
             drivers,
             publisher,
             members,

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use weft_api::null_as_default;
-use weft_core::model::{DnsName, Mac};
+use weft_core::{
+    model::{ContainerLabels, DnsName, Mac},
+    policy::ALLOW,
+};
 
 use super::{
     super::attachments::{AttachmentSpec, ContainerInterface},
@@ -103,6 +106,8 @@ struct Args {
 struct CniArgs {
     #[serde(deserialize_with = "null_as_default")]
     ips: Vec<String>,
+    /// Objects with `key` and `value`. Any other content is ignored, because other plugins may use it.
+    labels: Value,
 }
 
 /// Resolver configuration in a network configuration and in a result.
@@ -217,7 +222,17 @@ impl CniConfig {
             addresses: self.addresses(arg("IP"))?,
             mac: mac.map_err(|_no_mac| CniError::Configuration("`mac` is not a MAC address"))?,
             no_default_route: !self.uplink.is_empty(),
+            labels: self.labels(arg("WEFT_ALLOW")),
         })
+    }
+
+    /// Returns the label for the policy: `WEFT_ALLOW` in `CNI_ARGS`, else that in `args.cni.labels`.
+    fn labels(&self, arg: Option<&str>) -> ContainerLabels {
+        let mut labels = self.args.cni.labels.as_array().into_iter().flatten();
+        let is_allow = |key: &str| key.eq_ignore_ascii_case(ALLOW);
+        let label = labels.find(|label| label["key"].as_str().is_some_and(is_allow));
+        let allow = arg.or(label.and_then(|label| label["value"].as_str()));
+        ContainerLabels::from_iter(allow.map(|allow| (ALLOW.to_owned(), allow.to_owned())))
     }
 
     /// Returns the requested addresses: the capability `ips`, else `args.cni.ips`. `IP` in `CNI_ARGS` applies to the families that

@@ -11,6 +11,7 @@ use weft_controller::{PROJECT_LABEL, UpdateNetwork};
 use weft_core::{
     model::{INTERNAL_OPTION, NetworkRecord, is_internal},
     overlay::{ENCRYPTED_OPTION, is_encrypted},
+    policy::differing_option,
 };
 
 /// Driver option or IPAM option of a Docker network with the name of its Weft network. Also a label with its id.
@@ -130,9 +131,12 @@ pub(super) fn check_options(
     if is_internal(&network.options) && !internal {
         return Err("it is internal".to_owned());
     }
-    // With the name among the driver options, earlier releases have ignored the others.
+    // With the name among the driver options, earlier releases have ignored the others. A policy must not be ignored.
     if options.contains_key(NETWORK_OPTION) {
-        return Ok(());
+        let differing = differing_option(network, options);
+        return differing.map_or(Ok(()), |option| {
+            Err(format!("it does not have the option {option}"))
+        });
     }
     let mut added = added_options(network, options);
     added.remove(ENCRYPTED_OPTION);

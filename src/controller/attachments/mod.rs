@@ -22,7 +22,7 @@ use weft_transport::{Backoff, Handle, PutError, RetryLog, Stopped};
 
 use super::{
     Context, ControllerError, Dependencies, Endpoints, EntryPublisher, IpamDrivers,
-    NetworkAllocators, NetworkTables, Networks,
+    NetworkAllocators, NetworkTables, Networks, Policies,
     attachments::feed::{Feed, FeedPositions},
     context::{
         faults::FaultReporter, local_store::LocalStore, network_locks::NetworkLocks,
@@ -54,6 +54,7 @@ pub struct NetworkAttachments {
     endpoints: Arc<Endpoints>,
     networks: Arc<Networks>,
     tables: Arc<NetworkTables>,
+    policies: Arc<Policies>,
     /// For each network, the events that its driver has received.
     feed_positions: FeedPositions,
     cluster_feeds: Arc<cluster_tables::PluginFeeds>,
@@ -70,6 +71,7 @@ impl NetworkAttachments {
         endpoints: &Endpoints,
         networks: &Networks,
         tables: &NetworkTables,
+        policies: &Arc<Policies>,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -83,6 +85,7 @@ impl NetworkAttachments {
             endpoints: Arc::new(endpoints.clone()),
             networks: Arc::new(networks.clone()),
             tables: Arc::new(tables.clone()),
+            policies: policies.clone(),
             feed_positions: watch::Sender::default(),
             cluster_feeds: Arc::default(),
         }
@@ -254,6 +257,7 @@ impl NetworkAttachments {
     ) -> Result<ReadyDriver, ControllerError> {
         self.bind(network).await?;
         self.handle.attach(network.id).await?;
+        self.policies.set_up(network).await?;
         let driver = self
             .registry
             .get(&network.driver, self.context.now())

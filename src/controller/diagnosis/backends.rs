@@ -9,10 +9,12 @@ use futures_util::future::join_all;
 use weft_core::{
     diagnosis::{Check, Finding},
     model::{EndpointId, PortProtocol},
+    policy::PolicySnapshot,
 };
 use weft_dataplane::send_syn;
 
 use super::{
+    host::tcp,
     probe::PROBE_WITHIN,
     sandboxes::{OwnSandbox, ProbeTarget},
 };
@@ -26,6 +28,7 @@ pub(super) async fn check(
     service: &Service,
     targets: &BTreeMap<EndpointId, ProbeTarget>,
     clients: &[Arc<OwnSandbox>],
+    policy: &PolicySnapshot,
 ) -> Vec<Finding> {
     let Service {
         name,
@@ -45,8 +48,9 @@ pub(super) async fn check(
     for port in ports.take(PORTS_MAX) {
         for backend in service.ready_backends() {
             let target = targets.get(&backend.id);
-            checked
-                .extend(target.map(|target| check_port(service, backend, target, *port, clients)));
+            checked.extend(
+                target.map(|target| check_port(service, backend, target, *port, clients, policy)),
+            );
         }
     }
     join_all(checked).await.into_iter().flatten().collect()
@@ -58,6 +62,7 @@ async fn check_port(
     target: &ProbeTarget,
     port: u16,
     clients: &[Arc<OwnSandbox>],
+    policy: &PolicySnapshot,
 ) -> Option<Finding> {
     let subject = format!(
         "{} on {} is a ready backend of service {}",
@@ -77,8 +82,11 @@ async fn check_port(
     // A rule in the container may lead the port to another one.
     let address = *unserved.first()?;
     let mut clients = clients.iter();
-    let client =
-        clients.find(|client| client.endpoint != backend.id && client.has_family_of(address));
+    let client = clients.find(|client| {
+        client.endpoint != backend.id
+            && client.has_family_of(address)
+            && policy.permits(client.endpoint, backend.id, Some(tcp(port)))
+    });
     let elsewhere = target.listening.iter().find(|socket| socket.port() == port);
     let is_closed = match client {
         Some(client) => send_syn(&client.inspector, (address, port).into(), PROBE_WITHIN)

@@ -59,6 +59,8 @@ pub(super) enum DiagnosisQuery {
     Entries(TableId),
     /// The recent changes with their arrival times.
     Arrivals,
+    /// The flows without a permission in these networks.
+    Denials(Vec<NetworkId>),
 }
 
 /// An admitted member.
@@ -250,6 +252,7 @@ impl Controller {
                 DiagnosisQuery::Replica => encode(self.summarise_replica().await),
                 DiagnosisQuery::Entries(table) => encode(self.hash_entries(table).await),
                 DiagnosisQuery::Arrivals => encode(Ok(self.own_arrivals().await)),
+                DiagnosisQuery::Denials(networks) => encode(Ok(self.own_denials(&networks).await)),
             }
         })
     }

@@ -16,6 +16,7 @@ use weft_core::{
         failures::{ProbeFailure, sample_pairs},
     },
     model::{EndpointId, EndpointRecord, NetworkRecord, NodeId, PortProtocol},
+    policy::PolicySnapshot,
     services::{hosts::is_host, labels::PROBE, names::DOMAIN},
     tables::ENDPOINTS,
 };
@@ -24,6 +25,7 @@ use weft_transport::clock::entropy;
 use super::{
     backends,
     calls::{AskedMembers, BRIEF_ANSWER_WITHIN, DiagnosisQuery},
+    host::tcp,
     probe::{OUTSIDE_V4, Probe, ProbeKind, ProbeServer, ProbeSource},
     sandboxes::{OwnSandbox, ProbeTarget, SERVED_FOR},
 };
@@ -113,6 +115,7 @@ impl Controller {
         let containers = self
             .choose_containers(&network, &sources, &services, pairs)
             .await?;
+        let policy = self.policies.snapshot(&network).await?;
         let mut by_node = BTreeMap::<NodeId, Vec<&ProbedContainer>>::new();
         for container in containers.values() {
             by_node.entry(container.node).or_default().push(container);
@@ -121,9 +124,9 @@ impl Controller {
         let local = sources
             .iter()
             .flat_map(|source| self.local_probes(&network, source));
-        let of_nodes = by_node
-            .iter()
-            .map(|(node, containers)| self.probe_node(members, &network, *node, containers));
+        let of_nodes = by_node.iter().map(|(node, containers)| {
+            self.probe_node(members, &network, &policy, *node, containers)
+        });
         let (mut all, of_nodes) =
             tokio::join!(FirstAttempts::of(local.collect()), join_all(of_nodes));
         let mut targets = BTreeMap::new();
@@ -133,7 +136,7 @@ impl Controller {
         }
         let checked = services
             .iter()
-            .map(|service| backends::check(service, &targets, &sources));
+            .map(|service| backends::check(service, &targets, &sources, &policy));
         all.diagnosis
             .findings
             .extend(join_all(checked).await.into_iter().flatten());
@@ -141,11 +144,22 @@ impl Controller {
         for service in &services {
             let kinds = service_probes(service, &targets);
             for source in sources.iter().take(CLIENTS_MAX) {
-                let has_family = |kind: &&ProbeKind| matches!(kind, ProbeKind::Service { to, .. } if source.has_family_of(to.ip()));
+                let is_possible = |kind: &&ProbeKind| {
+                    let ProbeKind::Service {
+                        to, target_port, ..
+                    } = kind
+                    else {
+                        return false;
+                    };
+                    let port = Some(tcp(*target_port));
+                    let mut backends = service.ready_backends();
+                    source.has_family_of(to.ip())
+                        && backends.all(|backend| policy.permits(source.endpoint, backend.id, port))
+                };
                 to_services.extend(
                     kinds
                         .iter()
-                        .filter(has_family)
+                        .filter(is_possible)
                         .map(|kind| source.probe(&network, kind.clone())),
                 );
             }
@@ -236,6 +250,7 @@ impl Controller {
         &self,
         members: &AskedMembers,
         network: &Arc<NetworkRecord>,
+        policy: &PolicySnapshot,
         node: NodeId,
         containers: &[&ProbedContainer],
     ) -> (FirstAttempts, Vec<ProbeTarget>) {
@@ -266,9 +281,9 @@ impl Controller {
                 .iter()
                 .find(|container| container.record.id == target.endpoint);
             probes.extend(
-                container
-                    .into_iter()
-                    .flat_map(|container| container.probes(network, target, ports.as_ref())),
+                container.into_iter().flat_map(|container| {
+                    container.probes(network, policy, target, ports.as_ref())
+                }),
             );
         }
         (FirstAttempts::of(probes).await, targets)
@@ -389,8 +404,12 @@ impl Controller {
                 ProbeServer::OwnPort { closed_port }
             } else {
                 served.ports_at(to.ip()).find(|port| *port == to.port())?;
-                ProbeServer::Redirected {
-                    closed_port: closed_port?,
+                if *server == ProbeServer::Unopened {
+                    ProbeServer::Unopened
+                } else {
+                    ProbeServer::Redirected {
+                        closed_port: closed_port?,
+                    }
                 }
             };
         }
@@ -451,6 +470,7 @@ impl ProbedContainer {
     fn probes(
         &self,
         network: &Arc<NetworkRecord>,
+        policy: &PolicySnapshot,
         target: &ProbeTarget,
         ports: Option<&ProbeSource>,
     ) -> Vec<Probe> {
@@ -473,7 +493,7 @@ impl ProbedContainer {
                     ProbeServer::OwnPort { closed_port }
                 }
             };
-            let mut add = |source: ProbeSource, port| {
+            let mut add = |source: ProbeSource, port, server| {
                 let target = Box::new(self.record.clone());
                 let kind = ProbeKind::Connection {
                     target,
@@ -492,8 +512,19 @@ impl ProbedContainer {
                 .iter()
                 .filter(|client| client.has_family_of(address))
             {
-                for port in &sample {
-                    add(ProbeSource::Container(client.clone()), *port);
+                let source = || ProbeSource::Container(client.clone());
+                let permits = |port| policy.permits(client.endpoint, self.record.id, port);
+                if permits(None) {
+                    for port in &sample {
+                        add(source(), *port, server);
+                    }
+                    continue;
+                }
+                let permitted = target
+                    .ports_at(address)
+                    .filter(|port| permits(Some(tcp(*port))));
+                for port in permitted.take(PORTS_MAX) {
+                    add(source(), port, ProbeServer::Unopened);
                 }
             }
             for (port, source) in self
@@ -502,7 +533,7 @@ impl ProbedContainer {
                 .take(PORTS_MAX)
                 .zip(ports.into_iter().cycle())
             {
-                add(source.clone(), *port);
+                add(source.clone(), *port, server);
             }
         }
         probes

@@ -6,6 +6,7 @@ mod calls;
 mod changes;
 mod cluster;
 mod connections;
+mod denials;
 mod firewall;
 mod host;
 mod host_flows;
@@ -42,6 +43,8 @@ use self::{arrivals::ArrivalRecorder, observation::OBSERVATIONS_MAX, sandboxes::
 pub use self::{
     arrivals::ChangeSpread,
     changes::{ClusterChange, ClusterChanges},
+    denials::DenialReport,
+    trace::PolicyTrace,
 };
 pub use self::{
     calls::ask_for_containers,

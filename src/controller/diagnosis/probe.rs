@@ -84,6 +84,8 @@ pub(super) enum ProbeServer {
         closed_port: Option<u16>,
     },
     Application,
+    /// The kernel of the application, which gets only a SYN: the policy permits no other port.
+    Unopened,
 }
 
 impl Probe {
@@ -119,6 +121,12 @@ impl Probe {
                     .await
                     .map_err(late("the connection is not answered"))?
             }
+            ProbeKind::Connection {
+                to,
+                server: ProbeServer::Unopened,
+                ..
+            }
+            | ProbeKind::Service { to, .. } => send_syn(inspector, *to, PROBE_WITHIN).await,
             ProbeKind::Connection { to, server, .. } => {
                 if let ProbeServer::Redirected { closed_port }
                 | ProbeServer::OwnPort {
@@ -131,7 +139,6 @@ impl Probe {
                 }
                 transfer(inspector, client(to), *to, PROBE_WITHIN).await
             }
-            ProbeKind::Service { to, .. } => send_syn(inspector, *to, PROBE_WITHIN).await,
         }
     }
 
@@ -202,7 +209,9 @@ impl Probe {
                 let node = members.get(node).map_or(own, |member| &member.name);
                 let place = match server {
                     ProbeServer::OwnPort { .. } => to.ip().to_string(),
-                    ProbeServer::Redirected { .. } | ProbeServer::Application => to.to_string(),
+                    ProbeServer::Redirected { .. }
+                    | ProbeServer::Application
+                    | ProbeServer::Unopened => to.to_string(),
                 };
                 format!(
                     "{source} does not reach {} on {node} at {place}",

@@ -1,9 +1,12 @@
 //! `weft trace`: finds both ends of a connection, and asks their nodes.
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use weft_core::{
     diagnosis::trace::{
-        Directory, EndFacts, EndQuery, KnownContainer, SourceError, Trace, TraceStage, TracedPath,
+        Directory, EndFacts, EndQuery, KnownContainer, SourceError, StepResult, Trace, TracePlan,
+        TraceStage, TraceStep, TracedPath,
     },
     model::{NodeId, Port},
     services::reservations::is_reservation,
@@ -18,6 +21,36 @@ use weft_core::{
 use super::calls::{AskedMembers, DiagnosisQuery};
 use crate::{Controller, ControllerError, cluster::AskError};
 
+/// `GET /v1/trace`: a trace, with the position of the policy among its steps.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct PolicyTrace {
+    /// The steps.
+    #[serde(flatten)]
+    pub trace: Trace,
+    /// The index of the step for the policy of the network. Its kind is `filter`, which all clients know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy_step: Option<usize>,
+}
+
+impl PolicyTrace {
+    /// Inserts the step for the policy after that for the service, unless an earlier one has failed.
+    fn new(mut trace: Trace, policy: Option<TraceStep>) -> Self {
+        let is_before = |step: &TraceStep| {
+            step.step == TraceStage::Service && step.result != StepResult::Failed
+        };
+        let position = trace.steps.iter().position(is_before).map(|at| at + 1);
+        let policy_step = position.zip(policy).map(|(at, step)| {
+            if step.result == StepResult::Failed {
+                trace.steps.truncate(at);
+            }
+            trace.steps.insert(at, step);
+            at
+        });
+        Self { trace, policy_step }
+    }
+}
+
 impl Controller {
     /// Follows a connection. If the destination has several containers, returns the first path that fails. A source of the form
     /// `[NODE]:PORT` is a published port, and needs no destination.
@@ -27,33 +60,76 @@ impl Controller {
         destination: &str,
         port: Option<Port>,
     ) -> Result<Result<Trace, SourceError>, ControllerError> {
+        let traced = self.trace_with_policy(source, destination, port).await?;
+        Ok(traced.map(|traced| traced.trace))
+    }
+
+    /// The same with the position of the step for the policy.
+    pub async fn trace_with_policy(
+        &self,
+        source: &str,
+        destination: &str,
+        port: Option<Port>,
+    ) -> Result<Result<PolicyTrace, SourceError>, ControllerError> {
+        let without_policy = |trace| PolicyTrace::new(trace, None);
         let members = self.asked_members().await?;
         if let Some((node, port)) = published_port(source) {
-            return Ok(self.trace_published(&members, node, port).await);
+            let traced = self.trace_published(&members, node, port).await;
+            return Ok(traced.map(without_policy));
         }
         let index = self.name_index().await?;
         let directory = self.directory(&members, &index).await?;
-        let plans = match directory.plan_with_index(&index, source, destination, port) {
+        let mut plans = match directory.plan_with_index(&index, source, destination, port) {
             Ok(Ok(plans)) => plans,
-            Ok(Err(failed)) => return Ok(Ok(failed)),
+            Ok(Err(failed)) => return Ok(Ok(without_policy(failed))),
             Err(error) => return Ok(Err(error)),
         };
-        let paths = plans.iter().map(|plan| async {
+        let mut policy_steps = Vec::new();
+        for plan in &mut plans {
+            policy_steps.push(self.policy_step(plan).await?);
+        }
+        let paths = plans.iter().zip(policy_steps).map(async |(plan, policy)| {
             let (source, target) = tokio::join!(
                 self.ask_end(&members, plan.source.node, &plan.outgoing),
                 self.ask_end(&members, plan.target.node, &plan.incoming)
             );
-            TracedPath {
+            let path = TracedPath {
                 plan,
                 source,
                 target,
-            }
-            .steps()
+            };
+            PolicyTrace::new(path.steps(), policy)
         });
         let traces = join_all(paths.collect::<Vec<_>>()).await.into_iter();
         Ok(Ok(traces
-            .min_by_key(|it| it.failure().is_none())
+            .min_by_key(|traced| traced.trace.failure().is_none())
             .unwrap_or_default()))
+    }
+
+    /// Returns `None` in an open network. A connection without a permission is not attempted, because it would be recorded.
+    async fn policy_step(
+        &self,
+        plan: &mut TracePlan<'_>,
+    ) -> Result<Option<TraceStep>, ControllerError> {
+        let client = &plan.source.record;
+        let network = self.context.network_by_id(client.network).await?;
+        let snapshot = self.policies.snapshot(&network).await?;
+        let verdict = snapshot.explain(client.id, plan.target.record.id, plan.incoming.port);
+        let Some((is_permitted, reason)) = verdict else {
+            return Ok(None);
+        };
+        if is_permitted {
+            return Ok(Some(TraceStage::Filter.passed(reason)));
+        }
+        plan.outgoing.port = None;
+        if let Some(probe) = &mut plan.outgoing.probe {
+            probe.service = None;
+        }
+        Ok(Some(if snapshot.policy.is_enforced() {
+            TraceStage::Filter.failed(reason)
+        } else {
+            TraceStage::Filter.skipped(format!("passes only with audit; {reason}"))
+        }))
     }
 
     /// Asks the node with a published port; this one if its name is empty.

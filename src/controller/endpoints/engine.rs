@@ -667,11 +667,12 @@ impl EngineEndpoints {
             second: prefixes.next(),
             mac,
         };
-        let endpoint = StoredEndpoint {
+        let mut endpoint = StoredEndpoint {
             record,
             joined: false,
             entries: Vec::new(),
         };
+        super::properties::mark_pending(network, &mut endpoint);
         self.endpoints.create_on_driver(network, endpoint).await
     }
 

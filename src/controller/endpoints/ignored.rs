@@ -17,6 +17,7 @@ use weft_core::{
         ContainerLabels, EndpointId, EndpointRecord, NetworkId, NetworkRecord, is_internal,
         printable,
     },
+    policy::ALLOW,
     services::labels::{self, NETWORK, PROPERTIES, SERVICE},
 };
 use weft_driver::bridge_options;
@@ -242,9 +243,12 @@ fn option_warnings(network: &NetworkRecord) -> impl Iterator<Item = NodeFault> {
     })
 }
 
-/// Returns the labels of services that are among these keys, in lower case, and the prefixes of those for discovery.
+/// Returns the labels of services and the policy that are among these keys, in lower case, and the prefixes of those for discovery.
 fn keys_of_weft(keys: &[String]) -> Vec<String> {
-    let known = [SERVICE].into_iter().chain(PROPERTIES).chain([NETWORK]);
+    let known = [SERVICE]
+        .into_iter()
+        .chain(PROPERTIES)
+        .chain([NETWORK, ALLOW]);
     let found = known.filter(|known| keys.iter().any(|key| key.eq_ignore_ascii_case(known)));
     let lower_case = keys.iter().map(|key| key.to_ascii_lowercase());
     let lower_case: Vec<String> = lower_case.filter(|key| key != "traefik.enable").collect();

@@ -30,7 +30,7 @@ use weft_transport::Handle;
 
 use super::{
     AddressLeases, Applied, Context, ControllerError, Dependencies, EndpointRequest, EndpointView,
-    EntryPublisher, IpamDrivers, SandboxRequest,
+    EntryPublisher, IpamDrivers, Policies, SandboxRequest,
     context::{entropy, local_store::LocalStore, network_locks::NetworkLocks},
     endpoints::{host_guard::HostGuard, names::with_aliases, sandboxes::remember_sandbox},
     ipam::{AddressOwner, NetworkIpam, journal::ReleaseScope},
@@ -50,6 +50,7 @@ pub struct Endpoints {
     addresses: Arc<AddressLeases>,
     sandbox_dns: SandboxDns,
     host_guard: HostGuard,
+    policies: Arc<Policies>,
     lost: sandboxes::LostSandboxes,
     ignored: Arc<ignored::IgnoredInputs>,
     _duplicate_macs: Arc<duplicate_macs::DuplicateMacs>,
@@ -65,6 +66,7 @@ impl Endpoints {
         addresses: &AddressLeases,
         sandbox_dns: &SandboxDns,
         host_guard: &HostGuard,
+        policies: &Arc<Policies>,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -77,6 +79,7 @@ impl Endpoints {
             addresses: Arc::new(addresses.clone()),
             sandbox_dns: sandbox_dns.clone(),
             host_guard: host_guard.clone(),
+            policies: policies.clone(),
             lost: sandboxes::LostSandboxes::default(),
             _duplicate_macs: context.faults().register(duplicate_macs::DuplicateMacs {
                 context: context.clone(),
@@ -463,7 +466,17 @@ impl Endpoints {
         if before == now {
             return Ok((now, joined));
         }
-        if let Err(failure) = self.publisher.publish(&before, now.clone()).await {
+        let admitted = async {
+            self.publisher.publish(&before, now.clone()).await?;
+            if !before.joined
+                && let Err(failure) = self.policies.admit(&now.record).await
+            {
+                self.publisher.unpublish(now.clone()).await?;
+                return Err(failure);
+            }
+            Ok(())
+        };
+        if let Err(failure) = admitted.await {
             let EndpointRecord { id, network, .. } = now.record;
             if let Err(error) = driver.leave(network, id).await {
                 tracing::warn!(%network, endpoint = %id, %error, "a driver failed to revert a failed join");

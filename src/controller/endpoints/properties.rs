@@ -1,11 +1,12 @@
-//! Properties of the endpoints of this node that services depend on: labels, health and draining.
+//! Properties of the endpoints of this node that services and policies depend on: labels, health and draining.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_core::{
     model::{ContainerLabels, EndpointId, NetworkId, NetworkRecord},
+    policy::{NetworkPolicy, PENDING_LABEL, record_of_labels},
     services::labels,
-    tables::{CONTAINER_LABELS, READINESS, Table, TableRecord},
+    tables::{CONTAINER_LABELS, POLICY, READINESS, Table, TableRecord},
 };
 use weft_store::StoredEndpoint;
 use weft_transport::clock;
@@ -17,7 +18,7 @@ use crate::{ControllerError, EndpointView, Endpoints};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct UpdateEndpoint {
-    /// All labels of its container. Only those for services, and those with the prefixes of the network, are stored.
+    /// All labels of its container. Only those for services and the policy, and those with the prefixes of the network, are stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub labels: Option<ContainerLabels>,
     /// The result of its health check. An unhealthy endpoint gets no new connections of services.
@@ -56,6 +57,28 @@ impl Endpoints {
             }
         }
         Ok(())
+    }
+
+    /// Notes that the containers of these endpoints have no labels. Those that a user has set through the API stay.
+    #[doc(hidden)]
+    pub async fn confirm_unlabelled(
+        &self,
+        network: NetworkId,
+        endpoints: Vec<EndpointId>,
+    ) -> Result<(), ControllerError> {
+        let is_pending = |stored: &StoredEndpoint| {
+            record(stored, POLICY).is_some_and(|policy| policy.is_pending)
+        };
+        let pending = self.store.query_endpoints(move |own| {
+            let ids = endpoints.iter().copied();
+            Vec::from_iter(ids.filter(|id| own.get(*id).is_some_and(is_pending)))
+        });
+        let update = UpdateEndpoint {
+            labels: Some(ContainerLabels::new()),
+            ..UpdateEndpoint::default()
+        };
+        let updates = pending.await?.into_iter().map(|id| (id, update.clone()));
+        self.update_all(network, updates.collect()).await
     }
 
     async fn update_stored(
@@ -113,7 +136,26 @@ impl UpdateEndpoint {
                 );
                 refresh_aliases(endpoint);
             }
+            set_policy(network, endpoint, all);
         }
+    }
+}
+
+/// Notes that the runtime of a new endpoint reports its labels later. Until then, its connections are not refused.
+pub(super) fn mark_pending(network: &NetworkRecord, endpoint: &mut StoredEndpoint) {
+    let labels = [(PENDING_LABEL.to_owned(), String::new())].into();
+    set_policy(network, endpoint, &labels);
+}
+
+/// Publishes the entry after the aliases, so that no node ends the wait for an endpoint before it has all its names.
+fn set_policy(network: &NetworkRecord, endpoint: &mut StoredEndpoint, labels: &ContainerLabels) {
+    let new = record_of_labels(&NetworkPolicy::of(network), labels);
+    if new != record(endpoint, POLICY) {
+        endpoint.entries.retain(|entry| !POLICY.is(&entry.table));
+        let id = endpoint.record.id;
+        endpoint
+            .entries
+            .extend(new.map(|new| POLICY.entry(&id, &new)));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Errors of services, published ports and hosts as members of a network.
 
+use std::io;
+
 use weft_core::model::{Name, Port, PortError, Prefix};
 
 /// Error of an operation on a service or a host.
@@ -75,4 +77,25 @@ pub enum ServiceError {
     /// The host's membership does not allow the request.
     #[error("this host {0}")]
     Membership(String),
+}
+
+impl ServiceError {
+    /// Describes a failed change of a network's namespace. `features` is what it needs, unless the error shows another cause.
+    pub(crate) fn kernel(what: String, error: &io::Error, features: &'static str) -> Self {
+        // The data plane replaces the kernel's error if a user namespace is its cause.
+        let features =
+            if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() {
+                "no such restriction, or a daemon in a privileged container or a virtual machine"
+            } else if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
+                "a writable /proc/sys (in a container: --privileged)"
+            } else {
+                features
+            };
+        let reason = error.to_string();
+        Self::Kernel {
+            what,
+            reason,
+            features,
+        }
+    }
 }

@@ -31,7 +31,7 @@ impl MemberDirectory {
     }
 
     /// Returns the capabilities of all live nodes.
-    pub(super) async fn node_capabilities(
+    pub(crate) async fn node_capabilities(
         &self,
     ) -> Result<BTreeMap<NodeId, Vec<Name>>, ControllerError> {
         let rows = self.handle.rows(CAPABILITIES).await?.into_iter();

@@ -32,7 +32,7 @@ use weft_transport::Handle;
 
 use super::{
     Context, ControllerError, CreateIpam, CreateNetwork, Dependencies, EndpointView, IpamDrivers,
-    ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, ServiceError, Setup,
+    ListedNetwork, MemberDirectory, NetworkAllocators, NetworkView, Policies, ServiceError, Setup,
     SubnetRequest,
     cluster::ClusterClient,
     context::{local_store::LocalStore, propose},
@@ -63,6 +63,7 @@ pub struct Networks {
     ipam: Arc<IpamDrivers>,
     allocators: Arc<NetworkAllocators>,
     host_guard: HostGuard,
+    policies: Arc<Policies>,
     /// Subnets of networks that overlap a route of this host.
     route_overlaps: watch::Sender<Vec<NodeFault>>,
     pub(super) mtu_faults: Arc<mtu::MtuFaults>,
@@ -83,6 +84,7 @@ impl Networks {
         ipam: &IpamDrivers,
         allocators: &NetworkAllocators,
         host_guard: &HostGuard,
+        policies: &Arc<Policies>,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -95,6 +97,7 @@ impl Networks {
             ipam: Arc::new(ipam.clone()),
             allocators: Arc::new(allocators.clone()),
             host_guard: host_guard.clone(),
+            policies: policies.clone(),
             route_overlaps: watch::Sender::default(),
             mtu_faults: context
                 .faults()
@@ -125,6 +128,9 @@ impl Networks {
             return Err(self.context.with_names(older).await);
         }
         self.check_tunnel_port(&request.options).await?;
+        self.policies
+            .check(&request.driver, &request.options)
+            .await?;
         self.check_host_options(&request.driver, &request.options)
             .await
     }

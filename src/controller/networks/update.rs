@@ -10,6 +10,7 @@ use weft_core::{
     allocator::{Action, AllocatorError},
     model::{INTERNAL_OPTION, Name, NetworkId, NetworkRecord, is_internal},
     overlay::is_encrypted,
+    policy::{NetworkPolicy, is_policy_option},
 };
 use weft_driver::{DataplaneHealth, DriverError, Options};
 use weft_transport::MemberView;
@@ -75,6 +76,12 @@ pub(crate) struct OptionsQuery {
 }
 
 impl UpdateNetwork {
+    /// Returns whether it sets or removes an option of the policy.
+    pub(crate) fn changes_policy(&self) -> bool {
+        let mut names = self.options.keys().chain(&self.remove_options);
+        names.any(|name| is_policy_option(name))
+    }
+
     /// Returns the options after this change.
     fn apply(&self, before: &Options) -> Result<Options, DriverError> {
         check_options(&self.options)?;
@@ -119,7 +126,16 @@ impl Networks {
                 Err(error) => return Err(self.context.with_names(error).await),
             }
         };
-        self.ask_nodes(record).await
+        let mut updated = self.ask_nodes(record).await?;
+        if request.changes_policy() && NetworkPolicy::of(&updated.network).is_enforced() {
+            let reason = "it is down, and its containers may still run with the former policy";
+            let down = updated.down.drain(..).map(|name| OutdatedNode {
+                name,
+                reason: reason.to_owned(),
+            });
+            updated.outdated.extend(down);
+        }
+        Ok(updated)
     }
 
     /// Validates and commits a change. If the network has these options already, no command is written.
@@ -132,10 +148,11 @@ impl Networks {
             return Err(ControllerError::NoLeader);
         }
         let before = self.context.network(network).await?;
-        let after = NetworkRecord {
+        let mut after = NetworkRecord {
             options: request.apply(&before.options)?,
             ..before.clone()
         };
+        self.policies.revise(request, &before, &mut after).await?;
         let action = Action::UpdateNetwork {
             id: before.id,
             was: before.options.clone(),
@@ -261,7 +278,12 @@ impl Networks {
             return Err(failure);
         }
         match self.context.setup(query.network) {
-            _ if is_applied => Ok(()),
+            _ if is_applied => {
+                let applied =
+                    self.policies
+                        .until_applied(query.network, &query.driver, &query.options);
+                applied.await.map_err(|error| error.to_string())
+            }
             Setup::Pending {
                 reason: Some(reason),
             } => Err(reason),

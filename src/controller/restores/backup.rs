@@ -7,6 +7,7 @@ use weft_core::{
     allocator::Allocator,
     membership::MemberUpdate,
     model::{Name, NodeId, UnixMillis},
+    policy::any_active,
     wire::codec,
 };
 use weft_raft::RaftBackup;
@@ -17,6 +18,8 @@ use crate::ControllerError;
 
 /// The first line of a backup. Its number is the version of the format.
 const MAGIC: &[u8] = b"weft backup 1\n";
+/// The same if a network has a policy, which earlier releases would restore as an open network.
+const MAGIC_WITH_POLICY: &[u8] = b"weft backup 2\n";
 
 /// The state of a cluster, as one of its nodes had it.
 #[derive(Debug)]
@@ -44,7 +47,9 @@ impl Backup {
         let header = codec::encode(&(&self.header, meta));
         let length = u32::try_from(header.len()).unwrap_or(u32::MAX);
         let rest = [&length.to_be_bytes(), &header[..], &snapshot].concat();
-        [MAGIC, &digest(&rest), &rest].concat()
+        let has_policy = any_active(self.raft.state().networks().values());
+        let magic = if has_policy { MAGIC_WITH_POLICY } else { MAGIC };
+        [magic, &digest(&rest), &rest].concat()
     }
 
     /// Decodes the content of a file.
@@ -52,7 +57,10 @@ impl Backup {
         let unknown =
             "it is no backup of this version of weft, or a transfer as text has changed it";
         let damaged = "it is incomplete or damaged";
-        let rest = bytes.strip_prefix(MAGIC).context(unknown)?;
+        let rest = bytes.strip_prefix(MAGIC);
+        let rest = rest
+            .or(bytes.strip_prefix(MAGIC_WITH_POLICY))
+            .context(unknown)?;
         let (sum, rest) = rest.split_first_chunk().context(damaged)?;
         ensure!(*sum == digest(rest), damaged);
         let (length, rest) = rest.split_first_chunk().context(damaged)?;

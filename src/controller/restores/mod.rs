@@ -27,7 +27,7 @@ use weft_transport::{Backoff, Handle, RowEvent, Stopped, clock, streams::Tls};
 
 use super::{
     AddressLeases, Context, ControllerError, Dependencies, Endpoints, EntryPublisher,
-    NetworkAttachments, TrustServices,
+    NetworkAttachments, Policies, TrustServices,
     cluster::requests::MemberRequest,
     context::{faults::FaultReporter, local_store::LocalStore},
     members::versions::actions_version,
@@ -59,6 +59,7 @@ pub struct Restores {
     addresses: Arc<AddressLeases>,
     endpoints: Arc<Endpoints>,
     attachments: Arc<NetworkAttachments>,
+    policies: Arc<Policies>,
     progress: watch::Sender<ComparisonProgress>,
     /// Why this node gets no addresses.
     faults: Arc<FaultReporter>,
@@ -86,6 +87,7 @@ impl Restores {
         addresses: &AddressLeases,
         endpoints: &Endpoints,
         attachments: &NetworkAttachments,
+        policies: &Arc<Policies>,
     ) -> Self {
         Self {
             context: context.clone(),
@@ -98,6 +100,7 @@ impl Restores {
             addresses: Arc::new(addresses.clone()),
             endpoints: Arc::new(endpoints.clone()),
             attachments: Arc::new(attachments.clone()),
+            policies: policies.clone(),
             progress: watch::Sender::default(),
             faults: context.faults().reporter(),
             lacks_until: watch::Sender::default(),

@@ -2,7 +2,7 @@
 //! later ones.
 //!
 //! The leases are reported last. Until all members have reported theirs, the leader leases no addresses. So no new container starts in a
-//! network before its encryption is back.
+//! network before its encryption and its policy are back.
 
 use std::net::IpAddr;
 
@@ -10,16 +10,16 @@ use weft_core::{
     allocator::{Action, AllocatorError},
     diagnosis::fault::{FaultCode, FaultSubject},
     model::{EndpointRecord, NetworkRecord},
-    overlay::{is_encrypted, set_encrypted},
     tables::{CLAIMS, MEMBERS},
 };
-use weft_store::{NetworkIntent, Store};
+use weft_store::Store;
 use weft_transport::trust::{NodeKey, key_digest};
 
 use super::{CONFIRM_WITHIN, ComparisonProgress, Restores};
 use crate::{
     ControllerError,
     context::{lookups::has_address, propose},
+    networks::encryption,
 };
 
 impl Restores {
@@ -29,7 +29,7 @@ impl Restores {
         let networks = self.attachments.withdraw_lost_networks().await?;
         self.trust.removal.repeat_removals().await?;
         for network in &networks {
-            self.repeat_encryption(network).await?;
+            self.repeat_options(network).await?;
         }
         let node = self.context.node();
         if self.handle.record(MEMBERS, node).await?.is_none() {
@@ -72,21 +72,17 @@ impl Restores {
             .ok_or(ControllerError::NoLeader)
     }
 
-    async fn repeat_encryption(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
-        let (id, was) = (network.id, network.options.clone());
-        let intent = (NetworkIntent::Encrypt, id);
-        if is_encrypted(&was)
-            || !self
-                .store
-                .access(move |store| store.has_network_intent(intent))
-                .await?
-        {
+    /// Repeats the encryption and the policy of a network.
+    async fn repeat_options(&self, network: &NetworkRecord) -> Result<(), ControllerError> {
+        let newest = self.policies.newest(network).await?;
+        let options = encryption::pin(&self.store, newest).await?.options;
+        if options == network.options {
             return Ok(());
         }
-        let mut options = was.clone();
-        set_encrypted(&mut options);
+        let id = network.id;
+        let was = network.options.clone();
         propose(&self.raft, Action::ReplaceOptions { id, was, options }).await?;
-        tracing::info!(network = %network.name, "encrypted the network again: the recovered state lacked that");
+        tracing::info!(network = %network.name, "repeated the encryption or the policy of the network: the recovered state lacked it");
         Ok(())
     }
 

@@ -484,17 +484,12 @@ impl Balancers {
     ) -> Result<(), ServiceError> {
         let applied = Box::pin(self.apply_now(network, shared, state)).await;
         let name = state.kernel.as_ref().map(|(_, it)| it.name.to_string());
-        let applied = applied.map_err(|error| ServiceError::Kernel {
-            what: format!("install the services of network {}", name.unwrap_or(network.to_string())),
-            reason: error.to_string(),
-            // The data plane replaces the kernel's error if a user namespace is its cause.
-            features: if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() {
-                "no such restriction, or a daemon in a privileged container or a virtual machine"
-            } else if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
-                "a writable /proc/sys (in a container: --privileged)"
-            } else {
-                "nftables NAT (nft_nat, nft_chain_nat), nft_numgen, nft_hash, nft_ct, nft_dup, nf_conntrack_netlink and the family bridge"
-            },
+        let applied = applied.map_err(|error| {
+            ServiceError::kernel(
+                format!("install the services of network {}", name.unwrap_or(network.to_string())),
+                &error,
+                "nftables NAT (nft_nat, nft_chain_nat), nft_numgen, nft_hash, nft_ct, nft_dup, nf_conntrack_netlink and the family bridge",
+            )
         });
         let problem = applied.as_ref().err().map(ToString::to_string);
         let before = shared.problem.send_replace(problem.clone());

@@ -493,7 +493,7 @@ fn unsupported(network: &NetworkRecord, reason: &'static str) -> ControllerError
 }
 
 /// Waits until this node has received the entries of a network or of the cluster, at most for [`SYNCED_WITHIN`].
-async fn until_synced(handle: &Handle, network: NetworkId) {
+pub(crate) async fn until_synced(handle: &Handle, network: NetworkId) {
     let mut states = handle.synced();
     let synced = states.wait_for(|states| states.get(&network) == Some(&SyncState::Synced));
     // A host that is alone has its stale entries.

@@ -13,6 +13,7 @@ use tokio::{sync::watch, time::timeout};
 use weft_core::{
     allocator::{AllocatorError, NodeAdmission},
     model::NodeId,
+    policy::any_active,
     wire::codec,
 };
 use weft_raft::Raft;
@@ -124,6 +125,12 @@ impl JoinService {
         let secret = Zeroizing::new(secret);
         if !secrets_match(&secret, &request.secret) {
             return Err(JoinRefusal::WrongToken);
+        }
+        let has_policy = self
+            .raft
+            .read(|state| any_active(state.networks().values()));
+        if has_policy && !request.applies_policy() {
+            return Err(JoinRefusal::needs_policy());
         }
         let key = key_digest(&request.csr_der).map_err(|error| JoinRefusal::Malformed {
             reason: error.to_string(),

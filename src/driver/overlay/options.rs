@@ -11,6 +11,7 @@ use crate::{
             ENCRYPTED_OPTION, MTU_OPTIONS, TunnelSettings, Underlay, is_encrypted, mtu_option,
             wireguard_node,
         },
+        policy::{ALLOW, MODE_OPTION},
     },
 };
 
@@ -24,6 +25,13 @@ const KNOWN: [(&str, &str); 4] = [
 /// Minimum similarity (Jaro) between a misspelt name and a known one. `clap` uses the same value for flags.
 const SIMILAR: f64 = 0.7;
 
+/// The same for the options of the policy, which would count as foreign ones, and leave the network open.
+const OF_POLICY: [(&str, &str); 2] = [
+    (MODE_OPTION, "unknown option; did you mean weft.policy?"),
+    (ALLOW, "unknown option; did you mean weft.allow?"),
+];
+const SIMILAR_TO_POLICY: f64 = 0.9;
+
 /// Rejects options that no overlay network has or applies. Only for networks that are being created: earlier releases stored them.
 pub(super) fn check_names(options: &BTreeMap<String, String>) -> Result<(), DriverError> {
     check_added(options, is_internal(options))
@@ -31,6 +39,18 @@ pub(super) fn check_names(options: &BTreeMap<String, String>) -> Result<(), Driv
 
 fn check_added(options: &BTreeMap<String, String>, is_internal: bool) -> Result<(), DriverError> {
     bridge_options::check(options, is_internal)?;
+    for (option, value) in options {
+        let is_meant = |(known, _): &&(&str, &str)| {
+            known != option && strsim::jaro(&option.to_lowercase(), known) > SIMILAR_TO_POLICY
+        };
+        if let Some((_, expected)) = OF_POLICY.iter().find(is_meant) {
+            return Err(DriverError::Option {
+                option: option.clone(),
+                value: value.clone(),
+                expected,
+            });
+        }
+    }
     let is_known =
         |option: &str| is_foreign_option(option) || KNOWN.iter().any(|(known, _)| *known == option);
     let Some((option, value)) = options.iter().find(|(option, _)| !is_known(option)) else {
@@ -148,6 +168,9 @@ mod tests {
             "com.docker.network.driver.mtu",
             "com.docker.network.enable_ipv6",
             "org.example.owner",
+            "weft.policy",
+            "weft.allow",
+            "weft.labels",
         ] {
             assert_eq!(check(known), Ok(()), "{known}");
         }
@@ -155,6 +178,8 @@ mod tests {
             ("vxlan-port", "did you mean vxlan_port?"),
             ("VXLAN_PORT", "did you mean vxlan_port?"),
             ("vxlanid-list", "did you mean vxlanid_list?"),
+            ("weft.polcy", "did you mean weft.policy?"),
+            ("Weft.Allow", "did you mean weft.allow?"),
             ("MTU", "did you mean mtu?"),
             ("encryption", "did you mean encrypted?"),
             ("colour", "mtu, vxlan_port, vxlanid_list and encrypted"),

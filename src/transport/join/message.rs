@@ -14,6 +14,10 @@ use crate::core::{
 pub const VERSION: u8 = 1;
 /// The version of a request to replace a node. It has the same fields. Members of release 0.1.0 reject it.
 pub const REPLACE_VERSION: u8 = 2;
+/// Both versions from a node that applies policies. It sends them only after [`JoinRefusal::needs_policy`], because release 0.3.0
+/// rejects them.
+pub(super) const POLICY_VERSION: u8 = 3;
+pub(super) const POLICY_REPLACE_VERSION: u8 = 4;
 
 /// The request of a joining node. Its `Debug` output does not contain the secret.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
@@ -36,7 +40,7 @@ impl JoinRequest {
     /// Decodes a request. Returns the refusal to send if the version differs or the request is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, JoinRefusal> {
         match codec::decode::<Self>(bytes) {
-            _ if !matches!(bytes.first(), None | Some(&(VERSION | REPLACE_VERSION))) => {
+            _ if !matches!(bytes.first(), None | Some(VERSION..=POLICY_REPLACE_VERSION)) => {
                 Err(JoinRefusal::Version { ours: VERSION })
             }
             Ok(request) => Ok(request),
@@ -48,7 +52,13 @@ impl JoinRequest {
 
     /// Returns whether the joining node takes the name of another one, which is then removed if it is down.
     pub fn replaces(&self) -> bool {
-        self.version == REPLACE_VERSION
+        matches!(self.version, REPLACE_VERSION | POLICY_REPLACE_VERSION)
+    }
+
+    /// Returns whether the joining node has stated that it applies policies.
+    #[doc(hidden)]
+    pub fn applies_policy(&self) -> bool {
+        self.version >= POLICY_VERSION
     }
 
     /// Returns the address of the joining node, given the source address of its connection.
@@ -150,6 +160,13 @@ pub enum JoinRefusal {
 }
 
 impl JoinRefusal {
+    /// Returns the refusal of a cluster with a policy. Earlier releases print it, and later ones compare it, so it must not change.
+    #[doc(hidden)]
+    pub fn needs_policy() -> Self {
+        let reason = "its networks have a policy, which needs weft 0.4.0 or later".to_owned();
+        Self::Malformed { reason }
+    }
+
     /// Returns whether a retry is useless.
     pub fn is_final(&self) -> bool {
         match self {

@@ -211,14 +211,27 @@ pub async fn join_logged(
     if seeds.is_empty() {
         return Err(JoinError::NoSeeds);
     }
-    let request = encode_request(newcomer, token)?;
+    let versions = if newcomer.replaces {
+        [REPLACE_VERSION, message::POLICY_REPLACE_VERSION]
+    } else {
+        [VERSION, message::POLICY_VERSION]
+    };
+    let [request, with_policy] = versions.map(|version| encode_request(version, newcomer, token));
+    let requests = [request?, with_policy?];
     let connector = pinned(token.ca_digest, newcomer.member_of);
     let until = Instant::now() + deadline;
     let ask = |seed: SocketAddr, after: Duration| {
-        let (connector, request) = (&connector, &request);
+        let connector = &connector;
+        let [request, with_policy] = &requests;
         async move {
             sleep_until(until.min(Instant::now() + after)).await;
-            (seed, after, attempt(seed, connector, request, until).await)
+            let mut result = attempt(seed, connector, request, until).await;
+            if let AttemptResult::Final(JoinError::Refused(refusal)) = &result
+                && *refusal == JoinRefusal::needs_policy()
+            {
+                result = attempt(seed, connector, with_policy, until).await;
+            }
+            (seed, after, result)
         }
     };
     let mut tried = SeedAttempt::default();
@@ -275,14 +288,12 @@ pub async fn join_logged(
 }
 
 fn encode_request(
+    version: u8,
     newcomer: &JoiningNode,
     token: &JoinToken,
 ) -> Result<Zeroizing<Vec<u8>>, JoinError> {
     let request = JoinRequest {
-        version: match newcomer.replaces {
-            true => REPLACE_VERSION,
-            false => VERSION,
-        },
+        version,
         node: newcomer.node,
         name: newcomer.name.clone(),
         csr_der: newcomer.key.csr(newcomer.node)?,

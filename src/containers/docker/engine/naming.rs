@@ -181,6 +181,7 @@ impl EngineFollower {
         let options = options.map_or(&[][..], Vec::as_slice);
         let mut health = Vec::new();
         let mut labels = Vec::new();
+        let mut unlabelled = Vec::new();
         for (container, endpoint) in &listed.containers {
             if let Some(known) = self.containers.get(container)
                 && let Ok(id) = endpoint_id(&endpoint.id)
@@ -190,7 +191,10 @@ impl EngineFollower {
                         .health(container, known, id)
                         .map(|is_healthy| (container, id, is_healthy)),
                 );
-                labels.extend(known.labels(options).map(|update| (id, update)));
+                match known.labels(options) {
+                    Some(update) => labels.push((id, update)),
+                    None => unlabelled.push(id),
+                }
             }
         }
         let has_health = self.report_health(network, health).await;
@@ -203,8 +207,17 @@ impl EngineFollower {
                 is_described = false;
             }
         }
+        let confirmed = self
+            .controller
+            .endpoints
+            .confirm_unlabelled(network, unlabelled)
+            .await;
+        if let Err(error) = &confirmed {
+            tracing::warn!(%error, %network, "cannot publish that containers have no labels, retrying");
+        }
         has_health
             && self.describe_endpoints(network, labels).await
+            && confirmed.is_ok()
             && is_named
             && is_stored
             && is_described

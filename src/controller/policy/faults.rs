@@ -1,0 +1,150 @@
+//! What keeps the policies of this node from working as their labels and options suggest.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::FutureExt;
+use tokio::{sync::Mutex, time::Instant};
+use weft_core::{
+    diagnosis::{
+        Severity,
+        fault::{FaultCode, FaultSubject, NodeFault},
+    },
+    model::{EndpointId, EndpointRecord, NetworkRecord, PolicyRecord},
+    policy::{self, ALLOW, AllowList, MODE_OPTION, NetworkPolicy},
+    tables::POLICY,
+};
+
+use super::{Policies, options::applies_policy};
+use crate::{
+    ControllerError,
+    context::faults::{FaultInputs, FaultSource, FoundFaults},
+    endpoints::properties,
+};
+
+/// Time after which a container without known labels is reported.
+const PENDING_MAX: Duration = Duration::from_secs(10);
+
+/// For each local endpoint without known labels, when the status has first found it.
+#[derive(Default)]
+pub(super) struct PendingTimes(Mutex<BTreeMap<EndpointId, Instant>>);
+
+impl FaultSource for Policies {
+    fn faults<'a>(&'a self, inputs: FaultInputs<'a>) -> FoundFaults<'a> {
+        let found = async move {
+            let mut faults = self.label_faults(inputs.networks).await?;
+            if policy::any_active(inputs.networks) {
+                faults.extend(self.member_faults().await?);
+            }
+            for network in inputs.networks {
+                faults.extend(self.network_faults(network).await?);
+            }
+            Ok(faults)
+        };
+        found.boxed()
+    }
+}
+
+impl Policies {
+    async fn member_faults(&self) -> Result<Vec<NodeFault>, ControllerError> {
+        let mut outdated = self.members.node_capabilities().await?;
+        outdated.retain(|_, capabilities| !applies_policy(capabilities));
+        let mut names = self.context.admitted_names().await?;
+        names.retain(|node, _| outdated.contains_key(node));
+        let faults = names.into_iter().map(|(node, name)| {
+            let message = format!(
+                "node {name} runs an older version of weft, which ignores the policies of networks; its containers are not protected, and have no permissions"
+            );
+            let fault = FaultCode::Policy.problem(FaultSubject::Nodes(vec![node]), message);
+            fault.with_remedy(": ", "upgrade it, or remove it with `weft node rm`")
+        });
+        Ok(faults.collect())
+    }
+
+    async fn network_faults(
+        &self,
+        network: &NetworkRecord,
+    ) -> Result<Vec<NodeFault>, ControllerError> {
+        let Some(enforcer) = self.enforcer(network.id) else {
+            return Ok(Vec::new());
+        };
+        let mut texts = Vec::from_iter(enforcer.problem().await);
+        if self.newest(network).await? != *network {
+            texts.push(format!(
+                "this node keeps the policy of network {0}, because the cluster has an older one from a backup: set it again with `weft network update {0} --option {MODE_OPTION}=…` on this node",
+                network.name
+            ));
+        }
+        let problem = |text| FaultCode::Policy.problem(FaultSubject::Network(network.id), text);
+        Ok(texts.into_iter().map(problem).collect())
+    }
+
+    /// Checks the labels of this node's containers.
+    async fn label_faults(
+        &self,
+        networks: &[NetworkRecord],
+    ) -> Result<Vec<NodeFault>, ControllerError> {
+        let mut labelled = Vec::new();
+        for network in networks {
+            let id = network.id;
+            let own = self.store.query_endpoints(move |own| {
+                let joined = own.of_network(id).filter(|stored| stored.joined);
+                let records = joined.filter_map(|stored| {
+                    properties::record(stored, POLICY).map(|found| (stored.record.clone(), found))
+                });
+                Vec::from_iter(records)
+            });
+            let own = own.await?.into_iter();
+            labelled.extend(own.map(|(endpoint, record)| (network, endpoint, record)));
+        }
+        let mut times = self.pending.0.lock().await;
+        let before = std::mem::take(&mut *times);
+        let mut faults = Vec::new();
+        for (network, endpoint, record) in &labelled {
+            let name = &endpoint.name;
+            let is_protected = labelled.iter().any(|(network, other, _)| {
+                other.name == *name && NetworkPolicy::of(network).is_active()
+            });
+            if record.is_pending {
+                let since = before.get(&endpoint.id).copied().unwrap_or(Instant::now());
+                times.insert(endpoint.id, since);
+                if since.elapsed() < PENDING_MAX {
+                    continue;
+                }
+            }
+            faults.extend(label_fault(network, endpoint, record, is_protected));
+        }
+        Ok(faults)
+    }
+}
+
+/// `is_protected` is whether any network of the container has a policy.
+fn label_fault(
+    network: &NetworkRecord,
+    endpoint: &EndpointRecord,
+    record: &PolicyRecord,
+    is_protected: bool,
+) -> Option<NodeFault> {
+    let policy = NetworkPolicy::of(network);
+    let name = &network.name;
+    let container = format!("container {} in network {name}", endpoint.name);
+    let text = match record.allow.parse::<AllowList>() {
+        Err(error) => {
+            format!(
+                "the label {ALLOW} of {container} is invalid, and permits no connection: {error}"
+            )
+        }
+        Ok(_) if record.is_pending && policy.is_active() => format!(
+            "the labels of {container} are unknown, and permit no connection: its runtime has not reported them; restart it"
+        ),
+        Ok(_) if !is_protected && !record.allow.is_empty() => format!(
+            "the label {ALLOW} of {container} has no effect, because the network is open: run `weft network update {name} --option {MODE_OPTION}=audit`"
+        ),
+        Ok(_) => return None,
+    };
+    let severity = if policy.is_enforced() {
+        Severity::Problem
+    } else {
+        Severity::Warning
+    };
+    Some(FaultCode::Policy.fault(severity, FaultSubject::Endpoint(endpoint.id), text))
+}

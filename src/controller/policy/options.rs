@@ -1,0 +1,90 @@
+//! Checks requests that set or change the policy of a network.
+
+use weft_core::{
+    model::{Name, NetworkRecord},
+    policy::{self, MODE_OPTION, NetworkPolicy, POLICY_CAPABILITY, REVISION_OPTION},
+};
+use weft_driver::{DriverError, Options};
+
+use super::Policies;
+use crate::{ControllerError, UpdateNetwork};
+
+impl Policies {
+    /// Checks the options of a new network.
+    pub(crate) async fn check(
+        &self,
+        driver: &Name,
+        options: &Options,
+    ) -> Result<(), ControllerError> {
+        check_syntax(driver, options)?;
+        self.check_members(&NetworkPolicy::read(driver, options))
+            .await
+    }
+
+    /// Checks an update, and gives a changed policy the next revision. `after` is the network with the requested options.
+    pub(crate) async fn revise(
+        &self,
+        request: &UpdateNetwork,
+        before: &NetworkRecord,
+        after: &mut NetworkRecord,
+    ) -> Result<(), ControllerError> {
+        if !request.changes_policy() {
+            return Ok(());
+        }
+        check_syntax(&after.driver, &request.options)?;
+        let current = self.newest(before).await?;
+        let requested = NetworkPolicy::of(after);
+        let is_changed = requested != NetworkPolicy::of(&current);
+        if is_changed {
+            self.check_members(&requested).await?;
+        }
+        let revision = policy::revision(&current).saturating_add(is_changed.into());
+        if revision > 0 {
+            let option = (REVISION_OPTION.to_owned(), revision.to_string());
+            after.options.extend([option]);
+        }
+        Ok(())
+    }
+
+    /// Returns an error if a member may ignore a policy. While any network has one, no older node joins or starts, so members that
+    /// are down matter only for the first.
+    async fn check_members(&self, requested: &NetworkPolicy) -> Result<(), ControllerError> {
+        if !requested.is_active() {
+            return Ok(());
+        }
+        let capabilities = self.members.node_capabilities().await?;
+        let is_first = !policy::any_active(&self.context.network_list().await?);
+        for (node, name) in self.context.admitted_names().await? {
+            let reason = match capabilities.get(&node) {
+                Some(has) if !applies_policy(has) => {
+                    "runs an older version of weft, which would ignore it: upgrade it first"
+                }
+                None if is_first => {
+                    "is down, and may return with an older version of weft, which would ignore it: start it, or remove it with `weft node rm`"
+                }
+                Some(_) | None => continue,
+            };
+            return Err(ControllerError::Named {
+                text: format!("cannot set a policy: node {name} {reason}"),
+                error: Box::new(ControllerError::Older(node.into())),
+            });
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn applies_policy(capabilities: &[Name]) -> bool {
+    let mut names = capabilities.iter();
+    names.any(|name| name.as_str() == POLICY_CAPABILITY)
+}
+
+fn check_syntax(driver: &Name, options: &Options) -> Result<(), ControllerError> {
+    policy::check_options(driver, options).map_err(|error| ControllerError::Named {
+        text: error.to_string(),
+        error: Box::new(ControllerError::Driver(DriverError::Option {
+            option: MODE_OPTION.to_owned(),
+            value: options.get(MODE_OPTION).cloned().unwrap_or_default(),
+            expected: "the policy is invalid",
+        })),
+    })
+}
