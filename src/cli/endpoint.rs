@@ -7,6 +7,7 @@ use std::{
 
 use weft_api::{
     client::{Client, ClientError},
+    http::services::UpdateEndpoint,
     http::types::{
         Blob, CreateEndpoint, Endpoint, EndpointDetail, EndpointState, JoinQuery, LaggingMember,
     },
@@ -19,6 +20,7 @@ use super::{
     error::CliError,
     network::check_replicated,
     output::{Listing, Output, Tone},
+    policy::check_labels,
     service::drain,
     several::{for_each, print_ids, with_full_id},
 };
@@ -56,6 +58,19 @@ pub(super) async fn run(
             let query = query(sandbox)?;
             let join = async |it: &str| client.endpoint_enter(&network, it, &query).await;
             request(client, &network, &endpoint, join).await?
+        }
+        EndpointCommand::Label {
+            at: EndpointName { network, endpoint },
+            labels,
+        } => {
+            let labels = labels.into_iter().collect();
+            check_labels(&labels)?;
+            let update = UpdateEndpoint {
+                labels: Some(labels),
+                ..UpdateEndpoint::default()
+            };
+            let label = async |id: &str| client.endpoint_update(&network, id, &update).await;
+            request(client, &network, &endpoint, label).await?
         }
         EndpointCommand::Leave {
             at: EndpointName { network, endpoint },

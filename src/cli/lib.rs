@@ -20,6 +20,7 @@ mod lab;
 mod members;
 mod network;
 mod plugin;
+mod policy;
 mod prune;
 mod secret_file;
 mod service;
@@ -169,6 +170,7 @@ async fn dispatch(
         Command::Network(command) => network::run(&client(), output, command).await,
         Command::Endpoint(command) => endpoint::run(&client(), output, command).await,
         Command::Service(command) => service::run(&client(), output, command).await,
+        Command::Policy(command) => policy::run(&client(), output, command).await,
         Command::Host(command) => service::host(&client(), output, command).await,
         Command::Driver(DriverCommand::Ls) => driver::list(&client(), output).await,
         Command::Driver(DriverCommand::Inspect { driver }) => {

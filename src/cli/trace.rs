@@ -4,7 +4,7 @@ use weft_api::{
     client::Client,
     http::{
         Exit,
-        diagnosis::{StepResult, Trace, TraceQuery},
+        diagnosis::{PolicyTrace, StepResult, TraceQuery},
     },
 };
 use weft_core::{diagnosis::label, model::printable};
@@ -27,15 +27,21 @@ pub(super) async fn run(client: &Client, output: Output, args: TraceArgs) -> Res
         destination: args.destination.unwrap_or_default(),
         port: args.port,
     };
-    let trace = client.trace(&query).await?;
-    output.answer(&trace, show)?;
-    trace
+    let traced = client.trace_with_policy(&query).await?;
+    output.answer(&traced, show)?;
+    traced
+        .trace
         .failure()
         .map_or(Ok(()), |_| Err(CliError::Reported(Exit::Failed)))
 }
 
-fn show(trace: &Trace) -> String {
-    let lines = trace.steps.iter().map(|step| {
+fn show(traced: &PolicyTrace) -> String {
+    let lines = traced.trace.steps.iter().enumerate().map(|(at, step)| {
+        let name = if traced.policy_step == Some(at) {
+            "policy".to_owned()
+        } else {
+            label(step.step)
+        };
         let result = match step.result {
             StepResult::Passed => Tone::Good.paint("ok    "),
             StepResult::Failed => Tone::Bad.paint("FAILED"),
@@ -46,11 +52,7 @@ fn show(trace: &Trace) -> String {
             .iter()
             .map(|it| format!("{:<20}fix: {}\n", "", printable(it)));
         let command: String = command.collect();
-        format!(
-            "{result}  {:<10}  {}\n{command}",
-            label(step.step),
-            printable(&step.text)
-        )
+        format!("{result}  {name:<10}  {}\n{command}", printable(&step.text))
     });
     lines.collect()
 }

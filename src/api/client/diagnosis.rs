@@ -6,7 +6,7 @@ use weft_plugin::ResponseStream;
 
 use super::{Client, ClientError, NO_BODY, request, uri::trace_uri};
 use crate::http::{
-    diagnosis::{ClusterStatus, Diagnosis, Trace, TraceQuery, Verification},
+    diagnosis::{ClusterStatus, Diagnosis, PolicyTrace, Trace, TraceQuery, Verification},
     types::Status,
 };
 
@@ -28,6 +28,11 @@ impl Client {
 
     /// Follows a connection between two containers.
     pub async fn trace(&self, query: &TraceQuery) -> Result<Trace, ClientError> {
+        self.get(&trace_uri(query)).await
+    }
+
+    /// The same with the position of the step for the policy.
+    pub async fn trace_with_policy(&self, query: &TraceQuery) -> Result<PolicyTrace, ClientError> {
         self.get(&trace_uri(query)).await
     }
 

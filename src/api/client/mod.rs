@@ -4,6 +4,7 @@ mod bench;
 mod cluster;
 mod diagnosis;
 mod members;
+mod policy;
 mod services;
 mod trust;
 mod uri;

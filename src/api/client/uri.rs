@@ -119,7 +119,7 @@ pub(super) fn join_uri(network: &str, endpoint: &str, query: &JoinQuery) -> Stri
 }
 
 /// Adds the query parameters that have a value.
-fn with_query(mut uri: String, parts: &[(&str, Option<&str>)]) -> String {
+pub(super) fn with_query(mut uri: String, parts: &[(&str, Option<&str>)]) -> String {
     let mut mark = '?';
     for (name, value) in parts {
         if let Some(value) = value {

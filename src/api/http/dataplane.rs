@@ -123,6 +123,8 @@ async fn compare(
     for (network, view) in &mut views {
         view.compared
             .extend(controller.services.compare(network.id).await);
+        view.compared
+            .extend(controller.policies.compare(network.id).await);
     }
     Ok(Json(views.into_iter().map(show).collect()))
 }

@@ -12,7 +12,7 @@ use super::{
     route_table::Routes,
     routes::{Api, JsonResult},
 };
-pub use weft_controller::ChangeSpread;
+pub use weft_controller::{ChangeSpread, PolicyTrace};
 pub use weft_core::diagnosis::{
     Check, Diagnosis, Finding, Severity,
     cluster::ClusterStatus,
@@ -51,10 +51,10 @@ async fn diagnose(State(api): State<Api>) -> JsonResult<Diagnosis> {
 async fn trace(
     State(api): State<Api>,
     QueryString(query): QueryString<TraceQuery>,
-) -> JsonResult<Trace> {
+) -> JsonResult<PolicyTrace> {
     let traced = api
         .controller
-        .trace(&query.source, &query.destination, query.port);
+        .trace_with_policy(&query.source, &query.destination, query.port);
     Box::pin(traced).await?.map(Json).map_err(|error| {
         let code = match error {
             SourceError::Unknown(_) => Code::NoSuchEndpoint,

@@ -114,6 +114,7 @@ pub(super) fn table() -> Routes {
         .delete(ENTRY, entry_remove, "Remove entry")
         .merge(super::endpoints::routes())
         .merge(super::services::routes())
+        .merge(super::policy::routes())
         .merge(super::trust::routes())
         .merge(cluster::routes())
         .merge(super::authority::routes())

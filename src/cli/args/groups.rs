@@ -19,7 +19,9 @@ const GROUPS: [CommandGroup; 6] = [
     },
     CommandGroup {
         heading: "Networks",
-        commands: &["network", "endpoint", "service", "host", "ipam", "table"],
+        commands: &[
+            "network", "endpoint", "service", "policy", "host", "ipam", "table",
+        ],
     },
     CommandGroup {
         heading: "Diagnosis",

@@ -12,6 +12,7 @@ mod driver;
 mod experiment;
 mod groups;
 mod network;
+mod policy;
 mod service;
 mod sim;
 mod table;
@@ -42,6 +43,7 @@ pub(super) use experiment::{ExperimentCommand, ResultArgs, TargetArg};
 pub(super) use network::{
     EndpointCommand, EndpointName, EndpointNames, IpamCommand, NetworkCommand, SandboxArgs,
 };
+pub(super) use policy::PolicyCommand;
 pub(super) use service::{HostCommand, ServiceCommand, ServiceNames};
 pub(super) use sim::SimArgs;
 pub(super) use table::{TableCommand, TableKey};
@@ -272,6 +274,17 @@ Examples:
   weft service create app web --publish 8080:80
   weft service ls")]
     Service(ServiceCommand),
+    /// Show the permissions in networks with a policy, and the flows that lack one
+    #[command(subcommand, arg_required_else_help = true)]
+    #[command(after_help = "\
+The label weft.allow of a container names its clients, as in \"web:5432, backup\". The option weft.policy of its network is open,
+audit or enforce.
+
+Examples:
+  weft network update app --option weft.policy=audit
+  weft policy denied app
+  weft policy ls app")]
+    Policy(PolicyCommand),
     /// Join this host to a network, or remove it
     #[command(subcommand, arg_required_else_help = true)]
     #[command(after_help = "\

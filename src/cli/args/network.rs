@@ -287,6 +287,19 @@ Examples:
         #[arg(long, conflicts_with = "wait")]
         undo: bool,
     },
+    /// Replace the labels of an endpoint of this node, for services and the policy
+    #[command(after_help = "\
+For endpoints of CNI, virtual machines and namespaces. Docker and Podman report the labels of their containers, which replace these.
+
+Examples:
+  weft endpoint label app db weft.allow=web:5432,backup")]
+    Label {
+        #[command(flatten)]
+        at: EndpointName,
+        /// All its labels
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = pair)]
+        labels: Vec<(String, String)>,
+    },
     /// Restore the state, the MAC address, the addresses and the routes of the interface in a container of this node
     #[command(after_help = "\
 `weft doctor` prints this command if another program has changed the interface.

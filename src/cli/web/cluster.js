@@ -11,7 +11,11 @@
  * @typedef {{severity: string, check: string, text: string, command?: string, nodes: string[]}} Finding
  * @typedef {{findings: Finding[], silent: {node: string, name: string, reason: string}[],
  *     nodes: {node: string, name: string, tunnels: Tunnel[]}[]}} Report
- * @typedef {{steps?: {step: string, result: string, text: string, command?: string}[], error?: string}} Trace
+ * @typedef {{steps?: {step: string, result: string, text: string, command?: string}[], policy_step?: number, error?: string}} Trace
+ * @typedef {{client: string, server: string, protocol: number, port: ?string, packets: number, last_ms: number,
+ *     allow: ?{source: string, ports: ?string}}} Denial
+ * @typedef {{networks: {network: string, mode: string, since_ms: number, overflows: number, denials: Denial[]}[],
+ *     silent: {name: string, reason: string}[]}} Denials
  * @typedef {{id: string, nodes: number, last_us: number, last_node: string}} Spread
  * @typedef {{at: number, id: string, subject: string, what: string, spread?: Spread}} Change
  */
@@ -56,6 +60,11 @@ export class Cluster {
         this.changes = [];
         /** @type {?Trace} The last one that the user has started. */
         this.trace = null;
+        /** @type {?Denials} */
+        this.denials = null;
+        this.loadDenials = this.throttled("denied flows", 1000, async () => {
+            this.denials = await this.get("policy/denied");
+        });
         this.loadMembers = this.throttled("nodes", 200, async () => {
             this.members = index(await this.get("members"), "node");
         });
@@ -100,6 +109,7 @@ export class Cluster {
     check() {
         this.loadReport();
         this.loadSpreads();
+        if (this.denials || this.failures.has("denied flows")) this.loadDenials();
         if (this.failures.has("nodes")) this.loadMembers();
         if (this.failures.has("networks")) this.loadNetworks();
     }
@@ -180,7 +190,7 @@ export class Cluster {
         this.trace = trace;
         this.changed();
         try {
-            trace.steps = (await this.get(`trace?${query}`)).steps;
+            Object.assign(trace, await this.get(`trace?${query}`));
         } catch (error) {
             trace.error = String(error);
         }

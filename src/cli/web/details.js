@@ -106,8 +106,9 @@ export function trace(cluster) {
     if (!result) return [element("p.faint", "With a TCP port, the source opens a connection to the application, and closes it without data.")];
     if (result.error) return [element("p", marked("bad", result.error))];
     if (!result.steps) return [element("p.faint", "Tracing…")];
+    const policy = result.steps.find((_step, at) => at === result.policy_step);
     return [table(["Step", "Result", ""], result.steps, (step) => [
-        step.step,
+        step === policy ? "policy" : step.step,
         step.result === "skipped" ? "not checked" : marked(step.result === "passed" ? "good" : "bad", step.result),
         element("div", step.text, step.command ? element("pre", step.command) : ""),
     ])];

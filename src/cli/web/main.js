@@ -2,12 +2,12 @@
 
 import { Cluster } from "./cluster.js";
 import { endpoint, node, service, trace } from "./details.js";
-import { events, faults, networks, nodes, problems } from "./views.js";
+import { denied, events, faults, networks, nodes, problems } from "./views.js";
 
 /** Minimum time between two drawings after changes, in milliseconds. */
 const DRAW_EVERY = 100;
 /** @type {Map<string, (cluster: Cluster, path: string[]) => HTMLElement[]>} */
-const VIEWS = new Map(Object.entries({ problems, nodes, events, node, service, endpoint, trace }));
+const VIEWS = new Map(Object.entries({ problems, nodes, denied, events, node, service, endpoint, trace }));
 VIEWS.set("networks", (cluster) => networks(cluster, byId("search").value));
 /** The fields of the form for a trace. */
 const TRACE_FIELDS = ["source", "destination", "port"];
@@ -61,6 +61,7 @@ function navigate() {
     }
     cluster.token = sessionStorage.getItem("token") || "";
     const [name, source] = currentPath();
+    if (name === "denied") cluster.loadDenials();
     if (name === "trace" && source) TRACE_FIELDS.forEach((field) => (byId(field).value = field === "source" ? source : ""));
     draw();
 }

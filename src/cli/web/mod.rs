@@ -32,7 +32,7 @@ use super::{args::WebArgs, error::CliError, output::Output};
 /// The only route that keeps its query.
 const TRACE: &str = "/v1/trace";
 /// The routes that are passed on.
-const ROUTES: [&str; 10] = [
+const ROUTES: [&str; 11] = [
     TRACE,
     "/v1/status",
     "/v1/members",
@@ -40,6 +40,7 @@ const ROUTES: [&str; 10] = [
     "/v1/endpoints",
     "/v1/services",
     "/v1/ipam",
+    "/v1/policy/denied",
     "/v1/cluster/status",
     "/v1/cluster/arrivals",
     "/v1/watch/cluster",

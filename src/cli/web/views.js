@@ -103,6 +103,29 @@ export function networks(cluster, search) {
 }
 
 /** @param {Cluster} cluster */
+export function denied(cluster) {
+    if (!cluster.denials) return [element("p.faint", "Asking all nodes…")];
+    const { networks, silent } = cluster.denials;
+    if (networks.length === 0) return [element("p.faint", "No network has a policy.")];
+    const missing = silent.map((member) => element("p", marked("warn", `The flows of ${member.name} are missing: ${member.reason}`)));
+    return missing.concat(...networks.map((network) => {
+        const since = network.since_ms > 0 ? `Recorded since ${new Date(network.since_ms).toLocaleString()}.` : "";
+        return [
+            element("h2", `${network.network}: ${network.mode} (${network.denials.length})`),
+            element("p.faint", since, network.overflows > 0 ? " Some flows are missing, because there were too many." : ""),
+            table(["From", "To", "Port", "Packets", "Last", "Add to weft.allow"], network.denials, (flow) => [
+                flow.client,
+                flow.server,
+                flow.port || `protocol ${flow.protocol}`,
+                String(flow.packets),
+                new Date(flow.last_ms).toLocaleString(),
+                flow.allow ? [flow.allow.source, flow.allow.ports].filter(Boolean).join(":") : "no label permits it",
+            ]),
+        ];
+    }));
+}
+
+/** @param {Cluster} cluster */
 export function events(cluster) {
     if (cluster.changes.length === 0) return [element("p.faint", "No change since this page was opened. Start a container, or stop a node.")];
     return [table(["Time", "Subject", "Change", "Reached"], cluster.changes, (it) => {
