@@ -15,6 +15,7 @@ mod hosts;
 mod names;
 mod namespace;
 mod plugins;
+mod policy;
 mod port_process;
 mod published;
 mod servers;

@@ -79,6 +79,10 @@ async fn follow_guide(engines: &mut Engines) -> anyhow::Result<()> {
     let page = run(&hosts[1], request, &variables).await?;
     ensure!(blocks(PAGE, "text") == [page.as_str()], "{page}");
 
+    let intruder = "docker run --rm --network shop busybox nc db 6379 2>&1 || weft policy denied";
+    let denied = run(&hosts[2], intruder, &[]).await?;
+    ensure!(denied.contains("6379/tcp"), "{denied}");
+
     let client = format!("/proc/{}/ns/net", hosts[0].engine_pid().unwrap_or_default());
     let is_done = Arc::new(AtomicBool::new(false));
     let stop = is_done.clone();

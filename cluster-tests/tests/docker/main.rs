@@ -20,6 +20,7 @@ mod managed_plugin;
 mod matrix;
 mod names;
 mod podman;
+mod policy;
 mod readme;
 mod restarts;
 mod rollback;

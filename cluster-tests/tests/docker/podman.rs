@@ -9,6 +9,7 @@ use super::{
     WEFT,
     generated::{self, RuntimeKind},
     instructions::{ICC, ensure_logged_once, until_services, until_status},
+    policy::podman_labels_are_permissions,
     services::until_ready,
     until_driver,
 };
@@ -44,6 +45,7 @@ async fn docker_and_podman_containers_share_a_network() -> anyhow::Result<()> {
     labels_and_health_define_a_service(&engines).await?;
     only_labels_of_the_user_count(podman).await?;
     option_that_restricts_is_refused(podman).await?;
+    podman_labels_are_permissions(docker, podman).await?;
     containers_start_after_a_power_failure_before_the_daemon(&mut engines).await?;
     endpoint_is_removed_after_a_missed_teardown(&mut engines).await?;
     engines.end()

@@ -27,6 +27,8 @@ use crate::{WEFT, until_driver};
 pub(super) const MEMBERS: usize = 2;
 /// The networks of the targets. The second one is encrypted.
 pub(super) const TARGET_NETWORKS: [&str; 2] = ["app", "vault"];
+/// The network with a policy.
+const GUARDED: &str = "guarded";
 /// The name of the service in each of them.
 pub(super) const SERVICE: &str = "db";
 /// The published UDP ports of these services.
@@ -35,11 +37,12 @@ pub(super) const API_PORT: u16 = 9340;
 pub(super) const METRICS_PORT: u16 = 9341;
 pub(super) const WEB_PORT: u16 = 9342;
 /// The name, the number in the subnets, and the options of each network.
-const NETWORKS: [(&str, u8, &str); 4] = [
+const NETWORKS: [(&str, u8, &str); 5] = [
     ("app", 1, ""),
     ("vault", 2, "--encrypted"),
     ("front", 3, ""),
     ("back", 4, "--internal"),
+    (GUARDED, 5, "--option weft.policy=enforce"),
 ];
 const CONTAINERS: [(Role, &str); 4] = [
     (Role::SameNetwork, "app"),
@@ -54,6 +57,8 @@ pub(super) struct Lab {
     pub(super) members: Vec<Member>,
     pub(super) senders: Vec<Sender>,
     pub(super) endpoints: Vec<Endpoint>,
+    /// Those of each member.
+    pub(super) guarded: Vec<GuardedPair>,
     /// The network and the address of each service.
     pub(super) services: Vec<(&'static str, IpAddr)>,
     /// What the containers of the target networks have received.
@@ -91,6 +96,14 @@ pub(super) struct Endpoint {
     pub(super) addresses: [IpAddr; 2],
 }
 
+/// The addresses of two containers of one member in the network with a policy.
+pub(super) struct GuardedPair {
+    /// The sender of the role [`Role::SameNetwork`].
+    pub(super) client: [IpAddr; 2],
+    /// It permits only the client of the other member.
+    pub(super) server: [IpAddr; 2],
+}
+
 impl Lab {
     pub(super) async fn start() -> anyhow::Result<Self> {
         let mut engines = Engines::start(WEFT, 3).await?;
@@ -125,6 +138,10 @@ impl Lab {
         {
             inbox.listen(&sender.origin.namespace)?;
         }
+        let mut guarded = Vec::new();
+        for (at, host) in hosts[..MEMBERS].iter().enumerate() {
+            guarded.push(start_guarded(host, at, &mut inbox).await?);
+        }
         for (role, host) in [(Role::User, 0), (Role::Root, 0), (Role::OtherMachine, 2)] {
             senders.push(program(&hosts[host], host, role)?);
         }
@@ -141,6 +158,7 @@ impl Lab {
             networks,
             senders,
             endpoints,
+            guarded,
             inbox,
         })
     }
@@ -231,20 +249,43 @@ async fn start_containers(
             root: process.join("root"),
         });
         for network in TARGET_NETWORKS.into_iter().filter(|_| is_target) {
-            let settings = &shown[0]["NetworkSettings"]["Networks"][network];
-            let text = |key: &str| settings[key].as_str().unwrap_or_default();
+            let mac = &shown[0]["NetworkSettings"]["Networks"][network]["MacAddress"];
             endpoints.push(Endpoint {
                 network,
                 host: at,
-                mac: text("MacAddress").parse()?,
-                addresses: [
-                    text("IPAddress").parse()?,
-                    text("GlobalIPv6Address").parse()?,
-                ],
+                mac: mac.as_str().unwrap_or_default().parse()?,
+                addresses: addresses(&shown[0], network)?,
             });
         }
     }
     Ok((senders, endpoints))
+}
+
+async fn start_guarded(
+    host: &EngineHost,
+    at: usize,
+    inbox: &mut Inbox,
+) -> anyhow::Result<GuardedPair> {
+    let label = format!("weft.allow=app{}:{}/udp", 1 - at, Inbox::PORT);
+    let script = format!(
+        "docker run --detach --name guarded{at} --network {GUARDED} --label {label} {IMAGE} sleep 900 >&2
+         docker network connect {GUARDED} app{at}
+         docker inspect app{at} guarded{at}"
+    );
+    let variables = [("DOCKER_HOST", &*host.engine_socket())];
+    let shown: Value = serde_json::from_str(&host.shell(&script, &variables).await?)?;
+    inbox.listen(format!("/proc/{}/ns/net", shown[1]["State"]["Pid"]).as_ref())?;
+    Ok(GuardedPair {
+        client: addresses(&shown[0], GUARDED)?,
+        server: addresses(&shown[1], GUARDED)?,
+    })
+}
+
+/// Reads the output of `docker inspect` for one container.
+fn addresses(container: &Value, network: &str) -> anyhow::Result<[IpAddr; 2]> {
+    let settings = &container["NetworkSettings"]["Networks"][network];
+    let address = |key: &str| settings[key].as_str().unwrap_or_default().parse();
+    Ok([address("IPAddress")?, address("GlobalIPv6Address")?])
 }
 
 /// Gives a container routes through the gateway of its Weft network, and a further address. With the capability `NET_RAW`, it could

@@ -44,6 +44,8 @@ const ROLES: [(&str, Role); 7] = [
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Target {
     Container,
+    PermittedByPolicy,
+    DeniedByPolicy,
     Service,
     PublishedPort,
     PlainTunnel,
@@ -65,8 +67,16 @@ enum Target {
 }
 
 /// The beginning of each row.
-const TARGETS: [(&str, Target); 19] = [
+const TARGETS: [(&str, Target); 21] = [
     ("a container", Target::Container),
+    (
+        "with `enforce`: a container that permits the sender",
+        Target::PermittedByPolicy,
+    ),
+    (
+        "with `enforce`: a container that permits another",
+        Target::DeniedByPolicy,
+    ),
     ("a service address", Target::Service),
     ("a published port", Target::PublishedPort),
     ("VXLAN, plain network: own", Target::PlainTunnel),

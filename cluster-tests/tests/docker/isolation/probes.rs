@@ -92,6 +92,8 @@ impl Planner<'_> {
                         .flat_map(|endpoint| endpoint.addresses.map(|ip| (endpoint.network, ip))),
                 )
             }
+            Target::PermittedByPolicy => self.guarded((own + 1) % MEMBERS),
+            Target::DeniedByPolicy => self.guarded(own % MEMBERS),
             Target::Service => self.datagrams(self.lab.services.iter().copied()),
             Target::PublishedPort => self.published_ports(),
             Target::PlainTunnel => self.tunnel(TARGET_NETWORKS[0], &self.origins(&[])),
@@ -164,6 +166,16 @@ impl Planner<'_> {
             (address.to_string(), variants)
         });
         probe_variants.collect()
+    }
+
+    /// Sends to the protected container of a member, also with the addresses that it permits.
+    fn guarded(&self, at: usize) -> Vec<(String, Variants)> {
+        let origins = self.origins(&self.lab.guarded[1 - at].client);
+        let probe_variants = self.lab.guarded[at].server.map(|address| {
+            let datagram = Variant::Datagram((address, Inbox::PORT).into());
+            (address.to_string(), combine(&origins, [datagram]))
+        });
+        probe_variants.into()
     }
 
     /// Sends to each port at all addresses of its host.
