@@ -30,6 +30,7 @@ mod open_files;
 mod packages;
 mod plugin_faults;
 mod plugins;
+mod policy;
 mod recover;
 mod refusals;
 mod released;

@@ -225,7 +225,7 @@ async fn damaged_backup_is_refused() -> anyhow::Result<()> {
 }
 
 /// Repeats the command, because a new learner receives the log after a moment.
-async fn back_up(cluster: &Cluster, at: usize) -> anyhow::Result<PathBuf> {
+pub(crate) async fn back_up(cluster: &Cluster, at: usize) -> anyhow::Result<PathBuf> {
     let file = cluster.place().join("backup");
     until("the backup is written", async || {
         cluster[at]
@@ -288,7 +288,7 @@ async fn roll_back(
     cluster[nodes[0]].until_ready().await.map(drop)
 }
 
-async fn until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
+pub(crate) async fn until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     let is_healthy = async |node: &Node| {
         node.client().healthy().await?;
         let members = node.client().status().await?.members;

@@ -9,7 +9,9 @@ use std::{
 use serde::Serialize;
 use weft_api::http::types::{Code, Failure};
 use weft_core::{
+    diagnosis::list,
     model::{Hlc, Name, NodeId},
+    policy::NetworkPolicy,
     wire::codec,
 };
 use weft_daemon::{
@@ -33,6 +35,8 @@ struct RecoveryReport {
     index: u64,
     networks: usize,
     leases: usize,
+    /// The networks that enforce no policy in this state.
+    unenforced: Vec<Name>,
     /// Nodes that are, or would be, removed from the cluster.
     removed: Vec<OtherVoter>,
     /// Other voters and learners that stay members and receive the log again.
@@ -181,6 +185,8 @@ fn describe(found: &Recovery, name: Name, keep: &BTreeSet<NodeId>) -> RecoveryRe
         such.map(other).collect()
     };
     let (term, index) = found.reach();
+    let networks = state.networks().values();
+    let unenforced = networks.filter(|network| !NetworkPolicy::of(network).is_enforced());
     RecoveryReport {
         node: found.node(),
         name,
@@ -188,6 +194,7 @@ fn describe(found: &Recovery, name: Name, keep: &BTreeSet<NodeId>) -> RecoveryRe
         index,
         networks: state.networks().len(),
         leases: state.blocks().count(),
+        unenforced: unenforced.map(|network| network.name.clone()).collect(),
         removed: of(false),
         kept: of(true),
         needed: !found.is_done(),
@@ -200,10 +207,16 @@ fn show(recovered: &RecoveryReport) -> String {
     if !recovered.needed {
         return format!("{name} ({node}) is the only voter already; no recovery is needed");
     }
-    let has = format!(
+    let mut has = format!(
         "its log ends at term {}, entry {}: {} networks, {} leases",
         recovered.term, recovered.index, recovered.networks, recovered.leases
     );
+    if !recovered.unenforced.is_empty() {
+        has += &format!(
+            "\nit enforces no policy in {}; a later policy returns only if a surviving node has it",
+            list(&recovered.unenforced)
+        );
+    }
     if recovered.done {
         return format!(
             "{name} ({node}) is now the only voter; {has}\nremoved from the cluster: {}\n{}\nstart it with `weft up`; other nodes become voters automatically, and `weft token` shows the new join token",
