@@ -111,6 +111,26 @@ async fn each_defect_of_endpoints_violates_its_check() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Some kernels allow no policy in a user namespace.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn policy_holds_under_faults_and_its_defect_violates_the_check() -> anyhow::Result<()> {
+    for (defects, rounds, expected) in [("", 4, &[][..]), ("skip-policy", 1, &["policy"])] {
+        let place = tempfile::tempdir()?;
+        let line = format!("--json chaos --nodes 4 --seed 7 --rounds {rounds} --longest 3s");
+        let mut chaos = weft_as_root(&place, &line);
+
+        let ran = chaos.env("WEFT_DEFECTS", defects).output().await?;
+
+        let errors = String::from_utf8_lossy(&ran.stderr).into_owned();
+        let report: Value = serde_json::from_slice(&ran.stdout).context(errors)?;
+        assert_eq!(report["policy_skipped"], Value::Null);
+        let failed = Vec::from_iter(failed_checks(&report));
+        assert_eq!(failed, expected, "{}", report["violations"]);
+    }
+    Ok(())
+}
+
 /// The two nodes are no neighbours in the ring of the continuous pings.
 #[tokio::test]
 #[ignore = "needs root and nft"]

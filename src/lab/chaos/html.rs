@@ -44,7 +44,7 @@ pub(super) fn render(report: &ChaosReport) -> String {
             &format!("{failed} of {} checks failed.", checks.len()),
         ),
     }
-    if let Some(notice) = report.skipped_notice() {
+    for notice in report.skipped_notices() {
         page.paragraph(&notice);
     }
     page.figure(

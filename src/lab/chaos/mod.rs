@@ -249,7 +249,20 @@ async fn test(
         is_local: cluster.project().is_none(),
         has_two_programs: programs.first != programs.this,
     };
-    let rounds = rounds(args, limits, report.seed)?;
+    let scenario = args.scenario.as_ref();
+    let scenario = scenario
+        .map(|path| scenario::load(path, limits))
+        .transpose()?;
+    let mut faults = scenario.iter().flatten().flatten();
+    if limits.has_two_programs || faults.any(|fault| fault.program.is_some()) {
+        let reason =
+            "the nodes change their program, and an older one refuses to start with a policy";
+        report.policy_skipped = Some(reason.to_owned());
+    }
+    let rounds = match scenario {
+        Some(rounds) => Box::new(rounds.into_iter()),
+        None => rounds(args, limits, report.seed),
+    };
     output.print_line(&format!(
         "{} nodes, seed {}",
         report.nodes.len(),
@@ -285,22 +298,14 @@ async fn test(
     result
 }
 
-fn rounds(
-    args: &ChaosOptions,
-    limits: FaultLimits,
-    seed: u64,
-) -> Result<Box<dyn Iterator<Item = Round>>, LabError> {
-    if let Some(path) = &args.scenario {
-        let rounds = scenario::load(path, limits)?;
-        return Ok(Box::new(rounds.into_iter()));
-    }
+fn rounds(args: &ChaosOptions, limits: FaultLimits, seed: u64) -> Box<dyn Iterator<Item = Round>> {
     let random = random_rounds(seed, limits, args.longest);
     let Some(duration) = args.duration else {
-        return Ok(Box::new(random.take(args.rounds as usize)));
+        return Box::new(random.take(args.rounds as usize));
     };
     let mut first = None;
     let is_early = move |_: &Round| first.get_or_insert_with(Instant::now).elapsed() < duration;
-    Ok(Box::new(random.take_while(is_early)))
+    Box::new(random.take_while(is_early))
 }
 
 /// Searches the logs for errors, and keeps them if there is any violation, or if the nodes have not started.

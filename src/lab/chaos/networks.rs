@@ -8,10 +8,13 @@ use weft_api::{
     http::{
         Exit,
         services::CreateService,
-        types::{Code, CreateNetwork, CreateSubnet, Network},
+        types::{Code, CreateNetwork, CreateSubnet, Network, UpdateNetwork},
     },
 };
-use weft_core::model::{Name, Prefix};
+use weft_core::{
+    model::{Name, Prefix},
+    policy::MODE_OPTION,
+};
 
 use super::subscriber::DRIVER;
 use crate::{
@@ -121,6 +124,30 @@ pub(super) async fn create_service(slot: &NodeSlot) -> anyhow::Result<Option<Str
         }
     })
     .await
+}
+
+/// Enforces the policy of [`MAIN`]. Returns the reason if the nodes are too old for that, or their kernel does not allow it.
+pub(super) async fn enforce_policy(slot: &NodeSlot) -> anyhow::Result<Option<String>> {
+    let set_mode = async |mode: &str| {
+        let requested = UpdateNetwork {
+            options: BTreeMap::from([(MODE_OPTION.to_owned(), mode.to_owned())]),
+            ..UpdateNetwork::default()
+        };
+        slot.client.network_update(MAIN, &requested).await
+    };
+    // An older node would store the option, and ignore it.
+    if let Err(error) = slot.client.policies(Some(MAIN)).await {
+        return Ok(Some(format!("{} has no policies: {error}", slot.name)));
+    }
+    let reason = match set_mode("enforce").await {
+        Ok(updated) => updated.outdated.into_iter().next().map(|node| node.reason),
+        Err(ClientError::Refused(failure)) => Some(failure.message),
+        Err(error) => return Err(error.into()),
+    };
+    if reason.is_some() {
+        set_mode("open").await?;
+    }
+    Ok(reason)
 }
 
 /// Returns the networks, if all nodes list the same.

@@ -63,6 +63,8 @@ pub(super) struct ChaosReport {
     pub(super) allocations_checked: usize,
     /// Why the nodes cannot have a service, so that none was checked.
     pub(super) service_skipped: Option<String>,
+    /// Why the network had no policy.
+    pub(super) policy_skipped: Option<String>,
     pub(super) violations: Vec<ChaosViolation>,
     /// Directory with the logs of the nodes, if there are violations.
     pub(super) logs: Option<PathBuf>,
@@ -130,6 +132,7 @@ pub(super) enum ChaosCheck {
     Traffic,
     Names,
     Service,
+    Policy,
     Kernels,
     Logs,
 }
@@ -248,6 +251,10 @@ impl ChaosReport {
             ),
             (ChaosCheck::Service, "all nodes reach a service".to_owned()),
             (
+                ChaosCheck::Policy,
+                "no connection without a permission succeeds".to_owned(),
+            ),
+            (
                 ChaosCheck::Kernels,
                 "the kernels and all tables have the desired state".to_owned(),
             ),
@@ -268,7 +275,9 @@ impl ChaosReport {
                 ChaosCheck::Recovery => self.ended_early.is_none() || has_checked_round,
                 ChaosCheck::Allocations => self.allocations_checked > 0,
                 ChaosCheck::Service if self.service_skipped.is_some() => false,
+                ChaosCheck::Policy if self.policy_skipped.is_some() => false,
                 ChaosCheck::Service
+                | ChaosCheck::Policy
                 | ChaosCheck::Convergence
                 | ChaosCheck::Deletions
                 | ChaosCheck::Writes
@@ -291,12 +300,16 @@ impl ChaosReport {
         ))
     }
 
-    pub(super) fn skipped_notice(&self) -> Option<String> {
-        let reason = self
-            .service_skipped
-            .as_ref()?
-            .replace(char::is_control, " ");
-        Some(format!("No service was checked: {reason}"))
+    pub(super) fn skipped_notices(&self) -> impl Iterator<Item = String> {
+        let reasons = [
+            ("service", &self.service_skipped),
+            ("policy", &self.policy_skipped),
+        ];
+        reasons.into_iter().filter_map(|(subject, reason)| {
+            let reason = reason.as_ref().filter(|_| self.has_clients)?;
+            let reason = reason.replace(char::is_control, " ");
+            Some(format!("No {subject} was checked: {reason}"))
+        })
     }
 
     /// Returns the text after the table of faults.
@@ -313,10 +326,7 @@ impl ChaosReport {
                     .map(|message| format!("          {}", message.replace(char::is_control, " "))),
             );
         }
-        for notice in [self.skipped_notice(), self.early_end_notice()]
-            .into_iter()
-            .flatten()
-        {
+        for notice in self.skipped_notices().chain(self.early_end_notice()) {
             lines.push(format!("\n{}", Tone::Warning.paint(&notice)));
         }
         lines.push(format!("\nrepeat with: {}", self.repeat));

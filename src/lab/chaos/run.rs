@@ -82,6 +82,20 @@ impl<'a> ChaosRun<'a> {
             traffic.renew(cluster, recorder, RECOVERED_WITHIN).await?;
             let created = networks::create_service(&cluster.slots[0]).await;
             report.service_skipped = created.context("cannot create the service")?;
+            if report.service_skipped.is_some() {
+                report.policy_skipped = Some(
+                    "the nodes cannot have a service, and a policy needs the same rights"
+                        .to_owned(),
+                );
+            }
+            if report.policy_skipped.is_none() {
+                let enforced = networks::enforce_policy(&cluster.slots[0]).await;
+                report.policy_skipped = enforced.context("cannot set the policy")?;
+            }
+            if report.policy_skipped.is_none() {
+                traffic.expect_policy();
+                traffic.renew(cluster, recorder, RECOVERED_WITHIN).await?;
+            }
             let endpoints =
                 EndpointClients::start(&cluster.slots, report.seed, RECOVERED_WITHIN).await?;
             let entries = EntryClients::start(&cluster.slots, report.seed).await;
@@ -243,6 +257,7 @@ impl<'a> ChaosRun<'a> {
         let others = [
             (ChaosCheck::Traffic, pairs),
             (ChaosCheck::Service, service.unwrap_or(Ok(()))),
+            (ChaosCheck::Policy, self.traffic.check_policy()),
             (ChaosCheck::Kernels, kernels),
         ];
         for (check, result) in of_endpoints.into_iter().chain(others) {

@@ -1,10 +1,10 @@
 //! Traffic in an overlay network. The namespace of each node is an endpoint, and a backend of a service. It sends pings to the next
-//! node all the time; the checks try all pairs and the service.
+//! node all the time; the checks try all pairs and the service. With a policy, it also connects to a port that no label permits.
 
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
-    sync::{Arc, PoisonError},
+    sync::{Arc, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -17,8 +17,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tracing_mutex::stdsync::Mutex;
-use weft_api::http::types::{CreateEndpoint, EndpointState, JoinQuery};
-use weft_core::model::Name;
+use weft_api::http::{
+    services::UpdateEndpoint,
+    types::{CreateEndpoint, EndpointState, JoinQuery},
+};
+use weft_core::{model::Name, policy::ALLOW};
 use weft_dataplane::VirtualHost;
 
 use super::{
@@ -33,6 +36,8 @@ use crate::{
 
 /// The port of the service.
 const PORT: u16 = 19_338;
+/// The port that the policy closes.
+const DENIED_PORT: u16 = 19_339;
 /// Maximum number of connections for each backend. A random choice misses a given backend in fewer than one of 10^8 attempts.
 const CONNECTIONS_PER_BACKEND: usize = 20;
 /// Time limit of a connection with its answer.
@@ -44,6 +49,8 @@ pub(super) struct PingTraffic {
     reports: Vec<Arc<Mutex<PingReport>>>,
     /// The address of each node's endpoint.
     addresses: Vec<Ipv4Addr>,
+    /// The first connection that the policy should have denied. `None` without a policy.
+    undenied: Option<Arc<OnceLock<String>>>,
     /// The pings and the servers.
     tasks: JoinSet<()>,
 }
@@ -53,8 +60,14 @@ impl PingTraffic {
         Self {
             reports: (0..nodes).map(|_| Arc::default()).collect(),
             addresses: Vec::new(),
+            undenied: None,
             tasks: JoinSet::new(),
         }
+    }
+
+    /// Makes [`Self::renew`] label the endpoints, and start the connections without a permission.
+    pub(super) fn expect_policy(&mut self) {
+        self.undenied = Some(Arc::default());
     }
 
     /// Starts the pings and the servers. A restarted container or a replaced node needs a new endpoint and new sockets for that.
@@ -65,12 +78,13 @@ impl PingTraffic {
         limit: Duration,
     ) -> anyhow::Result<()> {
         let slots = &cluster.slots;
+        let has_policy = self.undenied.is_some();
         let joins = slots.iter().map(async |slot| {
             let netns = match cluster.project() {
                 Some(_) => "/proc/1/ns/net".to_owned(),
                 None => cluster.host(slot.node)?.path().display().to_string(),
             };
-            let joined = until(limit, async || Ok(join(slot, &netns).await)).await;
+            let joined = until(limit, async || Ok(join(slot, &netns, has_policy).await)).await;
             joined.with_context(|| format!("{} cannot join an endpoint", slot.name))
         });
         self.addresses = try_join_all(joins).await?;
@@ -85,12 +99,26 @@ impl PingTraffic {
             let pinger = pinger.with_context(|| format!("{} cannot send pings", slot.name))?;
             self.tasks
                 .spawn(send(pinger, report.clone(), recorder.clone()));
-            let socket = host.run(TcpSocket::new_v4).await?;
-            socket.set_reuseaddr(true)?;
-            socket.bind((self.addresses[slot.node], PORT).into())?;
-            self.tasks.spawn(serve(socket.listen(128)?, slot.node));
+            let own = self.addresses[slot.node];
+            let listener = listen(&host, (own, PORT)).await?;
+            self.tasks.spawn(serve(listener, slot.node));
+            if let Some(undenied) = &self.undenied {
+                let listener = listen(&host, (own, DENIED_PORT)).await?;
+                let name = slot.name.clone();
+                self.tasks
+                    .spawn(record_connection(listener, name, undenied.clone()));
+                self.tasks.spawn(connect_without_permission(host, next));
+            }
         }
         Ok(())
+    }
+
+    /// Returns an error if a connection without a permission was accepted at any time.
+    pub(super) fn check_policy(&self) -> anyhow::Result<()> {
+        match self.undenied.as_ref().and_then(|first| first.get()) {
+            Some(connection) => bail!("{connection}"),
+            None => Ok(()),
+        }
     }
 
     /// Waits until the endpoint of each node has reached that of each other one.
@@ -176,7 +204,7 @@ async fn check_each(
 }
 
 /// Joins the namespace of a node, unless it is joined, and returns its address.
-async fn join(slot: &NodeSlot, netns: &str) -> anyhow::Result<Ipv4Addr> {
+async fn join(slot: &NodeSlot, netns: &str, has_policy: bool) -> anyhow::Result<Ipv4Addr> {
     let (client, name) = (&slot.client, format!("chaos-ping-{}", slot.node + 1));
     let endpoint = match client.endpoint(MAIN, &name).await {
         Ok(found) => found.endpoint,
@@ -196,6 +224,13 @@ async fn join(slot: &NodeSlot, netns: &str) -> anyhow::Result<Ipv4Addr> {
         endpoint.node == client.status().await?.node,
         "a lost node still has {name}"
     );
+    if has_policy {
+        let update = UpdateEndpoint {
+            labels: Some([(ALLOW.to_owned(), format!("{SERVICE}:{PORT}"))].into()),
+            ..UpdateEndpoint::default()
+        };
+        client.endpoint_update(MAIN, &name, &update).await?;
+    }
     if endpoint.state != EndpointState::Joined {
         let sandbox = JoinQuery {
             netns: Some(netns.to_owned()),
@@ -207,6 +242,29 @@ async fn join(slot: &NodeSlot, netns: &str) -> anyhow::Result<Ipv4Addr> {
     match endpoint.address.map(|address| address.0.addr()) {
         Some(IpAddr::V4(address)) => Ok(address),
         Some(IpAddr::V6(_)) | None => bail!("{name} has no IPv4 address"),
+    }
+}
+
+async fn listen(host: &VirtualHost, address: (Ipv4Addr, u16)) -> anyhow::Result<TcpListener> {
+    let socket = host.run(TcpSocket::new_v4).await?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address.into())?;
+    Ok(socket.listen(128)?)
+}
+
+async fn record_connection(listener: TcpListener, node: String, first: Arc<OnceLock<String>>) {
+    if let Ok((_, client)) = listener.accept().await {
+        first.get_or_init(|| {
+            format!("the endpoint of {node} has accepted a connection from {client} to port {DENIED_PORT}")
+        });
+    }
+}
+
+async fn connect_without_permission(host: VirtualHost, to: Ipv4Addr) {
+    while let Ok(socket) = host.run(TcpSocket::new_v4).await {
+        // The server reports a success.
+        let _ = timeout(PING_INTERVAL, socket.connect((to, DENIED_PORT).into())).await;
+        sleep(PING_INTERVAL).await;
     }
 }
 
