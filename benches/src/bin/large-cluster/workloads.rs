@@ -29,7 +29,7 @@ use crate::{
     observations::{Item, Observations},
     report::Figure,
     system::{self, NETWORK, System, call},
-    traffic::Mesh,
+    traffic::{Mesh, PORT},
 };
 
 const OVERLAY: &str = "overlay";
@@ -37,6 +37,8 @@ const OVERLAY: &str = "overlay";
 const WRITES: u32 = 20;
 const WRITE_EVERY: Duration = Duration::from_millis(300);
 const KILLS: usize = 3;
+/// Number of endpoints that get a label for the policy.
+const LABELS: usize = 20;
 /// Duration of the measurement of idle nodes, and the pause before it.
 const IDLE: Duration = Duration::from_secs(20);
 const PARTITION: Duration = Duration::from_secs(30);
@@ -62,6 +64,8 @@ pub(crate) enum Workload {
     Partition,
     /// Each node creates an endpoint in a network with the default subnet
     Subnet,
+    /// The network gets a policy, and labels change. Runs only if it is named, and needs `endpoints` and release 0.4.0
+    Policy,
     /// `doctor`, `trace`, `status --all` and the web page, with 50 more endpoints on each node. Runs only if it is named, and needs
     /// `endpoints`, release 0.3.0 and `chromium-headless-shell`
     Diagnosis,
@@ -86,7 +90,10 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
     for workload in Workload::value_variants() {
         let selected = &cluster.run.workloads;
         let is_default = selected.is_empty()
-            && !matches!(workload, Workload::IdleEndpoints | Workload::Diagnosis);
+            && !matches!(
+                workload,
+                Workload::IdleEndpoints | Workload::Policy | Workload::Diagnosis
+            );
         if !is_default && !selected.contains(workload) {
             continue;
         }
@@ -99,6 +106,7 @@ pub(crate) async fn run(run: Run) -> anyhow::Result<()> {
             (Workload::Restart, true) => cluster.restart().await?,
             (Workload::Partition, true) => cluster.partition().await?,
             (Workload::Subnet, true) => cluster.subnet().await?,
+            (Workload::Policy, true) => cluster.policy().await?,
             (Workload::Diagnosis, true) => cluster.diagnosis().await?,
             (_, false) => {}
         }
@@ -331,6 +339,36 @@ impl MeasuredCluster {
         self.create_network("small", OVERLAY, json!([])).await?;
         let title = "each node creates an endpoint in a /24";
         self.create_endpoints(title, "small", "s").await
+    }
+
+    /// The node of each client drops its datagrams until it has applied the new label.
+    async fn policy(&mut self) -> anyhow::Result<()> {
+        let network = format!("networks/{NETWORK}");
+        let mode = |mode: &str| json!({ "options": { "weft.policy": mode } });
+        let start = Instant::now();
+        call(1, "PATCH", &network, mode("enforce")).await?;
+        print("enforce a policy, s", start.elapsed().as_secs_f64());
+        let mut took = Vec::new();
+        for host in self.hosts.all().rev().take(LABELS) {
+            self.calm().await?;
+            let labels = json!({ "labels": { "weft.allow": format!("any:{PORT}/udp") } });
+            let start = Instant::now();
+            call(
+                host,
+                "PATCH",
+                &format!("{network}/endpoints/b{host}"),
+                labels,
+            )
+            .await?;
+            took.push(self.mesh.until_reached(host, start).await?);
+        }
+        let slowest = took.iter().max().copied().unwrap_or_default();
+        print(
+            "new label until it holds on all nodes, ms",
+            median(took).as_secs_f64() * 1e3,
+        );
+        print("slowest new label, ms", slowest.as_secs_f64() * 1e3);
+        call(1, "PATCH", &network, mode("open")).await.map(drop)
     }
 
     async fn diagnosis(&mut self) -> anyhow::Result<()> {

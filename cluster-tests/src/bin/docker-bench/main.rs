@@ -23,6 +23,7 @@ mod joins;
 mod manual_vxlan;
 mod memory;
 mod net;
+mod policy;
 mod probe;
 mod queries;
 mod report;
@@ -68,7 +69,7 @@ struct Args {
     /// Number of short traffic measurements for each system
     #[arg(long, default_value_t = 30)]
     flows: usize,
-    /// Number of new containers that send a first query
+    /// Number of new containers that send a first query, or open a first connection in the row `policy`
     #[arg(long, default_value_t = 1000)]
     starts: usize,
     /// Number of queries for each name and system
@@ -147,6 +148,8 @@ async fn main() -> anyhow::Result<()> {
             services::ports::measure(&program(&args).await?, args.flows, &mut report).await?;
         } else if row == Row::Queries {
             queries::measure(&program(&args).await?, args.queries, &mut report).await?;
+        } else if row == Row::Policy {
+            policy::measure(&program(&args).await?, &args, &mut report).await?;
         } else if row == Row::Creation {
             creation::measure(&program(&args).await?, &args, &mut report).await?;
         } else {
@@ -181,7 +184,7 @@ async fn on_three_engines(args: &Args, rows: &[Row], report: &mut Report) -> any
             Row::ManyServices => {
                 services::many::measure(engines.hosts(), args.services, report).await?;
             }
-            Row::Away | Row::Ports | Row::Queries | Row::Creation | Row::Entries => {}
+            Row::Away | Row::Ports | Row::Queries | Row::Policy | Row::Creation | Row::Entries => {}
         }
     }
     engines.end()

@@ -42,6 +42,8 @@ pub(crate) enum Row {
     Ports,
     /// DNS queries inside a container, beside those with the previous release
     Queries,
+    /// The cost of a network policy, and the first packets of new containers
+    Policy,
     /// Many hosts create a network with the same name at the same time
     Creation,
     /// Adding entries to the kernel
@@ -49,7 +51,7 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) const ALL: [Self; 18] = [
+    pub(crate) const ALL: [Self; 19] = [
         Self::Appear,
         Self::Others,
         Self::Encrypted,
@@ -66,6 +68,7 @@ impl Row {
         Self::Away,
         Self::Ports,
         Self::Queries,
+        Self::Policy,
         Self::Creation,
         Self::Entries,
     ];
@@ -76,6 +79,7 @@ impl Row {
             Self::Away,
             Self::Ports,
             Self::Queries,
+            Self::Policy,
             Self::Creation,
             Self::Entries,
         ]
