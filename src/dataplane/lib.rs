@@ -32,9 +32,9 @@ pub use linux::{
 };
 #[doc(hidden)]
 pub use linux::{
-    DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, KernelPolicy, PacketTrace, PolicyLayout,
-    QueryFlow, ReplyRoutes, TransferServer, connect_from, ends_in_weft, masquerade_tunnels,
-    send_syn, transfer,
+    DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, KernelPolicy, OpenConnection,
+    PacketTrace, PolicyLayout, QueryFlow, ReplyRoutes, TransferServer, connect_from, ends_in_weft,
+    masquerade_tunnels, send_syn, transfer,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};

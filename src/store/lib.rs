@@ -336,6 +336,7 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), StorageFault> {
     intent::create_tables(transaction)?;
     containers::create_table(transaction)?;
     own_label_keys::create_table(transaction)?;
+    policies::create_table(transaction)?;
     decisions::create_tables(transaction)?;
     container_engine::create_tables(transaction)
 }

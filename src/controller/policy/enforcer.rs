@@ -15,10 +15,13 @@ use weft_core::{
     watch::WatchFilter,
 };
 use weft_dataplane::{Dataplane, KernelPolicy, NamespaceFeature, PolicyLayout, defects};
+use weft_store::Store;
 use weft_transport::{Handle, RowEvent, Stopped, WatcherEvent, clock};
 
-use super::options::applies_policy;
-use crate::{ServiceError, services::until_synced};
+use super::{connections, options::applies_policy};
+use crate::{
+    ControllerError, ServiceError, context::local_store::LocalStore, services::until_synced,
+};
 
 /// Interval of complete comparisons.
 pub(super) const COMPARE_EVERY: Duration = Duration::from_secs(60);
@@ -31,6 +34,7 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(8);
 pub(super) struct Enforcer {
     network: NetworkId,
     dataplane: Arc<dyn Dataplane>,
+    store: LocalStore,
     state: Mutex<EnforcerState>,
     /// Why the kernel lacks the policy. It is sent after each attempt.
     failure: watch::Sender<Option<ServiceError>>,
@@ -83,13 +87,23 @@ impl NamespaceFeature for Enforcer {
 }
 
 impl Enforcer {
-    pub(super) fn new(node: NodeId, record: NetworkRecord, dataplane: Arc<dyn Dataplane>) -> Self {
-        Self {
-            network: record.id,
+    pub(super) async fn new(
+        node: NodeId,
+        record: NetworkRecord,
+        dataplane: Arc<dyn Dataplane>,
+        store: LocalStore,
+    ) -> Result<Self, ControllerError> {
+        let network = record.id;
+        let stored = store.access(move |store| store.denials(network)).await?;
+        // Without them, the report shows that the recording has just begun.
+        let stored = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Ok(Self {
+            network,
             dataplane,
+            store,
             state: Mutex::new(EnforcerState {
                 elements: PolicyElements::new(node, NetworkPolicy::of(&record).allow),
-                denials: DenialLog::new(clock::wall()),
+                denials: stored.map_or(DenialLog::new(clock::wall()), DenialLog::restore),
                 kernel: None,
                 knowledge: Knowledge::None,
                 is_stopped: false,
@@ -97,7 +111,7 @@ impl Enforcer {
             }),
             failure: watch::Sender::default(),
             tampered: Arc::default(),
-        }
+        })
     }
 
     /// Follows the entries of the network until the node stops. `handle` includes stale entries.
@@ -141,7 +155,7 @@ impl Enforcer {
                 }
                 _ = ticks.tick() => {
                     state = self.state.lock().await;
-                    state.read_denials(&BTreeSet::new()).await;
+                    self.record_denials(&mut state).await;
                 }
             }
             self.apply(&mut state).await;
@@ -215,8 +229,22 @@ impl Enforcer {
     /// Returns the denied flows up to now.
     pub(super) async fn denials(&self) -> NetworkDenials {
         let mut state = self.state.lock().await;
-        state.read_denials(&BTreeSet::new()).await;
+        self.record_denials(&mut state).await;
         state.denials.report(&state.record)
+    }
+
+    /// Reads the denied flows, and stores the log if that is due. An audit must not forget a rare flow at a restart.
+    async fn record_denials(&self, state: &mut EnforcerState) {
+        state.read_denials(&BTreeSet::new()).await;
+        if state.is_stopped || !state.denials.take_due(clock::wall()) {
+            return;
+        }
+        let network = self.network;
+        let report = serde_json::json!(state.denials.report(&state.record)).to_string();
+        let stored = move |store: &Store| store.set_denials(network, report.as_bytes());
+        if let Err(error) = self.store.access(stored).await {
+            tracing::warn!(%error, %network, "cannot store the denied flows, a restart would lose the new ones");
+        }
     }
 
     /// Compares the kernel with the policy, and starts a repair if it differs.
@@ -297,7 +325,10 @@ impl Enforcer {
         let flows = kernel.take_denied().await.unwrap_or_default();
         state.denials.handle_flows(flows, clock::wall());
         let elements = state.elements.elements();
-        kernel.install(&layout, &elements, self.link_names()).await
+        let open = connections::list(&self.store, &state.record).await;
+        kernel
+            .install(&layout, &elements, &open, self.link_names())
+            .await
     }
 }
 

@@ -65,7 +65,7 @@ impl Policies {
         network: &NetworkRecord,
     ) -> Result<Vec<NodeFault>, ControllerError> {
         let Some(enforcer) = self.enforcer(network.id) else {
-            return Ok(Vec::new());
+            return Ok(Vec::from_iter(option_fault(network)));
         };
         let mut texts = Vec::from_iter(enforcer.problem().await);
         if self.newest(network).await? != *network {
@@ -100,10 +100,6 @@ impl Policies {
         let before = std::mem::take(&mut *times);
         let mut faults = Vec::new();
         for (network, endpoint, record) in &labelled {
-            let name = &endpoint.name;
-            let is_protected = labelled.iter().any(|(network, other, _)| {
-                other.name == *name && NetworkPolicy::of(network).is_active()
-            });
             if record.is_pending {
                 let since = before.get(&endpoint.id).copied().unwrap_or(Instant::now());
                 times.insert(endpoint.id, since);
@@ -111,18 +107,35 @@ impl Policies {
                     continue;
                 }
             }
-            faults.extend(label_fault(network, endpoint, record, is_protected));
+            faults.extend(label_fault(network, endpoint, record));
         }
         Ok(faults)
     }
 }
 
-/// `is_protected` is whether any network of the container has a policy.
+fn option_fault(network: &NetworkRecord) -> Option<NodeFault> {
+    let policy = NetworkPolicy::of(network);
+    (!policy.is_active() && policy.allow != AllowList::default()).then(|| {
+        let text = format!(
+            "the option {ALLOW} of network {} {}",
+            network.name,
+            without_effect(network)
+        );
+        FaultCode::Policy.warning(FaultSubject::Network(network.id), text)
+    })
+}
+
+fn without_effect(network: &NetworkRecord) -> String {
+    format!(
+        "has no effect, because the network is open: run `weft network update {} --option {MODE_OPTION}=audit`",
+        network.name
+    )
+}
+
 fn label_fault(
     network: &NetworkRecord,
     endpoint: &EndpointRecord,
     record: &PolicyRecord,
-    is_protected: bool,
 ) -> Option<NodeFault> {
     let policy = NetworkPolicy::of(network);
     let name = &network.name;
@@ -136,8 +149,9 @@ fn label_fault(
         Ok(_) if record.is_pending && policy.is_active() => format!(
             "the labels of {container} are unknown, and permit no connection: its runtime has not reported them; restart it"
         ),
-        Ok(_) if !is_protected && !record.allow.is_empty() => format!(
-            "the label {ALLOW} of {container} has no effect, because the network is open: run `weft network update {name} --option {MODE_OPTION}=audit`"
+        Ok(_) if !policy.is_active() && !record.allow.is_empty() => format!(
+            "the label {ALLOW} of {container} {}",
+            without_effect(network)
         ),
         Ok(_) => return None,
     };

@@ -3,6 +3,7 @@
 //! **Invariant:** a node stores each policy that it applies, and never replaces it by one with a lower revision. So neither an old
 //! record after a restart nor a restored backup opens a network.
 
+mod connections;
 mod enforcer;
 mod faults;
 mod options;
@@ -106,7 +107,7 @@ impl Policies {
         if let Some(enforcer) = self.enforcer(record.id) {
             enforcer.set_record(record.clone()).await;
         } else if let Some(dataplane) = self.dataplane.get() {
-            self.start(&record, dataplane);
+            self.start(&record, dataplane).await?;
         }
         let stored = move |store: &Store| store.set_policy(record.id, Some(&record));
         self.store.access(stored).await
@@ -225,9 +226,18 @@ impl Policies {
         Ok(snapshot)
     }
 
-    fn start(&self, record: &NetworkRecord, dataplane: &Arc<dyn Dataplane>) {
-        let enforcer = Enforcer::new(self.context.node(), record.clone(), dataplane.clone());
-        let enforcer = Arc::new(enforcer);
+    async fn start(
+        &self,
+        record: &NetworkRecord,
+        dataplane: &Arc<dyn Dataplane>,
+    ) -> Result<(), ControllerError> {
+        let enforcer = Enforcer::new(
+            self.context.node(),
+            record.clone(),
+            dataplane.clone(),
+            self.store.clone(),
+        );
+        let enforcer = Arc::new(enforcer.await?);
         if let Some(features) = dataplane.features() {
             features.register(record.id, &enforcer, COMPARE_EVERY);
         }
@@ -235,6 +245,7 @@ impl Policies {
         task.spawn(enforcer.clone().run(self.handle.clone()));
         let started = [(record.id, RunningPolicy { enforcer, task })];
         self.running.send_modify(|all| all.extend(started));
+        Ok(())
     }
 
     fn enforcer(&self, network: NetworkId) -> Option<Arc<Enforcer>> {

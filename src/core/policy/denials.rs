@@ -26,6 +26,8 @@ pub const DENIED_FLOWS_MAX: usize = 4_096;
 /// Milliseconds for which a flow waits for the names of its ends, and for which it is kept after its last packet.
 const NAMED_WITHIN: u64 = 10_000;
 const KEPT_FOR: u64 = 7 * 24 * 3_600_000;
+/// Milliseconds after which new packets of known flows are stored.
+const STORED_EVERY: u64 = 600_000;
 /// Number of denied ports of one client and server above which the suggested label has the client without ports.
 const SUGGESTED_PORTS_MAX: usize = 16;
 const TCP: u8 = 6;
@@ -101,6 +103,8 @@ pub struct DenialLog {
     unnamed: BTreeMap<DeniedFlow, (u64, UnixMillis)>,
     named: BTreeMap<DenialKey, Denial>,
     overflows: u64,
+    /// When it was stored last; `None` if it has a new flow.
+    stored: Option<UnixMillis>,
 }
 
 impl DenialLog {
@@ -111,7 +115,30 @@ impl DenialLog {
             unnamed: BTreeMap::new(),
             named: BTreeMap::new(),
             overflows: 0,
+            stored: None,
         }
+    }
+
+    /// Continues the log of an earlier run.
+    pub fn restore(report: NetworkDenials) -> Self {
+        let mut log = Self::new(UnixMillis(report.since_ms));
+        log.overflows = report.overflows;
+        for denial in report.denials {
+            merge(&mut log.named, denial);
+        }
+        log
+    }
+
+    /// Returns whether its report should be stored now, and then assumes that it is.
+    pub fn take_due(&mut self, now: UnixMillis) -> bool {
+        let is_due = self.stored.is_none_or(|at| {
+            now.0.abs_diff(at.0) > STORED_EVERY
+                && self.named.values().any(|denial| denial.last_ms > at.0)
+        });
+        if is_due {
+            self.stored = Some(now);
+        }
+        is_due
     }
 
     /// Handles the flows and their packets that the kernel has recorded since the last call.
@@ -155,7 +182,9 @@ impl DenialLog {
                     last_ms: now.0,
                     ..denial
                 };
+                let before = self.named.len();
                 merge(&mut self.named, denial);
+                self.stored.take_if(|_| self.named.len() > before);
             }
         }
         self.evict(now);

@@ -47,6 +47,17 @@ pub struct Inspector {
     pub(super) netlink: Netlink,
 }
 
+/// A TCP connection, as the socket at one of its ends shows it.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenConnection {
+    /// The end that has opened it.
+    pub client: SocketAddr,
+    /// The other end.
+    pub server: SocketAddr,
+    /// Whether the socket is that of the server.
+    pub is_accepted: bool,
+}
+
 impl Inspector {
     /// Opens a sandbox, or else the namespace of this process.
     pub async fn open(sandbox: Option<OpenSandbox>) -> io::Result<Self> {
@@ -196,23 +207,39 @@ impl Inspector {
     /// Returns the number of open TCP connections that a server has accepted at one of these addresses.
     #[doc(hidden)]
     pub async fn accepted_connections(&self, addresses: BTreeSet<IpAddr>) -> io::Result<usize> {
+        let open = self.connections().await?;
+        let is_accepted = |connection: &&OpenConnection| {
+            connection.is_accepted && addresses.contains(&connection.server.ip())
+        };
+        Ok(open.iter().filter(is_accepted).count())
+    }
+
+    /// Returns the open TCP connections. The local end is the server if a socket listens on its port.
+    #[doc(hidden)]
+    pub async fn connections(&self) -> io::Result<Vec<OpenConnection>> {
         self.run(move || {
             let mut lines = fs::read_to_string(format!("{NET}/tcp"))?;
             // A kernel without IPv6 has no such table.
             lines += &fs::read_to_string(format!("{NET}/tcp6")).unwrap_or_default();
-            let sockets = lines
-                .lines()
-                .filter_map(|line| Some((read_socket(line)?, line.split_whitespace().nth(3)?)));
-            let listening = sockets.clone().filter(|((_, is_idle), _)| *is_idle);
-            let ports: BTreeSet<u16> = listening.map(|((local, _), _)| local.port()).collect();
-            let open = sockets
-                .filter(|(_, state)| OPEN_STATES.contains(state))
-                .map(|((local, _), _)| local);
-            Ok(open
-                .filter(|local| {
-                    addresses.contains(&local.ip().to_canonical()) && ports.contains(&local.port())
+            let listening = lines.lines().filter_map(read_socket);
+            let listening = listening.filter(|(_, is_idle)| *is_idle);
+            let ports: BTreeSet<u16> = listening.map(|(local, _)| local.port()).collect();
+            let open = lines.lines().filter_map(|line| {
+                let columns: Vec<&str> = line.split_whitespace().collect();
+                let [_, local, remote, state] = *columns.first_chunk()?;
+                let [mut client, mut server] = [read_address(local)?, read_address(remote)?]
+                    .map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
+                let is_accepted = ports.contains(&client.port());
+                if is_accepted {
+                    std::mem::swap(&mut client, &mut server);
+                }
+                OPEN_STATES.contains(&state).then_some(OpenConnection {
+                    client,
+                    server,
+                    is_accepted,
                 })
-                .count())
+            });
+            Ok(open.collect())
         })
         .await
     }
@@ -289,8 +316,12 @@ fn read_neighbour_table(table: &NeighbourTableMessage) -> Option<TableUsage> {
 /// of the host.
 fn read_socket(line: &str) -> Option<(SocketAddr, bool)> {
     let mut columns = line.split_whitespace().skip(1);
-    let (address, port) = columns.next()?.split_once(':')?;
-    let is_idle = columns.next()?.ends_with(":0000");
+    let local = read_address(columns.next()?)?;
+    Some((local, columns.next()?.ends_with(":0000")))
+}
+
+fn read_address(column: &str) -> Option<SocketAddr> {
+    let (address, port) = column.split_once(':')?;
     let words = address.as_bytes().chunks(8).map(|word| {
         let word = u32::from_str_radix(str::from_utf8(word).ok()?, 16);
         Some(word.ok()?.to_ne_bytes())
@@ -300,10 +331,7 @@ fn read_socket(line: &str) -> Option<(SocketAddr, bool)> {
         Ok(bytes) => IpAddr::from(bytes),
         Err(_) => IpAddr::from(*bytes.first_chunk::<4>()?),
     };
-    Some((
-        (address, u16::from_str_radix(port, 16).ok()?).into(),
-        is_idle,
-    ))
+    Some((address, u16::from_str_radix(port, 16).ok()?).into())
 }
 
 /// Returns the number of packets that the reverse path filter has dropped.

@@ -68,7 +68,7 @@ pub use dns_redirect::{DnsRedirect, DnsServers, RedirectRules, connect_tcp, conn
 pub use echoes::{EchoListener, echo_packet};
 pub use host_routes::{HostRoute, host_routes, listen_for_addresses};
 pub use host_rules::{HostLink, HostRules};
-pub use inspect::Inspector;
+pub use inspect::{Inspector, OpenConnection};
 pub use link::isolate_if_bridged;
 pub use link_faults::{LinkEffect, LinkFault};
 pub use namespace::inside as run_in_namespace;

@@ -1,6 +1,7 @@
 //! The policy fails closed, and ends only the connections without a permission.
 
 use std::{
+    collections::{BTreeMap, btree_map::Entry},
     io::{Read, Write},
     net::{IpAddr, TcpListener, TcpStream},
     process::Stdio,
@@ -11,7 +12,7 @@ use cluster_tests::cluster::{
     Cluster, Namespace, Observation, Origin, Underlay, inside, open_in, run, udp_in, until,
 };
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::{net::TcpSocket, time::timeout};
 
 use super::{Container, SILENCE, TCP, reaches};
 use crate::{
@@ -29,14 +30,26 @@ async fn only_a_removed_permission_ends_a_connection() -> anyhow::Result<()> {
     create_network(&cluster, "--ipv6").await?;
     // The permission in the other direction must not keep a connection open.
     let web = Container::start(&cluster[0], "web", "web", "any").await?;
-    let label = "web:80, web:80/udp, web:7000";
+    let label = "web:80, web:80/udp, web:7000, web:50051";
     let db = Container::start(&cluster[1], "db", "db", label).await?;
     web.until_reaches(&db, 80, true).await?;
     let place = cluster[0].namespaces().join("1");
     let rules = || inside(&place, &["nft", "list", "ruleset"]);
     ensure!(!rules()?.contains("weft-policy"));
-    let permitted = open_pair(&web, &db, 7_000)?;
-    let denied = open_pair(&web, &db, 7_001)?;
+    let mut listeners = BTreeMap::new();
+    let mut pairs = Vec::new();
+    for (client, server) in [
+        (40_001, 7_000),
+        (20_001, 7_000),
+        (40_002, 50_051),
+        (40_003, 7_001),
+        (90, 50_052),
+    ] {
+        pairs.push((
+            open_pair((&web, client), (&db, server), &mut listeners).await?,
+            label.contains(&server.to_string()),
+        ));
+    }
     let mut open = Vec::new();
     for address in &db.addresses {
         open.push(connect(&web.sandbox, (*address, 80))?.1);
@@ -44,10 +57,11 @@ async fn only_a_removed_permission_ends_a_connection() -> anyhow::Result<()> {
 
     weft(&cluster[0], "network update app -o weft.policy=enforce").await?;
 
-    // Neither connection was tracked, and its server sends first.
-    send(&permitted.1, &permitted.0)?;
-    send(&permitted.0, &permitted.1)?;
-    ensure!(send(&denied.1, &denied.0).is_err());
+    // These connections were not tracked, and their servers send first.
+    for ((client, server), is_permitted) in &pairs {
+        let exchanged = send(server, client).and_then(|()| send(client, server));
+        assert_eq!(exchanged.is_ok(), *is_permitted, "{client:?}");
+    }
     ensure!(rules()?.contains("weft-policy"));
     for address in &db.addresses {
         ask(&flow(&web.sandbox, (*address, 80))?, 8_000).await?;
@@ -142,7 +156,7 @@ async fn container_cannot_use_the_addresses_of_another() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip and nft"]
-async fn audit_passes_what_a_router_would_drop() -> anyhow::Result<()> {
+async fn audit_passes_routed_packets_and_no_mode_uses_up_hops() -> anyhow::Result<()> {
     let cluster = Cluster::start_on(WEFT, Underlay::create(2)?, 2).await?;
     create_network(&cluster, "-o weft.policy=audit").await?;
     let client = Container::start(&cluster[0], "client", "client", "").await?;
@@ -158,12 +172,20 @@ async fn audit_passes_what_a_router_would_drop() -> anyhow::Result<()> {
     client.until_reaches(&router, 80, true).await?;
 
     connect(&client.sandbox, (behind, 80))?;
-    let one_hop = flow(&client.sandbox, (router.addresses[0], 80))?;
-    one_hop.set_ttl(1)?;
-    ask(&one_hop, 1).await?;
 
     let denied = cluster[0].run_line("policy denied").await?;
     ensure!(denied.done()?.contains("192.0.2.1"), "{denied:?}");
+
+    // Neighbours may rely on the time to live.
+    let update = "network update app -o weft.policy=enforce -o weft.allow=client";
+    weft(&cluster[0], update).await?;
+    let only_neighbours = "table ip test { chain in { type filter hook input priority 0; udp dport 81 ip ttl != 255 drop; }; }";
+    inside(&router.sandbox.path(), &["nft", only_neighbours])?;
+    for (port, hops) in [(80, 1), (80, 2), (80, 3), (81, 255)] {
+        let socket = flow(&client.sandbox, (router.addresses[0], port))?;
+        socket.set_ttl(hops)?;
+        ask(&socket, 1).await?;
+    }
     cluster.end().await
 }
 
@@ -257,15 +279,23 @@ async fn node_that_cannot_install_the_rules_refuses_endpoints() -> anyhow::Resul
     cluster.end().await
 }
 
-/// Returns the client's and the server's end of a connection.
-fn open_pair(
-    client: &Container,
-    server: &Container,
-    port: u16,
+/// Returns the client's and the server's end of a connection between two ports, and keeps the server listening.
+async fn open_pair(
+    (client, from): (&Container, u16),
+    (server, to): (&Container, u16),
+    listeners: &mut BTreeMap<u16, TcpListener>,
 ) -> anyhow::Result<(TcpStream, TcpStream)> {
-    let address = (server.addresses[0], port);
-    let listener = open_in(server.sandbox.path(), move || TcpListener::bind(address))?;
-    let opened = open_in(client.sandbox.path(), move || TcpStream::connect(address))?;
+    let address = (server.addresses[0], to);
+    let listener = match listeners.entry(to) {
+        Entry::Occupied(listener) => listener.into_mut(),
+        Entry::Vacant(place) => place.insert(open_in(server.sandbox.path(), move || {
+            TcpListener::bind(address)
+        })?),
+    };
+    let socket = open_in(client.sandbox.path(), TcpSocket::new_v4)?;
+    socket.bind((client.addresses[0], from).into())?;
+    let opened = socket.connect(address.into()).await?.into_std()?;
+    opened.set_nonblocking(false)?;
     Ok((opened, listener.accept()?.0))
 }
 

@@ -27,6 +27,12 @@ async fn denied_flows_lead_from_audit_to_enforce() -> anyhow::Result<()> {
     let create = "service create app db --port 1080:80 --publish 8080:80";
     let service = addresses(&weft(&cluster[0], create).await?)?;
     until_reported(&cluster[1], "has no effect, because the network is open").await?;
+    weft(&cluster[0], "network update app -o weft.allow=proxy").await?;
+    until_reported(
+        &cluster[0],
+        "option weft.allow of network app has no effect",
+    )
+    .await?;
     for (option, cause) in [
         ("weft.policy=on", "use open, audit or enforce"),
         ("weft.polcy=audit", "did you mean weft.policy"),
@@ -56,6 +62,12 @@ async fn denied_flows_lead_from_audit_to_enforce() -> anyhow::Result<()> {
         "{line:?}"
     );
     assert_eq!(audited["steps"][3]["result"], "skipped");
+    weft(&cluster[1], "policy denied app").await?;
+    cluster[0].kill().await?;
+    cluster[0].start()?;
+    cluster[0].until_ready().await?;
+    cluster.until_members(2).await?;
+    cluster.until_leader().await?;
     let report = weft(&cluster[1], "policy denied app").await?;
     let label = "backup, job:81/udp, web:80";
     assert_eq!(
@@ -110,7 +122,7 @@ async fn denied_flows_lead_from_audit_to_enforce() -> anyhow::Result<()> {
     cluster.until_members(1).await?;
     let incomplete = cluster[0].run_line("policy denied").await?;
     ensure!(incomplete.code == Some(6) && incomplete.stdout.contains("node n2 are missing"));
-    let unconfirmed = cluster[0].run_line("network update app -o weft.allow=proxy");
+    let unconfirmed = cluster[0].run_line("network update app -o weft.allow=gateway");
     unconfirmed.await?.refused(6, &["n2 (it is down"])?;
     cluster.end().await
 }

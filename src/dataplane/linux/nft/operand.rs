@@ -209,11 +209,14 @@ pub fn destination<A: Address>() -> Operand<A> {
 
 /// `ip ttl` or `ip6 hoplimit`. The rule skips packets of other families.
 pub(in crate::linux) fn time_to_live(family: Family) -> Operand<[u8; 1]> {
-    let offset = match family {
+    network_header(family, time_to_live_offset(family))
+}
+
+pub(super) fn time_to_live_offset(family: Family) -> u32 {
+    match family {
         Family::V4 => 8,
         Family::V6 => 7,
-    };
-    network_header(family, offset)
+    }
 }
 
 /// `meta l4proto`

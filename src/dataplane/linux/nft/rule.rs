@@ -332,6 +332,17 @@ impl Rule {
         })
     }
 
+    /// `ip ttl set hops` or `ip6 hoplimit set hops`
+    pub(in crate::linux) fn set_time_to_live(mut self, family: Family, hops: u8) -> Self {
+        self.require(Header::Ip(family));
+        self.load(constant([hops])).store::<[u8; 1]>(
+            libc::NFT_PAYLOAD_NETWORK_HEADER,
+            operand::time_to_live_offset(family),
+            Register::FIRST,
+            (family == Family::V4).then_some(10),
+        )
+    }
+
     /// `udp sport set port` or `tcp sport set port`. The rule must also check the protocol.
     pub fn set_source_port(self, protocol: Protocol, port: u16) -> Self {
         self.set_port(protocol, 0, port)

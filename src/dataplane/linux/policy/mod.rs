@@ -15,7 +15,7 @@ use tokio::{sync::Notify, task::JoinSet};
 pub use self::rules::PolicyLayout;
 use self::rules::{FlowKey, PolicySets};
 use super::{
-    BalancerLayout, OpenSandbox, link, namespace,
+    BalancerLayout, OpenConnection, OpenSandbox, link, namespace,
     netlink::Netlink,
     nft::{Address, Edit, InterfaceName, Table, TableFamily},
     services::settings::BalancerSettings,
@@ -96,11 +96,14 @@ impl KernelPolicy {
         Ok(inet.rule_count().await? > 0 && bridge.rule_count().await? > 0)
     }
 
-    /// Replaces all rules, elements and settings. Open connections with a permission continue. Recorded flows are lost.
+    /// Replaces all rules, elements and settings. Recorded flows are lost.
+    ///
+    /// The kernel may not have tracked the open connections, and needs to know their clients to let those with a permission continue.
     pub async fn install(
         &mut self,
         layout: &PolicyLayout,
         elements: &BTreeSet<PolicyElement>,
+        open_connections: &[OpenConnection],
         link_name: impl Fn(EndpointId) -> String,
     ) -> io::Result<()> {
         self.installed = None;
@@ -112,7 +115,7 @@ impl KernelPolicy {
         let [inet, bridge] = self.tables();
         let mut checks = inet.transaction();
         rules::edit_inet(Edit::Create(checks.reset_table()), elements).await?;
-        rules::add_inet_rules(&mut checks, layout);
+        rules::add_inet_rules(&mut checks, layout, open_connections);
         checks.commit().await?;
         let mut of_bridge = bridge.transaction();
         let edit = Edit::Create(of_bridge.reset_table());

@@ -13,7 +13,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
 use crate::{
@@ -22,6 +22,7 @@ use crate::{
         policy::{DENIED_FLOWS_MAX, PolicyClass, PolicyElement},
     },
     linux::{
+        OpenConnection,
         address::LINK_LOCAL,
         announce::ETHERTYPE_ARP,
         echoes::{AT_ETHERTYPE, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION},
@@ -58,9 +59,7 @@ const PINGS: [(Family, u8); 4] = [
     (Family::V6, 128),
     (Family::V6, 129),
 ];
-/// The bit of the ports that the kernel chooses for clients.
-const EPHEMERAL: u16 = 0x8000;
-/// The label of a TCP connection that was open before it was tracked, and whose first tracked packet probably came from its server.
+/// The label of a TCP connection that was open before it was tracked, and whose first tracked packet came from its server.
 const REVERSED: [u8; 16] = 1_u128.to_le_bytes();
 
 /// The properties of a network that the rules depend on.
@@ -78,6 +77,9 @@ pub(super) type FlowKey<A> = (((A, A), Protocol), u16);
 /// The client, the class of the server, the protocol and the port.
 type PortGrant<A> = (((A, u32), Protocol), u16);
 
+/// The server and its port, and the client and its port.
+type ConnectionKey<A> = (((A, u16), A), u16);
+
 /// The sets and maps of one address family.
 pub(super) struct PolicySets<A> {
     /// In the table of the bridge.
@@ -90,6 +92,8 @@ pub(super) struct PolicySets<A> {
     allowed: Set<(A, u32)>,
     allowed_ports: Set<PortGrant<A>>,
     pub(super) denied: Set<FlowKey<A>>,
+    /// The connections from before the rules.
+    earlier: Set<ConnectionKey<A>>,
 }
 
 /// Which end of a tracked connection counts as its client.
@@ -225,19 +229,28 @@ pub(super) fn add_bridge_rules(
 }
 
 /// Adds the chains of the table of the family `inet`. They keep the class of the server in the mark of the packet, and clear it again.
-pub(super) fn add_inet_rules(transaction: &mut Transaction<'_>, layout: &PolicyLayout) {
+pub(super) fn add_inet_rules(
+    transaction: &mut Transaction<'_>,
+    layout: &PolicyLayout,
+    open_connections: &[OpenConnection],
+) {
     let v4 = PolicySets::<Ipv4Addr>::new();
     let v6 = PolicySets::<Ipv6Addr>::new();
     let related = Rule::new().if_equal(operand::connection_state(), RELATED);
-    let mut rules = vec![related.accept()];
+    // Some protocols accept only packets that no router has forwarded (RFC 5082).
+    let unrouted = [Family::V4, Family::V6].map(|family| {
+        let forwarded = Rule::new().if_equal(operand::time_to_live(family), [u8::MAX - 1]);
+        forwarded.set_time_to_live(family, u8::MAX)
+    });
+    let mut rules = unrouted.to_vec();
+    rules.push(related.accept());
     rules.extend(PINGS.map(|(family, kind)| Rule::new().if_icmp(family, kind).accept()));
     rules.extend(v4.accept_published(layout));
     rules.extend(v6.accept_published(layout));
-    let reversed = Rule::new()
-        .if_new_connection()
-        .if_tcp_flags(SYN, 0)
-        .if_not_equal(operand::destination_port().masked(EPHEMERAL), 0);
-    rules.push(reversed.add_connection_labels(REVERSED));
+    rules.extend([
+        v4.label_reversed(transaction, open_connections),
+        v6.label_reversed(transaction, open_connections),
+    ]);
 
     for orientation in [Orientation::Reversed, Orientation::Tracked] {
         let rule = || orientation.condition();
@@ -256,14 +269,9 @@ pub(super) fn add_inet_rules(transaction: &mut Transaction<'_>, layout: &PolicyL
         rules.push(rule().set_mark(PolicyClass::NETWORK.0));
         rules.extend(lookups);
 
-        // Between two high ports, either end may be the server.
-        let denied = match orientation {
-            Orientation::Reversed => rule().if_equal(port().masked(EPHEMERAL), 0),
-            Orientation::Tracked => rule(),
-        };
-        rules.extend(v4.refuse(&denied, orientation, layout));
-        rules.extend(v6.refuse(&denied, orientation, layout));
-        rules.push(layout.deny(denied.set_mark(0)));
+        rules.extend(v4.refuse(orientation, layout));
+        rules.extend(v6.refuse(orientation, layout));
+        rules.push(layout.deny(rule().set_mark(0)));
     }
 
     (transaction.add_limited_set(&v4.denied, DENIED_FLOWS_MAX as u32))
@@ -289,6 +297,7 @@ impl<A: Address + Copy> PolicySets<A> {
             allowed: Set::new(name("allowed")),
             allowed_ports: Set::new(name("allowed_ports")),
             denied: Set::new(name("denied")),
+            earlier: Set::new(name("earlier")),
         }
     }
 
@@ -348,18 +357,46 @@ impl<A: Address + Copy> PolicySets<A> {
     }
 
     fn route(&self, layout: &PolicyLayout, bridge: Mac) -> Vec<Rule> {
-        let rules = Self::subnets(layout).map(|(subnet, mask)| {
-            let mut rule = Rule::new()
+        let rules = Self::subnets(layout).flat_map(|(subnet, mask)| {
+            let routed = Rule::new()
                 .if_for_other_host()
                 .if_equal(destination().masked(mask), subnet);
-            if !layout.is_enforced {
-                // The routers of both nodes would use up a time to live below four.
-                rule = rule.if_not_equal(operand::time_to_live(A::FAMILY).masked([!3]), [0]);
-            }
-            rule.set_destination_mac(constant(bridge))
-                .set_packet_type_host()
+            // The routers of both nodes must not use up the time to live of a packet between neighbours.
+            let short_lived = routed
+                .clone()
+                .if_equal(operand::time_to_live(A::FAMILY).masked([!3]), [0])
+                .if_not_equal(operand::input_interface_prefix(), TUNNEL_PREFIX);
+            [
+                short_lived.set_time_to_live(A::FAMILY, 4),
+                routed
+                    .set_destination_mac(constant(bridge))
+                    .set_packet_type_host(),
+            ]
         });
         rules.collect()
+    }
+
+    /// Adds the set of the open connections, and returns the rule that labels one if its server sends the first tracked packet.
+    fn label_reversed(&self, transaction: &mut Transaction<'_>, open: &[OpenConnection]) -> Rule {
+        let key = |server: SocketAddr, client: SocketAddr| {
+            let server = (typed::<A>(server.ip())?, server.port());
+            Some((((server, typed(client.ip())?), client.port()), ()))
+        };
+        let ends: BTreeSet<_> = open.iter().map(|open| (open.server, open.client)).collect();
+        // A client could claim the role of the server.
+        let undisputed = ends
+            .iter()
+            .filter(|(server, client)| !ends.contains(&(*client, *server)));
+        let keys = undisputed.filter_map(|(server, client)| key(*server, *client));
+        transaction
+            .add_set(&self.earlier)
+            .add_entries(&self.earlier, keys);
+        let packet = source().and(operand::source_port()).and(destination());
+        Rule::new()
+            .if_new_connection()
+            .if_tcp_flags(SYN, 0)
+            .if_in(packet.and(operand::destination_port()), &self.earlier)
+            .add_connection_labels(REVERSED)
     }
 
     /// Accepts the connections that come through the published port of another node. Those of this node do not pass this chain.
@@ -398,13 +435,14 @@ impl<A: Address + Copy> PolicySets<A> {
     }
 
     /// Records a packet, and refuses it if both ends are known. Otherwise TCP repeats it, and may then have a permission.
-    fn refuse(&self, rule: &Rule, orientation: Orientation, layout: &PolicyLayout) -> Vec<Rule> {
+    fn refuse(&self, orientation: Orientation, layout: &PolicyLayout) -> Vec<Rule> {
+        let rule = orientation.condition();
         let is_reply = orientation.is_client_reply();
         let ends: Operand<(A, A)> = connection_source(is_reply).and(connection_source(!is_reply));
         let key = ends.and(protocol()).and(connection_source_port(!is_reply));
         let mut rules = vec![rule.clone().count_in(&self.denied, key)];
         if layout.is_enforced {
-            let known = self.load_class(self.load_class(rule.clone(), false), true);
+            let known = self.load_class(self.load_class(rule, false), true);
             let known = known.set_mark(0);
             rules.extend([known.clone().reset_tcp(), known.prohibit()]);
         }
