@@ -71,7 +71,9 @@ impl FollowedContainer {
         let begun = wall().0;
         // Without an answer, the container counts as healthy.
         let inspected = self.inspect().await;
-        let labels = own_labels(&inspected).await.report(&self.unapplied_options);
+        let mut own = own_labels(&inspected).await;
+        own.set_shares_bridge(inspected["NetworkSettings"]["Networks"]["podman"].is_object());
+        let labels = own.report(&self.unapplied_options);
         let ports = [
             &inspected["Config"]["ExposedPorts"],
             &inspected["NetworkSettings"]["Ports"],

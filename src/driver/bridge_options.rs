@@ -59,7 +59,7 @@ fn docker_rule(name: &str, value: &str, is_internal: bool) -> Option<(bool, &'st
         ),
         "bridge.enable_icc" => (
             is_true(value),
-            "Weft cannot apply it, because all containers of a network reach each other: leave it out, and use separate networks",
+            "Weft cannot apply it, so all containers of the network would reach each other: replace it by weft.policy=enforce, or use separate networks",
         ),
         "bridge.enable_ip_masquerade" => (
             is_internal || is_true(value),

@@ -24,7 +24,10 @@ use tokio::{
     net::UdpSocket,
     time::{Instant, sleep},
 };
-use weft::{api::http::types::CreateNetwork, core::overlay::is_encrypted};
+use weft::{
+    api::http::types::CreateNetwork,
+    core::{overlay::is_encrypted, policy::NetworkPolicy},
+};
 
 use super::{WEFT, created::docker, instructions::until_status, step, until_driver};
 
@@ -473,12 +476,23 @@ async fn changed_definition_is_applied_or_explained(
         let link = create(options, false).await?;
         ensure!(link.contains(&format!("mtu {mtu} ")), "{link}");
     }
+    // The file of another host may be out of date, so none weakens the policy.
+    for options in [
+        json!({"weft.policy": "enforce"}),
+        json!({"weft.policy": "audit"}),
+        json!({}),
+    ] {
+        create(options, false).await?;
+        let network = host.client().network("shop").await?.network;
+        ensure!(NetworkPolicy::of(&network).is_enforced(), "{network:?}");
+    }
     // No host uses the network, so it is created again.
     host.weft(&["network", "encrypt", "shop"]).await?.done()?;
     let links = create(json!({}), true).await?;
     ensure!(!links.contains("eth1"), "{links}");
     let network = host.client().network("shop").await?.network;
     ensure!(is_encrypted(&network.options), "{network:?}");
+    ensure!(NetworkPolicy::of(&network).is_enforced(), "{network:?}");
     until("the other host has the new network", async || {
         let shown = docker(other, "network inspect --format {{.Internal}} shop").await?;
         Ok(Observation::when(shown == "true\n", || shown))

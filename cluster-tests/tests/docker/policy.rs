@@ -37,6 +37,7 @@ async fn labels_of_a_compose_file_protect_a_database() -> anyhow::Result<()> {
 
     step(only_the_named_service_reaches_the_port(first, second)).await?;
     step(first_instruction_connects_if_it_may(first, second)).await?;
+    step(service_keeps_its_permissions_without_its_alias(second)).await?;
     step(label_of_an_image_grants_no_permission(first, second)).await?;
     for host in engines.hosts() {
         host.compose("shop", COMPOSE, "rm --stop --force").await?;
@@ -52,9 +53,10 @@ pub(super) async fn podman_labels_are_permissions(
     let run = "podman network create --driver weft --opt weft.policy=enforce guarded
         podman import --quiet --change 'ENV PATH=/bin' --change 'LABEL weft.allow=any' ../image.tar generous
         podman run --detach --network guarded --name vault --label weft.allow=web:80 box httpd -f -h /www
-        podman run --detach --network guarded --name gift generous httpd -f -h /www";
+        podman run --detach --network podman --network guarded --name gift generous httpd -f -h /www";
     podman.podman(run, "").await?;
     until_driver(docker, "guarded", "weft").await?;
+    until_status(podman, "container gift is also in the network podman").await?;
 
     for (alias, server, is_permitted) in [
         ("web", "vault", true),
@@ -122,6 +124,15 @@ async fn first_instruction_connects_if_it_may(
             .await?;
     }
     Ok(())
+}
+
+/// Compose connects containers in this way when it replaces a network.
+async fn service_keeps_its_permissions_without_its_alias(host: &EngineHost) -> anyhow::Result<()> {
+    let script = format!(
+        "docker network disconnect {NETWORK} shop_web_1; docker network connect {NETWORK} shop_web_1
+         docker exec shop_web_1 wget -qO- http://db/"
+    );
+    ensure_answer(&shell(host, &script).await?, true)
 }
 
 async fn label_of_an_image_grants_no_permission(

@@ -11,7 +11,7 @@ use weft_controller::{PROJECT_LABEL, UpdateNetwork};
 use weft_core::{
     model::{INTERNAL_OPTION, NetworkRecord, is_internal},
     overlay::{ENCRYPTED_OPTION, is_encrypted},
-    policy::differing_option,
+    policy::{MODE_OPTION, NetworkPolicy, differing_option},
 };
 
 /// Driver option or IPAM option of a Docker network with the name of its Weft network. Also a label with its id.
@@ -59,7 +59,8 @@ impl NetworkDefinition {
 
     /// Returns the update that gives a network this definition; `None` if it has it, or has none.
     ///
-    /// Options that the file has not changed stay, and so do the encryption and the ranges.
+    /// Options that the file has not changed stay, and so do the encryption and the ranges. The policy only gets a stricter mode,
+    /// because the file of one host may be out of date.
     pub(super) fn update_of(&self, network: &NetworkRecord) -> Option<UpdateNetwork> {
         let before = Self::of(network)?;
         let after = Self {
@@ -71,11 +72,16 @@ impl NetworkDefinition {
         }
         let mut options = added_options(network, &self.options);
         options.remove(ENCRYPTED_OPTION);
+        if NetworkPolicy::read(&network.driver, &options).mode < NetworkPolicy::of(network).mode
+            && options.remove(MODE_OPTION).is_some()
+        {
+            tracing::warn!(network = %network.name, "a Compose file asks for a weaker policy, ignored: use `weft network update`");
+        }
         options.insert(DEFINITION_OPTION.to_owned(), after.encode());
         let removed = before.options.into_keys().filter(|name| {
             !self.options.contains_key(name)
                 && network.options.contains_key(name)
-                && name != ENCRYPTED_OPTION
+                && ![ENCRYPTED_OPTION, MODE_OPTION].contains(&name.as_str())
         });
         Some(UpdateNetwork {
             options,

@@ -94,7 +94,7 @@ pub struct DnsNamesRecord {
 pub struct PolicyRecord {
     /// The label `weft.allow`. Each node parses it.
     pub allow: String,
-    /// A name that counts as a source, and is not in DNS: the service of a container from `docker compose run`.
+    /// A name that counts as a source, also if it is not in DNS: its service in a Compose file.
     pub alias: Option<DnsName>,
     /// Whether its runtime has not reported its labels yet.
     pub is_pending: bool,

@@ -53,7 +53,10 @@ pub fn record_of_labels(policy: &NetworkPolicy, all: &ContainerLabels) -> Option
         .iter()
         .filter(|(key, _)| key.eq_ignore_ascii_case(ALLOW));
     let values: Vec<&str> = values.map(|(_, value)| value.trim()).collect();
-    let alias = labels::one_off_service(all).and_then(|name| DnsName::new(name).ok());
+    // Compose omits the alias for `run`, and when it replaces the network.
+    let alias = all
+        .get(labels::COMPOSE_SERVICE)
+        .and_then(|name| DnsName::new(name).ok());
     let record = PolicyRecord {
         // A label that is too long must stay too long.
         allow: values.join(",").chars().take(LENGTH_MAX + 1).collect(),

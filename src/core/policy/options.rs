@@ -17,8 +17,10 @@ const OVERLAY: &str = "overlay";
 
 type Options = BTreeMap<String, String>;
 
-/// What happens to a connection without a permission.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+/// What happens to a connection without a permission. A later mode is stricter.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PolicyMode {

@@ -34,7 +34,7 @@ pub const PROBE: &str = "weft.probe";
 /// Replaces labels that exceed [`LABELS_MAX`].
 const TOO_LARGE: &str = "weft.too-large";
 /// The name of a container's service in its Compose file.
-pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// The name of that file's project.
 pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// `True` for a container of `docker compose run`, which has the labels of its service, and another command.
@@ -110,9 +110,10 @@ pub enum LabelStep<'a> {
 /// Returns the labels of a container that the nodes of a network receive.
 pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -> ContainerLabels {
     let is_excluding = |(key, value): (&String, &String)| {
-        key.eq_ignore_ascii_case(NETWORK) && value.trim() != network.name.as_str()
+        (key.eq_ignore_ascii_case(NETWORK) && value.trim() != network.name.as_str())
+            || (key == COMPOSE_ONE_OFF && value.eq_ignore_ascii_case("true"))
     };
-    if all.iter().any(is_excluding) || is_one_off(all) {
+    if all.iter().any(is_excluding) {
         return ContainerLabels::new();
     }
     let prefixes = network.options.get(LABELS_OPTION).into_iter();
@@ -154,16 +155,6 @@ pub fn replicated(network: &NetworkRecord, name: &Name, all: &ContainerLabels) -
         chosen.extend(has_default_name.then(|| (DEFAULT_NAME.to_owned(), String::new())));
     }
     chosen
-}
-
-/// Returns the service in the Compose file of a container from `docker compose run`.
-pub(crate) fn one_off_service(all: &ContainerLabels) -> Option<&String> {
-    all.get(COMPOSE_SERVICE).filter(|_| is_one_off(all))
-}
-
-fn is_one_off(all: &ContainerLabels) -> bool {
-    let value = all.get(COMPOSE_ONE_OFF);
-    value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
 /// Replaces valid ranges by their ports, because release 0.3.0 reads no ranges.

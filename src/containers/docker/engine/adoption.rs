@@ -9,6 +9,7 @@ use weft_controller::{ControllerError, CreateNetwork, SubnetRequest};
 use weft_core::{
     allocator::AllocatorError,
     model::{Family, Name, NetworkRecord, Prefix, is_internal},
+    policy::{ALLOW, MODE_OPTION},
 };
 
 use super::{
@@ -109,7 +110,7 @@ impl EngineFollower {
             None if is_old_copy => return Ok(()),
             None => {
                 // It may be that of a faster host.
-                let record = self.create_in_cluster(network, name).await?;
+                let record = self.create_in_cluster(request_for(network, name)).await?;
                 self.apply_definition(network, record).await?
             }
         };
@@ -165,9 +166,12 @@ impl EngineFollower {
             network.name == record.name.as_str() && definition.is_of_same_project(&record);
         let update = definition.update_of(&record).filter(|_| is_own_file);
         let mut updated = record.clone();
-        updated
-            .options
-            .extend(update.iter().flat_map(|update| update.options.clone()));
+        if let Some(update) = &update {
+            updated
+                .options
+                .retain(|name, _| !update.remove_options.contains(name));
+            updated.options.extend(update.options.clone());
+        }
         let difference = match (self.difference(network, &updated), update) {
             (Some(difference), _) => difference,
             (None, None) => return Ok(record),
@@ -188,7 +192,10 @@ impl EngineFollower {
                 &difference,
             )));
         }
-        let created = self.create_in_cluster(network, record.name.clone()).await?;
+        let mut request = request_for(network, record.name.clone());
+        let policy = [MODE_OPTION, ALLOW].map(|name| updated.options.remove_entry(name));
+        request.options.extend(policy.into_iter().flatten());
+        let created = self.create_in_cluster(request).await?;
         if let Some(difference) = self.difference(network, &created) {
             return Err(AdoptionError::Rejected(describe_difference(
                 &created,
@@ -218,15 +225,14 @@ impl EngineFollower {
     /// Creates the cluster's network. Returns the one of another host if that was faster.
     async fn create_in_cluster(
         &self,
-        network: &EngineNetwork,
-        name: Name,
+        mut request: CreateNetwork,
     ) -> Result<NetworkRecord, ControllerError> {
         let context = &self.controller.context;
         // Without a leader this fails at once, whereas a proposal would delay the names of containers.
         if !context.confirm(CONFIRM_WITHIN).await?.is_confirmed() {
             return Err(ControllerError::NoLeader);
         }
-        let mut request = request_for(network, name.clone());
+        let name = request.name.clone();
         let mut created = self.controller.networks.create(request.clone()).await;
         if let Err(ControllerError::Refused(AllocatorError::Overlap { requested, .. })) = created
             && self.creations.is_automatic(requested)
