@@ -178,6 +178,11 @@ impl Directory {
         if found.iter().any(|it| it.node == self.node) {
             found.retain(|it| it.node == self.node);
         }
+        // The error below suggests this form, which may also be an alias of another container.
+        let is_named = |container: &&KnownContainer| container.record.name.as_str() == wanted.name;
+        if found.iter().any(is_named) {
+            found.retain(is_named);
+        }
         let named = |it: &&KnownContainer| format!("{}@{}", it.record.name, it.node_name);
         let containers: BTreeSet<String> = found.iter().map(named).collect();
         match found.first() {
