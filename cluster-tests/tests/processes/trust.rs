@@ -202,9 +202,14 @@ async fn node_paused_during_three_key_rotations_returns_automatically() -> anyho
             },
         )
         .await?;
-    let theirs = cluster[sleeper].client().keys().await?;
     let ours = cluster[awake[0]].client().keys().await?;
-    assert_eq!((theirs.version, theirs.keys), (ours.version, ours.keys));
+    cluster
+        .until_on(&[sleeper], "the node lists the new keys", async |node| {
+            let theirs = node.client().keys().await?;
+            let is_same = theirs.version == ours.version && theirs.keys == ours.keys;
+            Ok(Observation::when(is_same, || format!("{theirs:?}")))
+        })
+        .await?;
     cluster.end().await
 }
 

@@ -355,7 +355,7 @@ mod tests {
         let page = render(&split_in_halves(200));
 
         assert_eq!(page.matches("<title>partition</title>").count(), 100);
-        assert!(page.contains("All 12 checks passed."));
+        assert!(page.contains("All 13 checks passed."));
         assert!(page.len() < 500_000, "{} bytes", page.len());
     }
 
@@ -393,7 +393,7 @@ mod tests {
 
         let page = render(&report);
 
-        assert!(page.contains("1 of 12 checks failed."));
+        assert!(page.contains("1 of 13 checks failed."));
         assert!(page.contains("&lt;b&gt;ERROR"));
     }
 

@@ -337,7 +337,7 @@ async fn older_member_that_cannot_replace_a_node_is_reported() {
 fn decode_distinguishes_other_versions_from_malformed_requests() {
     let request = request();
     let mut newer = codec::encode(&request);
-    newer[0] = REPLACE_VERSION + 1;
+    newer[0] = message::POLICY_REPLACE_VERSION + 1;
     newer.push(0);
 
     assert_eq!(JoinRequest::decode(&codec::encode(&request)), Ok(request));
