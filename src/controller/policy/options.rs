@@ -1,13 +1,20 @@
 //! Checks requests that set or change the policy of a network.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
 use weft_core::{
     model::{Name, NetworkRecord},
     policy::{self, MODE_OPTION, NetworkPolicy, POLICY_CAPABILITY, REVISION_OPTION},
+    tables::CAPABILITIES,
 };
 use weft_driver::{DriverError, Options};
 
 use super::Policies;
 use crate::{ControllerError, UpdateNetwork};
+
+/// Time in which the capabilities of a member that has just started arrive.
+const CAPABILITIES_WITHIN: Duration = Duration::from_secs(3);
 
 impl Policies {
     /// Checks the options of a new network.
@@ -52,9 +59,19 @@ impl Policies {
         if !requested.is_active() {
             return Ok(());
         }
-        let capabilities = self.members.node_capabilities().await?;
         let is_first = !policy::any_active(&self.context.network_list().await?);
-        for (node, name) in self.context.admitted_names().await? {
+        let names = self.context.admitted_names().await?;
+        let deadline = Instant::now() + CAPABILITIES_WITHIN;
+        let mut changes = self.handle.watch_table(CAPABILITIES);
+        let mut capabilities = self.members.node_capabilities().await?;
+        while is_first
+            && names.keys().any(|node| !capabilities.contains_key(node))
+            && let Ok(changed) = timeout_at(deadline, changes.next()).await
+        {
+            changed?;
+            capabilities = self.members.node_capabilities().await?;
+        }
+        for (node, name) in names {
             let reason = match capabilities.get(&node) {
                 Some(has) if !applies_policy(has) => {
                     "runs an older version of weft, which would ignore it: upgrade it first"

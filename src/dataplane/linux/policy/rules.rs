@@ -5,6 +5,7 @@
 //!         route     unicast packets for the network pass the IP layer, which tracks their connections
 //!         forward   the bridge itself forwards only ARP, neighbour discovery and echoes
 //! inet    forward   each packet needs a permission for the client, the server and the port of its connection
+//!         reversed  the same for a connection that the kernel has tracked from its server
 //! ```
 //!
 //! The server and its port come from the reply direction of the connection, so the address of a service needs no rule. No rule accepts
@@ -48,6 +49,7 @@ const SOURCES: Chain = Chain::filter("sources", Hook::Prerouting, -320);
 const ROUTE: Chain = Chain::filter("route", Hook::Prerouting, -310);
 /// In the bridge, after the replies to echoes have got their Ethertype.
 const FORWARD: Chain = Chain::filter("forward", Hook::Forward, 10);
+const FORWARD_REVERSED: Chain = Chain::filter("reversed", Hook::Forward, 11);
 const OUTPUT: Chain = Chain::filter("output", Hook::Output, 0);
 
 /// The value `related` of `ct state`.
@@ -197,12 +199,20 @@ pub(super) fn add_bridge_rules(
         recorded.into_iter().chain([layout.deny(rule)])
     };
 
-    let mut sources = vec![from_tunnel.clone().accept()];
+    // The usual packets come first.
+    let own_mac = || Rule::new().if_in(input_interface().and(source_mac()), &macs());
+    let mut sources = vec![
+        from_tunnel.clone().accept(),
+        own_mac()
+            .if_in(input_interface().and(source()), &v4.sources)
+            .accept(),
+        layout.deny(foreign_target),
+        own_mac()
+            .if_in(input_interface().and(source()), &v6.sources)
+            .accept(),
+    ];
     sources.extend(refuse(foreign_mac));
-    sources.push(layout.deny(foreign_target));
     let permitted = [
-        Rule::new().if_in(input_interface().and(source()), &v4.sources),
-        Rule::new().if_in(input_interface().and(source()), &v6.sources),
         arp().if_in(input_interface().and(operand::arp_sender()), &v4.sources),
         arp().if_equal(operand::arp_sender(), Ipv4Addr::UNSPECIFIED),
         icmpv6(NEIGHBOUR_SOLICITATION).if_equal(source(), Ipv6Addr::UNSPECIFIED),
@@ -212,8 +222,8 @@ pub(super) fn add_bridge_rules(
     sources.extend(refuse(Rule::new()));
 
     let discovery = NEIGHBOUR_DISCOVERY.map(|kind| icmpv6(kind).accept());
-    let mut route = discovery.to_vec();
-    route.extend(v4.route(layout, bridge));
+    let mut route = v4.route(layout, bridge);
+    route.extend(discovery.clone());
     route.extend(v6.route(layout, bridge));
 
     let mut forward = discovery.to_vec();
@@ -236,47 +246,71 @@ pub(super) fn add_inet_rules(
 ) {
     let v4 = PolicySets::<Ipv4Addr>::new();
     let v6 = PolicySets::<Ipv6Addr>::new();
-    let related = Rule::new().if_equal(operand::connection_state(), RELATED);
+    let label = || operand::connection_labels().masked(REVERSED);
+    let accept = |rule: Rule| rule.set_mark(0).accept();
+    let permitted = |orientation: Orientation| {
+        let is_reply = !orientation.is_client_reply();
+        let with_port = mark().and(protocol()).and(connection_source_port(is_reply));
+        let mut lookups = [v4.permitted(orientation), v6.permitted(orientation)].concat();
+        lookups.push(Rule::new().if_in(with_port, &open_ports()));
+        lookups.push(Rule::new().if_in(mark(), &open()));
+        let lookups = lookups.into_iter().map(accept);
+        let mut rules = vec![
+            Rule::new().set_mark(0),
+            v4.load_class(Rule::new(), is_reply),
+            v6.load_class(Rule::new(), is_reply),
+        ];
+        rules.extend(lookups.clone());
+        rules.push(Rule::new().set_mark(PolicyClass::NETWORK.0));
+        rules.extend(lookups);
+        rules.push(Rule::new().set_mark(0));
+        rules
+    };
+    let refused = |orientation| {
+        let rules = [
+            v4.refuse(orientation, layout),
+            v6.refuse(orientation, layout),
+        ]
+        .concat();
+        rules
+            .into_iter()
+            .chain([layout.deny(Rule::new().set_mark(0))])
+    };
+
     // Some protocols accept only packets that no router has forwarded (RFC 5082).
     let unrouted = [Family::V4, Family::V6].map(|family| {
         let forwarded = Rule::new().if_equal(operand::time_to_live(family), [u8::MAX - 1]);
         forwarded.set_time_to_live(family, u8::MAX)
     });
-    let mut rules = unrouted.to_vec();
-    rules.push(related.accept());
-    rules.extend(PINGS.map(|(family, kind)| Rule::new().if_icmp(family, kind).accept()));
-    rules.extend(v4.accept_published(layout));
-    rules.extend(v6.accept_published(layout));
-    rules.extend([
-        v4.label_reversed(transaction, open_connections),
-        v6.label_reversed(transaction, open_connections),
-    ]);
+    let mut tracked = unrouted.to_vec();
+    // Their packets need the mark that they have.
+    tracked.extend(v4.accept_published(layout));
+    tracked.extend(v6.accept_published(layout));
+    tracked.push(v4.label_reversed(transaction, open_connections));
+    tracked.push(v6.label_reversed(transaction, open_connections));
+    tracked.extend(permitted(Orientation::Tracked));
+    // A SYN never counts as reversed, so the next chain opens no connection.
+    let is_reversed = Rule::new()
+        .if_not_equal(label(), [0; 16])
+        .if_tcp_flags(SYN, 0);
+    let related = Rule::new().if_equal(operand::connection_state(), RELATED);
+    tracked.extend([is_reversed.accept(), related.accept()]);
+    tracked.extend(PINGS.map(|(family, kind)| Rule::new().if_icmp(family, kind).accept()));
+    tracked.extend(refused(Orientation::Tracked));
 
-    for orientation in [Orientation::Reversed, Orientation::Tracked] {
-        let rule = || orientation.condition();
-        let port = || connection_source_port(!orientation.is_client_reply());
-        let accept = |rule: Rule| rule.set_mark(0).accept();
-        let mut lookups = vec![
-            accept(rule().if_in(mark(), &open())),
-            accept(rule().if_in(mark().and(protocol()).and(port()), &open_ports())),
-        ];
-        lookups.extend(v4.permitted(orientation).map(accept));
-        lookups.extend(v6.permitted(orientation).map(accept));
-        rules.push(rule().set_mark(0));
-        rules.push(v4.load_class(rule(), !orientation.is_client_reply()));
-        rules.push(v6.load_class(rule(), !orientation.is_client_reply()));
-        rules.extend(lookups.clone());
-        rules.push(rule().set_mark(PolicyClass::NETWORK.0));
-        rules.extend(lookups);
-
-        rules.extend(v4.refuse(orientation, layout));
-        rules.extend(v6.refuse(orientation, layout));
-        rules.push(layout.deny(rule().set_mark(0)));
-    }
+    let others = [
+        Rule::new().if_equal(label(), [0; 16]),
+        Rule::new().if_not_equal(protocol(), Protocol::TCP),
+        Rule::new().if_tcp_flags(SYN, SYN),
+    ];
+    let mut reversed = others.map(Rule::accept).to_vec();
+    reversed.extend(permitted(Orientation::Reversed));
+    reversed.extend(refused(Orientation::Reversed));
 
     (transaction.add_limited_set(&v4.denied, DENIED_FLOWS_MAX as u32))
         .add_limited_set(&v6.denied, DENIED_FLOWS_MAX as u32);
-    add_chain(transaction, &FORWARD, rules);
+    add_chain(transaction, &FORWARD, tracked);
+    add_chain(transaction, &FORWARD_REVERSED, reversed);
     // IPv6 has no setting for this.
     let redirect = Rule::new().if_icmp(Family::V6, REDIRECT);
     add_chain(transaction, &OUTPUT, vec![redirect.drop()]);
@@ -370,7 +404,8 @@ impl<A: Address + Copy> PolicySets<A> {
                 short_lived.set_time_to_live(A::FAMILY, 4),
                 routed
                     .set_destination_mac(constant(bridge))
-                    .set_packet_type_host(),
+                    .set_packet_type_host()
+                    .accept(),
             ]
         });
         rules.collect()
@@ -429,20 +464,19 @@ impl<A: Address + Copy> PolicySets<A> {
         let with_port = ends().and(protocol());
         let with_port = with_port.and(connection_source_port(!is_reply));
         [
-            (orientation.condition()).if_in(with_port, &self.allowed_ports),
-            orientation.condition().if_in(ends(), &self.allowed),
+            Rule::new().if_in(with_port, &self.allowed_ports),
+            Rule::new().if_in(ends(), &self.allowed),
         ]
     }
 
     /// Records a packet, and refuses it if both ends are known. Otherwise TCP repeats it, and may then have a permission.
     fn refuse(&self, orientation: Orientation, layout: &PolicyLayout) -> Vec<Rule> {
-        let rule = orientation.condition();
         let is_reply = orientation.is_client_reply();
         let ends: Operand<(A, A)> = connection_source(is_reply).and(connection_source(!is_reply));
         let key = ends.and(protocol()).and(connection_source_port(!is_reply));
-        let mut rules = vec![rule.clone().count_in(&self.denied, key)];
+        let mut rules = vec![Rule::new().count_in(&self.denied, key)];
         if layout.is_enforced {
-            let known = self.load_class(self.load_class(rule, false), true);
+            let known = self.load_class(self.load_class(Rule::new(), false), true);
             let known = known.set_mark(0);
             rules.extend([known.clone().reset_tcp(), known.prohibit()]);
         }
@@ -453,16 +487,6 @@ impl<A: Address + Copy> PolicySets<A> {
 impl Orientation {
     fn is_client_reply(self) -> bool {
         self == Self::Reversed
-    }
-
-    /// Returns the condition for the packets that are checked this way. A SYN never is reversed, so this opens no connection.
-    fn condition(self) -> Rule {
-        match self {
-            Self::Tracked => Rule::new(),
-            Self::Reversed => Rule::new()
-                .if_not_equal(operand::connection_labels().masked(REVERSED), [0; 16])
-                .if_tcp_flags(SYN, 0),
-        }
     }
 }
 
