@@ -284,8 +284,7 @@ pub(super) fn add_inet_rules(
     });
     let mut tracked = unrouted.to_vec();
     // Their packets need the mark that they have.
-    tracked.extend(v4.accept_published(layout));
-    tracked.extend(v6.accept_published(layout));
+    tracked.extend([v4.accept_published(layout), v6.accept_published(layout)]);
     tracked.push(v4.label_reversed(transaction, open_connections));
     tracked.push(v6.label_reversed(transaction, open_connections));
     tracked.extend(permitted(Orientation::Tracked));
@@ -296,6 +295,8 @@ pub(super) fn add_inet_rules(
     let related = Rule::new().if_equal(operand::connection_state(), RELATED);
     tracked.extend([is_reversed.accept(), related.accept()]);
     tracked.extend(PINGS.map(|(family, kind)| Rule::new().if_icmp(family, kind).accept()));
+    tracked.extend(v4.accept_published_for_hosts());
+    tracked.extend(v6.accept_published_for_hosts());
     tracked.extend(refused(Orientation::Tracked));
 
     let others = [
@@ -434,21 +435,24 @@ impl<A: Address + Copy> PolicySets<A> {
             .add_connection_labels(REVERSED)
     }
 
-    /// Accepts the connections that come through the published port of another node. Those of this node do not pass this chain.
-    ///
-    /// An outside client has a mark. A client on that host has the host's address, and its packets have not passed that node's router,
-    /// which replaces the MAC address. The replies to a host's own connections are checked by its node.
-    fn accept_published(&self, layout: &PolicyLayout) -> [Rule; 3] {
+    /// Accepts outside clients that come through the published port of another node. Those of this node do not pass this chain.
+    fn accept_published(&self, layout: &PolicyLayout) -> Rule {
         let marked = Rule::new().if_not_equal(operand::connection_mark(), 0);
         let client = || connection_source::<A>(false);
         let from_outside = Self::subnets(layout).fold(marked, |rule, (subnet, mask)| {
             rule.if_not_equal(client().masked(mask), subnet)
         });
+        // The last condition selects the family, also if it has no subnet.
+        from_outside.if_not_in(client(), &self.hosts).accept()
+    }
+
+    /// Accepts the programs of that node, which have the address of its host. Their packets have not passed its router, which replaces
+    /// the MAC address. The replies to a host's own connections are checked by its node.
+    fn accept_published_for_hosts(&self) -> [Rule; 2] {
+        let client = connection_source::<A>(false);
         let rules = [
-            // The last condition selects the family, also if it has no subnet.
-            from_outside.if_not_in(client(), &self.hosts),
             Rule::new().if_in(source().and(source_mac()), &self.host_macs),
-            Rule::new().if_reply(true).if_in(client(), &self.hosts),
+            Rule::new().if_reply(true).if_in(client, &self.hosts),
         ];
         rules.map(Rule::accept)
     }
