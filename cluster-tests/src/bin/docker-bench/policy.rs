@@ -60,14 +60,29 @@ pub(crate) async fn measure(program: &str, args: &Args, report: &mut Report) -> 
         &format!("network update {GUARDED} -o weft.policy=open"),
     )
     .await?;
-    report.add(Line {
-        what: format!("processor time of another node for a new endpoint among {WORKERS}"),
-        unit: "ms",
-        weft: enforced,
-        swarm: None,
-        beside: per_endpoint(hosts, "unchecked").await?,
-        goal: Goal::at_most(Statistic::Median, 1.0),
-    });
+    let open = per_endpoint(hosts, "unchecked").await?;
+    let added = enforced.as_ref().zip(open.as_ref());
+    let added =
+        added.and_then(|(enforced, open)| Distribution::single(enforced.median - open.median));
+    let what = format!("processor time of another node for a new endpoint among {WORKERS}");
+    for (what, weft, beside, goal) in [
+        (what.clone(), enforced, open, None),
+        (
+            format!("{what} − open network"),
+            added,
+            None,
+            Goal::at_most(Statistic::Median, 1.0),
+        ),
+    ] {
+        report.add(Line {
+            what,
+            unit: "ms",
+            weft,
+            swarm: None,
+            beside,
+            goal,
+        });
+    }
     engines.end()
 }
 

@@ -209,7 +209,10 @@ impl EngineHost {
         let mut command = clean(self.namespace.enter());
         command.arg(self.mounts());
         command.arg(&self.program);
-        command.args(["up", "--dataplane", "kernel", "--name", &self.name]);
+        command.args(["up", "--name", &self.name]);
+        if !more.contains(&"--dataplane") {
+            command.args(["--dataplane", "kernel"]);
+        }
         command.arg("--listen");
         command.arg(format!("{}:9338", self.address));
         if self.has_dns_server {
