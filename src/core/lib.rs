@@ -12,6 +12,8 @@ pub mod netdb;
 pub mod node;
 pub mod overlay;
 #[doc(hidden)]
+pub mod paths;
+#[doc(hidden)]
 pub mod policy;
 pub mod prevote;
 pub mod services;

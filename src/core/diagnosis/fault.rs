@@ -18,6 +18,8 @@ pub enum FaultCode {
     MemberAddress,
     /// This node lacks its advertised address, or is not reached there.
     OwnAddress,
+    /// A member that needs a tunnel has none that works, or needs one because of a firewall.
+    Path,
     /// The cluster leases no addresses after a restore.
     Restore,
     /// A program that embeds the controller has reported it.
@@ -146,7 +148,9 @@ impl FaultCode {
     /// Returns the check of `weft doctor` that fails.
     pub fn check(self) -> Check {
         match self {
-            Self::MemberAddress | Self::OwnAddress | Self::AddressFamily => Check::Address,
+            Self::MemberAddress | Self::OwnAddress | Self::Path | Self::AddressFamily => {
+                Check::Address
+            }
             Self::Restore | Self::External | Self::Disconnected => Check::State,
             Self::Mtu => Check::Mtu,
             Self::DuplicateAddress
@@ -180,7 +184,7 @@ impl FaultCode {
 
     /// Returns the checks that fail as a consequence.
     fn explains(self) -> &'static [Check] {
-        if matches!(self, Self::OwnAddress | Self::TimeDisputed) {
+        if matches!(self, Self::OwnAddress | Self::Path | Self::TimeDisputed) {
             &UNREACHABLE
         } else {
             &[]

@@ -130,6 +130,8 @@ pub(super) struct SlowMembers {
     returned: BTreeMap<NodeId, Instant>,
     /// The same for the members that have a new identity.
     renewed: BTreeMap<NodeId, Instant>,
+    /// The additional time of the members with a path that may have to be replaced first.
+    distant: BTreeMap<NodeId, Duration>,
 }
 
 impl SlowMembers {
@@ -171,7 +173,13 @@ impl SlowMembers {
     /// Returns the additional time that a member gets for a suspicion that would end at `due`.
     pub(super) fn grace(&self, node: NodeId, due: Instant) -> Duration {
         let granted = self.grace.get(&node).filter(|(_, until)| due < *until);
-        granted.map_or(Duration::ZERO, |(grace, _)| *grace)
+        let distant = self.distant.get(&node).copied().unwrap_or_default();
+        granted.map_or(distant, |(grace, _)| distant.max(*grace))
+    }
+
+    pub(super) fn set_distant(&mut self, node: NodeId, added: Option<Duration>) {
+        self.distant.remove(&node);
+        self.distant.extend(added.map(|added| (node, added)));
     }
 
     /// Returns whether a member has returned recently together with others, as at the end of a partition.

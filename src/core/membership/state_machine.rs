@@ -163,6 +163,21 @@ impl Membership {
         self.swim.poll_stream_ping()
     }
 
+    /// Returns the last member that has needed others to probe this node, once.
+    pub(crate) fn poll_indirect_pinger(&mut self) -> Option<NodeId> {
+        self.swim.poll_indirect_pinger()
+    }
+
+    /// Announces this node to a member that has just become reachable.
+    pub(crate) fn contact(&mut self, now: Instant, node: NodeId) {
+        self.swim.contact(now, node);
+    }
+
+    /// Sets whether a member has as long to refute a suspicion as with the profile `wan`.
+    pub(crate) fn set_distant(&mut self, node: NodeId, is_distant: bool) {
+        self.swim.set_distant(node, is_distant);
+    }
+
     /// Returns the settings.
     pub fn config(&self) -> &MembershipConfig {
         self.swim.config()

@@ -12,6 +12,7 @@ mod backlog;
 mod clock_offsets;
 mod io;
 mod member_list;
+mod paths;
 mod propagation;
 #[cfg(test)]
 mod replay_tests;
@@ -25,6 +26,8 @@ use std::collections::VecDeque;
 pub use clock_offsets::ClockComparison;
 pub use io::{DatagramError, NodeConfig, NodeEvent, NodeStats, NodeStreamError, Transmit};
 pub use member_list::decode_member_list;
+#[doc(hidden)]
+pub use paths::PortTransmit;
 pub use propagation::PropagationDelays;
 pub use udp_paths::BlockedUdp;
 
@@ -38,6 +41,7 @@ use super::{
     netdb::{
         BarrierId, CallId, EntryView, NetDb, PutMode, RejectReason, StreamCall, WriteError, WriteId,
     },
+    paths::Paths,
     stale::StaleEntries,
     watch::{ChangeHistory, WatchFilter},
     wire::{
@@ -70,6 +74,7 @@ pub struct Node {
     opener: Opener,
     versions: PeerVersions,
     udp_paths: UdpPaths,
+    paths: Paths,
     clocks: ClockOffsets,
     membership: Membership,
     netdb: NetDb,
@@ -78,6 +83,7 @@ pub struct Node {
     backlog: Backlog,
     delays: PropagationDelays,
     ready: VecDeque<Transmit>,
+    port_transmits: VecDeque<PortTransmit>,
     events: VecDeque<NodeEvent>,
     calls: VecDeque<StreamCall>,
     /// Records of [`Self::send_record`], not yet sent.
@@ -116,6 +122,7 @@ impl Node {
             opener: Opener::new(cluster, node, keyring).reading_up_to(versions.newest()),
             versions,
             udp_paths: UdpPaths::default(),
+            paths: Paths::new(signer.clone(), seed.rotate_left(16)),
             clocks: ClockOffsets::default(),
             membership: Membership::new(membership, identity, seed, now.instant),
             netdb: NetDb::new(netdb, (node, generation), signer, netdb_seed, now),
@@ -124,6 +131,7 @@ impl Node {
             backlog: Backlog::default(),
             delays: PropagationDelays::default(),
             ready: VecDeque::new(),
+            port_transmits: VecDeque::new(),
             events: VecDeque::new(),
             calls: VecDeque::new(),
             custom_records: VecDeque::new(),
@@ -228,6 +236,7 @@ impl Node {
                 }
                 self.update_clock_offset();
             }
+            RecordKind::PATH => self.handle_path_record(now.instant, from, None, None, body),
             _ => self.stats.unknown_records += 1,
         }
     }
@@ -270,6 +279,7 @@ impl Node {
         call: CallId,
         reply: &[u8],
     ) -> Result<(), NodeStreamError> {
+        self.paths.handle_stream_reply(call.to);
         if call.is_datagrams() {
             return self.handle_datagrams_reply(now.instant, call.to, reply);
         }
@@ -304,6 +314,14 @@ impl Node {
 
     /// Handles a [`StreamCall`] that failed or timed out.
     pub fn handle_stream_failed(&mut self, now: Now, call: CallId) {
+        // The paths know of a ping since it was sent.
+        if call.started_at().is_none() {
+            (self.paths).handle_failure(now.instant, &self.membership, call.to);
+        }
+        self.cancel_call(now, call);
+    }
+
+    fn cancel_call(&mut self, now: Now, call: CallId) {
         if call.is_datagrams() {
             self.udp_paths.handle_failed(now.instant, call.to);
         }
@@ -315,7 +333,7 @@ impl Node {
         if call.is_datagrams() && self.udp_paths.handle_not_offered(call.to) {
             self.netdb.sync_with(now.instant, call.to);
         }
-        self.handle_stream_failed(now, call);
+        self.cancel_call(now, call);
     }
 
     /// Performs all actions whose deadline has expired.
@@ -342,6 +360,13 @@ impl Node {
         }
         self.check_udp_paths(now.instant);
         if self
+            .paths
+            .poll_timeout()
+            .is_some_and(|at| at <= now.instant)
+        {
+            self.paths.handle_timeout(now.instant, &self.membership);
+        }
+        if self
             .netdb
             .poll_timeout()
             .is_some_and(|at| at <= now.instant)
@@ -361,6 +386,7 @@ impl Node {
             self.netdb.poll_timeout(),
             self.member_lists.next,
             self.udp_paths.poll_timeout(),
+            self.paths.poll_timeout(),
         ];
         timeouts.into_iter().flatten().min()
     }
@@ -397,7 +423,9 @@ impl Node {
     /// Passes membership events to the network DB, and its changes to the watch history.
     fn process_outputs(&mut self, now: Now) {
         self.netdb.set_lossy(self.membership.is_lossy());
-        self.netdb.set_silent(self.membership.unresponsive());
+        let unresponsive = self.membership.unresponsive();
+        self.follow_membership(now.instant, &unresponsive);
+        self.netdb.set_silent(unresponsive);
         let mut up = Vec::new();
         while let Some(event) = self.membership.poll_event() {
             if let MembershipEvent::Down(node)
@@ -412,17 +440,20 @@ impl Node {
                 // address.
                 MembershipEvent::Up(node) | MembershipEvent::Moved(node, _) => {
                     self.udp_paths.handle_rejoin(node);
+                    (self.paths).handle_member_up(now.instant, &self.membership, node);
                     self.delays.ignore_existing(now.wall);
                     up.push((node, self.boot_of(node)));
                 }
                 MembershipEvent::Down(node) => {
                     self.netdb.handle_members_up(&std::mem::take(&mut up));
                     self.netdb.handle_member_down(now.instant, node);
+                    (self.paths).handle_member_down(now.instant, &self.membership, node);
                 }
                 MembershipEvent::Left(node) => {
                     self.netdb.handle_members_up(&std::mem::take(&mut up));
                     self.netdb.handle_member_left(node, self.boot_of(node));
                     self.release_stale(now, node);
+                    self.paths.remove(now.instant, &self.membership, node);
                 }
                 MembershipEvent::Rejoined(_) | MembershipEvent::DuplicateId { .. } => {}
             }
@@ -434,7 +465,9 @@ impl Node {
                 id: CallId::external(to, now.instant),
                 request: vec![PING],
             });
+            (self.paths).handle_failure(now.instant, &self.membership, to);
         }
+        self.process_path_events(now.instant);
         self.record_changes(now);
         while let Some((network, state)) = self.netdb.poll_synced() {
             self.emit(NodeEvent::Synced(network, state));
@@ -460,6 +493,7 @@ impl Node {
     /// Removes a node from the cluster for good: its datagrams are rejected and its entries removed.
     pub fn remove_member(&mut self, now: Now, node: NodeId) {
         self.membership.remove(now.instant, node);
+        self.paths.remove(now.instant, &self.membership, node);
         self.process_outputs(now);
         self.release_stale(now, node);
     }

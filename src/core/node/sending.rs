@@ -24,6 +24,7 @@ impl Node {
     }
 
     fn build_datagrams(&mut self) {
+        self.encrypt_path_messages();
         let mut batches: BTreeMap<(NodeId, SocketAddr), Batch> = BTreeMap::new();
         while let Some((to, kind, body)) = self.custom_records.pop_front() {
             match self.membership.address(to) {
@@ -115,7 +116,8 @@ impl Node {
                 self.stats.datagrams_sent += 1;
                 self.stats.datagram_bytes_sent += datagram.len() as u64;
                 if let Some(datagram) = self.udp_paths.enqueue(to, datagram) {
-                    self.ready.push_back(Transmit { to: addr, datagram });
+                    let to = self.paths.datagram_address(to).unwrap_or(addr);
+                    self.ready.push_back(Transmit { to, datagram });
                 }
             }
             Err(error) => tracing::error!(%error, "datagram encryption failed, not sent"),

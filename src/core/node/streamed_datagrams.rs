@@ -33,7 +33,7 @@ impl Node {
         let mut batch = Batch::new();
         let _fits = batch.push(RecordKind::VERSION, &[self.versions.newest()]);
         let version = self.versions.common_with(node);
-        if let Some(to) = self.membership.address(node)
+        if let Some(to) = self.datagram_address(node)
             && let Ok(datagram) = self.sealer.seal_in(version, node, batch.as_bytes())
         {
             self.stats.datagrams_sent += 1;

@@ -34,6 +34,7 @@ use crate::{
         Prefix, ReadinessRecord, ServiceRecord, TableName,
     },
     overlay::{UnderlayRecord, WireguardRecord},
+    paths::PathsRecord,
 };
 use TableScope::{ClusterLog, Networks, Nodes};
 
@@ -89,6 +90,10 @@ pub const UNDERLAYS: Table<NodeId, UnderlayRecord> = Table::released("underlays"
 
 /// The public keys of the nodes that can encrypt.
 pub const WIREGUARD: Table<NodeId, WireguardRecord> = Table::released("wireguard", Nodes);
+
+/// The nodes that need a tunnel to a member, because the advertised addresses do not connect them.
+#[doc(hidden)]
+pub const PATHS: Table<NodeId, PathsRecord> = Table::new("weft-7c1e94b2.paths", Nodes);
 
 /// The endpoints that have joined.
 pub const ENDPOINTS: Table<EndpointId, EndpointRecord> = Table::released("endpoints", Networks);

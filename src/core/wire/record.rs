@@ -46,6 +46,8 @@ impl RecordKind {
     pub const CLOCK: Self = Self(11);
     /// The sender checks that its pushes arrive, for `netdb`. It has no body. Releases before 0.4.0 skip it.
     pub const CHECKS_PUSHES: Self = Self(12);
+    /// A message about the path between two nodes, for `paths`. Releases before 0.4.0 skip it.
+    pub const PATH: Self = Self(13);
 }
 
 /// The record does not fit into the rest of the datagram. Send the batch and start another one.

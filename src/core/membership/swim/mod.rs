@@ -88,6 +88,8 @@ pub(super) struct Swim {
     contact: Contact,
     /// Whether the sender of the last ack has seen the same live members.
     is_agreed: bool,
+    /// The last member that has needed others to probe this node.
+    indirect_pinger: Option<NodeId>,
     pauses: PauseDetector,
     slowdown: Slowdown,
     slow_members: SlowMembers,
@@ -122,6 +124,7 @@ impl Swim {
             confirmations: PendingConfirmations::default(),
             contact: Contact::new(now),
             is_agreed: false,
+            indirect_pinger: None,
             pauses: PauseDetector::default(),
             rng,
             stats: MembershipStats::default(),
@@ -279,6 +282,24 @@ impl Swim {
         if !self.contact.has_answer() {
             self.announce(now);
         }
+    }
+
+    /// Announces this node to a member that has just become reachable.
+    pub(super) fn contact(&mut self, now: Instant, node: NodeId) {
+        if let Some(member) = self.table.member(node).filter(|_| !self.own.has_left) {
+            self.announce_to(now, member.identity);
+            self.send_own_state(now, Some(node));
+        }
+    }
+
+    pub(super) fn poll_indirect_pinger(&mut self) -> Option<NodeId> {
+        self.indirect_pinger.take()
+    }
+
+    pub(super) fn set_distant(&mut self, node: NodeId, is_distant: bool) {
+        let added = (MembershipConfig::wan().suspect_for).saturating_sub(self.config.suspect_for);
+        self.slow_members
+            .set_distant(node, is_distant.then_some(added));
     }
 
     /// Removes a node from the cluster for good. Later claims that it is alive are ignored.

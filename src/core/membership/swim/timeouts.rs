@@ -266,6 +266,9 @@ impl Swim {
         if let Message::ForwardedAck { origin, .. } = &header.message {
             self.neighbours.record_packet(now, origin.node);
         }
+        if let Message::IndirectPing { origin, .. } = &header.message {
+            self.indirect_pinger = Some(origin.node);
+        }
         let period = self.config.probe_period;
         self.probe_stats.handle_ack(now, header, period);
     }

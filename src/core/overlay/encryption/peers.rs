@@ -1,4 +1,4 @@
-//! The desired peers of the WireGuard interface: all live nodes that have published keys.
+//! The desired peers of the WireGuard interface: all live nodes that have published keys, and the members that need a tunnel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,10 +11,12 @@ use serde::{Deserialize, Serialize};
 use super::{
     WireguardKeys, WireguardPublicKey, WireguardRecord, WireguardSecret, wireguard_address,
 };
-use crate::model::NodeId;
+use crate::{model::NodeId, paths::TunnelPlan};
 
 /// The lifetime of a session (`Reject-After-Time` in the WireGuard paper).
 const SESSION: Duration = Duration::from_secs(180);
+/// The age of a handshake after which packets would have arrived.
+const JUST_NOW: Duration = Duration::from_secs(1);
 
 /// The configuration of a peer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -62,6 +64,10 @@ pub struct WireguardPeers {
     records: BTreeMap<NodeId, WireguardRecord>,
     /// Index of `records` by the key of the interface.
     nodes: BTreeMap<WireguardPublicKey, NodeId>,
+    /// The members that need a tunnel. Their keys replace the published ones, which need the tunnel to arrive.
+    tunnels: BTreeMap<NodeId, TunnelPlan>,
+    /// The bytes that had arrived from each of them at the last change of its tunnel.
+    received: BTreeMap<NodeId, u64>,
     away: BTreeSet<NodeId>,
     is_synced: bool,
 }
@@ -76,6 +82,11 @@ impl WireguardPeers {
         record: Option<WireguardRecord>,
     ) -> Vec<PeerChange> {
         let mut changes = Vec::new();
+        if self.tunnels.contains_key(&node) {
+            self.store_record(node, record);
+            return changes;
+        }
+        let record = record.filter(|record| !self.has_tunnel(&record.interface));
         let before = self.records.remove(&node);
         if let Some(before) = before {
             self.nodes.remove(&before.interface);
@@ -102,7 +113,15 @@ impl WireguardPeers {
         if let Some(before) = self.records.remove(&node) {
             self.nodes.remove(&before.interface);
         }
-        if let Some(record) = record.filter(|record| !self.nodes.contains_key(&record.interface)) {
+        let is_free = |record: &WireguardRecord| {
+            let own = self
+                .tunnels
+                .get(&node)
+                .map(|own| own.card.wireguard.interface);
+            let is_claimed = own != Some(record.interface) && self.has_tunnel(&record.interface);
+            !is_claimed && !self.nodes.contains_key(&record.interface)
+        };
+        if let Some(record) = record.filter(is_free) {
             self.records.insert(node, record);
             self.nodes.insert(record.interface, node);
         }
@@ -112,7 +131,8 @@ impl WireguardPeers {
     /// Returns whether the peers must be compared, because such a node has returned.
     pub fn set_away(&mut self, nodes: BTreeSet<NodeId>) -> bool {
         let before = std::mem::replace(&mut self.away, nodes);
-        (before.difference(&self.away)).any(|node| self.records.contains_key(node))
+        let is_peer = |node| self.records.contains_key(node) || self.tunnels.contains_key(node);
+        before.difference(&self.away).any(is_peer)
     }
 
     /// Called when the records of all nodes have arrived. Until then, a restarted daemon keeps the peers of its earlier run.
@@ -125,26 +145,106 @@ impl WireguardPeers {
         self.is_synced
     }
 
+    /// Replaces the members that need a tunnel. Returns the changes of those that are new, have ended, or have other keys, another
+    /// endpoint or a new round.
+    ///
+    /// WireGuard repeats a handshake only after 5 s, but starts one at once with a new peer. So a silent peer is removed first.
+    #[doc(hidden)]
+    pub fn set_tunnels(
+        &mut self,
+        keys: &WireguardKeys,
+        tunnels: BTreeMap<NodeId, TunnelPlan>,
+        actual: &[PeerStatus],
+    ) -> Vec<PeerChange> {
+        let before = std::mem::replace(&mut self.tunnels, tunnels);
+        let actual: BTreeMap<_, _> = actual
+            .iter()
+            .map(|peer| (peer.config.address, peer))
+            .collect();
+        let state = |tunnel: &TunnelPlan| (tunnel.card.wireguard, tunnel.endpoint(), tunnel.round);
+        let nodes: BTreeSet<NodeId> = before.keys().chain(self.tunnels.keys()).copied().collect();
+        let mut changes = Vec::new();
+        for node in nodes {
+            let old = before.get(&node);
+            let new = self.tunnels.get(&node);
+            if old.map(state) == new.map(state) {
+                continue;
+            }
+            let mut desired = self.desired(keys, node);
+            let received = self.received.remove(&node);
+            if let Some(actual) = actual.get(&wireguard_address(node)) {
+                let is_repeated = old
+                    .zip(new)
+                    .is_some_and(|(old, new)| old.round != new.round);
+                let is_silent = match actual.handshake_age {
+                    Some(age) if age < JUST_NOW => false,
+                    Some(age) if age < SESSION => is_repeated && received == Some(actual.received),
+                    Some(_) | None => true,
+                };
+                if is_silent
+                    || desired
+                        .as_ref()
+                        .is_none_or(|peer| peer.key != actual.config.key)
+                {
+                    changes.push(PeerChange::Remove(actual.config.key));
+                } else if let Some(desired) = &mut desired {
+                    self.received.extend(new.map(|_| (node, actual.received)));
+                    if self.away.contains(&node) {
+                        desired.preshared = actual.config.preshared.clone();
+                    }
+                }
+            }
+            changes.extend(desired.map(PeerChange::Set));
+        }
+        changes
+    }
+
     /// Returns the changes that turn the actual peers into the desired ones.
     pub fn compare(&self, keys: &WireguardKeys, actual: &[PeerStatus]) -> Vec<PeerChange> {
+        let nodes = self.records.keys().chain(self.tunnels.keys());
+        let desired = BTreeSet::from_iter(nodes.copied()).into_iter();
+        let desired: Vec<_> = desired
+            .filter_map(|node| Some((node, self.desired(keys, node)?)))
+            .collect();
         let actual: BTreeMap<_, _> = actual.iter().map(|peer| (peer.config.key, peer)).collect();
+        let known: BTreeSet<_> = desired.iter().map(|(_, peer)| peer.key).collect();
         let stale = actual.keys().copied();
-        let stale = stale.filter(|key| self.is_synced && !self.nodes.contains_key(key));
-        let differing = self.records.iter().filter_map(|(node, record)| {
-            let mut desired = config(keys, *node, record)?;
+        let stale = stale.filter(|key| self.is_synced && !known.contains(key));
+        let differing = desired.into_iter().filter_map(|(node, mut desired)| {
             let Some(actual) = actual.get(&desired.key) else {
                 return Some(desired);
             };
-            if self.away.contains(node) {
+            if self.away.contains(&node) {
                 desired.preshared = actual.config.preshared.clone();
             }
-            if actual.handshake_age.is_some_and(|age| age < SESSION) {
+            let has_session = actual.handshake_age.is_some_and(|age| age < SESSION);
+            if has_session || desired.endpoint.is_none() {
                 desired.endpoint = actual.config.endpoint;
             }
             (desired != actual.config).then_some(desired)
         });
         let stale = stale.map(PeerChange::Remove);
         stale.chain(differing.map(PeerChange::Set)).collect()
+    }
+
+    /// Returns the peer of a node. A key that another node has counts as missing, because it would disconnect that node.
+    fn desired(&self, keys: &WireguardKeys, node: NodeId) -> Option<PeerConfig> {
+        let Some(tunnel) = self.tunnels.get(&node) else {
+            return config(keys, node, self.records.get(&node)?);
+        };
+        let record = &tunnel.card.wireguard;
+        let owner = self.nodes.get(&record.interface);
+        let peer =
+            config(keys, node, record).filter(|_| owner.is_none_or(|owner| *owner == node))?;
+        Some(PeerConfig {
+            endpoint: tunnel.endpoint(),
+            ..peer
+        })
+    }
+
+    fn has_tunnel(&self, key: &WireguardPublicKey) -> bool {
+        let mut tunnels = self.tunnels.values();
+        tunnels.any(|tunnel| tunnel.card.wireguard.interface == *key)
     }
 }
 

@@ -1,0 +1,187 @@
+//! Which node of a pair can call the other.
+
+use std::{net::SocketAddr, time::Duration};
+
+use crate::model::{Instant, NodeId};
+
+/// Time limit of a call.
+pub const CALL_WITHIN: Duration = Duration::from_secs(3);
+/// For how long a call shows that its direction works.
+const FRESH_FOR: Duration = Duration::from_secs(5);
+/// Number of failed calls in a row after which a direction counts as closed.
+const FAILURES_MAX: u32 = 2;
+
+/// A request to send on a stream, to this address instead of through a tunnel.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PathCall {
+    /// The member.
+    pub to: NodeId,
+    /// The address to connect to.
+    pub address: SocketAddr,
+    /// The request.
+    pub request: Vec<u8>,
+}
+
+/// The result of a [`PathCall`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PathCallResult {
+    /// The reply of the member.
+    Answered(Vec<u8>),
+    /// The member has refused the request.
+    Unsupported,
+    /// The member has not answered at this address.
+    Failed,
+}
+
+/// The calls in both directions.
+#[derive(Debug, Default)]
+pub(super) struct PairCalls {
+    /// Another address than the advertised one, and whether a call there has succeeded.
+    known: Option<(SocketAddr, bool)>,
+    /// The last own call that has succeeded.
+    reached: Option<(SocketAddr, Instant)>,
+    /// The last call of the member, and whether it came to the advertised address.
+    called: Option<(bool, Instant)>,
+    running: usize,
+    started: Instant,
+    failures: u32,
+    next: Option<Instant>,
+}
+
+impl PairCalls {
+    /// Adds an address. Returns whether it is new. One that has worked is only replaced by another such one.
+    pub(super) fn add_address(&mut self, address: SocketAddr, has_worked: bool) -> bool {
+        let is_new = match self.known {
+            Some((known, _)) if known == address => false,
+            Some((_, true)) => has_worked || self.have_failed(),
+            Some((_, false)) | None => has_worked || self.reached.is_none() || self.have_failed(),
+        };
+        if is_new {
+            self.known = Some((address, has_worked));
+            self.reached = None;
+        }
+        is_new
+    }
+
+    /// Returns the other address of the member, if a call there has succeeded.
+    pub(super) fn known_address(&self) -> Option<SocketAddr> {
+        let known = self.known.filter(|(_, has_worked)| *has_worked);
+        known.map(|(address, _)| address)
+    }
+
+    pub(super) fn has_other_address(&self) -> bool {
+        self.known.is_some()
+    }
+
+    /// Discards the results, because the member has restarted.
+    pub(super) fn forget(&mut self) {
+        self.reached = None;
+        self.called = None;
+        self.failures = 0;
+    }
+
+    /// Calls now, unless a call has just succeeded.
+    pub(super) fn request(&mut self, now: Instant) {
+        self.next = self.reached(now).is_none().then_some(now);
+    }
+
+    /// Sets the time of the next call, unless one is running or scheduled.
+    pub(super) fn schedule(&mut self, at: Instant) {
+        if self.running == 0 {
+            self.next.get_or_insert(at);
+        }
+    }
+
+    pub(super) fn cancel(&mut self) {
+        self.next = None;
+    }
+
+    /// Returns the addresses to call now.
+    pub(super) fn poll(&mut self, now: Instant, advertised: Option<SocketAddr>) -> Vec<SocketAddr> {
+        if self.running > 0 || self.next.take_if(|at| *at <= now).is_none() {
+            return Vec::new();
+        }
+        let known = self.known.map(|(address, _)| address);
+        let mut addresses: Vec<_> = advertised.into_iter().chain(known).collect();
+        addresses.dedup();
+        self.running = addresses.len();
+        self.started = now;
+        addresses
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.next.filter(|_| self.running == 0)
+    }
+
+    /// Handles a successful call. Returns how long it took.
+    pub(super) fn handle_reply(
+        &mut self,
+        now: Instant,
+        address: SocketAddr,
+        advertised: SocketAddr,
+    ) -> Duration {
+        self.running = self.running.saturating_sub(1);
+        self.failures = 0;
+        if self.reached(now) != Some(advertised) || address == advertised {
+            self.known = (address != advertised).then_some((address, true));
+            self.reached = Some((address, now));
+        }
+        now.saturating_duration_since(self.started)
+    }
+
+    pub(super) fn handle_failure(&mut self) {
+        self.running = self.running.saturating_sub(1);
+        if self.running == 0 && self.reached.is_none_or(|(_, at)| at < self.started) {
+            self.failures = self.failures.saturating_add(1);
+            let have_failed = self.have_failed();
+            self.known
+                .take_if(|(_, has_worked)| !*has_worked && have_failed);
+        }
+    }
+
+    pub(super) fn handle_call(&mut self, now: Instant, is_advertised: bool) {
+        if is_advertised || !self.is_called_directly(now) {
+            self.called = Some((is_advertised, now));
+        }
+    }
+
+    /// Returns the address at which this node has just reached the member.
+    pub(super) fn reached(&self, now: Instant) -> Option<SocketAddr> {
+        let reached = self.reached.filter(|(_, at)| now < *at + FRESH_FOR);
+        reached.map(|(address, _)| address)
+    }
+
+    /// Returns the address of the last call, if that has succeeded.
+    pub(super) fn last_reached(&self) -> Option<SocketAddr> {
+        let reached = self.reached.filter(|_| self.failures == 0);
+        reached.map(|(address, _)| address)
+    }
+
+    /// Returns whether the member has just called.
+    pub(super) fn is_called(&self, now: Instant) -> bool {
+        self.is_called_within(now, FRESH_FOR)
+    }
+
+    pub(super) fn is_called_within(&self, now: Instant, limit: Duration) -> bool {
+        self.called.is_some_and(|(_, at)| now < at + limit)
+    }
+
+    /// Returns whether the member has just called the advertised address.
+    pub(super) fn is_called_directly(&self, now: Instant) -> bool {
+        self.is_called(now) && self.called.is_some_and(|(is_advertised, _)| is_advertised)
+    }
+
+    /// Returns whether the last call has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
+    /// Returns whether so many calls have failed that overload is no likely cause.
+    pub(super) fn have_failed(&self) -> bool {
+        self.failures >= FAILURES_MAX
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.running > 0
+    }
+}

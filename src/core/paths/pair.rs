@@ -1,0 +1,812 @@
+//! The state of one pair: whether it needs a tunnel, how that is opened, and whether it works.
+//!
+//! A *check* calls the member and sends it offers, until the pair is direct or a ping has passed the tunnel. A working tunnel is only
+//! *verified* with pings when there is a doubt. If they are lost, a check begins.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use super::{
+    NodeCard, PairRoute, PathFault, PathKind, PathMessage, PathVia, PeerPath, TunnelPlan,
+    calls::PairCalls, message::Greeting, retry::RetryTimer, selector::PathSelector,
+};
+use crate::{
+    membership::{MemberStatus, SwimMember},
+    model::{Boot, Instant, NodeId, mix},
+    overlay::wireguard_address,
+};
+
+/// Time after an unanswered probe or stream until a direct pair is checked. A failed member is down by then.
+const DOUBT_FOR: Duration = Duration::from_secs(3);
+/// Time for the call in the other direction, if there is a NAT. Without one, only failed calls show the need for a tunnel.
+const GRACE: Duration = Duration::from_millis(250);
+/// For how long a message of the member counts.
+const RECENT: Duration = Duration::from_secs(15);
+/// The first intervals of pings, offers and calls, and their limit.
+const PING_EVERY: Duration = Duration::from_millis(100);
+const OFFER_EVERY: Duration = Duration::from_millis(300);
+const CALL_EVERY: Duration = Duration::from_secs(1);
+const REPEAT_MAX: Duration = Duration::from_secs(10);
+/// Number of pings without an answer at which a check begins.
+const FAILED_AT: u32 = 4;
+/// Limits of the time for a handshake. WireGuard itself repeats it only after 5 s.
+const HANDSHAKE_MIN: Duration = Duration::from_millis(300);
+const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+/// Minimum time for a route before another one is used.
+const ROUTE_WITHIN: Duration = Duration::from_secs(2);
+/// Duration of a check after which it is reported.
+const FAULT_AFTER: Duration = Duration::from_secs(5);
+/// Limits of the interval at which a pair with a working tunnel calls again, because it may have become direct.
+const RECHECK_MIN: Duration = Duration::from_secs(2);
+const RECHECK_MAX: Duration = Duration::from_secs(30);
+const RECHECK_WITH_NAT: Duration = Duration::from_mins(5);
+/// Number of relays of a pair.
+const RELAYS: usize = 2;
+
+/// What a pair needs to know of its node.
+pub(super) struct PairContext<'a> {
+    pub(super) now: Instant,
+    pub(super) own: NodeCard,
+    pub(super) is_behind_nat: bool,
+    pub(super) member: Option<&'a SwimMember>,
+    pub(super) is_overloaded: bool,
+    pub(super) relays: &'a BTreeMap<NodeId, SocketAddr>,
+    pub(super) new_port: &'a mut dyn FnMut() -> u16,
+}
+
+#[derive(Debug)]
+pub(super) enum PairAction {
+    Send(NodeId, PathVia, PathMessage),
+    Call(SocketAddr),
+    Offer(PathVia),
+    /// With the number of earlier offers in this check.
+    OfferThroughMembers(usize),
+    Connected,
+}
+
+/// What the rest of the node depends on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct PairSummary {
+    plan: Option<TunnelPlan>,
+    known_address: Option<SocketAddr>,
+    pub(super) port: Option<u16>,
+    pub(super) is_distant: bool,
+    /// The address of the member, if it relays and this node can call it.
+    pub(super) relay_address: Option<SocketAddr>,
+    /// The address of the member, if it lies outside this node's NAT.
+    pub(super) outside: Option<SocketAddr>,
+    /// Whether the member is direct and behind NAT, so that this node is likely behind it too.
+    pub(super) shares_nat: bool,
+}
+
+#[derive(Debug)]
+struct PairCheck {
+    since: Instant,
+    /// The end of the time for calls in both directions; `None` when it has passed.
+    grace: Option<Instant>,
+    offers: RetryTimer,
+}
+
+/// The evidence of NAT.
+#[derive(Debug, Default)]
+struct NatEvidence {
+    /// The packets of the member come from another address than its advertised one.
+    is_member_translated: bool,
+    /// The member reports the same of this node.
+    is_own_translated: bool,
+    is_member_behind_nat: bool,
+    is_own_behind_nat: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct PairState {
+    node: NodeId,
+    card: Option<NodeCard>,
+    calls: PairCalls,
+    nat: NatEvidence,
+    /// When a direct pair is checked, unless the member answers on a stream before.
+    doubt: Option<Instant>,
+    check: Option<PairCheck>,
+    /// Whether a check has found the pair direct, or the member unable to use tunnels, since the member's start.
+    is_checked: bool,
+    is_unsupported: bool,
+    /// The source of the member's last datagram outside the tunnel. Only replies pass its NAT.
+    source: Option<SocketAddr>,
+    /// The time of its last message, and of the last one that asked for a tunnel.
+    received_at: Option<Instant>,
+    requested_at: Option<Instant>,
+    /// The relays that it reaches.
+    offered: Vec<NodeId>,
+    /// `None` for a direct pair.
+    route: Option<PairRoute>,
+    route_since: Instant,
+    /// Whether the pair has dialed since the member's start. It then keeps a working port.
+    has_dialed: bool,
+    selector: Option<PathSelector>,
+    is_used: bool,
+    /// Whether streams use a tunnel that loses the datagrams of gossip. A member may need a stream to fetch their keys.
+    is_forced: bool,
+    pings: Option<RetryTimer>,
+    round: u32,
+    next_round: Option<Instant>,
+    actions: Vec<PairAction>,
+}
+
+impl PairState {
+    pub(super) fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            card: None,
+            calls: PairCalls::default(),
+            nat: NatEvidence::default(),
+            doubt: None,
+            check: None,
+            is_checked: false,
+            is_unsupported: false,
+            source: None,
+            received_at: None,
+            requested_at: None,
+            offered: Vec::new(),
+            route: None,
+            route_since: Instant::default(),
+            has_dialed: false,
+            selector: None,
+            is_used: false,
+            is_forced: false,
+            pings: None,
+            round: 0,
+            next_round: None,
+            actions: Vec::new(),
+        }
+    }
+
+    /// Continues with the tunnel of the previous run.
+    pub(super) fn restore(&mut self, now: Instant, tunnel: &TunnelPlan) {
+        self.card = Some(tunnel.card);
+        self.nat.is_member_behind_nat = tunnel.has_nat;
+        self.selector =
+            (tunnel.redirect).map(|redirect| PathSelector::restore(now, self.node, redirect));
+        self.set_route(now, tunnel.route);
+        self.is_used = tunnel.is_used;
+        self.round = tunnel.round;
+        self.check(now);
+    }
+
+    pub(super) fn add_address(&mut self, now: Instant, address: SocketAddr, has_worked: bool) {
+        if self.calls.add_address(address, has_worked) {
+            self.check = None;
+            self.check(now);
+        }
+    }
+
+    /// Handles a probe or a stream without an answer.
+    pub(super) fn doubt(&mut self, now: Instant) {
+        if self.has_tunnel() {
+            self.verify(now);
+        } else if self.check.is_none() && !self.is_unsupported {
+            self.doubt.get_or_insert(now + DOUBT_FOR);
+        }
+    }
+
+    pub(super) fn clear_doubt(&mut self) {
+        self.doubt = None;
+    }
+
+    /// Sends pings through the tunnel until one is answered.
+    pub(super) fn verify(&mut self, now: Instant) {
+        if self.has_tunnel() && self.pings.is_none() {
+            self.pings = Some(RetryTimer::new(now));
+            self.probe_paths(now);
+        }
+    }
+
+    pub(super) fn probe_paths(&mut self, now: Instant) {
+        if let Some(selector) = &mut self.selector {
+            selector.probe(now);
+        }
+    }
+
+    /// Begins a check, and sends an offer at once.
+    pub(super) fn check(&mut self, now: Instant) {
+        self.begin_check(now, now).offers.hurry(now);
+    }
+
+    /// Begins a check because the member has begun one. An immediate offer would make it begin another.
+    fn join_check(&mut self, now: Instant) {
+        self.received_at = Some(now);
+        self.begin_check(now, now + OFFER_EVERY);
+    }
+
+    fn begin_check(&mut self, now: Instant, first_offer: Instant) -> &mut PairCheck {
+        if self.check.is_none() {
+            self.doubt = None;
+            self.calls.request(now);
+            self.verify(now);
+        }
+        self.check.get_or_insert(PairCheck {
+            since: now,
+            grace: Some(now + GRACE),
+            offers: RetryTimer::new(first_offer),
+        })
+    }
+
+    /// Handles a datagram that has not come from the advertised address.
+    pub(super) fn handle_source(&mut self, now: Instant, source: SocketAddr) {
+        self.source = Some(source);
+        self.received_at = Some(now);
+        if self.has_tunnel() {
+            self.verify(now);
+        } else {
+            self.nat.is_member_translated = true;
+            self.begin_check(now, now);
+        }
+    }
+
+    /// Handles a member that is new, has returned or has restarted. With `checks_all`, a pair without a result is checked.
+    pub(super) fn handle_member_up(&mut self, now: Instant, boot: Option<Boot>, checks_all: bool) {
+        self.doubt = None;
+        if boot.is_some_and(|boot| self.card.is_none_or(|card| card.boot < boot)) {
+            self.handle_restart();
+        }
+        let is_failing = self.check.is_some();
+        if is_failing && self.has_tunnel() {
+            self.restart_check(now);
+        } else if !self.is_checked && (checks_all || self.has_tunnel()) {
+            self.check(now);
+        }
+    }
+
+    fn handle_restart(&mut self) {
+        self.calls.forget();
+        self.is_checked = false;
+        self.is_unsupported = false;
+        self.has_dialed = false;
+        self.requested_at = None;
+    }
+
+    /// Repeats a long check at its first, short intervals.
+    fn restart_check(&mut self, now: Instant) {
+        self.check = None;
+        self.pings = None;
+        self.next_round = None;
+        self.check(now);
+    }
+
+    /// Sends an offer if the pair can use other relays now.
+    pub(super) fn handle_relays_changed(
+        &mut self,
+        now: Instant,
+        relays: &BTreeMap<NodeId, SocketAddr>,
+    ) {
+        let lacks_relay = self.selector.as_ref().is_some_and(|selector| {
+            let usable = selector.relays().filter(|relay| relays.contains_key(relay));
+            usable.count() < RELAYS
+        });
+        if lacks_relay || (self.check.is_some() && self.needs_tunnel(now)) {
+            self.check(now);
+        }
+    }
+
+    /// Handles an authentic offer. Returns `false` if it is outdated.
+    pub(super) fn handle_offer(&mut self, now: Instant, greeting: &Greeting) -> bool {
+        let is_current = self.handle_greeting(now, greeting);
+        // The offer that has caused the check of a direct pair may arrive after its end.
+        if is_current && (!self.is_checked || greeting.needs_tunnel) {
+            self.join_check(now);
+        }
+        is_current
+    }
+
+    /// Handles a call of the member, to the advertised address of this node or to another one.
+    pub(super) fn handle_call(
+        &mut self,
+        now: Instant,
+        greeting: &Greeting,
+        is_advertised: bool,
+        source: IpAddr,
+    ) {
+        if self.handle_greeting(now, greeting) {
+            self.source = None;
+            self.nat.is_member_translated = source != greeting.card.card.advertised.ip();
+            self.calls.handle_call(now, is_advertised);
+            self.join_check(now);
+            if !self.calls.is_running() {
+                self.calls.request(now);
+            }
+        }
+    }
+
+    /// Handles the reply to a call. `is_translated`: the member has seen another source than the advertised address.
+    pub(super) fn handle_reply(
+        &mut self,
+        now: Instant,
+        greeting: &Greeting,
+        address: SocketAddr,
+        is_translated: bool,
+    ) {
+        self.handle_greeting(now, greeting);
+        self.nat.is_own_translated = is_translated;
+        let is_first = self.calls.reached(now).is_none();
+        let took = (self.calls).handle_reply(now, address, greeting.card.card.advertised);
+        if let Some(check) = self.check.as_mut().filter(|_| is_first) {
+            // The call back takes about as long.
+            check.grace = Some(now + took.max(GRACE));
+        }
+        if let Some(pings) = self.pings.as_mut().filter(|_| is_first) {
+            pings.hurry(now);
+        }
+    }
+
+    pub(super) fn handle_failed_call(&mut self, is_unsupported: bool) {
+        self.calls.handle_failure();
+        // A daemon also refuses calls while it stops.
+        if is_unsupported && !self.has_tunnel() {
+            self.is_unsupported = true;
+            self.set_direct();
+        }
+    }
+
+    /// Returns `false` if the card is older than the known one.
+    fn handle_greeting(&mut self, now: Instant, greeting: &Greeting) -> bool {
+        let card = greeting.card.card;
+        let age = |card: NodeCard| (card.boot, card.sequence);
+        if self.card.is_some_and(|known| age(known) > age(card)) {
+            return false;
+        }
+        if self
+            .card
+            .replace(card)
+            .is_some_and(|known| known.boot != card.boot)
+        {
+            self.handle_restart();
+            if self.has_tunnel() {
+                self.restart_check(now);
+            }
+        }
+        self.is_unsupported = false;
+        self.nat.is_member_behind_nat = greeting.is_behind_nat;
+        self.requested_at = greeting.needs_tunnel.then_some(now);
+        self.offered.clone_from(&greeting.relays);
+        true
+    }
+
+    /// Answers a ping, if this node has the current keys of the member.
+    pub(super) fn handle_ping(&mut self, now: Instant, boot: Boot, sequence: u32) {
+        let card = (self.card).filter(|card| (card.boot, card.sequence) == (boot, sequence));
+        let Some(card) = card.filter(|_| self.has_tunnel()) else {
+            return;
+        };
+        let via = PathVia::Address(inside_tunnel(card));
+        let pong = PathMessage::Pong { sequence };
+        self.actions.push(PairAction::Send(self.node, via, pong));
+        // Not after the first ping: its answer is on the way.
+        if let Some(pings) = self.pings.as_mut().filter(|pings| pings.count() > 1)
+            && pings.next() > now + PING_EVERY / 2
+        {
+            pings.hurry(now);
+        }
+    }
+
+    pub(super) fn handle_pong(&mut self, now: Instant) {
+        let Some(pings) = self.pings.take() else {
+            return;
+        };
+        let had_failed = pings.count() >= FAILED_AT || self.check.is_some();
+        if !self.is_used {
+            tracing::info!(node = %self.node, "advertised addresses do not connect this node with a member, using a tunnel");
+        }
+        if had_failed || !self.is_used {
+            self.actions.push(PairAction::Connected);
+        }
+        if self.route != Some(PairRoute::Port) && self.selector.take().is_some() {
+            // WireGuard may have followed a late packet on the port.
+            self.round += 1;
+        }
+        if self.check.take().is_some() {
+            self.calls.cancel();
+        }
+        self.received_at = Some(now);
+        self.is_used = true;
+        self.source = None;
+        self.next_round = None;
+    }
+
+    /// Handles a message on the port of the pair. Returns whether the public address of this node has changed.
+    pub(super) fn handle_on_port(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        source: SocketAddr,
+        message: &PathMessage,
+    ) -> bool {
+        let Some(selector) = &mut self.selector else {
+            return false;
+        };
+        match *message {
+            PathMessage::Bound(observed) => return selector.handle_bound(now, from, observed),
+            _ if from != self.node => {}
+            PathMessage::Probe {
+                is_relayed,
+                is_urgent,
+            } => selector.handle_probe(now, source, is_relayed, is_urgent),
+            PathMessage::Answer => {
+                if selector.handle_answer(now, source) && self.pings.is_some() {
+                    self.pings = Some(RetryTimer::new(now));
+                }
+            }
+            PathMessage::Punch(address) => selector.handle_punch(now, source, address),
+            PathMessage::Offer(_)
+            | PathMessage::Forward(..)
+            | PathMessage::Ping { .. }
+            | PathMessage::Pong { .. }
+            | PathMessage::Bind(_)
+            | PathMessage::Open => {}
+        }
+        false
+    }
+
+    /// Gives up the local port, which another program uses.
+    pub(super) fn replace_port(&mut self, now: Instant) {
+        self.selector = None;
+        if self.route == Some(PairRoute::Port) {
+            self.set_route(now, PairRoute::Listen);
+        }
+        self.check(now);
+    }
+
+    /// Decides after an input or a deadline, and returns what to do.
+    pub(super) fn update(&mut self, context: &mut PairContext<'_>) -> Vec<PairAction> {
+        let now = context.now;
+        self.nat.is_own_behind_nat = context.is_behind_nat;
+        let state = context.member.map(|member| member.state);
+        if self.doubt.take_if(|at| *at <= now).is_some()
+            && state == Some(MemberStatus::Alive)
+            && !context.is_overloaded
+        {
+            self.check(now);
+        }
+        let is_wanted = self.is_used
+            || state.is_some_and(MemberStatus::is_alive)
+            || self.calls.has_other_address()
+            || self.received_at.is_some_and(|at| now < at + RECENT);
+        if !is_wanted && self.check.is_some() {
+            self.set_direct();
+            self.is_checked = false;
+        }
+        if let Some(check) = &mut self.check {
+            check.grace.take_if(|until| *until <= now);
+        }
+        self.update_selector(context);
+        self.select_route(now);
+        self.ping(now, context.own);
+        self.call(now, context.member);
+        self.offer(now);
+        std::mem::take(&mut self.actions)
+    }
+
+    fn update_selector(&mut self, context: &mut PairContext<'_>) {
+        let now = context.now;
+        let offered = self.offered.iter().filter(|relay| **relay != self.node);
+        let relays = offered.filter_map(|relay| Some((*relay, *context.relays.get(relay)?)));
+        let relays: Vec<_> = relays.take(RELAYS).collect();
+        let is_needed = self.check.is_some()
+            && self.is_requested(now)
+            && (self.route.is_none() && self.callers_route(now).is_none() || self.is_overdue(now));
+        if is_needed && !relays.is_empty() && self.selector.is_none() {
+            self.selector = Some(PathSelector::new(now, self.node, (context.new_port)()));
+        }
+        if let Some(selector) = &mut self.selector {
+            selector.set_relays(now, &relays);
+            self.actions.extend(selector.update(now));
+        }
+    }
+
+    fn select_route(&mut self, now: Instant) {
+        let Some(card) = self.card else {
+            return;
+        };
+        if self.calls.reached(now) == Some(card.advertised) && self.calls.is_called_directly(now) {
+            if self.is_used {
+                tracing::info!(node = %self.node, "advertised addresses connect this node with a member again");
+            }
+            return self.set_direct();
+        }
+        if !self.needs_tunnel(now) {
+            return;
+        }
+        let answered = self.selector.as_ref().and_then(PathSelector::answered_at);
+        let port = answered.map(|_| PairRoute::Port);
+        let called = self.callers_route(now);
+        let route = match self.route {
+            None => called.or(port),
+            Some(PairRoute::Port) => called.filter(|_| !self.has_dialed || self.is_overdue(now)),
+            Some(PairRoute::Dial(_) | PairRoute::Listen) => {
+                port.filter(|_| self.is_overdue(now)).or(called)
+            }
+        };
+        if let Some(route) = route.filter(|route| Some(*route) != self.route) {
+            self.set_route(now, route);
+        }
+    }
+
+    /// Returns the route that the recent calls allow.
+    fn callers_route(&self, now: Instant) -> Option<PairRoute> {
+        let is_calling_back = self.calls.is_running() && self.calls.last_reached().is_some();
+        let listens = self.calls.is_called(now) && !is_calling_back;
+        let dialed = self.calls.reached(now).map(PairRoute::Dial);
+        dialed.or(listens.then_some(PairRoute::Listen))
+    }
+
+    fn set_route(&mut self, now: Instant, route: PairRoute) {
+        tracing::debug!(node = %self.node, ?route, "route of the tunnel changed");
+        self.route = Some(route);
+        self.route_since = now;
+        self.has_dialed |= route != PairRoute::Port;
+        self.is_checked = false;
+        self.pings = Some(RetryTimer::new(now));
+        self.next_round = None;
+        if let Some(check) = &mut self.check {
+            check.offers.hurry(now);
+        }
+    }
+
+    fn set_direct(&mut self) {
+        self.route = None;
+        self.selector = None;
+        self.check = None;
+        self.pings = None;
+        self.next_round = None;
+        self.source = None;
+        self.requested_at = None;
+        self.is_used = false;
+        self.is_forced = false;
+        self.is_checked = true;
+        self.nat.is_member_translated = false;
+        self.nat.is_own_translated = false;
+        self.calls.cancel();
+    }
+
+    /// Returns whether the route has failed for long enough to use another one. That time doubles with each change.
+    fn is_overdue(&self, now: Instant) -> bool {
+        let Some(check) = self.check.as_ref().filter(|_| self.pings.is_some()) else {
+            return false;
+        };
+        let before = self.route_since.saturating_duration_since(check.since);
+        self.route_since.max(check.since) + before.max(ROUTE_WITHIN) <= now
+    }
+
+    fn ping(&mut self, now: Instant, own: NodeCard) {
+        let Some((card, pings)) = self.card.zip(self.pings.as_mut()) else {
+            return;
+        };
+        if pings.poll(now, PING_EVERY, REPEAT_MAX) {
+            let ping = PathMessage::Ping {
+                boot: own.boot,
+                sequence: own.sequence,
+            };
+            let via = PathVia::Address(inside_tunnel(card));
+            self.actions.push(PairAction::Send(self.node, via, ping));
+        }
+        let waited = pings.waited(now);
+        if pings.count() >= FAILED_AT {
+            self.begin_check(now, now);
+        }
+        self.is_forced |= self.has_nat() && waited >= ROUTE_WITHIN;
+        let answered = self.selector.as_ref().and_then(PathSelector::answered_at);
+        let can_shake_hands = match self.route {
+            Some(PairRoute::Dial(_)) => self.calls.reached(now).is_some(),
+            Some(PairRoute::Port) => answered.is_some(),
+            Some(PairRoute::Listen) | None => false,
+        };
+        if !can_shake_hands {
+            self.next_round = None;
+            return;
+        }
+        if self.next_round.take_if(|at| *at <= now).is_some() {
+            self.round = self.round.wrapping_add(1);
+            self.probe_paths(now);
+        }
+        // Handshakes that both nodes start at the same moment fail.
+        let jitter = mix(own.node.0 ^ u64::from(self.round)) % 100;
+        let delay = (HANDSHAKE_MIN + waited / 2).min(HANDSHAKE_MAX);
+        self.next_round
+            .get_or_insert(now + delay + delay * jitter as u32 / 200);
+    }
+
+    fn call(&mut self, now: Instant, member: Option<&SwimMember>) {
+        let known = member.map(|member| (member.identity.boot, member.identity.addr));
+        let newest = known.max(self.card.map(|card| (card.boot, card.advertised)));
+        let addresses = self.calls.poll(now, newest.map(|(_, address)| address));
+        self.actions
+            .extend(addresses.into_iter().map(PairAction::Call));
+        let age = |since| now.saturating_duration_since(since);
+        let delay = match &self.check {
+            Some(check) => (age(check.since) / 16).clamp(CALL_EVERY, REPEAT_MAX),
+            None if !self.has_tunnel() => return,
+            None if self.has_nat() => RECHECK_WITH_NAT,
+            None => (age(self.route_since) / 8).clamp(RECHECK_MIN, RECHECK_MAX),
+        };
+        self.calls.schedule(now + delay);
+    }
+
+    fn offer(&mut self, now: Instant) {
+        let needs_tunnel = self.needs_tunnel(now);
+        let is_offering = needs_tunnel || self.source.is_some();
+        let Some(check) = &mut self.check else {
+            return;
+        };
+        if !is_offering {
+            // A deadline without a message would wake the node for ever.
+            check.offers = RetryTimer::new(check.grace.unwrap_or(now + CALL_EVERY));
+            return;
+        }
+        if !check.offers.poll(now, OFFER_EVERY, REPEAT_MAX) {
+            return;
+        }
+        let outside = self.source.or(self.calls.reached(now));
+        if self.is_used || outside.is_none() {
+            self.actions.push(PairAction::Offer(PathVia::Gossip));
+        }
+        self.actions
+            .extend(outside.map(|address| PairAction::Offer(PathVia::Address(address))));
+        if needs_tunnel {
+            let turn = check.offers.count() as usize - 1;
+            self.actions.push(PairAction::OfferThroughMembers(turn));
+        }
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let check = self.check.as_ref();
+        let deadlines = [
+            self.doubt,
+            check.and_then(|check| check.grace),
+            check.map(|check| check.offers.next()),
+            self.calls.poll_timeout(),
+            self.pings.as_ref().map(RetryTimer::next),
+            self.next_round,
+            self.selector.as_ref().and_then(PathSelector::poll_timeout),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Returns whether this node or the member has found that the advertised addresses do not connect them.
+    pub(super) fn needs_tunnel(&self, now: Instant) -> bool {
+        self.has_tunnel()
+            || self.check.as_ref().is_some_and(|check| {
+                let is_late = self.may_have_nat() && check.grace.is_none();
+                is_late || self.calls.have_failed() || self.is_requested(now)
+            })
+    }
+
+    fn is_requested(&self, now: Instant) -> bool {
+        self.requested_at.is_some_and(|at| now < at + RECENT)
+    }
+
+    fn has_nat(&self) -> bool {
+        let nat = &self.nat;
+        nat.is_member_translated
+            || nat.is_own_translated
+            || nat.is_member_behind_nat
+            || self.calls.has_other_address()
+    }
+
+    /// Also counts a NAT that this node has found with other members.
+    fn may_have_nat(&self) -> bool {
+        self.has_nat() || self.nat.is_own_behind_nat
+    }
+
+    pub(super) fn has_tunnel(&self) -> bool {
+        self.route.is_some()
+    }
+
+    pub(super) fn is_checked(&self) -> bool {
+        self.is_checked
+    }
+
+    /// Returns whether a check has ended or is running.
+    pub(super) fn was_called(&self) -> bool {
+        self.is_checked || self.check.is_some() || self.has_tunnel()
+    }
+
+    /// Returns whether it has no state that is worth keeping.
+    pub(super) fn is_unused(&self) -> bool {
+        let is_waiting = self.doubt.is_some() || self.calls.is_running();
+        !self.was_called() && !is_waiting && self.card.is_none()
+    }
+
+    pub(super) fn card(&self) -> Option<&NodeCard> {
+        self.card.as_ref()
+    }
+
+    pub(super) fn known_address(&self) -> Option<SocketAddr> {
+        self.calls.known_address()
+    }
+
+    /// Returns the relay of the selected path.
+    pub(super) fn relay(&self) -> Option<NodeId> {
+        self.selector.as_ref()?.redirect()?.relay
+    }
+
+    pub(super) fn datagram_address(&self) -> Option<SocketAddr> {
+        self.card.filter(|_| self.is_used).map(inside_tunnel)
+    }
+
+    fn dialed(&self) -> Option<SocketAddr> {
+        match self.route? {
+            PairRoute::Dial(address) => Some(address),
+            PairRoute::Listen | PairRoute::Port => None,
+        }
+    }
+
+    pub(super) fn plan(&self) -> Option<TunnelPlan> {
+        let card = self.card?;
+        // A connection that this node can open needs no tunnel, and works before the keys are exchanged.
+        let direct = self.dialed().filter(|_| !self.calls.has_failed());
+        let tunnel = (self.is_used || self.is_forced).then(|| inside_tunnel(card));
+        Some(TunnelPlan {
+            card,
+            route: self.route?,
+            redirect: self.selector.as_ref().and_then(PathSelector::redirect),
+            round: self.round,
+            is_used: self.is_used,
+            has_nat: self.may_have_nat(),
+            streams: direct.or(tunnel),
+        })
+    }
+
+    pub(super) fn summary(&self) -> PairSummary {
+        let relays = self.card.is_some_and(|card| card.relays);
+        let called = self.dialed().or(self.calls.last_reached());
+        PairSummary {
+            plan: self.plan(),
+            known_address: self.known_address(),
+            port: self.selector.as_ref().map(PathSelector::port),
+            is_distant: self.is_used || (self.check.is_some() && self.may_have_nat()),
+            relay_address: called.filter(|_| relays),
+            outside: called.filter(|_| self.has_tunnel() && self.nat.is_own_translated),
+            shares_nat: self.is_checked && self.nat.is_member_behind_nat,
+        }
+    }
+
+    pub(super) fn view(&self, now: Instant, is_alive: bool) -> PeerPath {
+        let has_nat = self.may_have_nat();
+        let kind = match self.route {
+            Some(PairRoute::Port) if self.is_used => {
+                self.relay().map_or(PathKind::Punched, PathKind::Relayed)
+            }
+            Some(_) if self.is_used => PathKind::Tunnel,
+            _ if has_nat && self.needs_tunnel(now) => PathKind::Missing,
+            _ => PathKind::Direct,
+        };
+        let is_old = |check: &PairCheck| check.since + FAULT_AFTER <= now;
+        let is_faulty = self.check.as_ref().is_some_and(is_old) && kind != PathKind::Direct;
+        PeerPath {
+            kind,
+            has_nat,
+            is_dialed: self.dialed().is_some(),
+            is_unsupported: self.is_unsupported,
+            is_pending: has_nat && is_alive && self.check.is_some() && !self.is_used && !is_faulty,
+            fault: self.fault(now, is_alive).filter(|_| is_faulty),
+        }
+    }
+
+    /// Returns `None` if the member may be down.
+    fn fault(&self, now: Instant, is_alive: bool) -> Option<PathFault> {
+        let answered = self.selector.as_ref().and_then(PathSelector::answered_at);
+        if let Some((called, card)) = self.calls.last_reached().zip(self.card) {
+            let endpoint = SocketAddr::new(called.ip(), card.wireguard.endpoint.port());
+            Some(PathFault::TunnelToMember(endpoint))
+        } else if answered.is_some() || self.calls.is_called_within(now, RECENT) {
+            Some(PathFault::TunnelFromMember)
+        } else {
+            is_alive.then_some(PathFault::NoRelay)
+        }
+    }
+}
+
+fn inside_tunnel(card: NodeCard) -> SocketAddr {
+    SocketAddr::new(wireguard_address(card.node).into(), card.port)
+}

@@ -1,0 +1,1 @@
+//! Rules of the paths that the simulator does not check.
