@@ -100,6 +100,9 @@ impl Node {
             self.stats.from_removed += 1;
             return Err(DatagramError::Removed { from });
         }
+        // After a rollback, this may be the first datagram that shows the version of the member.
+        self.versions
+            .handle_sealed(from, opened.boot, opened.version);
         for record in records(&opened.payload) {
             let (kind, body) = record.map_err(|_truncated| DatagramError::Truncated { from })?;
             if kind == RecordKind::PATH {

@@ -7,9 +7,11 @@ use crate::model::{Instant, NodeId};
 
 /// Two members show whether the port depends on the destination.
 const SERVERS_MAX: usize = 2;
-/// Interval of the queries. It is shorter than the time for which NATs keep a mapping.
-const ASK_EVERY: Duration = Duration::from_secs(20);
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Interval of the queries. Probes notice a new address earlier.
+const ASK_EVERY: Duration = Duration::from_mins(2);
+/// Limits of the interval while no server answers.
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(20);
 /// Time without an answer after which UDP counts as blocked.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
@@ -49,9 +51,14 @@ impl NatDiscovery {
         }
     }
 
+    /// Makes the queries due now.
+    pub(super) fn ask(&mut self, now: Instant) {
+        self.queries.hurry(now);
+    }
+
     /// Returns the servers to ask now.
     pub(super) fn poll_queries(&mut self, now: Instant) -> Vec<(NodeId, SocketAddr)> {
-        if self.queries.poll(now, RETRY_AFTER, ASK_EVERY) {
+        if self.queries.poll(now, RETRY_MIN, RETRY_MAX) {
             return self.servers.clone();
         }
         Vec::new()
@@ -61,7 +68,7 @@ impl NatDiscovery {
         self.queries.next()
     }
 
-    /// Handles an answer. Returns whether the address has changed.
+    /// Handles an answer. Returns whether the IP address has changed. The port may change because the mapping has expired.
     pub(super) fn handle_observed(
         &mut self,
         now: Instant,
@@ -74,7 +81,7 @@ impl NatDiscovery {
         self.queries = RetryTimer::new(now + ASK_EVERY);
         self.newest = Some(server);
         let before = self.observed.insert(server, observed);
-        before.is_some_and(|before| before != observed)
+        before.is_some_and(|before| before.ip() != observed.ip())
     }
 
     pub(super) fn public_address(&self) -> Option<PublicAddress> {

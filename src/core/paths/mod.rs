@@ -53,7 +53,7 @@ use self::{
 };
 use crate::{
     membership::{MemberStatus, Membership},
-    model::{Instant, NodeId, Vtep, mix},
+    model::{Boot, Instant, NodeId, Vtep, mix},
     overlay::{WireguardRecord, wireguard_node},
     wire::{codec, signature::Signer},
 };
@@ -194,6 +194,8 @@ impl Paths {
             self.ports
                 .extend(tunnel.redirect.map(|redirect| (redirect.port, node)));
             self.change_pair(now, members, node, |pair| pair.restore(now, &tunnel));
+            self.ports
+                .retain(|_, owner| *owner != node || self.pairs.contains_key(&node));
         }
         for (node, address) in earlier.known_addresses {
             self.add_address(now, members, node, address);
@@ -219,6 +221,7 @@ impl Paths {
         node: NodeId,
         address: SocketAddr,
     ) {
+        self.expect_return(members, node, None);
         self.change_pair(now, members, node, |pair| {
             pair.add_address(now, address, true);
         });
@@ -402,6 +405,7 @@ impl Paths {
             tracing::debug!(%from, %node, "offer without a valid signature, dropped");
             return;
         }
+        self.expect_return(members, node, Some(signed.card.boot));
         let handle = |pair: &mut PairState| pair.handle_offer(now, &offer.greeting);
         if self.change_pair(now, members, node, handle) == Some(true)
             && !offer.is_reply
@@ -427,6 +431,7 @@ impl Paths {
     ) -> Option<Vec<u8>> {
         let call = CallMessage::read(from, request)?;
         let is_advertised = call.address == self.own?.advertised;
+        self.expect_return(members, from, Some(call.greeting.card.card.boot));
         self.change_pair(now, members, from, |pair| {
             pair.handle_call(now, &call.greeting, is_advertised, source.ip());
         })?;
@@ -488,6 +493,9 @@ impl Paths {
     pub(crate) fn handle_timeout(&mut self, now: Instant, members: &Membership) {
         if self.verify_at.take_if(|at| *at <= now).is_some() {
             self.verified_at = Some(now);
+            if let Some(discovery) = &mut self.discovery {
+                discovery.ask(now);
+            }
             self.change_pairs(now, members, PairState::has_tunnel, |pair| pair.verify(now));
         }
         let is_due = |pair: &PairState| pair.poll_timeout().is_some_and(|at| at <= now);
@@ -610,6 +618,15 @@ impl Paths {
         }
     }
 
+    /// Creates the pair of a member that has left, unless `boot` is the start in which it left. It can only rejoin through a path.
+    fn expect_return(&mut self, members: &Membership, node: NodeId, boot: Option<Boot>) {
+        let is_back =
+            left_in(members, node).is_some_and(|left| boot.is_none_or(|boot| left < boot));
+        if is_back && self.own.is_some() && self.pairs.len() < PAIRS_MAX {
+            (self.pairs.entry(node)).or_insert_with(|| PairState::new(node));
+        }
+    }
+
     /// Passes an input to a pair, and performs its actions. `None` if this node has no such pair.
     fn change_pair<T>(
         &mut self,
@@ -620,9 +637,15 @@ impl Paths {
     ) -> Option<T> {
         let own = self.own.filter(|own| own.node != node)?;
         let member = members.member(node);
-        let has_left = member.is_some_and(|member| member.state == MemberStatus::Left);
-        let is_full = self.pairs.len() >= PAIRS_MAX && !self.pairs.contains_key(&node);
-        if has_left || is_full || members.is_removed(node) {
+        let known = self.pairs.get(&node);
+        let has_left = left_in(members, node).is_some_and(|boot| {
+            known.is_none_or(|pair| pair.card().is_some_and(|card| card.boot <= boot))
+        });
+        if has_left || members.is_removed(node) {
+            self.remove(now, members, node);
+            return None;
+        }
+        if known.is_none() && self.pairs.len() >= PAIRS_MAX {
             return None;
         }
         let pair = (self.pairs.entry(node)).or_insert_with(|| PairState::new(node));
@@ -802,6 +825,12 @@ impl Paths {
 fn is_member(members: &Membership, node: NodeId) -> bool {
     let member = members.member(node);
     member.is_some_and(|member| member.state != MemberStatus::Left) && !members.is_removed(node)
+}
+
+/// Returns the start of its program in which a member has left.
+fn left_in(members: &Membership, node: NodeId) -> Option<Boot> {
+    let member = members.member(node)?;
+    (member.state == MemberStatus::Left).then_some(member.identity.boot)
 }
 
 /// There are more ports than pairs.

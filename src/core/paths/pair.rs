@@ -328,6 +328,7 @@ impl PairState {
         is_translated: bool,
     ) {
         self.handle_greeting(now, greeting);
+        self.received_at = Some(now);
         self.nat.is_own_translated = is_translated;
         let is_first = self.calls.reached(now).is_none();
         let took = (self.calls).handle_reply(now, address, greeting.card.card.advertised);
