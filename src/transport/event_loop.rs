@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -25,14 +26,18 @@ use tokio_util::sync::CancellationToken;
 use super::{
     clock::Clock,
     handle::{self, Handle, LoopCommand, SyncStates},
+    path_sockets::{PathDatagram, PathSockets, canonical},
+    sockets::tunnel_address,
     stale::StaleWork,
     streams::{Dialer, Service, StreamError},
     waiting_reads::{ReadSource, WaitingRead, WaitingReads},
 };
 use crate::core::{
-    model::Instant,
+    model::{Instant, NodeId, Vtep},
     netdb::{BarrierId, BarrierResult, CallId},
     node::{Node, NodeConfig, NodeEvent},
+    overlay::wireguard_node,
+    paths::{CALL_WITHIN, PathCall, PathCallResult, PathPlan},
     watch::EntryScope,
 };
 
@@ -51,6 +56,8 @@ const DEFER_MAX: Duration = Duration::from_millis(10);
 const READ_PAUSE_MAX: Duration = Duration::from_millis(40);
 /// Maximum number of concurrent stream requests. Further ones stay in the node's queue.
 const CALLS_MAX: usize = 32;
+/// The same for the calls that check paths. Most of them wait for an address that does not answer.
+const PATH_CALLS_MAX: usize = 256;
 /// Timeout of a stream request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the receive buffer: one byte more than the longest valid datagram, to detect longer ones.
@@ -67,6 +74,10 @@ pub(super) struct EventLoop {
     dialer: Dialer,
     commands: mpsc::Receiver<LoopCommand>,
     calls: JoinSet<Called>,
+    path_sockets: PathSockets,
+    path_calls: JoinSet<(NodeId, SocketAddr, PathCallResult)>,
+    plan: watch::Sender<Arc<PathPlan>>,
+    plan_version: u64,
     /// Number of datagrams that members have sent to this node's current address.
     received: Arc<AtomicU64>,
     revision: watch::Sender<u64>,
@@ -91,6 +102,9 @@ impl EventLoop {
         let clock = Clock::start();
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
         let (members, members_seen) = watch::channel(0);
+        let listening = socket.local_addr().ok();
+        let in_tunnels = listening.and_then(|listening| tunnel_address(config.node, listening));
+        let (plan, plan_seen) = watch::channel(Arc::default());
         let node = Node::new(config, clock.now());
         let (revision, revision_seen) = watch::channel(node.history().revision());
         let (transitions, transitions_seen) =
@@ -111,6 +125,10 @@ impl EventLoop {
             dialer,
             commands,
             calls: JoinSet::new(),
+            path_sockets: PathSockets::new(in_tunnels),
+            path_calls: JoinSet::new(),
+            plan,
+            plan_version: 0,
             received: received.clone(),
             revision,
             members,
@@ -131,6 +149,7 @@ impl EventLoop {
                 transitions: transitions_seen,
                 synced: synced_seen,
                 stale: stale_seen,
+                plan: plan_seen,
                 scope: EntryScope::Visible,
             },
         )
@@ -168,7 +187,13 @@ impl EventLoop {
                         self.answered(node, answer);
                     }
                 }
+                Some(called) = self.path_calls.join_next(), if !self.path_calls.is_empty() => {
+                    if let Ok((node, address, result)) = called {
+                        self.node.handle_path_call_result(self.clock.now(), node, address, result);
+                    }
+                }
                 Some(first) = self.commands.recv() => command = Some(first),
+                Some(datagram) = self.path_sockets.next() => self.receive_on_path(&datagram),
                 () = std::future::ready(()), if is_behind => {}
                 _readable = self.socket.readable(), if paused_until.is_none() => {}
                 () = sleep => {}
@@ -258,20 +283,12 @@ impl EventLoop {
 
     /// Reads the waiting datagrams, and returns their number.
     fn read(&mut self, buffer: &mut [u8]) -> usize {
+        while let Some(datagram) = self.path_sockets.try_next() {
+            self.receive_on_path(&datagram);
+        }
         for count in 0..DATAGRAMS_MAX {
             match self.socket.try_recv_from(buffer) {
-                Ok((len, from)) => {
-                    // Responses must not wait.
-                    self.deferred_until = None;
-                    let before = self.accepted();
-                    let taken = self.node.receive_datagram(self.clock.now(), &buffer[..len]);
-                    if let Err(error) = taken {
-                        tracing::trace!(%from, %error, "datagram dropped");
-                    }
-                    if self.accepted() != before {
-                        self.received.fetch_add(1, Ordering::Relaxed);
-                    }
-                }
+                Ok((len, from)) => self.receive(canonical(from), &buffer[..len]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return count,
                 // An earlier datagram reached a closed port, and the kernel reports that here. The failure detector
                 // notices the failed node without it.
@@ -279,6 +296,65 @@ impl EventLoop {
             }
         }
         DATAGRAMS_MAX
+    }
+
+    fn receive(&mut self, from: SocketAddr, datagram: &[u8]) {
+        // Responses must not wait.
+        self.deferred_until = None;
+        let before = self.accepted();
+        let taken = (self.node).receive_datagram_from(self.clock.now(), from, datagram);
+        if let Err(error) = taken {
+            tracing::trace!(%from, %error, "datagram dropped");
+        }
+        if self.accepted() != before && !is_in_tunnel(from) {
+            self.received.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn receive_on_path(&mut self, datagram: &PathDatagram) {
+        let PathDatagram {
+            port,
+            source,
+            bytes,
+        } = datagram;
+        if port.is_none() {
+            return self.receive(*source, bytes);
+        }
+        let taken = (self.node).receive_path_datagram(self.clock.now(), *port, *source, bytes);
+        if let Err(error) = taken {
+            tracing::trace!(%source, %error, "datagram dropped");
+        }
+    }
+
+    /// Publishes a changed plan, and sends the datagrams and the calls of the paths.
+    fn flush_paths(&mut self) {
+        while self.plan_version != self.node.paths().version() {
+            self.plan_version = self.node.paths().version();
+            let plan = self.node.paths().plan();
+            for port in self
+                .path_sockets
+                .update(&plan.ports, !plan.tunnels.is_empty())
+            {
+                self.node.handle_port_in_use(self.clock.now(), port);
+            }
+            if **self.plan.borrow() != plan {
+                self.dialer.set_routes(&plan);
+                self.plan.send_replace(Arc::new(plan));
+            }
+        }
+        while let Some(outgoing) = self.node.poll_port_transmit() {
+            if !self.dialer.is_muted()
+                && let Err(error) = self.path_sockets.send(&outgoing)
+            {
+                tracing::trace!(to = %outgoing.transmit.to, %error, "datagram not sent");
+            }
+        }
+        while self.path_calls.len() < PATH_CALLS_MAX
+            && let Some(call) = self.node.poll_path_call()
+        {
+            let called = call_path(self.dialer.clone(), call);
+            self.path_calls.spawn_on(called, self.dialer.runtime());
+        }
     }
 
     /// Returns the number of SWIM packets for the current identity of this node. Those for a former address are stale.
@@ -305,13 +381,16 @@ impl EventLoop {
 
     /// Sends the pending output of the node and notifies waiting callers.
     async fn flush(&mut self) {
+        self.flush_paths();
         self.deferred_until
             .take_if(|until| *until <= self.clock.now().instant);
         while self.deferred_until.is_none()
             && let Some(transmit) = self.node.poll_transmit()
         {
+            let tunnel = (self.path_sockets.tunnel()).filter(|_| is_in_tunnel(transmit.to));
+            let socket = tunnel.unwrap_or(&self.socket);
             if !self.dialer.is_muted()
-                && let Err(error) = self.socket.send_to(&transmit.datagram, transmit.to).await
+                && let Err(error) = socket.send_to(&transmit.datagram, transmit.to).await
             {
                 tracing::trace!(to = %transmit.to, %error, "datagram not sent");
             }
@@ -382,4 +461,28 @@ impl EventLoop {
         self.transitions
             .send_if_modified(|seen| std::mem::replace(seen, newest) != newest);
     }
+}
+
+fn is_in_tunnel(address: SocketAddr) -> bool {
+    wireguard_node(Vtep(address.ip())).is_some()
+}
+
+async fn call_path(dialer: Dialer, call: PathCall) -> (NodeId, SocketAddr, PathCallResult) {
+    let PathCall {
+        to,
+        address,
+        request,
+    } = call;
+    let answer = dialer.call_directly(to, address, Service::Reachability, &request, CALL_WITHIN);
+    let result = match answer.await {
+        Ok(reply) => PathCallResult::Answered(reply.into()),
+        Err(StreamError::Refused(_) | StreamError::NotOffered { .. }) => {
+            PathCallResult::Unsupported
+        }
+        Err(error) => {
+            tracing::debug!(node = %to, %error, "member is not reached at this address");
+            PathCallResult::Failed
+        }
+    };
+    (to, address, result)
 }

@@ -18,6 +18,7 @@ use crate::core::{
     model::{Key, NetworkId, NodeId, Now, OwnedLogEntry, TableEntry, TableName, Value},
     netdb::{BarrierResult, EntryView, PutMode, SyncState, WriteError, WriteId},
     node::{Node, NodeStats, NodeStreamError, PropagationDelays},
+    paths::PathPlan,
     watch::{EntryScope, WatchFilter},
     wire::keyring::Keyring,
 };
@@ -92,6 +93,7 @@ pub struct Handle {
     pub(super) transitions: watch::Receiver<u64>,
     pub(super) synced: watch::Receiver<SyncStates>,
     pub(super) stale: watch::Receiver<StaleWork>,
+    pub(super) plan: watch::Receiver<Arc<PathPlan>>,
     pub(super) scope: EntryScope,
 }
 
@@ -369,7 +371,7 @@ impl Handle {
         .await
     }
 
-    /// Returns the number of datagrams that other members have sent to this node's current address.
+    /// Returns the number of datagrams that other members have sent to this node's current address, not through a tunnel.
     pub fn datagrams_received(&self) -> u64 {
         self.received.load(Ordering::Relaxed)
     }

@@ -13,6 +13,8 @@ mod handle;
 pub mod host_address;
 pub mod join;
 mod members;
+mod path_sockets;
+mod paths;
 mod retry_log;
 mod sockets;
 mod stale;
@@ -26,6 +28,8 @@ pub use backoff::Backoff;
 pub use handle::{Handle, NodeStatus, PutError, Stopped, SyncStates};
 pub use members::{MemberView, MembershipView, TransitionView};
 pub use retry_log::RetryLog;
+#[doc(hidden)]
+pub use sockets::listen_in_tunnels;
 pub use sockets::{BindError, Sockets, listen_tcp};
 pub use stale::EchoExchange;
 pub use tables::{RowEvent, TableWatcher};

@@ -9,7 +9,10 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::host_address::is_own;
+use crate::{
+    core::{model::NodeId, overlay::wireguard_address},
+    host_address::is_own,
+};
 
 /// All addresses of the host, IPv6 and IPv4.
 const ANY: std::net::IpAddr = std::net::IpAddr::V6(Ipv6Addr::UNSPECIFIED);
@@ -101,6 +104,21 @@ pub fn listen_tcp(listen: SocketAddr) -> Result<(TcpListener, SocketAddr), BindE
     bind_with(listen, tcp_with_address)
 }
 
+/// Returns the address of a node inside its tunnels, unless its sockets at `listening` have that too.
+pub(crate) fn tunnel_address(node: NodeId, listening: SocketAddr) -> Option<SocketAddr> {
+    (listening.ip() != ANY).then(|| (wireguard_address(node), listening.port()).into())
+}
+
+/// Opens the listener for streams inside the tunnels, if the one at `listening` does not accept them.
+#[doc(hidden)]
+pub fn listen_in_tunnels(
+    node: NodeId,
+    listening: SocketAddr,
+) -> io::Result<Option<std::net::TcpListener>> {
+    let listen = |address| bind_tcp(address)?.into_std();
+    tunnel_address(node, listening).map(listen).transpose()
+}
+
 fn bind_with<T>(
     listen: SocketAddr,
     bind: fn(SocketAddr) -> Result<T, BindError>,
@@ -132,7 +150,7 @@ fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
+pub(crate) fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = open(addr, Type::DGRAM)?;
     // Without `CAP_NET_ADMIN`, `net.core.rmem_max` and `wmem_max` limit the sizes.
     if setsockopt(&socket, sockopt::RcvBufForce, &UDP_BUFFER).is_err() {
@@ -144,7 +162,7 @@ fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-fn open(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
+pub(crate) fn open(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), kind.nonblocking(), None)?;
     if addr.ip() == ANY {
         // Accept IPv4, too, whatever `net.ipv6.bindv6only` is.

@@ -14,10 +14,12 @@ use crate::core::{
 pub const VERSION: u8 = 1;
 /// The version of a request to replace a node. It has the same fields. Members of release 0.1.0 reject it.
 pub const REPLACE_VERSION: u8 = 2;
-/// Both versions from a node that applies policies. It sends them only after [`JoinRefusal::needs_policy`], because release 0.3.0
-/// rejects them.
+/// Both versions from a node with policies and paths. It sends them only after [`JoinRefusal::needs_policy`] or
+/// [`JoinRefusal::needs_paths`], because release 0.3.0 rejects them.
 pub(super) const POLICY_VERSION: u8 = 3;
 pub(super) const POLICY_REPLACE_VERSION: u8 = 4;
+
+const BEHIND_NAT: &str = "this host is behind NAT, and ";
 
 /// The request of a joining node. Its `Debug` output does not contain the secret.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
@@ -55,7 +57,7 @@ impl JoinRequest {
         matches!(self.version, REPLACE_VERSION | POLICY_REPLACE_VERSION)
     }
 
-    /// Returns whether the joining node has stated that it applies policies.
+    /// Returns whether the joining node has stated that it applies policies. It then also has paths.
     #[doc(hidden)]
     pub fn applies_policy(&self) -> bool {
         self.version >= POLICY_VERSION
@@ -165,6 +167,36 @@ impl JoinRefusal {
     pub fn needs_policy() -> Self {
         let reason = "its networks have a policy, which needs weft 0.4.0 or later".to_owned();
         Self::Malformed { reason }
+    }
+
+    /// The same for a cluster in which a pair needs a tunnel.
+    #[doc(hidden)]
+    pub fn needs_paths() -> Self {
+        let reason = "it has hosts behind NAT, which needs weft 0.4.0 or later".to_owned();
+        Self::Malformed { reason }
+    }
+
+    /// Returns the refusal of a node behind NAT, with the reason why the cluster cannot reach it.
+    #[doc(hidden)]
+    pub fn behind_nat(why: &str) -> Self {
+        let reason = format!("{BEHIND_NAT}{why}");
+        Self::Malformed { reason }
+    }
+
+    /// Returns the text for users. [`Self::behind_nat`] has no variant of its own, because the enum is released.
+    #[doc(hidden)]
+    pub fn text(&self) -> String {
+        match self {
+            Self::Malformed { reason } if reason.starts_with(BEHIND_NAT) => reason.clone(),
+            Self::WrongToken
+            | Self::NameTaken { .. }
+            | Self::IdTaken
+            | Self::NoLeader
+            | Self::Busy
+            | Self::Version { .. }
+            | Self::Malformed { .. }
+            | Self::NotDown { .. } => self.to_string(),
+        }
     }
 
     /// Returns whether a retry is useless.

@@ -4,21 +4,26 @@
 //! The node accepts only seeds with a certificate of the certificate authority (CA) that the token pins. So it cannot
 //! join a wrong cluster, and no other server receives the secret. The private key never leaves the node.
 
+mod invitation;
 mod message;
 
 #[cfg(test)]
 mod tests;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rand::{Rng, RngExt};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep_until, timeout, timeout_at},
+};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use super::{
     RetryLog,
+    host_address::source_towards,
     streams::{Connection, Counters, Service, StreamError, Tls, pinned},
     trust::{Credentials, JoinToken, NodeKey, TrustError, digest},
 };
@@ -27,6 +32,8 @@ use crate::core::{
     wire::{codec, keyring::CommittedKeyring},
 };
 
+#[doc(hidden)]
+pub use invitation::{InviteError, invite, until_invited};
 pub use message::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, REPLACE_VERSION, VERSION};
 
 /// Time limit for one seed, including connection and response. Long enough for the election of a leader.
@@ -83,7 +90,7 @@ pub enum JoinError {
     #[error("no seed to join: specify a member with --join HOST:PORT")]
     NoSeeds,
     /// The cluster rejected the join permanently.
-    #[error("{0}")]
+    #[error("{}", .0.text())]
     Refused(JoinRefusal),
     /// The seed runs release 0.1.0, which cannot replace a node.
     #[error(
@@ -211,25 +218,29 @@ pub async fn join_logged(
     if seeds.is_empty() {
         return Err(JoinError::NoSeeds);
     }
-    let versions = if newcomer.replaces {
-        [REPLACE_VERSION, message::POLICY_REPLACE_VERSION]
-    } else {
-        [VERSION, message::POLICY_VERSION]
-    };
-    let [request, with_policy] = versions.map(|version| encode_request(version, newcomer, token));
-    let requests = [request?, with_policy?];
+    let mut requests = BTreeMap::new();
+    for &seed in seeds {
+        // The seed then sees whether a NAT lies between them.
+        let mut listen = newcomer.listen;
+        if listen.ip().is_unspecified() {
+            listen.set_ip(source_towards(seed.ip()).unwrap_or(listen.ip()));
+        }
+        let [request, newer] =
+            versions(newcomer).map(|version| encode_request(version, newcomer, token, listen));
+        requests.insert(seed, [request?, newer?]);
+    }
     let connector = pinned(token.ca_digest, newcomer.member_of);
     let until = Instant::now() + deadline;
     let ask = |seed: SocketAddr, after: Duration| {
         let connector = &connector;
-        let [request, with_policy] = &requests;
+        let [request, newer] = &requests[&seed];
         async move {
             sleep_until(until.min(Instant::now() + after)).await;
-            let mut result = attempt(seed, connector, request, until).await;
+            let mut result = attempt(seed, None, connector, request, until).await;
             if let AttemptResult::Final(JoinError::Refused(refusal)) = &result
-                && *refusal == JoinRefusal::needs_policy()
+                && [JoinRefusal::needs_policy(), JoinRefusal::needs_paths()].contains(refusal)
             {
-                result = attempt(seed, connector, with_policy, until).await;
+                result = attempt(seed, None, connector, newer, until).await;
             }
             (seed, after, result)
         }
@@ -287,10 +298,20 @@ pub async fn join_logged(
     }
 }
 
+/// Returns the version of a request that all releases accept, and the one that shows this release.
+fn versions(newcomer: &JoiningNode) -> [u8; 2] {
+    if newcomer.replaces {
+        [REPLACE_VERSION, message::POLICY_REPLACE_VERSION]
+    } else {
+        [VERSION, message::POLICY_VERSION]
+    }
+}
+
 fn encode_request(
     version: u8,
     newcomer: &JoiningNode,
     token: &JoinToken,
+    listen: SocketAddr,
 ) -> Result<Zeroizing<Vec<u8>>, JoinError> {
     let request = JoinRequest {
         version,
@@ -298,13 +319,15 @@ fn encode_request(
         name: newcomer.name.clone(),
         csr_der: newcomer.key.csr(newcomer.node)?,
         secret: token.secret,
-        listen: newcomer.listen,
+        listen,
     };
     Ok(Zeroizing::new(codec::encode(&request)))
 }
 
+/// Sends a request to a seed, on the connection of its invitation if there is one.
 async fn attempt(
     seed: SocketAddr,
+    invited: Option<TcpStream>,
     connector: &TlsConnector,
     request: &[u8],
     until: Instant,
@@ -312,8 +335,11 @@ async fn attempt(
     let call = async {
         let name = ANY_NODE.try_into().expect("it is a DNS name");
         let counters = Arc::new(Counters::default());
-        let mut connection =
-            Connection::open(seed, (connector.clone(), 0), name, &counters).await?;
+        let connector = (connector.clone(), 0);
+        let mut connection = match invited {
+            Some(stream) => Connection::over(stream, seed, connector, name, &counters).await?,
+            None => Connection::open(seed, connector, name, &counters).await?,
+        };
         connection.call(Service::Join, request).await
     };
     let until = until.min(Instant::now() + SEED_WITHIN);

@@ -1,11 +1,15 @@
 //! An outgoing connection and its calls.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use rustls::pki_types::{CertificateDer, ServerName};
-use tokio::{io::AsyncReadExt, net::TcpStream};
+use socket2::SockRef;
+use tokio::{
+    io::AsyncReadExt,
+    net::{TcpSocket, TcpStream},
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
@@ -14,6 +18,10 @@ use super::{
     frame::{self, Frame, FrameError, FrameReader, FrameStatus},
     tls::{call_error, tls_error, version},
 };
+use crate::core::{model::Vtep, overlay::wireguard_node};
+
+/// The segment size inside a tunnel. Such packets also pass an uplink with a smaller MTU than that of the hosts, as with PPPoE.
+const TUNNEL_SEGMENT_MAX: u32 = 1_200;
 
 /// A connection to a node. It must be closed after an error.
 #[derive(Debug)]
@@ -28,12 +36,24 @@ impl Connection {
     /// Connects and verifies the certificate. The caller sets the deadline.
     pub(crate) async fn open(
         addr: SocketAddr,
+        connector: (TlsConnector, u64),
+        name: ServerName<'static>,
+        counters: &Arc<Counters>,
+    ) -> Result<Self, StreamError> {
+        let stream = connect(addr).await;
+        let stream = stream.map_err(|source| StreamError::Unreachable { addr, source })?;
+        Self::over(stream, addr, connector, name, counters).await
+    }
+
+    /// As [`Self::open`], on an existing TCP connection to `addr`.
+    pub(crate) async fn over(
+        stream: TcpStream,
+        addr: SocketAddr,
         (connector, epoch): (TlsConnector, u64),
         name: ServerName<'static>,
         counters: &Arc<Counters>,
     ) -> Result<Self, StreamError> {
         let unreachable = |source| StreamError::Unreachable { addr, source };
-        let stream = TcpStream::connect(addr).await.map_err(unreachable)?;
         stream.set_nodelay(true).map_err(unreachable)?;
         let stream = CountingStream::new(stream, Arc::clone(counters));
         let stream = connector
@@ -91,6 +111,15 @@ impl Connection {
         // reasons to close.
         self.stream.read(&mut byte).now_or_never().is_none()
     }
+}
+
+async fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
+    if wireguard_node(Vtep(addr.ip())).is_none() {
+        return TcpStream::connect(addr).await;
+    }
+    let socket = TcpSocket::new_v6()?;
+    SockRef::from(&socket).set_tcp_mss(TUNNEL_SEGMENT_MAX)?;
+    socket.connect(addr).await
 }
 
 fn read_answer(addr: SocketAddr, service: Service, frame: Frame) -> Result<Bytes, StreamError> {

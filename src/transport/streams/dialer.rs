@@ -14,11 +14,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::{runtime::Handle, sync::Semaphore, task::JoinSet, time::Instant};
+use futures_util::FutureExt;
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, watch},
+    task::JoinSet,
+    time::Instant,
+};
 use tracing_mutex::stdsync::Mutex;
 
 use super::{BODY_MAX, Connection, Limits, Service, StreamError, Tls, tls::expired_alert};
-use crate::core::model::NodeId;
+use crate::core::{model::NodeId, paths::PathPlan};
 
 /// Minimum interval between log lines about a rejected certificate.
 const LOG_EVERY: Duration = Duration::from_secs(60);
@@ -35,6 +41,8 @@ struct DialerState {
     runtime: Handle,
     pool: Arc<Mutex<ConnectionPool>>,
     is_muted: AtomicBool,
+    /// The members that are not called at their advertised address.
+    routes: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
     /// When a rejected certificate was last logged.
     logged_at: Mutex<Option<Instant>>,
     /// One semaphore for each service, so that slow proposals cannot block the leader's heartbeats.
@@ -60,6 +68,7 @@ impl Dialer {
                 runtime: Handle::current(),
                 pool,
                 is_muted: AtomicBool::new(false),
+                routes: watch::Sender::default(),
                 logged_at: Mutex::default(),
                 permits: Service::ALL.map(|_| Semaphore::new(limits.calls)),
                 _reaper: reaper,
@@ -67,7 +76,7 @@ impl Dialer {
         }
     }
 
-    /// Sends `request` to the node `to` at `addr` and returns the response.
+    /// Sends `request` to the node `to` at `addr`, or through its tunnel, and returns the response.
     ///
     /// If a reused connection breaks, the request is sent again on a new one. So the service must tolerate duplicate
     /// requests. If the limit of concurrent calls to the service is reached, the call waits.
@@ -85,12 +94,9 @@ impl Dialer {
                 limit: BODY_MAX,
             });
         }
-        if self.is_muted() {
-            let source = io::Error::other("this node has not checked yet whether its id is in use");
-            return Err(StreamError::Unreachable { addr, source });
-        }
+        self.check_unmuted(addr)?;
         let sent = AtomicBool::new(false);
-        let call = self.call_with_permit((to, addr), service, &request, &sent);
+        let call = self.call_on_route((to, addr), service, &request, &sent);
         let answer = match tokio::time::timeout(deadline, call).await {
             Ok(answer) => answer,
             Err(_late) if sent.load(Ordering::Relaxed) => Err(StreamError::Late { addr, deadline }),
@@ -107,6 +113,72 @@ impl Dialer {
             tracing::warn!(node = %to, %error, "a member and this node reject each other's certificate");
         }
         answer
+    }
+
+    /// Sends a request on a new connection to exactly this address, which shows whether the node is reached there now.
+    #[doc(hidden)]
+    pub async fn call_directly(
+        &self,
+        to: NodeId,
+        addr: SocketAddr,
+        service: Service,
+        request: &[u8],
+        deadline: Duration,
+    ) -> Result<Bytes, StreamError> {
+        self.check_unmuted(addr)?;
+        let tls = &self.shared.tls;
+        let call = async {
+            let opened =
+                Connection::open(addr, tls.connector(), tls.server_name(to), tls.counters());
+            opened.await?.call(service, request).await
+        };
+        let answer = tokio::time::timeout(deadline, call).await;
+        answer.unwrap_or(Err(StreamError::Late { addr, deadline }))
+    }
+
+    /// Sets the addresses of the members that are not called at their advertised one.
+    #[doc(hidden)]
+    pub fn set_routes(&self, plan: &PathPlan) {
+        let tunnels = plan.tunnels.iter();
+        let routes = tunnels.filter_map(|(node, tunnel)| Some((*node, tunnel.streams?)));
+        self.shared.routes.send_replace(routes.collect());
+    }
+
+    /// Returns the address at which a member with this advertised one is called.
+    #[doc(hidden)]
+    pub fn route(&self, to: NodeId, advertised: SocketAddr) -> SocketAddr {
+        let routes = self.shared.routes.borrow();
+        routes.get(&to).copied().unwrap_or(advertised)
+    }
+
+    fn check_unmuted(&self, addr: SocketAddr) -> Result<(), StreamError> {
+        if self.is_muted() {
+            let source = io::Error::other("this node has not checked yet whether its id is in use");
+            return Err(StreamError::Unreachable { addr, source });
+        }
+        Ok(())
+    }
+
+    /// Begins again if the route changes before the request is sent. A connection to an address behind NAT would wait until its deadline.
+    async fn call_on_route(
+        &self,
+        (to, advertised): PeerAddress,
+        service: Service,
+        request: &[u8],
+        sent: &AtomicBool,
+    ) -> Result<Bytes, StreamError> {
+        let mut routes = self.shared.routes.subscribe();
+        loop {
+            let addr = self.route(to, advertised);
+            let is_replaced = |routes: &BTreeMap<NodeId, SocketAddr>| {
+                *routes.get(&to).unwrap_or(&advertised) != addr && !sent.load(Ordering::Relaxed)
+            };
+            tokio::select! {
+                biased;
+                answer = self.call_with_permit((to, addr), service, request, sent) => return answer,
+                _changed = routes.wait_for(is_replaced).map(drop) => {}
+            }
+        }
     }
 
     /// Returns whether to log a rejected certificate. Every call may fail for this reason, so the log lines are

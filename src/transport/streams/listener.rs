@@ -58,16 +58,7 @@ pub async fn serve_within(
     limits: Limits,
     shutdown: CancellationToken,
 ) {
-    let listener_state = Arc::new(ListenerState {
-        handler,
-        connections: Arc::new(Semaphore::new(limits.connections)),
-        anonymous_clients: Arc::new(Semaphore::new(limits.anonymous_clients)),
-        joins: Mutex::new(TokenBucket::full(&limits, Instant::now())),
-        logged_at: Mutex::default(),
-        tls,
-        limits,
-        shutdown,
-    });
+    let listener_state = Arc::new(ListenerState::new(tls, handler, limits, shutdown));
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -84,6 +75,19 @@ pub async fn serve_within(
     };
     // Dropping the set aborts the connections that have not ended in time.
     let _cut_off = timeout(listener_state.limits.grace, rest).await;
+}
+
+/// Serves one request of a host without a certificate, on a connection that this node has opened.
+pub(crate) async fn serve_invited(
+    stream: TcpStream,
+    addr: SocketAddr,
+    tls: Tls,
+    handler: Arc<dyn Handler>,
+) -> Result<(), CloseReason> {
+    let state = ListenerState::new(tls, handler, Limits::default(), CancellationToken::new());
+    state
+        .serve_anonymous(&mut state.handshake(stream).await?, addr)
+        .await
 }
 
 /// The shared state of all connections of a listener.
@@ -106,6 +110,24 @@ enum NextAction {
 }
 
 impl ListenerState {
+    fn new(
+        tls: Tls,
+        handler: Arc<dyn Handler>,
+        limits: Limits,
+        shutdown: CancellationToken,
+    ) -> Self {
+        Self {
+            handler,
+            connections: Arc::new(Semaphore::new(limits.connections)),
+            anonymous_clients: Arc::new(Semaphore::new(limits.anonymous_clients)),
+            joins: Mutex::new(TokenBucket::full(&limits, Instant::now())),
+            logged_at: Mutex::default(),
+            tls,
+            limits,
+            shutdown,
+        }
+    }
+
     async fn admit(
         self: &Arc<Self>,
         accepted: io::Result<(TcpStream, SocketAddr)>,
@@ -184,14 +206,7 @@ impl ListenerState {
     ) -> Result<(), CloseReason> {
         let _open = self.tls.counters().open();
         let trusted = self.tls.ca_removals();
-        // This fails only if the connection is already closed, and then the handshake fails too.
-        let _gone = stream.set_nodelay(true);
-        let stream = CountingStream::new(stream, Arc::clone(self.tls.counters()));
-        let handshake = self.tls.acceptor().accept(stream);
-        let mut stream = timeout(self.limits.handshake_within, handshake)
-            .await
-            .map_err(|_elapsed| CloseReason::SlowHandshake)?
-            .map_err(|error| handshake_reason(&error))?;
+        let mut stream = self.handshake(stream).await?;
         match self.caller(&stream)? {
             Some(node) => {
                 drop(anonymous);
@@ -203,6 +218,17 @@ impl ListenerState {
             }
             None => self.serve_anonymous(&mut stream, addr).await,
         }
+    }
+
+    async fn handshake(&self, stream: TcpStream) -> Result<Stream, CloseReason> {
+        // This fails only if the connection is already closed, and then the handshake fails too.
+        let _gone = stream.set_nodelay(true);
+        let stream = CountingStream::new(stream, Arc::clone(self.tls.counters()));
+        let handshake = self.tls.acceptor().accept(stream);
+        timeout(self.limits.handshake_within, handshake)
+            .await
+            .map_err(|_elapsed| CloseReason::SlowHandshake)?
+            .map_err(|error| handshake_reason(&error))
     }
 
     fn caller(

@@ -52,7 +52,7 @@ pub use dialer::Dialer;
 pub use frame::{ANONYMOUS_BODY_MAX, BODY_MAX};
 pub use listener::{serve, serve_within};
 pub use tls::{Tls, check_seed};
-pub(crate) use {counters::Counters, tls::pinned};
+pub(crate) use {counters::Counters, listener::serve_invited, tls::pinned};
 
 /// The service that a call is for. Its number is part of the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
