@@ -33,8 +33,8 @@ pub use linux::{
 #[doc(hidden)]
 pub use linux::{
     DivertedReplies, DnsProxy, InheritedProxy, Ipv6Uplink, KernelPolicy, OpenConnection,
-    PacketTrace, PolicyLayout, QueryFlow, ReplyRoutes, TransferServer, connect_from, ends_in_weft,
-    masquerade_tunnels, send_syn, transfer,
+    PacketTrace, PathPorts, PathRules, PolicyLayout, QueryFlow, ReplyRoutes, TransferServer,
+    connect_from, ends_in_weft, masquerade_tunnels, send_syn, transfer,
 };
 pub use memory::Memory;
 pub use steps::{Step, steps};

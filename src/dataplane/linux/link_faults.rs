@@ -30,8 +30,8 @@ const TABLES: [&str; LinkFault::SLOTS] = [
 ];
 /// The queue of the first slot.
 const FIRST_QUEUE: u16 = 9338;
-/// Priority of the chain of the first slot, before those of firewalls.
-const FIRST_PRIORITY: i32 = -300;
+/// Priority of the chain of the first slot: before firewalls, and before the rules that relay a packet or replace its source.
+const FIRST_PRIORITY: i32 = -390;
 
 /// Longest time for which a packet waits for a link with a limited bandwidth. Further packets are dropped, as by a router.
 const BUFFERED_MAX: Duration = Duration::from_millis(500);
@@ -125,7 +125,7 @@ impl LinkFault {
                 .map_err(refused("open a network namespace"))
         };
         let table = Table::in_namespace(namespace()?, TableFamily::Ip, TABLES[slot]);
-        let chain = Chain::filter("input", Hook::Input, FIRST_PRIORITY + slot as i32);
+        let chain = Chain::filter("arrival", Hook::Prerouting, FIRST_PRIORITY + slot as i32);
         let from = Set::<Ipv4Addr>::new("senders");
         let mut transaction = table.transaction();
         transaction.add_owned_table().add_chain(&chain);

@@ -46,6 +46,7 @@ mod underlay;
 mod unmanaged;
 mod uplink;
 mod virtual_hosts;
+mod virtual_routers;
 mod wireguard;
 
 use std::{
@@ -83,7 +84,10 @@ pub use transfer_probe::{TransferServer, connect_from, ends_in_weft, transfer};
 pub use tunnel_guard::TunnelGuard;
 pub use uplink::{Ipv6Uplink, masquerade_tunnels};
 pub use virtual_hosts::VirtualHost;
-pub use wireguard::{WIREGUARD_INTERFACE, WireguardInterface, WireguardKind};
+pub use wireguard::{
+    WIREGUARD_INTERFACE, WireguardInterface, WireguardKind,
+    paths::{PathPorts, PathRules},
+};
 
 use self::{
     actual_state::{expect, has_no_link, read_links},
@@ -647,6 +651,7 @@ impl Dataplane for Kernel {
 
     fn clear(&self) -> BoxFuture<'_, Result<(), DataplaneError>> {
         Box::pin(async {
+            wireguard::paths::clear(&self.directory).await?;
             self.keep_only_now(&BTreeSet::new()).await?;
             self.guard.remove().await
         })

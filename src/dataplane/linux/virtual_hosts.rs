@@ -20,9 +20,9 @@ use super::{
 use crate::{DataplaneError, core::model::Prefix};
 
 /// The bridge that connects the hosts.
-const BRIDGE: &str = "underlay";
+pub(super) const BRIDGE: &str = "underlay";
 /// The interface of each host.
-const INTERFACE: &str = "eth0";
+pub(super) const INTERFACE: &str = "eth0";
 
 /// A network namespace, mounted at a path.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl VirtualHost {
         for (number, address) in (1..).zip(addresses) {
             let mut host = Self::create(directory.join(format!("host{number}"))).await?;
             let port = format!("port{number}");
-            host.connect(&switch, bridge, &port).await?;
+            host.connect(&switch, Some(bridge), &port).await?;
             host.port = Some(port);
             set_up(&host.netlink().await?, INTERFACE, Some(*address)).await?;
             hosts.push(host);
@@ -94,11 +94,7 @@ impl VirtualHost {
 
     /// Disconnects a host of [`Self::create_connected`] as if its cable were pulled, or connects it again.
     pub async fn set_connected(&self, is_connected: bool) -> Result<(), DataplaneError> {
-        let switch = Self::open(self.path.with_file_name(BRIDGE));
-        let switch = switch
-            .map_err(refused("open the namespace of the bridge"))?
-            .netlink()
-            .await?;
+        let switch = self.switch()?.netlink().await?;
         let port = LinkUnspec::new_with_index(
             find(&switch, self.port.as_deref().unwrap_or_default()).await?,
         );
@@ -125,33 +121,40 @@ impl VirtualHost {
         self.file.try_clone()
     }
 
-    /// Creates a veth pair between the bridge and the host.
-    async fn connect(
+    /// Opens the namespace of the bridge.
+    pub(super) fn switch(&self) -> Result<Self, DataplaneError> {
+        let switch = Self::open(self.path.with_file_name(BRIDGE));
+        switch.map_err(refused("open the namespace of the bridge"))
+    }
+
+    /// Creates a veth pair between another namespace and the host. Its end there may be a port of a bridge.
+    pub(super) async fn connect(
         &self,
-        switch: &Netlink,
-        bridge: u32,
+        other: &Netlink,
+        bridge: Option<u32>,
         port: &str,
     ) -> Result<(), DataplaneError> {
         let interface = LinkUnspec::new_with_name(INTERFACE)
             .setns_by_fd(self.file.as_raw_fd())
             .build();
-        let pair = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Veth)
+        let mut pair = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Veth)
             .name(port)
-            .controller(bridge)
             .up()
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(interface)))
-            .build();
-        let created = link::add(switch, pair).await;
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(interface)));
+        if let Some(bridge) = bridge {
+            pair = pair.controller(bridge);
+        }
+        let created = link::add(other, pair.build()).await;
         created.map_err(refused("create a veth pair"))
     }
 
-    async fn netlink(&self) -> Result<Netlink, DataplaneError> {
+    pub(super) async fn netlink(&self) -> Result<Netlink, DataplaneError> {
         let opened = self.run(Netlink::open).await;
         opened.map_err(refused("open a netlink socket in a network namespace"))
     }
 }
 
-async fn set_up(
+pub(super) async fn set_up(
     netlink: &Netlink,
     name: &str,
     address: Option<Prefix>,
@@ -167,7 +170,7 @@ async fn set_up(
     Ok(())
 }
 
-async fn find(netlink: &Netlink, name: &str) -> Result<u32, DataplaneError> {
+pub(super) async fn find(netlink: &Netlink, name: &str) -> Result<u32, DataplaneError> {
     let found = link::find(netlink, name).await?;
     let found = found.ok_or_else(|| DataplaneError::Refused {
         what: format!("find interface {name}"),

@@ -1,8 +1,14 @@
 //! The encryption of this node: its keys, the keys of the other nodes, and the WireGuard interface.
 //!
-//! The interface exists while the cluster has an encrypted network. So the handshakes are complete before a container starts.
+//! The interface exists while the cluster has an encrypted network, so the handshakes are complete before a container starts. It also
+//! exists while a member needs a tunnel.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     sync::{Mutex, Notify, watch},
@@ -15,6 +21,7 @@ use crate::{
     core::{
         model::{NetworkId, NodeId},
         overlay::{Underlay, WireguardKeys, WireguardPeers, WireguardRecord, WireguardSecret},
+        paths::TunnelPlan,
     },
     dataplane::WireguardInterface,
 };
@@ -40,8 +47,15 @@ struct EncryptionState {
     peers: WireguardPeers,
     /// The encrypted networks.
     networks: BTreeSet<NetworkId>,
+    has_tunnels: bool,
     /// Why the last reconciliation failed.
     failure: Option<String>,
+}
+
+impl EncryptionState {
+    fn needs_interface(&self) -> bool {
+        self.has_tunnels || !self.networks.is_empty()
+    }
 }
 
 impl Encryption {
@@ -65,6 +79,7 @@ impl Encryption {
                 keys,
                 peers: WireguardPeers::default(),
                 networks: BTreeSet::new(),
+                has_tunnels: false,
                 failure: None,
             }),
         }
@@ -78,13 +93,31 @@ impl Encryption {
     /// Sets the published record of another node; `None` when it is removed.
     pub async fn set_record_of(&self, node: NodeId, record: Option<WireguardRecord>) {
         let state = &mut *self.state.lock().await;
-        if state.networks.is_empty() {
+        if !state.needs_interface() {
             return state.peers.store_record(node, record);
         }
         let changes = state.peers.handle_record(&state.keys, node, record);
         // Before the initial sync, the interface may have this peer from an earlier run, so the changes are not known.
         if !state.peers.is_synced() || state.interface.apply(&changes).await.is_err() {
             self.damaged.notify_one();
+        }
+    }
+
+    /// Sets the members that need a tunnel for gossip and streams.
+    #[doc(hidden)]
+    pub async fn set_tunnels(&self, tunnels: BTreeMap<NodeId, TunnelPlan>) {
+        let state = &mut *self.state.lock().await;
+        if tunnels.is_empty() && !state.has_tunnels {
+            return;
+        }
+        let was_ready = state.needs_interface() && state.failure.is_none();
+        state.has_tunnels = !tunnels.is_empty();
+        // Without an interface there are no peers.
+        let actual = state.interface.peers().await.unwrap_or_default();
+        let changes = state.peers.set_tunnels(&state.keys, tunnels, &actual);
+        let is_applied = was_ready && state.interface.apply(&changes).await.is_ok();
+        if !is_applied || !state.needs_interface() {
+            self.reconcile(state).await;
         }
     }
 
@@ -117,7 +150,7 @@ impl Encryption {
     /// Sets up the interface for a network. Returns why that failed.
     pub(super) async fn add_network(&self, network: NetworkId) -> Result<(), String> {
         let mut state = self.state.lock().await;
-        let is_first = state.networks.is_empty();
+        let is_first = !state.needs_interface();
         state.networks.insert(network);
         if is_first || state.failure.is_some() {
             self.reconcile(&mut state).await;
@@ -127,7 +160,7 @@ impl Encryption {
 
     pub(super) async fn remove_network(&self, network: NetworkId) {
         let mut state = self.state.lock().await;
-        if state.networks.remove(&network) && state.networks.is_empty() {
+        if state.networks.remove(&network) && !state.needs_interface() {
             self.reconcile(&mut state).await;
         }
     }
@@ -142,7 +175,7 @@ impl Encryption {
         let state = self.state.lock().await;
         let mut failure = state.failure.clone();
         let mut peers = Vec::new();
-        if !state.networks.is_empty() {
+        if state.needs_interface() {
             match state.interface.peers().await {
                 Ok(listed) => peers = listed,
                 Err(error) => {
@@ -153,7 +186,7 @@ impl Encryption {
         }
         EncryptionView {
             implementation: failure.map_or(Ok(state.interface.kind()), Err),
-            is_needed: !state.networks.is_empty(),
+            is_needed: state.needs_interface(),
             peers,
         }
     }
@@ -169,7 +202,7 @@ impl Encryption {
     }
 
     async fn reconcile(&self, state: &mut EncryptionState) {
-        let outcome = if state.networks.is_empty() {
+        let outcome = if !state.needs_interface() {
             state.interface.remove_if_unused().await
         } else {
             let (desired, keys) = (

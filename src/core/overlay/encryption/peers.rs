@@ -260,6 +260,10 @@ fn config(keys: &WireguardKeys, node: NodeId, record: &WireguardRecord) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        model::Boot,
+        paths::{NodeCard, PairRoute},
+    };
 
     #[test]
     fn both_nodes_derive_the_same_preshared_key() {
@@ -348,6 +352,59 @@ mod tests {
         actual.handshake_age = Some(SESSION);
 
         assert_eq!(peers.compare(&keys(1), &[actual]), [published]);
+    }
+
+    #[test]
+    fn keys_of_a_tunnel_replace_the_published_ones_and_stay_without_them() {
+        let (mut peers, mut actual) = with_peer();
+        actual.config.endpoint = Some("198.51.100.1:40000".parse().unwrap());
+        actual.handshake_age = Some(SESSION);
+        let actual = [actual];
+        peers.set_tunnels(&keys(1), tunnel(PairRoute::Listen, 0), &[]);
+
+        let outdated = peers.handle_record(&keys(1), NodeId(2), Some(record(3)));
+        let hidden = peers.handle_record(&keys(1), NodeId(2), None);
+
+        assert_eq!((outdated, hidden), (vec![], vec![]));
+        assert_eq!(peers.compare(&keys(1), &actual), []);
+    }
+
+    #[test]
+    fn new_round_restarts_only_a_session_that_has_received_no_packet() {
+        let (mut peers, mut actual) = with_peer();
+        actual.handshake_age = Some(SESSION / 2);
+        let dial = PairRoute::Dial(record(2).endpoint);
+        let mut is_restarted = |round, received| {
+            actual.received = received;
+            let changes = peers.set_tunnels(&keys(1), tunnel(dial, round), &[actual.clone()]);
+            changes.contains(&PeerChange::Remove(actual.config.key))
+        };
+
+        let restarts = [is_restarted(0, 5), is_restarted(1, 9), is_restarted(2, 9)];
+
+        assert_eq!(restarts, [false, false, true]);
+    }
+
+    fn tunnel(route: PairRoute, round: u32) -> BTreeMap<NodeId, TunnelPlan> {
+        let card = NodeCard {
+            node: NodeId(2),
+            boot: Boot(1),
+            sequence: 0,
+            advertised: record(2).endpoint,
+            port: 9338,
+            wireguard: record(2),
+            relays: true,
+        };
+        let tunnel = TunnelPlan {
+            card,
+            route,
+            redirect: None,
+            round,
+            is_used: true,
+            has_nat: true,
+            streams: None,
+        };
+        [(card.node, tunnel)].into()
     }
 
     /// Returns the peers of node 1, which is connected to node 2.

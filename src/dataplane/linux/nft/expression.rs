@@ -55,6 +55,8 @@ const NFTA_LOOKUP_SREG: u16 = 2;
 const NFTA_LOOKUP_DREG: u16 = 3;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
 const NFT_LOOKUP_F_INV: u32 = 1;
+const NFTA_MASQ_FLAGS: u16 = 1;
+const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 const NFTA_META_DREG: u16 = 1;
 const NFTA_META_KEY: u16 = 2;
 const NFTA_META_SREG: u16 = 3;
@@ -169,6 +171,8 @@ pub(super) enum Expression {
     /// Writes the zone in which the kernel looks for a connection that this packet has opened.
     SetOriginalZone,
     Masquerade,
+    /// The same with a random port for each connection.
+    MasqueradeRandomly,
     /// Writes bytes of a header, and corrects the checksum at an offset in it.
     SetPayload {
         field: Field,
@@ -310,6 +314,10 @@ impl Expression {
                 ("ct", data.number(NFTA_CT_SREG, first))
             }
             Self::Masquerade => ("masq", data),
+            Self::MasqueradeRandomly => {
+                let flags = NF_NAT_RANGE_PROTO_RANDOM_FULLY;
+                ("masq", data.number(NFTA_MASQ_FLAGS, flags))
+            }
             Self::SetPayload {
                 field,
                 from,

@@ -28,6 +28,7 @@ mod expression;
 mod netlink;
 pub mod operand;
 pub(super) mod queue;
+mod random_ports;
 mod rule;
 mod table;
 pub(super) mod trace;

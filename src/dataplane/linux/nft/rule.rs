@@ -318,12 +318,32 @@ impl Rule {
     }
 
     /// `ip daddr set address` or `ip6 daddr set address`
-    pub fn set_destination<A: Address>(mut self, address: Operand<A>) -> Self {
+    pub fn set_destination<A: Address>(self, address: Operand<A>) -> Self {
+        self.set_address(
+            operand::source_offset(A::FAMILY) + A::LENGTH as u32,
+            address,
+        )
+    }
+
+    /// `ip saddr set address` or `ip6 saddr set address`
+    pub(in crate::linux) fn set_source<A: Address>(self, address: Operand<A>) -> Self {
+        self.set_address(operand::source_offset(A::FAMILY), address)
+    }
+
+    /// `ip frag-off set 0`: clears "don't fragment" in a packet that is no fragment.
+    pub(in crate::linux) fn allow_fragments(mut self) -> Self {
+        self.require(Header::Ip(Family::V4));
+        let header = libc::NFT_PAYLOAD_NETWORK_HEADER;
+        self.load(constant(0_u16))
+            .store::<u16>(header, 6, Register::FIRST, Some(10))
+    }
+
+    fn set_address<A: Address>(mut self, offset: u32, address: Operand<A>) -> Self {
         self.require(Header::Ip(A::FAMILY));
         self.load(address).then(Expression::SetPayload {
             field: Field {
                 header: libc::NFT_PAYLOAD_NETWORK_HEADER,
-                offset: operand::source_offset(A::FAMILY) + A::LENGTH as u32,
+                offset,
                 length: A::LENGTH,
             },
             from: Register::FIRST,
@@ -345,12 +365,22 @@ impl Rule {
 
     /// `udp sport set port` or `tcp sport set port`. The rule must also check the protocol.
     pub fn set_source_port(self, protocol: Protocol, port: u16) -> Self {
-        self.set_port(protocol, 0, port)
+        self.set_port(protocol, 0, constant(port))
     }
 
     /// `udp dport set port` or `tcp dport set port`. The rule must also check the protocol.
     pub fn set_destination_port(self, protocol: Protocol, port: u16) -> Self {
-        self.set_port(protocol, 2, port)
+        self.set_port(protocol, 2, constant(port))
+    }
+
+    /// `udp sport set operand`. The rule must also check the protocol.
+    pub(in crate::linux) fn set_udp_source_port(self, port: Operand<u16>) -> Self {
+        self.set_port(Protocol::UDP, 0, port)
+    }
+
+    /// `udp dport set operand`. The rule must also check the protocol.
+    pub(in crate::linux) fn set_udp_destination_port(self, port: Operand<u16>) -> Self {
+        self.set_port(Protocol::UDP, 2, port)
     }
 
     /// `meta pkttype set host`: the host accepts a frame that arrived with another destination MAC address.
@@ -400,10 +430,10 @@ impl Rule {
         self.load(to).then(Expression::Nat { kind, family, port })
     }
 
-    fn set_port(self, protocol: Protocol, offset: u32, port: u16) -> Self {
+    fn set_port(self, protocol: Protocol, offset: u32, port: Operand<u16>) -> Self {
         let header = libc::NFT_PAYLOAD_TRANSPORT_HEADER;
         let checksum = if protocol == Protocol::TCP { 16 } else { 6 };
-        self.load(constant(port))
+        self.load(port)
             .store::<u16>(header, offset, Register::FIRST, Some(checksum))
     }
 

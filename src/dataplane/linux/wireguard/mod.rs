@@ -1,9 +1,10 @@
-//! The WireGuard interface that carries the VXLAN packets of all encrypted networks.
+//! The WireGuard interface that carries the VXLAN packets of all encrypted networks, and gossip and streams across NAT.
 //!
 //! The interface outlives the daemon. Its keys are in a file beside the network namespaces, and are only used again while the
 //! interface exists.
 
 mod kernel;
+pub(super) mod paths;
 mod routes;
 mod userspace;
 
@@ -171,7 +172,7 @@ impl WireguardInterface {
             .peers)
     }
 
-    /// Removes the interface, unless the kernel has tunnels of an encrypted network.
+    /// Removes the interface, unless the kernel has tunnels of an encrypted network or of gossip.
     pub async fn remove_if_unused(&mut self) -> Result<(), DataplaneError> {
         self.listener = None;
         remove_if_unused(&self.host, &self.namespaces, &self.allowlists).await
@@ -238,14 +239,14 @@ impl WireguardInterface {
     }
 }
 
-/// Removes the interface with its routes and files, unless the kernel has tunnels of an encrypted network.
+/// Removes the interface with its routes and files, unless the kernel has tunnels of an encrypted network or of gossip.
 pub(super) async fn remove_if_unused(
     host: &Netlink,
     namespaces: &Path,
     allowlists: &VtepAllowlists,
 ) -> Result<(), DataplaneError> {
     let keys = namespaces.with_file_name(KEYS_FILE);
-    if !keys.exists() || allowlists.has_encrypted().await? {
+    if !keys.exists() || paths::has_tunnels(namespaces) || allowlists.has_encrypted().await? {
         return Ok(());
     }
     remove_link(host).await?;
