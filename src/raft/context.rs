@@ -73,6 +73,7 @@ impl RaftContext {
             alive: ids(alive),
             all: ids(all),
             zones: zones.collect(),
+            behind_nat: self.members.borrow().behind_nat.clone(),
         };
         self.members.send_if_modified(|known| {
             let is_new = *known != members;
@@ -82,6 +83,14 @@ impl RaftContext {
             }
             *known = members;
             is_new
+        });
+    }
+
+    pub(super) fn set_behind_nat(&self, nodes: impl Iterator<Item = NodeId>) {
+        let nodes = nodes.map(|node| node.0).collect();
+        self.members.send_if_modified(|known| {
+            let before = std::mem::replace(&mut known.behind_nat, nodes);
+            before != known.behind_nat
         });
     }
 

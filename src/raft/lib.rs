@@ -234,6 +234,12 @@ impl Raft {
         self.inner.context.set_members(alive, all, zones);
     }
 
+    /// Sets the nodes that some member reaches only through a tunnel. The leader prefers other voters.
+    #[doc(hidden)]
+    pub fn set_behind_nat(&self, nodes: impl Iterator<Item = NodeId>) {
+        self.inner.context.set_behind_nat(nodes);
+    }
+
     /// Sets the leader and the voters according to the cluster log. Only a node that is neither voter nor learner needs it.
     pub fn hint(&self, hint: RaftHint) {
         let known = self.inner.context.hint.lock();

@@ -20,6 +20,8 @@ pub(crate) struct Members {
     pub(crate) all: BTreeSet<u64>,
     /// Zone (failure domain) of each node. Nodes without a zone count as one zone.
     pub(crate) zones: BTreeMap<u64, String>,
+    /// Nodes that some member reaches only through a tunnel. Their votes can depend on a relay or on a NAT.
+    pub(crate) behind_nat: BTreeSet<u64>,
 }
 
 /// The input of a decision.
@@ -245,8 +247,8 @@ fn voters_in_zone(view: &DecisionInput, voters: &BTreeSet<u64>, node: &u64) -> u
     voters.iter().filter(shares).count()
 }
 
-/// Returns the nodes that could become voters in addition to `beside`, the best first: the zone with the fewest voters, then
-/// the minimum uptime, then a node that has the log, then the lowest id.
+/// Returns the nodes that could become voters in addition to `beside`, the best first: a node that all members reach, then the
+/// zone with the fewest voters, then the minimum uptime, then a node that has the log, then the lowest id.
 fn candidates(view: &DecisionInput, beside: &BTreeSet<u64>) -> Vec<u64> {
     let may = |id: &&u64| {
         let is_able = !view.gone.contains(id) && !view.stalled.contains(id);
@@ -256,6 +258,7 @@ fn candidates(view: &DecisionInput, beside: &BTreeSet<u64>) -> Vec<u64> {
     candidates.sort_by_key(|id| {
         let has_log = view.learners.contains(id) || view.voters.contains(id);
         (
+            view.members.behind_nat.contains(id),
             voters_in_zone(view, beside, id),
             !view.stable.contains(id),
             !has_log,
@@ -296,25 +299,27 @@ fn desired_voters(view: &DecisionInput) -> BTreeSet<u64> {
             None => break,
         };
     }
-    balance_zones(view, voters)
+    improve_voters(view, voters)
 }
 
-/// Returns the voter to remove first: never this node, then one that is down, then one in the zone with the most voters, then
-/// the highest id.
+/// Returns the voter to remove first: never this node, then one that is down, then one behind NAT, then one in the zone with
+/// the most voters, then the highest id.
 fn first_to_demote(view: &DecisionInput, voters: &BTreeSet<u64>) -> Option<u64> {
     let worth = |id: &u64| {
         let voters_in_zone = voters_in_zone(view, voters, id);
         (
             *id == view.us,
             view.members.alive.contains(id),
+            !view.members.behind_nat.contains(id),
             usize::MAX - voters_in_zone,
         )
     };
     voters.iter().rev().copied().min_by_key(worth)
 }
 
-/// Moves one vote to a zone with fewer voters. Only while all voters are up and no other change is necessary.
-fn balance_zones(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
+/// Moves one vote to a node that all members reach, or to a zone with fewer voters. Only while all voters are up and no other change is
+/// necessary.
+fn improve_voters(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
     let is_stable = voters == view.voters && voters.iter().all(|id| is_up(view, id));
     if !is_stable {
         return voters;
@@ -325,7 +330,11 @@ fn balance_zones(view: &DecisionInput, mut voters: BTreeSet<u64>) -> BTreeSet<u6
     ) else {
         return voters;
     };
-    let better = voters_in_zone(view, &voters, &from) >= voters_in_zone(view, &voters, &to) + 2;
+    let better = match [from, to].map(|id| view.members.behind_nat.contains(&id)) {
+        [true, false] => true,
+        [false, true] => false,
+        _ => voters_in_zone(view, &voters, &from) >= voters_in_zone(view, &voters, &to) + 2,
+    };
     if from != view.us && better && view.stable.contains(&to) {
         voters.remove(&from);
         voters.insert(to);

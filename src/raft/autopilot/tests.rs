@@ -28,7 +28,7 @@ fn view(voters: &[u64], learners: &[u64], alive: &[u64], all: &[u64]) -> Decisio
         members: Members {
             alive: set(alive),
             all: set(all),
-            zones: BTreeMap::new(),
+            ..Members::default()
         },
         target: 3,
         ..DecisionInput::default()
@@ -58,6 +58,19 @@ fn learner_without_progress_is_skipped_until_it_has_the_log() {
     );
     three.caught_up.insert(2);
     assert_eq!(after(12, &mut three).voters, set(&[1, 2, 3]));
+}
+
+#[test]
+fn node_that_all_reach_replaces_a_voter_behind_nat() {
+    let all = [1, 2, 3, 4, 5];
+    let mut at_home = view(&[1, 2, 3], &[], &all, &all);
+    at_home.members.behind_nat = set(&[1, 2, 3, 4]);
+    let mut balanced = view(&[1, 2, 5], &[], &all, &all);
+    balanced.members.behind_nat = set(&[1, 3, 4]);
+    balanced.members.zones = BTreeMap::from([(4, "other".to_owned())]);
+
+    assert_eq!(decide(&at_home).voters, set(&[1, 2, 5]));
+    assert_eq!(decide(&balanced).voters, set(&[1, 2, 5]));
 }
 
 #[test]
